@@ -1,7 +1,8 @@
-"""Whole replicas (driver, machine, segment log, snapshots) on a wire and a clock that move when told: for tests of the driver.
+"""A deterministic cluster of complete replicas (driver, state machine, segment log, snapshots) for driver tests.
 
-``Cluster.pump`` carries frames and turns the drivers until nothing moves; ``Cluster.tick`` lets one heartbeat's time pass first.
-Nothing runs by itself, and nothing sleeps.
+The network and the clock advance only when the test says so. ``Cluster.pump`` delivers frames and runs the drivers
+until no frames are left. ``Cluster.tick`` first advances the clock by one heartbeat interval. Nothing runs in the
+background, and nothing sleeps.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class ManualClock:
 
 
 class Wire:
-    """One node's channel: what it sends lies in the cluster's ``frames``."""
+    """One node's network channel. It appends each frame that the node sends to the cluster's ``frames``."""
 
     def __init__(self, cluster: Cluster, peer_id: str) -> None:
         self._cluster, self._peer_id = cluster, peer_id
@@ -115,7 +116,10 @@ class Node:
 
 
 class Cluster:
-    """``founders`` vote; ``others`` are there and not members. Letters are peer ids."""
+    """A cluster with one node per letter, which is also the node's peer id.
+
+    The nodes in ``founders`` are voters. The nodes in ``others`` run but are not members yet.
+    """
 
     def __init__(self, founders: str, others: str = "") -> None:
         self.random = Random(1)

@@ -1,4 +1,4 @@
-"""A replica of one: the real apply engine with the real plugins, committing whatever it takes at once. No log, no network."""
+"""A single replica with the real state machine and plugins, but no log or network. Proposals commit at once."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tauraft.service.command_service import CommandService
 
 @dataclass
 class MachineReplica:
-    """Implements ``tauraft.replica.replica.Replica``."""
+    """Implements the interface ``tauraft.replica.served.ServedReplica``."""
 
     fsms: Sequence[type[FSM]]
     clock: Callable[[], int] = boottime_ns
@@ -145,7 +145,7 @@ class MachineReplica:
 
 
 class MachineHost:
-    """One such replica for any number of facades of this process."""
+    """A host that shares one ``MachineReplica`` among any number of facades in this process."""
 
     fatal_error = None
     unavailable_reason = ""

@@ -1,4 +1,7 @@
-"""An in-memory replica that applies as docs/internals/log-and-disks.md says, with a lock that callers wait for, and links that break on demand."""
+"""Fakes for testing sessions: an in-memory replica, and client connections that break on demand.
+
+The replica applies commands as docs/internals/log-and-disks.md describes. It provides counters and blocking locks.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,7 @@ def clock() -> int:
 
 
 class Books:
-    """One session in the replica's state."""
+    """The replica's record of one session."""
 
     def __init__(self, secret_hash: bytes, ttl_ns: int, peer_id: str, now: int, presence: str) -> None:
         self.secret_hash, self.ttl_ns, self.expires = secret_hash, ttl_ns, now + ttl_ns
@@ -68,7 +71,7 @@ class Books:
 
 
 class MemoryReplica:
-    """One replica that commits whatever it takes, a moment later."""
+    """A single replica that commits every proposal after a short delay."""
 
     peer_id, namespace, cluster_id = "A", "/raft/test", b"c"
     suspension: Suspension | None = None
@@ -76,7 +79,7 @@ class MemoryReplica:
 
     def __init__(self) -> None:
         self.applied_index = 0
-        self.committed = 0  # by the others, where this one is behind them
+        self.committed = 0  # the cluster's commit index; tests set it to make this replica lag
         self.revision = 0
         self.change_log = ChangeLog(TableSet())
         self.leader: LeaderInfo | None = LeaderInfo("A", ())
@@ -279,7 +282,7 @@ class MemoryReplica:
         return {"method": method, **arguments}
 
     def install_snapshot(self, change: Callable[[list[Outcome]], object]) -> None:
-        """The state jumps ahead, as a snapshot makes it: whatever ``change`` answers is stored, and told to nobody."""
+        """Simulate installing a snapshot: store the answers that ``change`` produces, but deliver none of them."""
         change([])
         self.applied_index += 1
         for listener in list(self._listeners):
@@ -297,7 +300,7 @@ class MemoryReplica:
 
 
 class BreakingDialer:
-    """Links that break at the ``break_at``-th message of both directions together; that message is lost."""
+    """A dialer whose connection breaks at message number ``break_at``, which is lost. Both directions are counted."""
 
     has_choice = False
 

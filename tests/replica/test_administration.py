@@ -1,4 +1,4 @@
-"""The calls that administer a cluster, as a client sends them that is not this library's."""
+"""Tests administration calls with invalid arguments, which a third-party client might send."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tauraft.simulator.world import World, run_world
     ],
 )
 def test_arguments_that_a_call_does_not_take_are_the_callers_mistake(method: str, arguments: dict[str, Any]) -> None:
-    """Not a failure of the replica, which would log it with a traceback and could not say whether anything was done."""
+    """Otherwise the replica would treat the error as its own failure, log a traceback and report an unknown outcome."""
 
     async def story(world: World) -> None:
         world.start_all()

@@ -1,4 +1,4 @@
-"""What may enter the log, and whose stamp comes next: the leader's side of SAFETY 15 and 29."""
+"""Tests which items a leader admits to the log, and how a new leader continues the timestamps (SAFETY 15 and 29)."""
 
 from __future__ import annotations
 
@@ -50,7 +50,10 @@ def test_a_field_of_a_later_level_stays_out_of_the_log_so_that_a_rollback_remain
 
 
 def test_the_next_leader_goes_on_from_the_last_stamp_of_its_log_also_where_it_had_led_itself() -> None:
-    """It once proposed at the indexes where the other's entries now are, and must not take those for its own stamps."""
+    """Another leader's entries overwrite those of a former leader.
+
+    The former leader must read the timestamps of the new entries, and not assume that it wrote those entries itself.
+    """
     cluster = Cluster("abc").start()
     first = cluster.elect("a")
     cluster.tick(2)

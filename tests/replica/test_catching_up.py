@@ -1,4 +1,4 @@
-"""A member that was away catches up while writes go on, however many snapshots are taken meanwhile (SAFETY 47)."""
+"""A member that was offline catches up during writes, however many snapshots are taken meanwhile (SAFETY 47)."""
 
 from __future__ import annotations
 
@@ -25,9 +25,7 @@ def entries(megabytes: int) -> list[Entry]:
 def test_the_log_is_kept_from_where_the_last_member_on_its_way_is() -> None:
     kept = LogRetention(0, 0)
     kept.compact_to(1_000, 0, 250, [])
-    assert (
-        kept.compact_to(2_000, 0, 250, [2_100, 1_990]) == 1_000
-    )  # a replica that cannot read the new one starts there
+    assert kept.compact_to(2_000, 0, 250, [2_100, 1_990]) == 1_000  # the previous snapshot is the fallback
     assert kept.compact_to(3_000, 0, 250, [3_100, 500]) == 500
     assert kept.compact_to(3_010, 0, 250, []) == 2_760
 
@@ -52,14 +50,14 @@ async def write(world: World, client: SimulatedClient) -> None:
 
 
 def slow_link(world: World, node: SimulatedNode) -> None:
-    """Eight pieces of a snapshot a second, 480 KB."""
+    """Delay messages to ``node`` so that it receives eight snapshot chunks (480 KB) per second."""
     for other in world.nodes:
         if other is not node:
             world.network.set_faults(other.peer_id, node.peer_id, delay_s=(1.0, 1.0))
 
 
 def slow_reading(world: World, node: SimulatedNode) -> None:
-    """Its disk needs 10 s for the rows."""
+    """Simulate a slow disk: each snapshot task of ``node``, such as loading the rows, takes 10 s."""
     assert node.replica is not None
 
     async def run_slowly(work: Callable[[], Any]) -> Any:
@@ -70,11 +68,11 @@ def slow_reading(world: World, node: SimulatedNode) -> None:
 
 
 def catches_up(slow: Callable[[World, SimulatedNode], None], *, replicas: int, away: int, kept_bytes: int = 0) -> int:
-    """How many snapshots the slowest one needed."""
+    """Let ``away`` slow members catch up during writes. Return the most snapshots that any of them had to install."""
     installed: dict[str, set[int]] = {}
 
     async def story(world: World) -> None:
-        world.snapshot_commands = 100  # one every two seconds
+        world.snapshot_commands = 100  # one snapshot every two seconds
         world.start_all()
         leader = await world.wait_for_leader()
         late = [node for node in world.nodes if node is not leader][:away]
@@ -108,7 +106,7 @@ def catches_up(slow: Callable[[World, SimulatedNode], None], *, replicas: int, a
 
 @pytest.fixture(autouse=True)
 def nothing_from_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader's cache of recent entries is longer than these logs."""
+    """Shrink the cache of recent entries, which would otherwise hold these tests' entire logs."""
     monkeypatch.setattr("tauraft.core.log._CACHED_ENTRIES", 3)
 
 
@@ -128,7 +126,7 @@ def test_two_that_are_slow_do_not_hold_each_other_up() -> None:
 
 @pytest.mark.middle
 def test_over_a_slow_link_too_a_state_that_differs_is_replaced_by_the_first_snapshot_that_is_sent() -> None:
-    """It has the whole log all the while, so nothing but the replica itself asks for one."""
+    """The diverged replica is not missing any log entries, so it gets a snapshot only if it requests one itself."""
 
     async def story(world: World) -> None:
         world.snapshot_commands = 100

@@ -1,4 +1,4 @@
-"""The clock a leader stamps. Covers: SAFETY 15, SAFETY 18, SAFETY 20."""
+"""Tests the cluster clock, from which a leader timestamps its entries. Covers: SAFETY 15, SAFETY 18, SAFETY 20."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ ELECTION_NS = SECOND_NS
 
 
 class HandClock:
-    """Moves when told."""
+    """A clock that moves only when the test advances it."""
 
     def __init__(self) -> None:
         self.monotonic = 1_000 * SECOND_NS
@@ -86,7 +86,7 @@ def test_delayed_answers_slow_the_clock_by_one_delay_and_not_by_each() -> None:
 
 
 def test_now_never_goes_faster_than_the_leaders_clock_to_make_up_for_what_it_did_not_count() -> None:
-    """A hold that is granted while `now` is behind would end by so much too early."""
+    """If `now` jumped forward to catch up, a lock granted while `now` was behind would expire too early."""
     clock = HandClock()
     cluster_clock = leading(clock)
     clock.advance(0.5)
@@ -132,7 +132,7 @@ def test_a_leader_knows_how_long_it_takes_until_now_reaches_a_deadline() -> None
 
 
 def test_a_deadline_that_now_cannot_reach_without_a_quorum_is_not_waited_for() -> None:
-    """Its distance from a clock that stands still never shrinks: the leader woke every microsecond."""
+    """The clock has stopped just before the deadline, so a leader that waited for it would wake up continuously."""
     clock = HandClock()
     cluster_clock = leading(clock)
     clock.advance(3_600)
@@ -251,7 +251,10 @@ def test_an_answer_that_takes_longer_than_the_next_heartbeat_confirms_the_round_
 
 
 def test_a_voter_whose_machine_was_started_anew_counts_on_from_where_it_was() -> None:
-    """Its clock begins again: the cluster's stood still until it had come as far as before."""
+    """A reboot resets the voter's monotonic clock.
+
+    Cluster time must not stop until that clock regains its old value.
+    """
     rounds = Rounds()
     rounds.start(1_000)
     answer(rounds, ONE, 5_000_000)
@@ -277,7 +280,7 @@ def test_a_voter_that_comes_later_does_not_let_a_fast_leader_go() -> None:
 
 
 def test_time_for_which_many_timers_held_the_clock_back_is_never_made_up() -> None:
-    """What was renewed meanwhile would end too early by that time."""
+    """Otherwise a lease that was renewed while the clock was held back would expire too early."""
     clock = HandClock()
     cluster_clock = leading(clock)
     clock.advance(0.1)

@@ -1,4 +1,4 @@
-"""The cluster's time goes on as long as a quorum does, and no faster than time does, whatever happens to its machines and links.
+"""Cluster time advances while there is a quorum, and never faster than real time, despite host and network faults.
 
 Covers: SAFETY 18.
 """
@@ -13,11 +13,11 @@ from tauraft_primitives.kv.messages import Put
 from tauraft_primitives.locks.messages import Acquire
 
 TTL_S = 2.0
-RATE = 0.01  # by which clocks may differ
+RATE = 0.01  # the fraction by which clock rates may differ
 
 
 async def passed(world: World, seconds: float) -> float:
-    """What the cluster's clock counts meanwhile."""
+    """Sleep for ``seconds``, and return how far the cluster clock has advanced."""
     leader = world.leader
     assert leader is not None
     before = leader.replica.now_of_reads_ns(0)
@@ -27,7 +27,7 @@ async def passed(world: World, seconds: float) -> float:
 
 
 def test_it_goes_on_when_the_machine_of_a_voter_was_started_anew() -> None:
-    """Its monotonic clock began again; the holds of the dead were kept until it had come as far as before."""
+    """A reboot resets the voter's monotonic clock. If cluster time stalled, dead clients' locks would not expire."""
 
     async def story(world: World) -> None:
         world.start_all()
@@ -37,7 +37,7 @@ def test_it_goes_on_when_the_machine_of_a_voter_was_started_anew() -> None:
         await first.cut_power()
         first.start()
         await trio.sleep(3)
-        await second.cut_power()  # no quorum without the first one
+        await second.cut_power()  # the quorum now depends on the rebooted voter
         assert await passed(world, 10) == pytest.approx(10, rel=2 * RATE)
 
     run_world(1, story)
@@ -69,7 +69,7 @@ async def write_now_and_then(client: SimulatedClient) -> None:
 
 @pytest.mark.parametrize("stopped_s", [0.5, 0.9, 3.0])
 def test_a_hold_that_is_granted_when_the_leader_goes_on_lasts_as_long_as_its_holder_counts(stopped_s: float) -> None:
-    """What it had not counted was made up at once, and the hold ended that much too early."""
+    """If the resumed leader added the time of its pause to the cluster clock, the new lock would expire too early."""
 
     async def story(world: World) -> None:
         world.start_all()
@@ -79,7 +79,7 @@ def test_a_hold_that_is_granted_when_the_leader_goes_on_lasts_as_long_as_its_hol
             await two.opened()
             await trio.sleep(3)
             await a_heartbeat_leaves(leader)
-            leader.pause()  # the answers to it wait there
+            leader.pause()  # the heartbeat's replies queue up at the paused leader
             await trio.sleep(stopped_s)
             began = trio.current_time()
             async with trio.open_nursery() as nursery:

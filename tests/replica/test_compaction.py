@@ -1,4 +1,4 @@
-"""How much a start has to apply again: little, however many commands one entry holds, and next to nothing after a clean end."""
+"""A restart replays few commands, however many each entry holds, and almost none after a graceful shutdown."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tauraft_primitives.kv.messages import Put, Write, WriteBatch
 
 
 async def put(world: World, count: int, size_bytes: int = 1, at_once: int = 50) -> None:
-    """So many commands, that many of them at the same time."""
+    """Submit ``count`` puts, ``at_once`` of them concurrently."""
     async with world.client(ttl_s=600, has_choice=True) as client:
         await client.opened()
         for start in range(0, count, at_once):
@@ -24,7 +24,7 @@ async def put(world: World, count: int, size_bytes: int = 1, at_once: int = 50) 
 
 
 async def applied_again(node: SimulatedNode) -> int:
-    """How many commands it applies again when it is killed and started."""
+    """Kill and restart the node, and return the number of commands that it replays."""
     assert node.replica is not None
     revision = node.replica.machine.revision
     await node.kill()
@@ -78,7 +78,7 @@ def test_a_replica_that_is_closed_leaves_next_to_nothing_to_apply() -> None:
 
 
 def test_each_life_lets_the_log_go_up_to_the_snapshot_that_it_started_from() -> None:
-    """Else a replica that takes one snapshot a life would keep its log for ever."""
+    """Otherwise a replica that takes only one snapshot between restarts would never compact its log."""
 
     async def story(world: World) -> None:
         world.snapshot_commands = 10_000

@@ -1,4 +1,4 @@
-"""A replica that begins ends the sessions of the processes that have ended, of nobody else, and before it opens new ones."""
+"""A starting replica closes the sessions of exited processes, and only those, before it opens new sessions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.replica.memory_replica import MemoryReplica, S, Take, clock
 
 
 class Host:
-    """One data directory: a replica's state, which outlives the processes that run it, and which of them have ended."""
+    """One data directory: the replica's state, which outlives its processes, and the set of exited processes."""
 
     def __init__(self) -> None:
         self.replica = MemoryReplica()
@@ -30,7 +30,7 @@ class Host:
 
     @asynccontextmanager
     async def node(self) -> AsyncIterator[CommandService]:
-        """A process that serves the replica. Leaving it is its end: nothing is closed."""
+        """Simulate a process that serves the replica. Leaving the block kills the process without closing anything."""
         service = CommandService(
             self.replica, clock, call=lambda *asked: self.replica.call(*asked), has_ended=self.ended.__contains__
         )
@@ -83,7 +83,7 @@ def run(story: Callable[[Host], Any]) -> None:
 
 
 async def held_by_killed(host: Host, *presences: str) -> None:
-    """A node that was killed, and with it the programs that held a lock each."""
+    """Let one program per presence acquire a lock, then kill the programs and their node."""
     async with host.node() as service:
         for presence in presences:
             async with host.program(service, presence) as session:
@@ -130,7 +130,7 @@ def test_new_sessions_wait_for_the_first_look_however_late_it_is() -> None:
         confirmed: list[Callable[[int | None], object]] = []
         host.replica.read_index = confirmed.append  # type: ignore[method-assign]
         async with host.node() as service, host.program(service, "new") as session:
-            await trio.sleep(3)  # the replica has not applied yet what the old one held
+            await trio.sleep(3)  # the replica has not yet confirmed that its state is up to date
             assert not session.is_attached
             confirmed[0](host.replica.applied_index)
             await eventually(lambda: session.is_attached)

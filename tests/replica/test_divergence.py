@@ -1,7 +1,9 @@
-"""Replicas whose states differ: found at equal indexes, part by part.
+"""Tests how replicas detect that their states have diverged, and what they do then (SAFETY 28).
 
-A plugin's part is taken from the majority again, and a plugin that differs again, or everywhere, is suspended; who differs in the system's
-part halts for good, and without a majority of that all stop serving (SAFETY 28).
+Replicas compare digests at the same log index, with one digest for the system's state and one for each plugin. If a
+plugin's state differs on one replica, that replica copies the majority's state. The plugin is suspended if it diverges
+again, or if no majority agrees. A replica whose system state differs halts permanently. If no majority agrees on the
+system state, all replicas stop serving.
 """
 
 from __future__ import annotations
@@ -69,7 +71,7 @@ def test_only_so_many_checkpoints_are_kept_and_the_newest_answers_for_one_that_i
     assert found.answer(1) == found.answer(0) == (999, digest_of(pack_parts(parts(b"999"))))
 
 
-# ---- the jury ----
+# ---- the jury, which decides whose state is correct ----
 
 
 def parts(system: bytes = b"s", **plugins: bytes) -> dict[str, bytes]:
@@ -84,7 +86,10 @@ def own(**taken: dict[str, bytes]) -> Checkpoints:
 
 
 class Court:
-    """A jury of A, and what members say at index 7, where A has ``mine``: first that they differ, then how."""
+    """Feeds members' reports to the ``Jury`` of leader A, whose own digests at index 7 are ``mine``.
+
+    A member reports one combined digest until the jury asks about the index. It then reports the digest of each part.
+    """
 
     def __init__(self, mine: dict[str, bytes], voters: str = "ABC") -> None:
         self.jury, self.own = Jury(A), own(i7=mine)
@@ -99,7 +104,7 @@ class Court:
 
     @property
     def counts(self) -> Parts | None:
-        """None: nothing was decided. Empty: the system's part has no majority."""
+        """Return the accepted digests: None without a verdict, or an empty dict if no system state has a majority."""
         verdict = self.jury.verdict
         return None if verdict is None else unpack_parts(verdict.parts) if verdict.parts else {}
 
@@ -204,7 +209,7 @@ def test_who_could_decide_is_not_waited_for_without_end() -> None:
     assert set(court.jury.suspects) == {"k"}
 
 
-# ---- what a checkpoint sees ----
+# ---- what a checkpoint covers ----
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,7 +223,7 @@ class Read(Query[int], fsm="test.biased"):
 
 
 def biased(bias: int, answer_bias: int = 0) -> type[FSM]:
-    """A plugin that is not deterministic: what it does depends on where it runs."""
+    """Return a plugin that adds the biases to its writes and answers, so replicas with different biases diverge."""
 
     class Biased(FSM, name="test.biased", version=1):
         values: Table[str, int]
@@ -271,7 +276,7 @@ def has_halted(node: SimulatedNode) -> bool:
 
 
 def tampered(node: SimulatedNode) -> None:
-    """What no plugin did: its memory is damaged."""
+    """Corrupt the node's system state, as a memory error would."""
     assert node.replica is not None
     node.replica.machine.user_commands += 1 + int(node.peer_id[-1])
 
@@ -428,7 +433,7 @@ def test_once_a_majority_agrees_again_it_serves_on() -> None:
 
 
 def test_when_the_leader_dies_those_that_take_its_state_lead_with_their_own() -> None:
-    """They are a majority, and may have entries that nobody else has."""
+    """The followers that await the leader's state form a majority, and may have entries that nobody else has."""
 
     async def story(world: World) -> None:
         leader = await world.wait_for_leader()
@@ -451,7 +456,7 @@ def test_when_the_leader_dies_those_that_take_its_state_lead_with_their_own() ->
 
 
 def test_who_waits_for_a_lock_gets_it_though_the_state_is_replaced_at_that_moment() -> None:
-    """The entry that grants the lock is the only one that the waiting client's replica leaves out."""
+    """The waiting client's replica skips exactly one entry, which is the entry that grants the lock."""
 
     async def story(world: World) -> None:
         leader = await world.wait_for_leader()

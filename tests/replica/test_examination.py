@@ -1,4 +1,4 @@
-"""What one member learns when it asks the others for `tauraft doctor`."""
+"""Tests the facts that a member collects from the other members for `tauraft doctor`."""
 
 from __future__ import annotations
 

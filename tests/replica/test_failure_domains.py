@@ -1,4 +1,4 @@
-"""What the quorum really spans is said: members on one disk are one failure (SAFETY 8)."""
+"""Tests the reports on failure domains. For example, members that share a disk fail together (SAFETY 8)."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_the_same_device_of_two_machines_is_two_disks() -> None:
 
 @pytest.mark.parametrize(("machine", "is_said"), [("one machine", False), ("another machine", True)])
 def test_a_node_that_members_on_other_hosts_cannot_reach_says_so(machine: str, is_said: bool) -> None:
-    """Somebody has given it `listen` on loopback."""
+    """The node was configured to `listen` only on the loopback interface."""
     cluster = Cluster("abc").start()
     for letter in "bc":
         cluster[letter].upkeep.whereabouts = Whereabouts(("/ip4/10.0.0.6/tcp/4001",), letter, machine, letter)

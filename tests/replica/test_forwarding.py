@@ -1,4 +1,4 @@
-"""How a member asks another one."""
+"""Tests how one member sends a request to another member."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tauraft.transport.transport import CONNECT_TIMEOUT_S, PeerUnreachable, Stre
 
 
 class Answering:
-    """A transport, and its one stream: it brings these frames one after another, and is closed then."""
+    """A fake transport that is also its only stream. It returns the given frames in order, and then closes."""
 
     protocol = 1
 
@@ -44,7 +44,10 @@ def ask(*frames: Any) -> Any:
 
 
 def test_a_member_without_a_leader_is_heard() -> None:
-    """It says first that it serves no sessions. `tauraft doctor` took that for its answer, and said that the member does not answer."""
+    """Such a member first reports that it serves no sessions.
+
+    If that notice were mistaken for the response, `tauraft doctor` would report that the member does not answer.
+    """
     assert ask(not_served("waiting: 2 of 5 members running"), Response(1, 0, msgpack.packb({"leader": None}))) == {
         "leader": None
     }

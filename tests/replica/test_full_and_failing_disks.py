@@ -1,4 +1,8 @@
-"""A full disk suspends a replica until there is space; a failed sync ends it (SAFETY 32). Corruption and lost tails: SAFETY 23."""
+"""Tests replicas whose disks are full, failing or corrupt.
+
+A full disk suspends a replica until space is available, and a failed sync stops it (SAFETY 32). SAFETY 23 covers
+corruption and the loss of a log's tail.
+"""
 
 from __future__ import annotations
 
@@ -99,7 +103,7 @@ def test_while_the_disk_is_full_its_own_clients_are_told_and_may_read_what_is_th
 
 
 def test_the_write_under_way_when_the_disk_fills_up_is_uncertain_and_nothing_says_otherwise() -> None:
-    """It waits for the disk, and takes effect when there is space, whether its caller still waits or not."""
+    """The write waits for the disk and takes effect once there is space, even if its caller has stopped waiting."""
 
     async def story(world: World) -> None:
         (node,) = world.nodes
@@ -112,7 +116,7 @@ def test_the_write_under_way_when_the_disk_fills_up_is_uncertain_and_nothing_say
                     await client.submit(Put("key", f"{number}".encode().ljust(5_000)))
             assert told.value.outcome == "unknown"
             assert node.replica is not None
-            # The host's callers read this in the same sentence as "it may have taken effect (at most once)".
+            # Local callers see this reason in the same sentence as "it may have taken effect (at most once)".
             assert "disk" in node.replica.unavailable_reason and "effect" not in node.replica.unavailable_reason
             with pytest.raises(Suspended) as refused:
                 await client.submit(Put("later", b"2"))
@@ -191,7 +195,7 @@ def test_a_snapshot_that_finds_no_space_waits_and_stops_nothing() -> None:
         async with world.client(ttl_s=60) as client:
             await client.opened()
             make_full(leader)
-            # The log's segment is there already; the snapshot's files are not.
+            # The log's segment is preallocated, but the snapshot's files need new space.
             for number in range(30):
                 await client.submit(Put("key", b"%d" % number))
             assert leader.is_up and not suspended(leader)
@@ -237,7 +241,7 @@ def test_after_a_power_cut_of_all_during_a_write_the_cluster_comes_back_by_itsel
             await trio.sleep(1)
             for node in world.nodes:
                 node.is_doomed = True
-                node.disk.lose_power_after(1)  # the write is done, its sync is not
+                node.disk.lose_power_after(1)  # power fails between the write and its sync
             with pytest.raises(TauraftError):
                 await client.submit(Put("under way", world.random.randbytes(16_000)), timeout_s=2)
             for node in world.nodes:
@@ -282,7 +286,7 @@ def test_a_voter_whose_tail_may_be_lost_votes_only_after_a_leader_has_resynced_i
         lost, third = (node for node in world.nodes if node is not leader)
         async with world.client(ttl_s=60) as client:
             await client.opened()
-            # The third has not got what the other two acknowledge.
+            # The third member misses the write that the other two acknowledge.
             world.network.cut(leader.peer_id, third.peer_id)
             world.network.cut(lost.peer_id, third.peer_id)
             await client.submit(Put("acknowledged", b"x" * 8_000))

@@ -1,4 +1,7 @@
-"""When a leader with a slow disk hands over, and to whom. tests/simulator/test_slow_disks.py runs whole clusters."""
+"""Tests when a leader with a slow disk transfers leadership, and to which member.
+
+tests/simulator/test_slow_disks.py tests the same with whole clusters.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ SLOW = [1_000] * 10
 
 
 class Leader:
-    """A leader that writes once a second. ``as_follower_ms`` are its writes before the election."""
+    """A leader that writes once a second. ``as_follower_ms`` lists the durations of its writes before the election."""
 
     def __init__(self, *others: Voter, as_follower_ms: Iterable[int] = (1,) * 16) -> None:
         self.others, self.disk, self.now_ns = others, DiskSpeed(), 0

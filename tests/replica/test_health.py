@@ -1,4 +1,4 @@
-"""A member's health follows from its progress, and every replica gives a true answer or says that it has none."""
+"""A member's health is derived from its progress. Every replica reports it correctly or says that it is unknown."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def started(founders: str = "abc", others: str = "", *, old: str = "") -> Cluste
 
 
 def also_drop(cluster: Cluster, drops: Callable[[str, str, bytes], bool]) -> Callable[[], None]:
-    """Drop further frames, and return a function that ends this."""
+    """Also drop the frames that ``drops`` selects. Return a function that restores the previous filter."""
     before = cluster.drops
     cluster.drops = lambda *frame: before(*frame) or drops(*frame)
     return lambda: setattr(cluster, "drops", before)

@@ -1,5 +1,8 @@
-"""A member is a peer and the disk it was made with: what is meant for another one is dropped and answered; copies and older
-copies of a disk are found and taken out of service (SAFETY 14)."""
+"""Tests incarnations, which tie a member to the disk that it was created with (SAFETY 14).
+
+A message for another incarnation is dropped, and its sender is notified. A member that runs on a clone or an old backup
+of a disk is detected and taken out of service.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ def says(boot: int, last_index: int, *, is_tail_suspect: bool = False, answers: 
     return MemberSays(answers, 0, 0, boot, last_index, is_tail_suspect)
 
 
-# ---- the watch ----
+# ---- ``Watch``, which checks heartbeat replies for signs of a copied disk ----
 
 
 def test_a_log_shorter_than_what_it_acknowledged_is_a_restored_one_unless_it_says_what_it_lost() -> None:
@@ -60,14 +63,14 @@ def test_a_process_that_lives_before_and_after_another_is_a_copy() -> None:
 
 
 def test_restarts_and_answers_that_come_late_doubled_or_in_any_order_are_no_copies() -> None:
-    """Each process answers while it lives, and each answer may arrive at any later time, again and again."""
+    """The member restarts at random, and each of its replies may arrive at any later time, any number of times."""
     for seed in range(200):
         random, watch, sent, boot = Random(seed), Watch(), [], 1
         for number in range(1, 60):
             watch.start_round(number, {B: number})
             for _ in range(random.randrange(3)):
                 boot += random.random() < 0.5
-                sent.append(says(boot, number, answers=number))  # reads have several heartbeats in one round
+                sent.append(says(boot, number, answers=number))  # reads cause several heartbeats in one round
             for _ in range(random.randrange(4)):
                 if sent:
                     assert watch.heard(B, random.choice(sent[-20:])) is Finding.SOUND, seed
@@ -241,18 +244,18 @@ def test_a_copy_of_the_leader_is_named_by_those_that_hear_both_until_it_is_gone(
     hear_its_copy()
     cluster.tick(2)
     assert "two processes are acting as the leader a" in follower.trust.warnings["a"]
-    cluster["b"].raft.campaign()  # whoever leads next forgets it too
+    cluster["b"].raft.campaign()  # the warning must also expire after an election
     cluster.pump()
-    cluster.clock.now_ns += FORGET_COPY_NS  # the copy has ended
+    cluster.clock.now_ns += FORGET_COPY_NS  # the copy has stopped
     cluster.tick(2)
     assert not follower.trust.warnings
 
 
-# ---- what looks like a copy, and is none ----
+# ---- cases that must not be mistaken for a copy ----
 
 
 def heartbeat_answers(cluster: Cluster, sender: str, to: str, *, hold_back: bool) -> list[bytes]:
-    """Gathers those frames from now on; ``hold_back``: and they do not arrive."""
+    """Return a list that collects the heartbeat replies from ``sender`` to ``to``. ``hold_back`` also drops them."""
     gathered: list[bytes] = []
 
     def look(source: str, target: str, frame: bytes) -> bool:
@@ -276,7 +279,8 @@ def test_what_was_said_to_one_leader_is_not_heard_by_the_next() -> None:
     leader = cluster["c"]
     assert leader.is_leader
     late = heartbeat_answers(cluster, "b", "c", hold_back=True)
-    # A read's heartbeat, before the first tick of this leadership; its answer arrives after that, and b has more entries by then.
+    # A read triggers a heartbeat before the new leader's first tick. The reply arrives after that tick, when b already
+    # has more entries.
     leader.raft.read_index(1)
     cluster.pump()
     cluster.drops = lambda sender, to, frame: False

@@ -39,7 +39,7 @@ def every_snapshot_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @dataclass
 class Scene:
-    """A cluster in which ``node`` is a follower whose loading of snapshots is held up until ``go`` is set."""
+    """A cluster in which the follower ``node`` cannot finish loading a snapshot until ``go`` is set."""
 
     world: World
     writer: SimulatedClient
@@ -289,7 +289,8 @@ def test_a_watch_that_is_sending_the_state_begins_again_with_the_new_one() -> No
             for number in range(8):
                 await it.writer.submit(Pin(f"{number}", "x" * 500_000))
             await caught_up(world, world.nodes)
-            watched = await roamer.watch(request(with_state=True))  # it stops at the end of its credit
+            # The watch pauses when its flow-control credit runs out.
+            watched = await roamer.watch(request(with_state=True))
             it.replica.applying.renew("acme.board")
             await world.wait_until(lambda: it.replica.applying.is_loading)
             async with trio.open_nursery() as nursery:

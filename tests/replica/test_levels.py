@@ -1,4 +1,4 @@
-"""Who decides when the cluster's level rises. Covers: SAFETY 27."""
+"""Tests when the cluster level is raised. Covers: SAFETY 27."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""While a replica applies a long entry, the others hear from it, and apply the entry at the same time."""
+"""While a replica applies a slow entry, it stays in contact with the other replicas, which apply it concurrently."""
 
 from __future__ import annotations
 
@@ -51,7 +51,10 @@ def keys_of(cluster: Cluster, letter: str) -> Any:
 
 
 def slow_down(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, letters: str, seen: Callable[[], object]) -> None:
-    """Make each key take a heartbeat's time on these replicas. The others keep running, and ``seen`` is called."""
+    """Make each put take one heartbeat interval on the replicas in ``letters``.
+
+    The other replicas keep running meanwhile, and ``seen`` is called after each slow put.
+    """
     put = KeyValue._put
 
     def slow_put(fsm: KeyValue, *arguments: Any) -> None:

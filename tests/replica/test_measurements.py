@@ -1,4 +1,4 @@
-"""The numbers of a replica, for monitoring, as its cluster fares."""
+"""Tests that a replica's metrics reflect the state of its cluster."""
 
 from __future__ import annotations
 

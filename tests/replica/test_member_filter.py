@@ -1,4 +1,4 @@
-"""Only members speak Raft to a replica; one that has missed a change of members finds out who they are (SAFETY 43)."""
+"""A replica accepts Raft messages only from members, and can recover from a missed membership change (SAFETY 43)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ STRANGER = "somebody with the key"
 
 
 def forged_heartbeat(to: Member) -> bytes:
-    """It names a commit beyond any log: whoever believes it takes its own disk for an old copy, and halts for good."""
+    """Return a non-member's heartbeat whose commit index is beyond any log.
+
+    A replica that accepted it would conclude that its own disk is an old backup, and halt permanently.
+    """
     return wire.encode_message(Heartbeat(Member(STRANGER, 1), to, 99, CLUSTER_ID, 1 << 40))
 
 
@@ -62,7 +65,7 @@ def test_a_member_that_missed_a_change_of_members_hears_the_leader_which_it_brou
 
 
 def test_plugins_are_asked_about_what_another_member_forwards() -> None:
-    """It may lack the plugin that forbids it."""
+    """The forwarding member may lack the plugin that forbids the command."""
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     cluster.tick(3)

@@ -1,4 +1,4 @@
-"""What who changes the members is told is true, also where the leadership changes before the membership does (SAFETY 29)."""
+"""A membership change reports its true result, even if the leader changes before it takes effect (SAFETY 29)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tauraft_primitives.kv.messages import Put
 
 
 def test_a_change_that_the_next_leader_overwrote_is_not_reported_as_done() -> None:
-    """Its caller switched the member off, which was a voter still."""
+    """Otherwise the caller would shut down a member that is still a voter."""
 
     async def story(world: World) -> None:
         world.start_all()
@@ -45,7 +45,7 @@ async def serves(world: World) -> None:
 
 
 def test_the_last_of_two_serves_after_a_restart_when_the_other_was_removed_and_is_gone() -> None:
-    """Nothing was written since: that the other's vote counts no more must be on its disk all the same."""
+    """Even without a later write, the survivor's disk must record that the other vote is no longer needed."""
 
     async def story(world: World) -> None:
         world.start_all()
@@ -76,7 +76,10 @@ def test_the_others_go_on_when_a_leader_that_removed_itself_is_gone_the_moment_i
 
 
 def test_most_of_those_that_are_left_know_of_a_removal_when_its_caller_is_told() -> None:
-    """Of four one is removed and switched off, and the leader is lost: the two others are two of three."""
+    """One of four members is removed and stopped, and the leader dies.
+
+    The other two must know that they are a quorum.
+    """
 
     async def story(world: World) -> None:
         world.start_all()
@@ -95,7 +98,7 @@ def test_most_of_those_that_are_left_know_of_a_removal_when_its_caller_is_told()
 
 
 def test_a_leader_to_whom_nobody_succeeds_does_not_remove_itself() -> None:
-    """The last of two would have the change in its log, and nobody to tell it that it is committed."""
+    """Otherwise the remaining member would have the change in its log, but never learn that it is committed."""
 
     async def story(world: World) -> None:
         world.start_all()

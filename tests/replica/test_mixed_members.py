@@ -1,4 +1,4 @@
-"""`status` and `doctor` point to members that run other code than the rest."""
+"""`status` and `doctor` report members that run different code from the rest of the cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What one session that asks for much costs another one, in the time of a clock that only bytes and ways move on."""
+"""Tests how much a busy session slows down another session.
+
+Time is simulated: the clock advances only for network latency, bytes sent and commands applied.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +21,17 @@ from tests.replica.cluster import Cluster
 
 MILLISECOND_NS = 1_000_000
 WAY_NS = MILLISECOND_NS
-APPLY_NS = 50_000  # of one command
+APPLY_NS = 50_000  # the time to apply one command
 
 
 class Line:
-    """Three replicas of which each needs some time for each byte and each command, and which are a millisecond apart."""
+    """Three replicas with 1 ms of latency between them. Sending bytes and applying commands take simulated time."""
 
     def __init__(self) -> None:
         self.cluster = Cluster("abc").start()
         self.leader = self.cluster.elect("a")
         self.cluster.tick(5)
-        self.answered: dict[int, int] = {}  # by session: how many
+        self.answered: dict[int, int] = {}  # the number of answers for each session
         self.opened: list[int] = []
         self.leader.add_listener(self)
         machine, apply = self.leader.machine, self.leader.machine.apply
@@ -53,7 +56,7 @@ class Line:
         return self.opened[number]
 
     def step(self) -> None:
-        """One way between the replicas, and as long as the busiest of them needs to send."""
+        """Deliver the pending frames, after one network delay plus the busiest sender's transmission time."""
         cluster = self.cluster
         frames, cluster.frames = cluster.frames, []
         sent = {sender: 0 for sender, _, _ in frames} | {"": 0}
@@ -66,7 +69,10 @@ class Line:
             node.replica.turn()
 
     def median_put_ns(self, beside: Command[Any] | None = None, at_once: int = 8) -> float:
-        """Of one session that puts every 10 ms, while another one always has so many of those commands on their way."""
+        """Return the median latency of a session that sends a put every 10 ms.
+
+        Meanwhile, another session keeps ``at_once`` copies of the command ``beside`` in flight.
+        """
         writer, other = self.session(), self.session()
         clock, answered, sent, took = self.cluster.clock, self.answered, 0, list[int]()
         for number in range(1, 16):

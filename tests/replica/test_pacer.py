@@ -1,4 +1,4 @@
-"""When a replica ticks. Times are in heartbeats of 100 ms, an election in ten of them."""
+"""Tests when a replica ticks. Times are in heartbeat intervals of 100 ms, and the election timeout is ten of them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Story:
         assert self.at(0) == 1
 
     def at(self, beats: float, *, heard: bool = False) -> int:
-        """A turn then; returns the ticks taken in it."""
+        """Run one turn of the loop at time ``beats``, and return the number of ticks that were due."""
         if heard:
             self.pacer.heard_leader()
         ticks = self.pacer.ticks_due(int(beats * BEAT), lambda: self.may_idle)

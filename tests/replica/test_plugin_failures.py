@@ -1,4 +1,4 @@
-"""What a plugin's code raises is the plugin's failure: undone, answered, and equal on every replica."""
+"""An exception in a plugin rolls back the command and is reported to the caller, identically on every replica."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ class Raise(Command[int], fsm=NAME):
 
 @dataclass(frozen=True, slots=True)
 class Soon(Command[None], fsm=NAME):
-    """Raises in a timer, a second from now."""
+    """Schedules a timer that raises an exception one second later."""
 
     how: str
 
 
 @dataclass(frozen=True, slots=True)
 class Stay(Command[int], fsm=NAME):
-    """Waits; to withdraw it, or to end its session, raises."""
+    """Waits indefinitely. Withdrawing the command or ending its session raises an exception."""
 
     how: str
 
@@ -138,7 +138,7 @@ class Clumsy(FSM, name=NAME, version=1):
 
 
 def below(frames: int, run: Callable[[], T]) -> T:
-    """``run`` with so many more frames above it."""
+    """Call ``run`` with ``frames`` additional frames on the stack."""
     return run() if frames == 0 else below(frames - 1, run)
 
 
@@ -213,20 +213,20 @@ def test_a_query_that_leaves_with_system_exit_does_not_take_the_engine_along() -
 def test_what_a_handler_raised_is_in_the_log_with_its_traceback_once_for_each_place(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """The caller hears the exception's name alone; without more its author could not find the mistake."""
+    """The caller gets only the exception's name, so the plugin's author needs the traceback to find the bug."""
     with MemoryCluster(plugins=[Clumsy]) as cluster:
         for how in EVERYTHING * 2:
             with pytest.raises((CommandFailed, Refused)):
                 cluster.submit(Raise(how))
         assert cluster.submit(Descend(1)) == 1
     told = [record for record in caplog.records if record.name == "tauraft.plugins"]
-    assert len(told) == len(EVERYTHING) - 1  # a refusal is an answer
+    assert len(told) == len(EVERYTHING) - 1  # a refusal is a normal answer, so it is not logged
     assert "somebody else's" in caplog.text
     assert "in _do\n    raise RAISED[how]()" in caplog.text
 
 
 class ClumsyV2(FSM, name=NAME, version=2):
-    """Knows neither ``Soon`` nor ``Raise`` nor ``Stay``."""
+    """A later version that has dropped the commands ``Soon``, ``Raise`` and ``Stay``."""
 
     rows: Table[int, int]
     how: Table[int, str]
@@ -245,7 +245,7 @@ def test_timers_and_waits_of_a_message_that_a_later_version_dropped_are_over() -
         replica.registry.add(ClumsyV2)
         ((_, _, digest),) = [one for one in replica.registry.supported() if one[1] == 2]
         replica.system(Activate(NAME, 2, digest))
-        if not knows_them:  # a process that has version 2 alone
+        if not knows_them:  # simulate a process that has only version 2 installed
             for tag in ("Raise", "Soon", "Stay"):
                 del replica.registry._messages[NAME, tag]
         with pytest.raises(InvalidCommand, match="version 2"):

@@ -1,4 +1,4 @@
-"""A plugin's next version takes over the rows of the one before, or leaves everything as it was."""
+"""A plugin upgrade either takes over the previous version's rows or leaves the state unchanged."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Tally(FSM, name=NAME, version=1):
 
 
 class Forgetful(FSM, name=NAME, version=2):
-    """Has lost a table, and does not say so."""
+    """A version that omits the table ``seen`` without declaring it in ``drops``."""
 
     sums: Table[str, Sum]
     same: Table[str, int]
@@ -60,7 +60,7 @@ class Forgetful(FSM, name=NAME, version=2):
 
 class Wise(FSM, name=NAME, version=2, drops=("seen",)):
     sums: Table[str, SumWithNote]
-    seen: Table[int, str]  # another thing by the same name
+    seen: Table[int, str]  # a new table that reuses the dropped table's name
     same: Table[str, int]
 
     def upgrade(self, from_version: int, context: Context) -> None:
@@ -78,7 +78,7 @@ class Wise(FSM, name=NAME, version=2, drops=("seen",)):
 
 
 class Picky(FSM, name=NAME, version=2):
-    """Breaks on names that it does not know, after it has changed much."""
+    """A version whose upgrade makes several changes and then fails on any name other than "a"."""
 
     sums: Table[str, SumWithNote]
     seen: Table[str, bool]

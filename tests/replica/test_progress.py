@@ -50,7 +50,7 @@ def test_work_without_a_namespace_is_not_logged(caplog: pytest.LogCaptureFixture
 
 @pytest.fixture
 def backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return the backup of a cluster whose data is in the directory ``data`` beside it. Any work counts as long."""
+    """Return a backup of the cluster in the sibling directory ``data``, and make even short work log its progress."""
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setattr("tauraft.replica.progress.QUIET_NS", 0)
     monkeypatch.setattr("tauraft.storage.parquet.ROW_GROUP_ROWS", 5)
@@ -64,7 +64,7 @@ def backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.middle
 def test_a_restore_prints_each_phase_unless_its_output_is_json(backup: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logging.getLogger(), "handlers", [])  # those of pytest
+    monkeypatch.setattr(logging.getLogger(), "handlers", [])  # remove pytest's handlers
 
     def restore(name: str, *options: str) -> str:
         result = CliRunner().invoke(root, [*options, "--data-dir", str(backup.parent / name), "restore", str(backup)])

@@ -1,4 +1,4 @@
-"""How much becomes one log entry."""
+"""Tests how queued proposals are batched into log entries."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def items_of(*messages: object, session: int) -> list[Item]:
 
 
 def take(queue: ProposalQueue, cost_ns: dict[type, int]) -> int:
-    """The next entry, applied in so much time."""
+    """Take the next batch, report it as applied at the given cost per command type, and return its length."""
     messages = [item.message for item in queue.take(0)]
     queue.took(messages, 0, sum(cost_ns[type(message)] for message in messages))
     return len(messages)
@@ -149,7 +149,7 @@ def test_beside_others_a_session_fills_the_log_with_a_few_milliseconds_of_work()
 
 
 def size_beside(session: int) -> int:
-    """How many of another's commands are in an entry, long after they came, when ``session`` writes once more."""
+    """Return the size of a batch taken 10 s after session 1 queued many commands, when ``session`` writes again."""
     queue = queue_of(*[Barrier()] * 5_000)
     take(queue, {Barrier: 20_000})
     for now_ns in (0, 10_000 * MILLISECOND_NS):
@@ -245,7 +245,7 @@ def test_a_session_whose_commands_are_never_all_taken_does_not_keep_others_waiti
 
 
 def test_sessions_that_have_to_wait_for_a_pause_keep_their_turns() -> None:
-    """Beside one whose commands fill entry after entry."""
+    """Meanwhile, another session sends enough commands to fill every entry."""
     queue, now_ns = queue_of(Barrier(), session=5), 0
     take(queue, {Barrier: 20_000})
     waiting = {1: items_of(*[Barrier()] * 5_000, session=1), 2: large_items(8, session=2), 3: large_items(8, session=3)}
@@ -305,7 +305,7 @@ def test_over_a_long_way_a_session_with_thousands_of_commands_gets_its_third_bes
 
 
 def test_what_is_proposed_again_while_it_waits_is_not_there_twice() -> None:
-    """A replica proposes again what had no answer for more than a second: it cannot know that it waits here."""
+    """A replica retries an unanswered proposal after a second, unaware that the first copy is still queued."""
     queue = queue_of(*[Barrier()] * 5_000)
     queue.add(items_of(*[Barrier()] * 5_000, session=1))
     assert len(queue) == 5_000

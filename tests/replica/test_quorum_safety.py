@@ -191,7 +191,7 @@ def test_force_overrides_the_refusal() -> None:
 
 @pytest.mark.parametrize(("dead", "refused"), [(0, 0), (1, 0), (2, 2)])
 def test_two_removals_at_once_are_judged_one_after_the_other(dead: int, refused: int) -> None:
-    """With one of five dead, the first removal leaves three of four, and the second two of three."""
+    """With one of five voters dead, the first removal leaves three of four alive, and the second two of three."""
 
     async def story(world: World) -> None:
         nodes = await started(world)

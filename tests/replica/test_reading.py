@@ -1,4 +1,4 @@
-"""A client whose connection is full of answers: it gets the rest as it reads, and is cut off where it reads nothing."""
+"""Tests backpressure: a slow client gets its answers as it reads, and one that stops reading is disconnected."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tauraft.transport.transport import StreamOverloaded
 
 
 class Narrow:
-    """A stream with room for so many frames."""
+    """A stream whose send buffer holds at most ``room`` frames."""
 
     peer_id = "peer"
     is_local, rank = False, Rank.MEMBER
@@ -69,7 +69,7 @@ def test_what_finds_no_room_is_sent_in_its_order_as_the_client_reads_on() -> Non
 
 
 def test_while_a_full_connection_is_not_read_no_answer_is_made_for_it() -> None:
-    """Else each stream of a client could keep one of the largest."""
+    """Otherwise each of a client's streams could keep a maximum-size answer in memory."""
 
     async def story(nursery: trio.Nursery) -> None:
         stream: Any = Narrow(0)
@@ -91,7 +91,7 @@ def test_while_a_full_connection_is_not_read_no_answer_is_made_for_it() -> None:
 
 
 class Slow(Narrow):
-    """It has been sent a large answer, for which its connection takes half a minute."""
+    """A stream that is busy sending a large answer for its first 30 seconds."""
 
     @property
     def waiting_bytes(self) -> int:
@@ -129,7 +129,7 @@ def test_who_reads_nothing_is_cut_off() -> None:
 
 
 def test_answers_that_are_made_together_travel_together() -> None:
-    """Else what the client waits for, behind the answer to its release, would leave a pass of the loop later."""
+    """Otherwise an answer that follows the answer to a lock release would be sent one loop iteration later."""
 
     async def story(nursery: trio.Nursery) -> None:
         stream: Any = Narrow(5)

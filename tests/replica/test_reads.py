@@ -1,4 +1,4 @@
-"""Reads that wait for their index."""
+"""Tests how linearizable reads request a read index and wait for it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.replica.cluster import ManualClock
 
 
 class Core:
-    """Of Raft only what is asked."""
+    """A fake Raft core with only the parts that ``Reads`` uses."""
 
     def __init__(self) -> None:
         self.leader: Member | None = Member("a", 1)
@@ -56,7 +56,7 @@ def test_those_that_come_together_are_one_question() -> None:
     second = callers.ask()
     callers.answer(second, 8)
     callers.answer(first, 7)
-    callers.answer(first, 9)  # twice
+    callers.answer(first, 9)  # a duplicate answer
     assert callers.told == [("c", 8), ("a", 7), ("b", 7)]
 
 

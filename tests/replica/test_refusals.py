@@ -1,4 +1,4 @@
-"""What the status says of peers with another key."""
+"""Tests how the status reports peers that were refused for having a different cluster key."""
 
 from __future__ import annotations
 

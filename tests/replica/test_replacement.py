@@ -1,4 +1,4 @@
-"""A dead voter's place goes to a learner that has caught up, one at a time (SAFETY 26)."""
+"""Dead voters are replaced, one at a time, by learners that have caught up (SAFETY 26)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The driver and what is around it, at the places where a careless one loses, stops or turns for ever."""
+"""Tests edge cases in which a faulty replica driver would lose data, stop or loop forever."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ A, B, C, D, E = (Member(letter, 1) for letter in "abcde")
 
 
 class SlowClock(ManualClock):
-    """A machine on which everything takes long: each look at this clock finds it 20 ms later."""
+    """A clock that advances by 20 ms each time it is read, to simulate a very slow machine."""
 
     def __init__(self, clock: ManualClock) -> None:
         self.now_ns = clock.now_ns
@@ -38,11 +38,14 @@ def learners(*members: Member) -> MembershipChange:
     return MembershipChange(tuple(Step(StepKind.ADD_LEARNER, member) for member in members))
 
 
-# A snapshot that arrived, and a crash before the log was reset at it (SAFETY 24).
+# A crash after a snapshot has arrived, but before the log is reset to it (SAFETY 24).
 
 
 def crashed_before_the_reset(tail_term: int, tail_to: int) -> Cluster:
-    """b has entries of ``tail_term`` that nobody else has, and a snapshot of a's on its disk that it had not installed yet."""
+    """Return a cluster in which b has stored a's snapshot but has not installed it.
+
+    The log of b holds entries of ``tail_term``, up to index ``tail_to``, that no other member has.
+    """
     cluster = Cluster("abc")
     cluster.nodes["a"].start()
     a = cluster["a"]
@@ -80,7 +83,7 @@ def test_a_log_that_agrees_with_a_snapshot_that_had_arrived_keeps_what_follows()
     assert (raft.log.last_index, raft.log.applied) == (12, 8)
 
 
-# A snapshot that is gone from the leader's disk.
+# A snapshot that has been deleted from the leader's disk.
 
 
 def test_a_snapshot_that_was_reaped_while_it_was_fetched_is_replaced_by_a_newer_one() -> None:
@@ -91,11 +94,11 @@ def test_a_snapshot_that_was_reaped_while_it_was_fetched_is_replaced_by_a_newer_
     cluster.tick(3)
     take_snapshot(leader)
     leader._log.store.compact_prefix(leader.applied_index)
-    cluster.nodes["a"].crash()  # or it would serve c from memory
+    cluster.nodes["a"].crash()  # otherwise a would send c the entries from its cache
     cluster.nodes["a"].start()
     cluster["b"].raft.forget_leader()
     leader = cluster.elect("a")
-    # c is offered the snapshot and asks for it, in vain for a while; meanwhile it goes.
+    # c is offered the snapshot, but its requests are dropped. Meanwhile the leader deletes that snapshot.
     cluster.drops = lambda sender, to, frame: frame[0] == wire.PULL
     cluster.tick(3)
     assert leader.raft.status().progress[C].state is ProgressState.SNAPSHOT
@@ -109,7 +112,7 @@ def test_a_snapshot_that_was_reaped_while_it_was_fetched_is_replaced_by_a_newer_
 
 
 def test_a_replica_that_renews_its_state_applies_nothing_twice() -> None:
-    """It is given the leader's snapshot before it has heard that the last entries in it are committed."""
+    """The replica gets the leader's snapshot before it learns that the snapshot's last entries are committed."""
     cluster = Cluster("abc").start()
     leader, late = cluster.elect("a"), cluster["c"]
     late.applying.renew("tauraft.kv")
@@ -134,7 +137,7 @@ def test_a_replica_that_renews_its_state_applies_nothing_twice() -> None:
 
 
 def test_a_replica_that_was_renewed_sends_others_what_it_was_given() -> None:
-    """Not the snapshot that it had taken before, of the rows that differed."""
+    """The replica must not send its own earlier snapshot, which holds the diverged rows."""
     cluster = Cluster("abc").start()
     leader, renewed = cluster.elect("a"), cluster["c"]
     cluster.tick(2)
@@ -149,7 +152,7 @@ def test_a_replica_that_was_renewed_sends_others_what_it_was_given() -> None:
     assert renewed.raft.log.snapshot_meta() == leader.raft.log.snapshot_meta()
 
 
-# Disks that are not what they were (SAFETY 14).
+# Disks that have lost data or were restored from an old copy (SAFETY 14).
 
 
 def test_a_log_without_its_hard_state_does_not_start_and_says_what_to_do() -> None:
@@ -174,13 +177,13 @@ def test_a_member_on_an_older_copy_of_its_disk_stops_and_says_what_to_do() -> No
         cluster.tick(2)
 
 
-# Upkeep that is refused.
+# Automatic membership changes that Raft refuses.
 
 
 def test_learners_that_catch_up_during_a_transfer_are_promoted_after_it() -> None:
     cluster = Cluster("abc", "de").start()
     leader = cluster.elect("a")
-    # Held back so that nobody is promoted before leadership is being handed over.
+    # Limit the voters, so that no learner is promoted before the leadership transfer begins.
     leader.upkeep._max_voters = 3
     leader.propose_change(learners(D, E))
     cluster.tick(12)
@@ -191,7 +194,7 @@ def test_learners_that_catch_up_during_a_transfer_are_promoted_after_it() -> Non
     assert leader.is_leader
 
 
-# Ticks are time.
+# Ticks and timing.
 
 
 def test_changes_of_membership_let_no_more_ticks_pass_than_time_did() -> None:
@@ -212,7 +215,7 @@ def test_changes_of_membership_let_no_more_ticks_pass_than_time_did() -> None:
 
 
 def test_who_has_much_to_catch_up_with_does_it_in_turns_of_some_milliseconds() -> None:
-    """An engine's loop that stands still for as long as a thousand entries take would miss its heartbeats."""
+    """If the engine's loop blocked while applying the whole backlog, the replica would miss heartbeats."""
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     cluster.tick(2)
@@ -240,7 +243,7 @@ def test_who_has_much_to_catch_up_with_does_it_in_turns_of_some_milliseconds() -
 
 
 def test_what_a_dead_leader_had_sent_does_not_make_it_the_leader_again() -> None:
-    """A follower that is busy catching up learns of the end of the leader's stream before it has looked at all that came by it."""
+    """A busy follower learns that the leader's connection has closed before it has processed all frames from it."""
     cluster = Cluster("abc").start()
     leader, follower = cluster.elect("a"), cluster["b"]
     cluster.clock.now_ns += int(TIMING.heartbeat_s * 1e9)
@@ -252,7 +255,7 @@ def test_what_a_dead_leader_had_sent_does_not_make_it_the_leader_again() -> None
 
 
 def test_where_a_member_is_now_is_told_to_the_transport(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also what is in the log when a replica starts again: else it looks for the others where they were at its last snapshot."""
+    """This includes addresses in the log at a restart. Otherwise the replica would use those from its last snapshot."""
     cluster = Cluster("ab").start()
     cluster.elect("a")
     cluster.tick(2)
@@ -323,7 +326,7 @@ def test_who_is_alone_no_more_ticks_within_a_heartbeat() -> None:
     assert ticks == 1
 
 
-# Frames that no honest replica sends.
+# Frames that no correct replica sends.
 
 
 @pytest.mark.parametrize(
@@ -361,7 +364,7 @@ def test_a_frame_that_no_honest_replica_sends_is_dropped_and_stops_nobody(frame:
     assert leader.is_leader
 
 
-# Who uses a session (SAFETY 34).
+# Who may attach to a session (SAFETY 34).
 
 
 def test_who_may_attach_to_a_session_knows_its_secret_and_is_its_peer() -> None:
@@ -381,7 +384,7 @@ def test_who_may_attach_to_a_session_knows_its_secret_and_is_its_peer() -> None:
 
 
 def test_a_leader_that_leads_again_does_not_take_its_older_entries_for_new_ones() -> None:
-    """Else it takes the way to the others for shorter than it is, and has less under way as long as it leads."""
+    """Otherwise the leader would underestimate the round-trip time, and keep too few entries in flight."""
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     cluster.tick(5)
@@ -417,7 +420,7 @@ def test_a_timer_that_falls_due_behind_an_entry_is_proposed_in_the_turn_that_app
     clock.now_ns += 2_000_000
 
     def moving() -> int:
-        clock.now_ns += 1  # as a real one does within a turn
+        clock.now_ns += 1  # a real clock also advances within a turn
         return clock.now_ns
 
     monkeypatch.setattr(clock, "monotonic_ns", moving)

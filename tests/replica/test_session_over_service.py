@@ -1,4 +1,7 @@
-"""A session and a command service, with an in-memory replica between them, under a mock clock: every link can break anywhere."""
+"""Tests a client session against the command service and an in-memory replica.
+
+The clock is mocked, and the connection can be broken at any message.
+"""
 
 from __future__ import annotations
 
@@ -191,7 +194,7 @@ def test_a_stale_read_shows_at_least_what_its_client_has_seen_elsewhere() -> Non
         async with world() as here:
             assert await here.do(Add("a")) == 1
             assert await ask(here, "stale").value() == 1
-            # Its next replica is behind the one it has read from.
+            # Simulate a move to a replica that lags behind the one that the client last read from.
             here.session.seen_index = here.replica.committed = here.replica.applied_index + 1
             read = ask(here, "stale")
             await trio.sleep(1)
@@ -227,7 +230,10 @@ def test_an_index_that_the_cluster_never_had_is_refused_and_keeps_no_place() -> 
 
 
 def test_messages_are_handled_in_their_order_also_where_one_makes_the_replica_end_a_turn() -> None:
-    """The turn's end handled the rest, and the service, which still counted with it, stopped its node."""
+    """Ending the turn must not handle the remaining messages while the service is still working through them.
+
+    Otherwise the service would fail and stop its node.
+    """
 
     async def story() -> None:
         async with world() as here:
@@ -319,7 +325,7 @@ def test_a_wait_does_not_keep_the_answers_of_what_was_done_beside_it() -> None:
                 added = [here.begin(Add("a"), waits=False) for _ in range(100)]
                 for one in added:
                     await one.value()
-                here.dialer.cut()  # whatever is said again on the next link
+                here.dialer.cut()  # force a reconnect, which resends unanswered commands
             assert here.replica.counts == {"a": 4_000}
             answers = here.replica.sessions[here.session.id].answers
             assert len(answers) < ACKNOWLEDGE_EVERY + 200
@@ -350,7 +356,7 @@ def test_more_than_a_replica_takes_at_once_is_sent_as_there_is_room() -> None:
 
 
 def test_what_had_no_room_is_sent_though_nobody_takes_the_answers_before_it() -> None:
-    """A caller says lazily that it has taken a value: with whatever it asks for next."""
+    """A caller reports that it has received an answer only with its next request, so sending must not wait for that."""
 
     async def story() -> None:
         async with world() as here:
@@ -437,7 +443,7 @@ def test_a_grant_whose_caller_was_cancelled_before_taking_it_is_given_back() -> 
             waiter = here.begin(Take("lock"))
             await waiter.value()
             assert here.replica.held
-            await here.do(Add("a"))  # acknowledges nothing that was not taken
+            await here.do(Add("a"))  # this must not acknowledge the grant, which the caller has not taken
             here.session.abandon(waiter.submission)
             await trio.sleep(1)
             assert not here.replica.held
@@ -510,7 +516,7 @@ def test_a_withdrawal_that_comes_after_a_plain_command_returns_its_value() -> No
             here.replica.lose_proposals = 1000
             result = here.begin(Add("a"), timeout=1)
             await trio.sleep(1.5)
-            # Both are proposed now, the withdrawal alone by this client; the command's copy comes from elsewhere.
+            # The client now retries only the withdrawal. A delayed copy of the command reaches the log first.
             copy = Item(here.session.id, result.submission.sequence, 0, 0, encode_message(Add("a")))
             here.replica.lose_proposals = 0
             here.replica.propose([copy])
@@ -525,7 +531,7 @@ def test_the_session_is_lost_by_the_local_deadline_before_the_cluster_ends_it() 
     async def story() -> None:
         async with world(ttl_s=10) as here:
             await attached(here)
-            await trio.sleep(30)  # renewed all the while
+            await trio.sleep(30)  # keepalives renew the session throughout
             assert here.session.state is State.OPEN
             held = here.begin(Take("lock"))
             await held.value()
@@ -602,7 +608,7 @@ def test_a_process_that_slept_past_its_deadline_refuses_before_it_sends() -> Non
 
 
 def test_a_client_whose_session_cannot_be_opened_yet_is_told_why() -> None:
-    """Its key has a rank that an older member does not know (docs/internals/releases.md)."""
+    """The client's key has a rank that an older member does not know (docs/internals/releases.md)."""
 
     async def story() -> None:
         async with world() as here:
@@ -691,7 +697,7 @@ def test_keepalives_of_one_turn_share_a_command() -> None:
 
 @pytest.mark.parametrize("peer_id", ["", "somebody-else"])
 def test_a_connection_that_uses_a_session_without_attaching_it_is_closed(peer_id: str) -> None:
-    """It needs the secret, and to be the peer that opened it."""
+    """Attaching requires both the session's secret and the peer id that opened the session."""
 
     async def story() -> None:
         async with world() as here:
@@ -774,7 +780,7 @@ def test_a_command_does_not_wait_because_another_session_s_was_refused_in_the_sa
 
 
 class _Older:
-    """A link that the client has left, though not all that it said there has been read yet."""
+    """A connection that the client has abandoned, but from which the service has not yet read all messages."""
 
     def __init__(self, here: World) -> None:
         self.heard: list[ToClient] = []
@@ -787,8 +793,9 @@ class _Older:
 
 
 def test_what_comes_late_over_an_older_link_takes_no_answer_away() -> None:
-    """It says the same command again. When that link ended, nobody was waiting for the answer any more: its caller waited for ever, and held
-    the lock.
+    """A duplicate of a waiting command arrives over an old connection, which then closes.
+
+    The answer must still go to the new connection. Otherwise the caller would wait forever while holding the lock.
     """
 
     async def story() -> None:
@@ -833,7 +840,10 @@ def test_an_older_link_that_attaches_late_does_not_take_the_session_over() -> No
 
 @pytest.mark.parametrize("because", ["a leader came", "there was no answer"])
 def test_who_is_refused_when_it_was_proposed_before_is_told_that_it_may_have_taken_effect(because: str) -> None:
-    """A member of an older release may have joined meanwhile, which cannot read it. The first leader has it in its log."""
+    """The first leader may have the command in its log even though the retry is refused.
+
+    This can happen if a member with an older tauraft version, which cannot read the command, joins in between.
+    """
 
     async def story() -> None:
         async with world() as here:
@@ -856,7 +866,7 @@ def test_who_is_refused_when_it_was_proposed_before_is_told_that_it_may_have_tak
 
 
 def test_a_session_asked_for_again_over_a_newer_link_is_opened_there() -> None:
-    """The end of the older link is noticed later than that: nobody was told that the session is open."""
+    """The old connection closes after the request is repeated on the new one, which must still get the reply."""
 
     async def story() -> None:
         async with world() as here:

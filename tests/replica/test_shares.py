@@ -1,4 +1,4 @@
-"""Places that one may not take from all others."""
+"""Tests ``FairLimit``, which keeps one client from using up a limit that all clients share."""
 
 from __future__ import annotations
 

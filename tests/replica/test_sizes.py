@@ -1,4 +1,8 @@
-"""What is too large is refused to whoever asked for it, and no replica ever meets it again (SAFETY 38); what it means its bytes say (39)."""
+"""Tests size limits and the encoding of commands.
+
+Anything too large is refused to its caller and cannot affect a replica later (SAFETY 38). A command's meaning depends
+only on its encoded bytes (SAFETY 39).
+"""
 
 from __future__ import annotations
 
@@ -36,21 +40,21 @@ SHELF = "test.shelf"
 
 @dataclass(frozen=True, slots=True)
 class Add(Command[int], fsm=SHELF):
-    """Makes the row larger; the answer is its size."""
+    """Appends ``text`` to the row and returns the row's size."""
 
     text: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Take(Command[bytes], fsm=SHELF):
-    """Empties the row, and answers with it ``times`` times over."""
+    """Removes the row and returns its content repeated ``times`` times."""
 
     times: int = 1
 
 
 @dataclass(frozen=True, slots=True)
 class Grumble(Command[None], fsm=SHELF):
-    """Refused with so many characters."""
+    """Is always refused, with an error message of ``size`` characters."""
 
     size: int
 
@@ -151,7 +155,7 @@ def test_a_refusal_of_any_length_reaches_its_caller() -> None:
 
 
 def opened(cluster: Cluster, letter: str) -> tuple[Machine, int]:
-    """The id of a new session."""
+    """Open a session through the given replica. Return that replica's state machine and the session's id."""
     cluster[letter].propose([Item(0, 0, 0, 0, encode_message(Open(b"n", b"", 1 << 60, letter, "host", 1, None)))])
     cluster.tick(2)
     machine = cluster[letter].machine
@@ -171,7 +175,7 @@ def test_a_command_over_the_limit_is_refused_before_the_log() -> None:
 
 
 def test_what_a_follower_has_to_forward_goes_in_frames_that_can_be_sent() -> None:
-    """Fourteen values of 1 MiB at once, from those who are attached to it; then its leader dies before any is in the log."""
+    """The follower's clients submit fourteen values of 1 MiB at once, which is too much for one frame."""
     cluster = Cluster("abc").start()
     cluster.elect("a")
     cluster.tick(2)
@@ -206,7 +210,7 @@ def test_what_a_leader_has_queued_is_forwarded_in_frames_that_can_be_sent_when_i
 
 
 def test_the_leader_runs_the_encoded_command_and_not_the_callers_object() -> None:
-    """Not what its proposer, in the same process, holds for it: that may be another dict tomorrow."""
+    """The caller shares the leader's process, and could change its object after the command has been encoded."""
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     cluster.tick(2)
@@ -231,7 +235,7 @@ def test_an_error_keeps_what_it_brings_along_where_that_fits() -> None:
 
 
 def test_a_watch_of_a_key_that_no_table_can_have_is_refused_to_its_caller() -> None:
-    """Sent, it would end the connection, and be sent again on the next."""
+    """If the request were sent, it would close the connection, and the client would resend it after each reconnect."""
     rows = TableName(SHELF, "rows", str, bytes)
     with pytest.raises(TooLarge):
         watch_request(rows, key="k" * MAX_KEY_BYTES, low=None, high=None, since_revision=None, with_state=False)

@@ -1,4 +1,4 @@
-"""A crash at each step of taking, reaping and installing snapshots: the replica starts again and has what it had (SAFETY 24)."""
+"""A replica recovers its state after a crash at any step of taking, deleting or installing a snapshot (SAFETY 24)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def death_of_the_process(node: Node, random: Random) -> None:
 
 
 def death_and_a_power_cut_later(node: Node, random: Random) -> None:
-    """What the first process had not synced was there for the second one, and is gone for the third."""
+    """Restart the process, then cut the power. The second process sees unsynced data that the third one has lost."""
     node.files.restart_process()
     node.start()
     node.files.reboot()
@@ -142,7 +142,7 @@ def test_a_damaged_snapshot_is_replaced_by_the_previous_snapshot_and_the_log() -
 
 
 def one_behind_a_snapshot() -> dict[str, MemoryFileSystem]:
-    """The disks of three, of which c needs a snapshot."""
+    """Return the disks of three members, where c is so far behind that it needs a snapshot."""
     begun = Cluster("abc").start()
     begun.elect("a")
     begun.drops = away

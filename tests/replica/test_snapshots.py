@@ -1,4 +1,7 @@
-"""Snapshots beside a loop that must keep its beat: read ahead, adopted at once, verified as they are written."""
+"""Tests writing, transferring and loading snapshots without blocking the event loop.
+
+Snapshots are verified as they are written, read in the background, and then swapped in as one step.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +70,7 @@ def test_a_snapshot_read_ahead_is_adopted_at_once(mover: SnapshotMover) -> None:
     meta = trio.run(mover.take, replica.machine, always)
     fresh = Machine(replica.registry)
     trio.run(mover.read_ahead, Machine(replica.registry))
-    mover._read = None  # type: ignore[assignment,method-assign]  # whoever reads now, reads in the loop
+    mover._read = None  # type: ignore[assignment,method-assign]  # any further read would block the loop
     assert mover.restore_newest(fresh, 0) == meta
     assert state(fresh) == state(replica.machine)
     assert fresh.tables.digest() == replica.machine.tables.digest()
@@ -76,7 +79,7 @@ def test_a_snapshot_read_ahead_is_adopted_at_once(mover: SnapshotMover) -> None:
 
 
 def test_large_rows_are_encoded_some_at_a_time(mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two thousand of 1 MiB at once would take ten gigabytes."""
+    """Encoding 2,000 rows of 1 MiB in one batch would need ten gigabytes of memory."""
     replica = filled(10)
     session = replica.open()
     for number in range(20):
@@ -223,7 +226,7 @@ def test_the_digest_is_folded_up_before_the_view_is_taken(
 
 
 def fetched(there: SnapshotMover, here: SnapshotMover, meta: SnapshotMeta, machine: Machine) -> list[InstallSnapshot]:
-    """``here`` gets the snapshot from ``there``, frame by frame; returns what the core was told of."""
+    """Transfer the snapshot from ``there`` to ``here``, and return the messages passed on to the Raft core."""
     told: list[InstallSnapshot] = []
     frames: list[tuple[SnapshotMover, bytes]] = []
     there.send = lambda peer_id, frame, bulk: not frames.append((here, frame))
@@ -263,9 +266,10 @@ def test_a_transfer_goes_on_when_its_snapshot_is_reaped_and_another_member_gets_
 
 
 def pieces_sent(mover: SnapshotMover, piece_s: float, way_s: float, most_s: float, lost: Container[int] = ()) -> int:
-    """How many it takes to fetch a snapshot of 300, over a line that needs so long for each and stands still for 3 s in 20.
+    """Return the number of frames that are sent to transfer a snapshot of 300 chunks.
 
-    ``lost``: the numbers of those that never arrive; the manifest is the first.
+    The simulated link takes ``piece_s`` per frame, has a latency of ``way_s``, and stalls for 3 s in every 20 s. The
+    transfer must finish within ``most_s``. ``lost`` lists the numbers of the frames to drop. Frame 1 is the manifest.
     """
     replica = Harness(KeyValue, Locks)
     replica.open().run(Put("large", Random(1).randbytes(300 * snapshot_transfer.SNAPSHOT_PIECE_BYTES)))
@@ -347,13 +351,13 @@ def test_a_fetched_snapshot_is_read_before_the_core_is_told(mover: SnapshotMover
     waiting: list[Callable[[], Any]] = []
     here.spawn = waiting.append
     told = fetched(mover, here, meta, fresh)
-    assert told == []  # its bytes are here; the rows are read by somebody else
+    assert told == []  # the bytes have arrived, but a background task has yet to read the rows
     trio.run(waiting.pop())
     assert here._ready is not None
     here._read = None  # type: ignore[assignment,method-assign]
     here.restore(meta, fresh)
     assert state(fresh) == state(replica.machine)
-    trio.run(waiting.pop())  # the old rows are taken apart
+    trio.run(waiting.pop())  # this task frees the old rows
 
 
 def test_a_disk_that_is_full_when_a_snapshot_has_arrived_drops_it(

@@ -1,4 +1,4 @@
-"""A plugin that is suspended does nothing and loses nothing: its next version is told what happened meanwhile."""
+"""A suspended plugin runs nothing and loses nothing: its next version is notified of the events that it missed."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ NAME = "test.seat"
 
 @dataclass(frozen=True, slots=True)
 class Sit(Command[int], fsm=NAME):
-    """Waits for the one seat."""
+    """Waits until the only seat is free, and takes it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Note(Command[None], fsm=NAME):
-    """Written down a second later."""
+    """Stores ``text`` one second later, by means of a timer."""
 
     text: str
     is_due: bool = False

@@ -1,4 +1,4 @@
-"""What a read takes for now: the cluster's time of that moment, on every replica, and never one that the state does not agree with."""
+"""A query sees the current cluster time on every replica, and never a time that is inconsistent with the state."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class GoOut(Command[None], fsm=CANDLES):
 
 @dataclass(frozen=True, slots=True)
 class Left(Query[int | None], fsm=CANDLES):
-    """How long it will still burn."""
+    """Returns the time until the candle goes out, or None if it is not burning."""
 
     name: str
 
@@ -55,7 +55,7 @@ class Candles(FSM, name=CANDLES, version=1):
 
 
 def read_now_ns(cluster: Cluster, replica: Replica, seen_now_ns: int = 0) -> int:
-    """A linearizable one."""
+    """Return the cluster time that a linearizable read on ``replica`` sees."""
     found: list[int] = []
     replica.read_index(lambda index: found.append(replica.now_of_reads_ns(seen_now_ns)))
     cluster.pump()

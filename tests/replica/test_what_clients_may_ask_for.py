@@ -1,4 +1,4 @@
-"""What one client may take of a replica, said by the protocol itself: none of it is what this library's client does."""
+"""Tests the limits on one client's use of a replica, with requests that a well-behaved client would not send."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from tests.replica.test_session_over_service import attached, run, world
 
 
 class Heard:
-    """The user of a link, who writes down what it is told."""
+    """A connection's client side that records the messages it receives."""
 
     def __init__(self) -> None:
         self.messages: list[ToClient] = []
@@ -103,7 +103,7 @@ def test_one_peer_leaves_places_for_the_sessions_of_others(monkeypatch: pytest.M
 def test_one_host_leaves_places_for_others_though_each_of_its_clients_is_another_peer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A program that makes a client for each request, and closes none."""
+    """This happens when a program creates a client for each request and never closes any."""
     monkeypatch.setattr(session_runner, "MAX_SESSIONS", 10)
     harness = Harness()
     for number in range(20):
@@ -128,7 +128,7 @@ def test_who_greets_again_and_again_is_cut_off() -> None:
 
 
 class Flood:
-    """A stream by which much comes at once."""
+    """A stream that delivers all its frames in one burst, and then closes."""
 
     peer_id, rank, is_local, has_room, waiting_bytes = "flood", Rank.MEMBER, False, True, 0
 
@@ -171,7 +171,7 @@ def test_others_are_answered_while_much_comes_from_one() -> None:
 
 
 class Patient(Flood):
-    """It stays until it has all answers."""
+    """A ``Flood`` that stays open after its burst, so that it receives all the answers."""
 
     def __init__(self, frames: Sequence[bytes]) -> None:
         super().__init__(frames)
@@ -189,7 +189,7 @@ class Patient(Flood):
 def test_others_have_their_turn_while_one_is_given_large_answers(
     reads_at_once: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Eight clients that asked for 200 MiB each made a leader lose its leadership."""
+    """Otherwise a few clients that each request 200 MiB could block a leader until it loses its leadership."""
     monkeypatch.setattr("tauraft.service.requests.encode_answer", lambda *arguments: bytes(1 << 20))
 
     async def story() -> None:
@@ -214,7 +214,7 @@ def test_others_have_their_turn_while_one_is_given_large_answers(
 
 
 class Greedy(Flood):
-    """A client that sends commands of its session without end, and counts how many were read."""
+    """A client that submits commands endlessly, and counts how many of its frames the service has read."""
 
     def __init__(self) -> None:
         super().__init__(())
@@ -299,7 +299,7 @@ def test_endless_queries_of_one_client_keep_no_other_from_sql_and_end_with_its_l
 def test_a_request_that_fails_again_and_again_is_in_the_log_once(
     what: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A client in a loop would fill the disk with tracebacks."""
+    """Otherwise a client in a retry loop would fill the disk with tracebacks."""
 
     async def story() -> None:
         async with world() as here:

@@ -1,4 +1,4 @@
-"""Messages of the core cross the wire unchanged, and what is no message is refused."""
+"""Raft messages survive encoding and decoding unchanged, and malformed frames are refused."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ EVERY = [
 
 
 def test_every_kind_of_message_is_covered_here() -> None:
-    # By name: a dataclass with slots leaves the class it was made from behind.
+    # Compare names, because a dataclass with slots also leaves its original class in ``__subclasses__()``.
     names = {kind.__name__ for kind in core.Message.__subclasses__()}
     assert {type(message).__name__ for message in EVERY} == names
 

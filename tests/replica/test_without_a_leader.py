@@ -1,4 +1,4 @@
-"""What a client gets, and is told, of a replica that knows no leader, and of a node that does not serve yet."""
+"""Tests what a client is told by a replica that has no leader, and by a node that is not serving yet."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_clients_and_the_log_are_told_why_there_is_no_leader_and_when_there_is_o
                 await query.value()
             replica.unavailable_reason = WAITING.replace(
                 "1", "2"
-            )  # members come and go: clients hear of each, the log of some
+            )  # clients see each new reason, but not all are logged
             await trio.sleep(5)
             assert here.session.why_not_served[1] == replica.unavailable_reason
             replica.leader, replica.unavailable_reason = LeaderInfo("A", ()), ""
@@ -91,7 +91,7 @@ def test_a_node_that_knows_no_leader_because_its_disk_is_full_does_not_say_that_
 
 
 class FromElsewhere:
-    """The stream of a client of another host, which opens a session."""
+    """The stream of a client on another host that tries to open a session."""
 
     peer_id, rank, is_local = "B", Rank.MEMBER, False
 
@@ -125,7 +125,7 @@ def test_a_client_from_elsewhere_is_told_that_the_disk_is_full_however_often_it_
 
 
 class Lacking:
-    """The way to a replica that lacks a plugin, until it is installed."""
+    """A dialer that fails with ``PluginMissing`` until ``is_installed`` is set."""
 
     has_choice = False
 
@@ -168,7 +168,7 @@ def test_a_client_that_comes_while_a_node_waits_to_form_hears_what_for_and_is_no
     namespace._waits_for("1 of 3 expected nodes are running")
 
     async def story() -> None:
-        with trio.fail_after(60):  # whoever goes on waiting comes again
+        with trio.fail_after(60):  # the node ends the connection; a client that keeps waiting reconnects
             await namespace.serve_local(cast(Any, SimpleNamespace(send=sent.append, peer_presence="")))
 
     trio.run(story, clock=trio.testing.MockClock(autojump_threshold=0))
