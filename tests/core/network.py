@@ -1,9 +1,10 @@
-"""A cluster of cores in memory, for tests: replicas with a disk each, and a network that does as it is told.
+"""An in-memory cluster of Raft cores for tests, with simulated disks and a network that the test controls.
 
-``Replica`` carries out Readies as a driver would.  With ``is_writing_at_once`` False its writes queue up until
-``finish_write``, with ``is_applying_at_once`` False what is to be applied until ``apply_one``; ``crash`` forgets them and
-all that was in memory, and a new core starts from the disk.
-``Network`` delivers what replicas sent; ``settle`` turns until nothing moves.
+``Replica`` processes each ``Ready`` as a driver would. If ``is_writing_at_once`` is False, its disk writes queue up
+until ``finish_write`` is called. If ``is_applying_at_once`` is False, committed entries queue up until ``apply_one`` is
+called. ``crash`` discards both queues and all other in-memory state, and starts a new core from the disk.
+
+``Network`` delivers the replicas' messages. ``settle`` runs the replicas until no messages are left.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def voters(names: str, learners: str = "") -> Membership:
 
 
 class Disk:
-    """What survives a crash: the log, the hard state, one snapshot. A ``LogView``."""
+    """The state that survives a crash: the log, the hard state and one snapshot. Implements ``LogView``."""
 
     def __init__(self, membership: Membership, terms: Sequence[Term] = ()) -> None:
         self.snapshot = SnapshotMeta(0, 0, membership)
@@ -100,7 +101,7 @@ class Disk:
             assert self.hard_state.commit <= self.last_index(), "a commit index beyond the log on disk"
 
     def take_snapshot(self, index: Index, membership: Membership, keep: int = 0) -> None:
-        """A snapshot at an applied ``index``; the log before it goes, ``keep`` entries apart."""
+        """Take a snapshot at the applied ``index``, and discard the log up to there except for ``keep`` entries."""
         self.snapshot = SnapshotMeta(index, self.term(index), membership, b"snapshot")
         base = max(self.base[0], index - keep)
         term = self.term(base)
@@ -139,7 +140,7 @@ class Replica:
         self.start()
 
     def turn(self) -> list[Message]:
-        """All that may leave now."""
+        """Process every pending ``Ready``, and return the messages that may be sent now."""
         sent: list[Message] = []
         while self.raft.has_ready():
             ready = self.raft.ready()
@@ -157,14 +158,14 @@ class Replica:
         return sent
 
     def finish_write(self) -> list[Message]:
-        """The oldest Ready under way reaches the disk."""
+        """Write the oldest queued ``Ready`` to disk, and return the messages that had to wait for the write."""
         ready = self.unwritten.popleft()
         self.disk.write(ready)
         self.raft.persisted(ready.number)
         return list(ready.messages_after_persist)
 
     def apply_one(self) -> None:
-        """The oldest entry handed out reaches the state machine."""
+        """Apply the oldest queued committed entry."""
         entry = self.unapplied.popleft()
         assert entry.index == self.raft.log.applied + 1, "applied out of order, or twice"
         assert entry.index <= self.disk.last_index(), "applied before it was on disk"
@@ -184,7 +185,7 @@ class Replica:
 
 
 class Network:
-    """Replicas by name. ``cut`` holds (from, to) pairs that do not hear each other; ``dropped`` judges single messages."""
+    """Connects replicas by name. A message is lost if its (from, to) pair is in ``cut`` or ``drops`` selects it."""
 
     def __init__(
         self, names: str, *, learners: str = "", logs: dict[str, Sequence[Term]] | None = None, **options: Any
@@ -209,7 +210,7 @@ class Network:
         self.cut.clear()
 
     def add(self, name: str, membership: Membership, **options: Any) -> None:
-        """A new member with an empty disk, who learns all else from its leader."""
+        """Start a new replica with an empty log, which it must get from the leader."""
         self.replicas[name] = Replica(member(name), Disk(membership), len(self.replicas) + 1, **options)
 
     def settle(self) -> None:
@@ -235,7 +236,7 @@ class Network:
         return self[name]
 
     def tick(self, count: int = 1, names: str | None = None) -> None:
-        """Everyone's time passes, and what comes of it is delivered."""
+        """Tick the named replicas (by default all) ``count`` times, and deliver the messages after each tick."""
         for _ in range(count):
             for name in names or self.replicas:
                 self.replicas[name].raft.tick()

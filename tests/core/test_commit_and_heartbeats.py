@@ -1,4 +1,4 @@
-"""What a leader commits, by tables of matches and terms; what heartbeats say, and what their answers set going."""
+"""Tests the commit rule for various match indexes and terms, and the effects of heartbeats and their replies."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ A, B, C, D, E = members("abcde")
 
 
 def leader_of(names: str, terms: Sequence[int], term: int) -> Raft:
-    """a leads ``term`` with a log of these terms, and the first entry of its own after them."""
+    """Return a as the leader of ``term``. Its log has entries of ``terms``, followed by its own first entry."""
     one = Replica(A, Disk(voters(names), terms), pre_vote=False, check_quorum=False)
     one.raft.become_follower(term - 1, None)
     one.raft.campaign()
@@ -38,19 +38,19 @@ def leader_of(names: str, terms: Sequence[int], term: int) -> Raft:
 @pytest.mark.parametrize(
     ("terms", "term", "matches", "commit"),
     [
-        # a alone commits by its own disk.
+        # A single voter commits whatever is on its own disk.
         ((1,), 2, (), 2),
-        # Three: the other's match is what counts, if it reaches the leader's own term.
+        # Three voters: the best follower's match index commits, if that entry is from the leader's term.
         ((1, 1), 2, (3, 0), 3),
         ((1, 1), 2, (2, 0), 0),
         ((1, 1), 2, (2, 2), 0),
         ((1, 1), 2, (2, 3), 3),
-        # Five: the third of them.
+        # Five voters: the third-highest match index decides, counting the leader's.
         ((1, 2), 3, (3, 0, 0, 0), 0),
         ((1, 2), 3, (3, 3, 0, 0), 3),
         ((1, 2), 3, (2, 2, 2, 2), 0),
         ((1, 2), 3, (3, 2, 3, 1), 3),
-        # Four: three are needed.
+        # Four voters: three must have the entry.
         ((1,), 2, (2, 0, 0), 0),
         ((1,), 2, (2, 2, 0), 2),
         ((1,), 2, (1, 2, 1), 0),

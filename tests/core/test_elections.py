@@ -1,4 +1,7 @@
-"""Pre-vote, check-quorum, learners and forgetting: elections that disturb nobody (thesis 4.2.3, 6.2, 9.6)."""
+"""Tests pre-vote, check-quorum, learners and forgetting the leader, which prevent disruptive elections.
+
+See the Raft thesis, sections 4.2.3, 6.2 and 9.6.
+"""
 
 from __future__ import annotations
 
@@ -178,7 +181,7 @@ def test_an_incarnation_that_may_not_vote_neither_votes_nor_campaigns() -> None:
 def test_a_late_refusal_of_an_earlier_question_does_not_outweigh_the_vote() -> None:
     one = Replica(A, Disk(voters("abc")))
     one.raft.campaign()
-    one.raft.step(VoteReply(B, A, 0, CLUSTER, False, True))  # said when b still had a leader
+    one.raft.step(VoteReply(B, A, 0, CLUSTER, False, True))  # sent when b still had a leader
     assert one.raft.role is Role.PRE_CANDIDATE
     one.raft.step(VoteReply(B, A, 1, CLUSTER, True, True))
     assert one.raft.role is Role.CANDIDATE
@@ -208,7 +211,7 @@ def test_of_two_candidates_in_turn_the_one_with_less_log_gives_way_and_follows()
     assert network["a"].role is Role.LEADER
     assert network["c"].role is Role.CANDIDATE, "b has voted, and a is out of reach"
     network.heal()
-    # c asks in a newer term, with less log than both: a steps down, nobody votes for c.
+    # c campaigns in a newer term with the shortest log. a steps down, but nobody votes for c.
     network["c"].campaign()
     network.settle()
     assert [network[name].role for name in "abc"] == [Role.FOLLOWER] * 3
@@ -233,7 +236,7 @@ def test_of_two_pre_candidates_in_turn_the_one_with_less_log_raises_no_term() ->
 
 
 def mixed() -> Network:
-    """c has not been restarted with pre-vote yet, and is ahead in term from its time alone."""
+    """Return a cluster in which c runs without pre-vote, and has raised its term while partitioned."""
     network = Network("abc")
     replica = network.replicas["c"]
     replica.options = {**replica.options, "pre_vote": False}
@@ -268,7 +271,7 @@ def test_a_member_ahead_in_term_that_is_restarted_with_pre_vote_is_brought_in() 
     assert len({network[name].term for name in "abc"}) == 1
 
 
-# Writes that end after the term they were for.
+# Disk writes that finish after their term has ended.
 
 
 def test_a_vote_for_oneself_that_reaches_the_disk_after_the_term_has_passed_counts_for_nothing() -> None:
@@ -302,7 +305,7 @@ def test_entries_that_reach_the_disk_after_the_leader_was_deposed_commit_nothing
     assert one.raft.commit == 1
 
 
-# Who disrupts, and who does not.
+# Which members can disrupt a leader.
 
 
 def test_a_candidate_in_a_newer_term_that_a_leader_cannot_ignore_deposes_it_once_and_then_follows() -> None:
@@ -312,7 +315,7 @@ def test_a_candidate_in_a_newer_term_that_a_leader_cannot_ignore_deposes_it_once
     network.settle()
     network["a"].propose(b"x")
     network.settle()
-    # c refuses what is of an older term: a hears of the newer one, and has to be elected in a still newer.
+    # c rejects a's append because its term is older. a learns of the newer term and steps down.
     assert network["a"].role is Role.FOLLOWER
     assert network["a"].term == 4
     network.tick(60)
@@ -321,7 +324,7 @@ def test_a_candidate_in_a_newer_term_that_a_leader_cannot_ignore_deposes_it_once
 
 
 def test_a_snapshot_that_leaves_its_receiver_out_is_taken_and_makes_no_candidate_of_it() -> None:
-    """It may be from before it was added; the log that follows says so."""
+    """The snapshot may predate the receiver's addition to the cluster, which is then in the log after it."""
     one = Replica(member("d"), Disk(voters("abc")))
     meta = SnapshotMeta(5, 1, voters("abc"))
     one.raft.step(InstallSnapshot(A, member("d"), 1, CLUSTER, meta))
@@ -359,7 +362,7 @@ def test_a_majority_that_has_just_started_leaves_a_leader_in_office_that_it_did_
 
 
 def test_while_a_large_message_is_on_its_way_nobody_takes_its_leader_for_dead_and_it_goes_on_leading() -> None:
-    """On a slow connection that takes longer than an election time-out, and heartbeats and replies wait behind it."""
+    """On a slow connection, the message takes longer than an election timeout, and heartbeats queue up behind it."""
     network = Network("abc")
     network.elect("a")
     network.drops = lambda message: isinstance(message, Append | Heartbeat)

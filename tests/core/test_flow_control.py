@@ -1,4 +1,7 @@
-"""How much a leader sends: probing, windows, limits, snapshots (thesis 10.2; the log's back-off of 5.3)."""
+"""Tests a leader's flow control: probing, in-flight windows, size limits and snapshots.
+
+See section 10.2 of the Raft thesis, and section 5.3 of the paper for backing off after a log mismatch.
+"""
 
 from __future__ import annotations
 
@@ -163,7 +166,7 @@ def with_compacted_leader() -> Network:
         network.settle()
     one = network.replicas["a"]
     one.disk.take_snapshot(leader.log.applied, leader.membership)
-    one.crash()  # or it would serve what it still has in memory
+    one.crash()  # otherwise the leader would send the entries from its cache
     network["b"].forget_leader()
     network.elect("a")
     network.heal()
@@ -206,7 +209,7 @@ def test_a_lost_answer_to_a_snapshot_is_made_good_within_an_election_time_out() 
 
 
 def test_a_member_whose_snapshot_arrives_after_the_log_was_compacted_again_gets_a_newer_one() -> None:
-    """It stayed in SNAPSHOT for ever, and was offered again and again what it had."""
+    """Otherwise the member would stay in the SNAPSHOT state forever, and be offered the same snapshot again."""
     network = with_compacted_leader()
     leader, disk = network["a"], network.replicas["a"].disk
     network.drops = lambda message: isinstance(message, AppendReply) and message.ok and message.sender == C

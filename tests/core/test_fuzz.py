@@ -1,19 +1,22 @@
-"""Random runs of a small cluster, seeded: the safety properties of the Raft paper hold whatever happens.
+"""Runs a small cluster through seeded random faults, and checks the safety properties of the Raft paper.
 
-Messages are lost, doubled and overtake each other; disks write late and several Readies at once, and applying lags;
-replicas crash and lose what was not written; snapshots cut the log; voters and learners come and go, one by one and
-through joint memberships; leadership is handed over. A seed also chooses what happens most (``PROFILES``).
+Messages are lost, duplicated and reordered. Disk writes and applying lag behind, with several ``Ready`` batches in
+flight. Replicas crash and lose their unwritten state, and snapshots compact the log. Voters and learners are added and
+removed, singly and through joint consensus, and leadership is transferred. The seed also selects one of ``PROFILES``,
+which sets how often each action occurs.
 
-After each step:
+These properties are checked after each step:
 
-    election safety         at most one leader a term
-    leader completeness     what was ever committed is in every later leader's log
-    durability              what a leader commits is on the disks of a quorum of its membership, and not only on its way
-    state machine safety    nobody applies another entry at an index, nor one twice, out of order, or before its disk has it
-    reads                   none is served from before it was asked
-and now and then log matching (same index and term: same entries up to there), and that no honest disk is taken for a
-restored one.
-Afterwards, once all is well again, the cluster must elect a leader and commit.
+- Election safety: each term has at most one leader.
+- Leader completeness: every committed entry is in the log of every later leader.
+- Durability: an entry that a leader commits is already on the disks of a quorum of its membership.
+- State machine safety: all replicas apply the same entry at an index, once, in order, and only after storing it.
+- Reads: a read sees everything that was committed before it was requested.
+
+Two more are checked periodically. Logs that have the same term at an index are identical up to that index (log
+matching), and no intact disk is mistaken for one that was restored from a backup.
+
+Finally the faults stop, and the cluster must elect a leader and commit an entry.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from tests.core.network import Disk, Replica, member, voters
 
 _NAMES = "abcde"
 
-# How often what happens, of a thousand; what a profile does not name is as in "all".
+# The relative weight of each action. A profile takes the weights that it does not list from "all".
 PROFILES = {
     "all": {
         "deliver": 500, "write": 200, "tick": 120, "propose": 100, "read": 30, "crash": 10, "compact": 10, "report": 10,
@@ -62,7 +65,7 @@ class Chaos:
             "max_uncommitted_bytes": self.random.choice((20, 1 << 20)),
             "max_committed_bytes_per_ready": self.random.choice((1, 1 << 20)),
         }
-        # Some of those that are there are no members yet, or only listen.
+        # Some of the replicas start as non-members or as learners.
         founders = self.random.choice((self.names, self.names, self.names[:3], self.names[:1]))
         learners = self.random.choice(("", self.names[len(founders) :]))
         membership = voters(founders, learners)
@@ -102,7 +105,7 @@ class Chaos:
                 replica.raft.send_withheld()
         self.wire.extend(replica.turn())
 
-    # What may happen to one of them.
+    # The random actions on a replica.
 
     def _deliver(self, name: str, replica: Replica) -> None:
         for _ in range(self.random.randrange(4)):
@@ -111,7 +114,7 @@ class Chaos:
     def _deliver_one(self) -> None:
         if not self.wire:
             return
-        # Mostly in order, sometimes not at all, sometimes twice.
+        # Messages mostly arrive in order, but some are reordered, lost or duplicated.
         position = 0 if self.random.random() < 0.7 else self.random.randrange(len(self.wire))
         message = self.wire.pop(position)
         names = message.sender.peer_id, message.to.peer_id
@@ -153,7 +156,7 @@ class Chaos:
 
     def _compact(self, name: str, replica: Replica) -> None:
         applied = replica.raft.log.applied
-        # Only what is on disk, applied, and not about to be replaced by a snapshot under way.
+        # Compact only entries that are applied and on disk, and only if no queued write could replace them.
         if applied > replica.disk.base[0] and not replica.unwritten:
             replica.disk.take_snapshot(applied, replica.raft.membership, keep=self.random.randrange(3))
 
@@ -189,7 +192,7 @@ class Chaos:
     def _anyone(self) -> Member:
         return member(self.random.choice(self.names))
 
-    # What must hold.
+    # The invariants.
 
     def check(self, name: str) -> None:
         replica = self.replicas[name]
@@ -221,13 +224,13 @@ class Chaos:
             for one in self.replicas.values()
             if one.disk.base[0] >= index or (one.disk.last_index() >= index and one.disk.term(index) == term)
         }
-        # What was committed last may be the change that made the membership what it is.
+        # The newly committed entry may itself have changed the membership, so accept a quorum of either one.
         memberships = self.known_membership[replica.me.peer_id], replica.raft.membership
         assert VoteResult.WON in (joint_vote_result(one, holding) for one in memberships), "committed, not on the disks"
 
     def _check_leader_is_complete(self, replica: Replica) -> None:
         log = replica.raft.log
-        # Others may have deposed it already: then it need not have what they decided.
+        # A deposed leader may lack entries that a later leader has committed.
         if replica.raft.term != max(self.leader_of_term):
             return
         assert log.last_index >= self.decided_last, "a leader lacks what was committed"
@@ -251,7 +254,7 @@ class Chaos:
                     assert all(one[index] == other[index] for index in upto), "logs agree, and not before"
 
     def recover(self) -> None:
-        """All is well: within a bounded time there is a leader, and all of its members have what it committed."""
+        """Stop all faults, and check that a leader soon commits an entry that all its members apply."""
         self.loss = 0.0
         self.isolated = ""
         goal, goal_term = 0, 0

@@ -1,4 +1,7 @@
-"""Disks that are not what they were: hard state lost, an older copy restored (SAFETY 14); and elections that learn of a change (25)."""
+"""Tests disks that lost their hard state or were restored from an old copy (SAFETY 14).
+
+Also tests members that learn of a membership change during an election (SAFETY 25).
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ A, B, C, D, E = members("abcde")
 
 
 def restored(network: Network, name: str, keep: int) -> Network:
-    """``name`` comes back with an older copy of its disk."""
+    """Restart ``name`` from an older copy of its disk, which has only the first ``keep`` entries."""
     disk = network.replicas[name].disk
     del disk.log[keep:]
     disk.hard_state = HardState(disk.hard_state.term, disk.hard_state.vote, min(disk.hard_state.commit, keep))
@@ -76,7 +79,7 @@ def test_an_old_refusal_casts_no_doubt_on_who_has_acknowledged_since() -> None:
         leader.propose(b"x")
         network.settle()
     network.drops = lambda message: False
-    # The second overtakes the first, and is refused; the first is accepted, and its answer is the earlier to arrive.
+    # The second append overtakes the first and is rejected. The first is accepted, and that reply arrives first.
     appends = [message for message in held if message.entries]
     network["b"].step(appends[1])
     refusal = network.replicas["b"].turn()

@@ -1,4 +1,4 @@
-"""What a change makes of a membership: pure values in and out (thesis 4.1, 4.3)."""
+"""Tests the pure function that applies a change to a membership (Raft thesis, sections 4.1 and 4.3)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SIGNS = {"+": StepKind.ADD_VOTER, "~": StepKind.ADD_LEARNER, "-": StepKind.REMO
 
 
 def change(text: str, transition: Transition = Transition.AUTO) -> MembershipChange:
-    """``"+d -a"``"""
+    """Parse a change such as ``"+d -a"``, where ``+`` adds a voter, ``~`` adds a learner and ``-`` removes a member."""
     return MembershipChange(tuple(Step(_SIGNS[one[0]], Member(one[1], 1)) for one in text.split()), transition)
 
 
@@ -37,7 +37,7 @@ def some(names: str) -> frozenset[Member]:
     return frozenset(members(names))
 
 
-# Joint.
+# Joint consensus.
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_a_joint_membership_is_not_left_where_there_is_none() -> None:
         apply_change(voters("abc"), LEAVE)
 
 
-# Simple.
+# Simple changes, which need no joint consensus.
 
 
 @pytest.mark.parametrize(
@@ -117,7 +117,7 @@ def test_a_simple_change_that_is_taken_already_changes_nothing(
         (voters("abc"), "~c +c", voters("abc")),
         (voters("ab", "c"), "+c ~c", voters("ab", "c")),
         (voters("ab", "c"), "-c", voters("ab")),
-        (voters("ab", "c"), "+c ~b", None),  # two voters alter: joint
+        (voters("ab", "c"), "+c ~b", None),  # changing two voters needs joint consensus
     ],
 )
 def test_learners_are_promoted_and_voters_demoted(before: Membership, steps: str, after: Membership | None) -> None:
@@ -162,11 +162,11 @@ def share_a_voter(before: frozenset[Member], after: frozenset[Member]) -> bool:
     )
 
 
-# An update, and nobody.
+# Replacing a member's incarnation, and changes without any steps.
 
 
 def test_another_incarnation_of_a_voter_takes_its_place_through_a_joint_membership() -> None:
-    """The record of a member is its incarnation: nothing else of it is in the membership that could be updated."""
+    """A membership stores only peer ids and incarnations, so a member can be replaced but not updated in place."""
     reborn = Member("b", 2)
     replacing = MembershipChange((Step(StepKind.REMOVE, B), Step(StepKind.ADD_VOTER, reborn)))
     entered = apply_change(voters("abc"), replacing)
@@ -188,7 +188,7 @@ def test_a_joint_change_of_nobody_enters_a_joint_membership_of_the_same_voters()
     assert apply_change(voters("ab"), asked) == joint("ab", "ab", auto_leave=False)
 
 
-# On the wire.
+# Encoding.
 
 
 def test_a_change_is_read_as_it_was_written() -> None:

@@ -1,4 +1,7 @@
-"""Membership changes seen from a running cluster (thesis 4): one at a time, in effect when applied, joint where needed."""
+"""Tests membership changes in a running cluster (Raft thesis, chapter 4).
+
+Changes run one at a time, take effect when they are applied, and use joint consensus where needed.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ def test_a_change_takes_effect_when_it_is_applied_not_when_it_is_appended() -> N
 
 
 def test_that_a_change_is_committed_is_on_disk_before_it_is_applied() -> None:
-    """After a restart nobody may be there to say so: the others were removed by it."""
+    """If the change removed the other members, nobody could tell this member after a restart that it was committed."""
     network = Network("ab")
     index = network.elect("a").change_membership(remove("b"))
     network.settle()
@@ -63,7 +66,7 @@ def test_a_second_change_is_refused_until_the_first_is_applied() -> None:
 
 
 def test_a_new_leader_proposes_no_change_before_its_first_entry_is_applied() -> None:
-    # The bug of 2015: a predecessor's change may be in the log, committed or not.
+    # A previous leader's change may still be uncommitted. This is the membership bug found in Raft in 2015.
     network = Network("abc")
     network.elect("a").propose(b"x")
     network.settle()

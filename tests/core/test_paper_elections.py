@@ -1,4 +1,4 @@
-"""The Raft paper's rules about terms, leaders and votes (sections 5.1, 5.2, 5.4.1), one test a rule."""
+"""Tests the Raft paper's rules for terms, leaders and votes (sections 5.1, 5.2 and 5.4.1), with one test per rule."""
 
 from __future__ import annotations
 

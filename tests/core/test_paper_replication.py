@@ -1,4 +1,4 @@
-"""The Raft paper's rules about the log (sections 5.3 and 5.4.2), one test a rule."""
+"""Tests the Raft paper's rules for the log (sections 5.3 and 5.4.2), with one test per rule."""
 
 from __future__ import annotations
 

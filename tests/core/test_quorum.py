@@ -1,7 +1,8 @@
-"""Quorums against their definition, tried out: every set of up to five voters, every vote, every small match.
+"""Compares the quorum code with brute-force definitions, for up to five voters, all votes and small match indexes.
 
-The definition of *committed*: some majority (of each half) has it all.  Of a vote: *won* if the ayes are a majority whatever
-the others say, *lost* if they cannot become one, else *pending*.  Both by trying all subsets, which the code does not do.
+An index is *committed* if some majority has all entries up to it. A joint membership needs a majority of each half. A
+vote is *won* if the yes votes form a majority, *lost* if they no longer can, and otherwise *pending*. The definitions
+here try every subset of the voters, so they are independent of the code under test.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ def subsets(voters: Sequence[Member]) -> Iterator[tuple[Member, ...]]:
 
 
 def is_quorum(some: Collection[Member], voters: Collection[Member]) -> bool:
-    """More than half. Of nobody, nobody is enough: the half that is not there must not hold up the other."""
+    """Return whether ``some`` is a majority of ``voters``.
+
+    Anything is a majority of no voters, so that an empty half of a joint membership does not block the other half.
+    """
     return not voters or 2 * len(set(some) & set(voters)) > len(voters)
 
 
@@ -67,7 +71,7 @@ def test_a_majority_votes_as_the_definition_says(size: int) -> None:
 
 
 def halves() -> Iterator[tuple[list[Member], list[Member]]]:
-    """Every pair of sets of up to three voters each, that overlap in every way; the old one may be empty."""
+    """Yield incoming and outgoing sets of up to three voters, with various overlaps. The outgoing set may be empty."""
     for incoming in ("a", "ab", "abc"):
         for outgoing in ("", "a", "b", "d", "ab", "ad", "cd", "abc", "abd", "ade", "def"):
             yield members(incoming), members(outgoing)

@@ -1,4 +1,4 @@
-"""Linearizable reads (thesis 6.4) and handing leadership over (3.10)."""
+"""Tests linearizable reads and leadership transfer (Raft thesis, sections 6.4 and 3.10)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A leader sends at once what a majority needs, and withholds it from the others for a while."""
+"""A leader sends new entries at once to enough followers for a majority, and delays them for the other followers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.core.network import Network, member
 
 
 def after_a_write(names: str = "abc", prompt: str = "", learners: str = "") -> Network:
-    """a leads, and the others have answered in their order."""
+    """Return a cluster in which a has committed a write, and the followers have replied in alphabetical order."""
     network = Network(names, learners=learners)
     network.elect("a").withhold_from_all_but(frozenset(prompt))
     network["a"].propose(b"first")

@@ -1,4 +1,4 @@
-"""Several writes under way at once, and entries that are overwritten before they reached the disk."""
+"""Tests several disk writes in flight at once, and entries that are overwritten before they reach the disk."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_a_write_that_was_overwritten_acknowledges_nothing_even_if_the_same_entr
     one.turn()
     one.raft.step(Append(B, A, 3, CLUSTER, 0, 0, (entry(1, 1),), 1))
     one.turn()
-    # Entry 1 of term 1 is written, but the overwriting by term 2 is under way: it will not be there for long.
+    # The first write stores entry 1 of term 1. That is not stable yet, because the next write will overwrite it.
     one.finish_write()
     assert one.raft.log.stable == 0
     assert not one.raft.ready().committed
