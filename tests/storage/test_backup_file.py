@@ -84,7 +84,7 @@ def test_a_backup_that_is_cut_off_or_changed_anywhere_is_refused_and_leaves_noth
                 BackupFile(path).copy_into(store)
             except InvalidArgument:
                 assert not store.list()
-            else:  # padding, or what a tar file says beside the content
+            else:  # the damage hit only padding or tar metadata
                 reader = store.newest()
                 assert reader is not None and reader.read(0, 9_999) == CONTENT
 

@@ -1,4 +1,7 @@
-"""One data directory = one identity = one machine = one holder (SAFETY 7), and refusals that touch nothing."""
+"""A data directory has one identity, belongs to one machine and is locked by one process at a time (SAFETY 7).
+
+A directory that is refused is left unchanged.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,7 @@ def make_foreign_machine(path: Path) -> None:
 def make_damaged_identity(path: Path) -> None:
     locked_with_identity(path)
     whole = bytearray((path / "identity").read_bytes())
-    whole[len(whole) // 2] ^= 1  # one bit, in what says whose machine it is
+    whole[len(whole) // 2] ^= 1  # flip one bit of the machine id
     (path / "identity").write_bytes(whole)
 
 
@@ -140,7 +143,7 @@ def test_the_root_of_a_disk_of_its_own_is_taken_for_a_data_directory(tmp_path: P
     path = tmp_path / "mounted"
     (path / "lost+found").mkdir(parents=True)
     if os.geteuid() == 0:
-        os.chown(path / "lost+found", 65534, 65534)  # as root's is another's to the user of a service
+        os.chown(path / "lost+found", 65534, 65534)  # to a service's user, root's lost+found also has a foreign owner
     prepare(path)
     assert prepare(path).try_lock()
 
@@ -210,7 +213,7 @@ def test_a_forked_child_does_not_inherit_the_directory_lock(tmp_path: Path) -> N
     if child == 0:
         os.close(gone_write)
         os.write(born_write, b"!")
-        os.read(gone_read, 1)  # lives until the parent has looked
+        os.read(gone_read, 1)  # stay alive until the parent has checked the lock
         os._exit(1 if directory.is_locked else 0)
     os.close(gone_read)
     os.read(born_read, 1)
@@ -246,7 +249,7 @@ namespaces = st.text(max_size=80).map(lambda text: f"/raft/{text}")
 
 
 def test_snapshots_are_not_put_where_another_user_was_first(tmp_path: Path) -> None:
-    """In a directory that users share each can foresee the name of another's folder."""
+    """In a shared directory, one user can predict the name of another user's folder and create it first."""
     paths = prepare(tmp_path / "node").namespace("/raft/app")
     shared = tmp_path / "shared"
     shared.mkdir(mode=0o777)

@@ -1,4 +1,4 @@
-"""One conformance test for both file systems, and the ways in which the twin in memory breaks."""
+"""Runs the same conformance tests on the real and in-memory file systems, and tests the latter's simulated faults."""
 
 from __future__ import annotations
 
@@ -234,7 +234,7 @@ def test_a_failed_sync_keeps_the_bytes_readable_and_loses_them() -> None:
     files.fail_syncs(1)
     with pytest.raises(OSError):
         file.sync_data()
-    file.sync_data()  # says all is well
+    file.sync_data()  # the second sync reports success
     assert file.read(0, 3) == b"new"
     files.reboot()
     assert read_whole(files, "/f") == b"old"
@@ -256,7 +256,7 @@ def test_a_full_disk_takes_what_fits_and_says_so() -> None:
 
 
 def test_where_a_file_system_has_no_full_sync_an_ordinary_one_is_made(tmp_path: Path) -> None:
-    """As macOS has it with volumes of a network. Linux refuses every such command with the same error."""
+    """macOS refuses a full sync on network volumes. On Linux, an unknown ``fcntl`` command simulates that error."""
     unknown = 9_999
     with (tmp_path / "f").open("wb") as file:
         sync_fully(file.fileno(), unknown)

@@ -1,4 +1,4 @@
-"""What the first release has written is recognised, and told from damage."""
+"""Files written by the first tauraft release are recognised, and are distinguished from damaged files."""
 
 from __future__ import annotations
 

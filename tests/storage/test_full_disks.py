@@ -1,7 +1,7 @@
-"""A disk that fills up at each step of each change of the log (SAFETY 32).
+"""Fills the disk at each step of each kind of log change (SAFETY 32).
 
-Also where writing over what is there takes space. Whatever part of the change is on the disk: nothing that was or is acknowledged is lost
-or hidden, whether there is space again, the power goes, or both.
+The simulated disk needs space even to overwrite data, like a copy-on-write file system. However much of the change
+reached the disk, no acknowledged data may be lost or hidden after space is freed, the power fails, or both.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def open_log(files: MemoryFileSystem, *, must_exist: bool = True) -> SegmentLog:
 
 
 def a_full_disk(change: Step) -> Iterator[tuple[str, MemoryFileSystem, SegmentLog, Model]]:
-    """The log after a change that found no space, for each operation at which that can be."""
+    """Run ``change`` with the disk filling up at each of its operations in turn, and yield each resulting state."""
     for operation in range(100):
         for written in (0, 60, 700, 1 << 20):
             files, model = MemoryFileSystem(), Model()
@@ -90,7 +90,7 @@ def test_what_finds_no_space_is_done_again_when_there_is_some(name: str) -> None
 
 @pytest.mark.parametrize("name", CHANGES)
 def test_what_is_written_after_it_is_not_hidden(name: str) -> None:
-    """A smaller write may find space on the full disk, and others come first when there is some again."""
+    """The next write may differ from the failed one, and a smaller write may even fit on the full disk."""
     for where, files, log, model in a_full_disk(CHANGES[name]):
         if files.operations % 2:
             files.make_room()
@@ -101,7 +101,7 @@ def test_what_is_written_after_it_is_not_hidden(name: str) -> None:
                 files.make_room()
                 step(log)
             step(model)
-            for seed in range(4):  # which may also bring back what was removed
+            for seed in range(4):  # a power cut may also bring back deleted files
                 disk = files.copy()
                 disk.reboot(Random(seed))
                 assert_reopens_as(disk, [model], f"{where}, seed {seed}")
@@ -109,14 +109,14 @@ def test_what_is_written_after_it_is_not_hidden(name: str) -> None:
 
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_power_cut_under_the_next_write_is_not_taken_for_damage(name: str) -> None:
-    """Of what the full disk had taken something may still be there, where the next write would have been."""
+    """Bytes from the write that failed on the full disk may remain where the next write would have gone."""
     change = CHANGES[name]
     for where, files, log, model in a_full_disk(change):
         files.make_room()
         attempted, following = model.copy(), model.copy()
         change(attempted)
         following.append(make_entries(4, 4, term=3, size=600))
-        files.lose_power_after(1)  # the write is done, its sync is not
+        files.lose_power_after(1)  # power fails between the write and its sync
         with suppress(PowerLost):
             log.append(make_entries(4, 4, term=3, size=600))
         for seed in range(4):
@@ -142,7 +142,7 @@ def test_a_crash_of_a_full_machine_loses_nothing_acknowledged(name: str) -> None
 
 
 def test_without_descriptors_the_log_waits_as_on_a_full_disk(tmp_path: Path) -> None:
-    """They may be the application's: its node must not stop for that."""
+    """The application may have used up the file descriptors, and that must not stop its node."""
     log = SegmentLog(str(tmp_path), segment_bytes=2048, first_segment_bytes=2048, must_exist=False)
     log.open()
     refused = list[str]()

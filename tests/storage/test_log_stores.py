@@ -1,4 +1,4 @@
-"""Every log store passes the one suite, and those on ``FileSystem`` survive a power cut at every operation."""
+"""Every log store passes the conformance suite, and those built on ``FileSystem`` survive a power cut at any step."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tauraft.testing.log_store_suite import CHECKS, Home, Place, check_log_store
 
 
 def small_log(directory: str, files: FileSystem | None = None) -> SegmentLog:
-    """Small enough to go on to a new segment, and to read from disk, every few entries."""
+    """Return a log so small that it starts a new segment, and misses its cache, every few entries."""
     return SegmentLog(directory, files=files, segment_bytes=2048, first_segment_bytes=512, cache_bytes=600)
 
 

@@ -1,4 +1,4 @@
-"""A data directory opens again when its machine gets another id, and is refused where it is a copy (SAFETY 7)."""
+"""A data directory still opens after its machine's id changes, but a copy of it is refused (SAFETY 7)."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_each_image_of_a_container_may_have_another_id(
 ) -> None:
     for machine_id in ids:
         run_node(tmp_path / "node", machine_id)
-        if boots:  # the volume goes from host to host
+        if boots:  # the volume moves to another host
             reboot(monkeypatch)
     assert prepare(tmp_path / "node", ids[-1]).read_identity() == b"key"
 
@@ -94,7 +94,7 @@ def test_a_directory_of_a_release_without_the_record_opens_in_the_next_image(
 
 
 def test_an_id_that_lasts_for_one_boot_is_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where /etc cannot be written, systemd mounts an id of this boot over the file."""
+    """If /etc is read-only, systemd mounts a temporary machine id over the file, and that id changes at each boot."""
     (tmp_path / "of-this-boot").write_text("1" * 32)
     monkeypatch.setattr(data_dir, "_ID_OF_THIS_BOOT", str(tmp_path / "of-this-boot"))
     monkeypatch.setattr(data_dir, "_MACHINE_ID_FILES", (str(tmp_path / "of-this-boot"),))
@@ -110,7 +110,7 @@ def test_an_id_that_lasts_for_one_boot_is_none(tmp_path: Path, monkeypatch: pyte
         (".dockerenv", "/ / rw shared:1 - ext4", False),  # a virtual machine that was made from an image
         ("run/.containerenv", "/ / rw shared:1 - fuse-overlayfs", True),
         ("", "/ / rw - overlay", True),
-        ("run/systemd", "/ / rw - overlay", False),  # a machine whose disk is kept as it was installed
+        ("run/systemd", "/ / rw - overlay", False),  # a real machine with an immutable root file system
     ],
 )
 def test_a_container_is_known_by_its_engine_or_its_root(tmp_path: Path, mark: str, mount: str, is_one: bool) -> None:

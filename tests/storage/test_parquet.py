@@ -1,4 +1,4 @@
-"""Rows survive the way through Parquet, in order and byte for byte, and any tool can read them."""
+"""Rows survive a round trip through Parquet, in order and byte for byte, and other tools can read the files."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_large_rows_are_written_and_read_some_at_a_time(tmp_path: Path) -> None:
         writer = TableWriter(lambda data: pieces.append(file.write(data)))
         for number in range(20):
             writer.add([("large", b"%d" % number, randbytes(MIB))])
-            assert sum(pieces) > (number + 1) * MIB - most  # no more than that is kept back
+            assert sum(pieces) > (number + 1) * MIB - most  # the writer buffers at most ``most`` bytes
         writer.finish()
     assert sum(pieces) > 20 * MIB and max(pieces) <= most
     sizes = [sum(len(value) for _, _, value in chunk) for chunk in read(path)]

@@ -1,4 +1,7 @@
-"""Where a volume, a user, a mask or a limit gives a node other rights than it needs, they are put right, or the error says what to do."""
+"""Tests problems caused by volume mounts, file owners, umasks and resource limits.
+
+The node either corrects the permissions or raises an error that says what to do.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ from tests.storage.test_data_dir import prepare
 
 
 def mount_for_a_group(volume: Path) -> None:
-    """What kubelet does for ``fsGroup`` at each mount."""
+    """Give the group access to all files, as the kubelet does for ``fsGroup`` at each mount."""
     for path in (volume, *volume.rglob("*")):
         if not path.is_symlink():
             path.chmod(path.stat().st_mode | (0o2770 if path.is_dir() else 0o660))
@@ -46,7 +49,7 @@ def test_what_a_mount_opens_for_a_group_is_closed_again(tmp_path: Path) -> None:
         assert not open_to_others(tmp_path / "node") and not open_to_others(tmp_path / "state")
         assert stat.S_IMODE(os.stat(snapshots).st_mode) == 0o700
         mount_for_a_group(tmp_path)
-        assert len(LocalHostDiscoverer(peers).look()) == 1  # also if it is mounted once more while a node runs
+        assert len(LocalHostDiscoverer(peers).look()) == 1  # discovery survives a remount while a node runs
     assert len(keys) == 1
 
 
@@ -83,7 +86,7 @@ def test_no_mask_opens_what_is_made(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory to another user")
 def test_in_a_volume_of_another_user_a_directory_in_it_is_named(tmp_path: Path) -> None:
-    """As with the arbitrary user ids of OpenShift: the volume is root's, and open for the pod's group."""
+    """This happens with OpenShift's arbitrary user ids: root owns the volume, and the pod's group may write to it."""
     (tmp_path / "volume").mkdir()
     os.chown(tmp_path / "volume", 65534, 65534)
     with pytest.raises(
@@ -125,8 +128,8 @@ def test_nobody_is_told_to_remove_what_cannot_be_opened_now(tmp_path: Path, monk
             prepare(tmp_path / "node")
         patched.setattr(data_dir, "_MACHINE_ID_FILES", (str(tmp_path / "state/key"),))
         with pytest.raises(DataDirectoryError, match="cannot be used now"):
-            read_machine_id()  # and not "it has none", which would bind the identity to no machine
+            read_machine_id()  # must not report "no id", which would bind the identity to no machine
     with monkeypatch.context() as patched:
         patched.setattr(Path, "read_text", refuse)
         with pytest.raises(OSError, match="Too many"):
-            processes.process_start(os.getpid())  # and not "it has ended"
+            processes.process_start(os.getpid())  # must not report that the process has exited

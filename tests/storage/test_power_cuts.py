@@ -1,8 +1,8 @@
-"""A power cut at each step of each change of the log, with all that a disk may have kept of what was not synced.
+"""Cuts the power at each step of each kind of log change, and tries every combination of surviving unsynced data.
 
-Of every sector at stake the disk has the old content, the new one, or the beginning of the new one and the rest of the old
-(SAFETY 45). What was acknowledged is there, what was not is there as a whole or not at all, and the log never takes such a
-tear for damage: the member votes at once.
+Each unsynced sector ends up with its old content, its new content, or the start of the new and the rest of the old
+(SAFETY 45). Acknowledged changes must survive, and an unacknowledged change must be complete or absent. The log must
+never mistake a torn write for corruption, so that the member can vote immediately.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def open_log(files: MemoryFileSystem) -> SegmentLog:
 
 
 def a_log(sizes: tuple[int, ...]) -> tuple[MemoryFileSystem, Model]:
-    """One on a disk that was synced; an entry of each size."""
+    """Return a synced disk whose log has one entry of each size, and the model of that log."""
     files, model = MemoryFileSystem(), Model()
     files.make_directory("/log")
     files.sync_directory("/")
@@ -40,7 +40,7 @@ def a_log(sizes: tuple[int, ...]) -> tuple[MemoryFileSystem, Model]:
 
 
 def zeros(first: int, last: int, size: int) -> list[Entry]:
-    """Content that a sector which was never written has as well."""
+    """Return entries of zero bytes, which look like sectors that were never written."""
     return [Entry(index, 2, EntryKind.BATCH, bytes(size)) for index in range(first, last + 1)]
 
 
@@ -49,7 +49,7 @@ CHANGES: dict[str, tuple[tuple[int, ...], Step]] = {
     "an append over sectors": ((100,), lambda log: log.append(make_entries(2, 2, term=2, size=1_200))),
     "an append of zeros": ((100,), lambda log: log.append(zeros(2, 3, 600), HardState(2, BOB, 1))),
     "an append that replaces": ((100, 20, 20), lambda log: log.append(make_entries(2, 2, term=2, size=500))),
-    "a vote": ((330,), lambda log: log.save_hard_state(HardState(3, BOB, 1))),  # its header lies in two sectors
+    "a vote": ((330,), lambda log: log.save_hard_state(HardState(3, BOB, 1))),  # this frame's header spans two sectors
     "a new segment": ((800, 700), lambda log: log.append(zeros(3, 3, 900), HardState(2, BOB, 1))),
     "a new segment that replaces": ((800, 700), lambda log: log.append(make_entries(2, 3, term=2, size=600))),
     "a compaction": ((800, 700, 800), lambda log: log.compact_prefix(3)),
@@ -58,7 +58,7 @@ CHANGES: dict[str, tuple[tuple[int, ...], Step]] = {
 
 
 def cuts(files: MemoryFileSystem, change: Step) -> Iterator[tuple[int, MemoryFileSystem]]:
-    """The disk after the power went in place of each of the change's operations, and after the change."""
+    """Yield the disk after a power cut at each operation of ``change``, and finally after the complete change."""
     operation = 0
     while True:
         disk = files.copy()
@@ -76,7 +76,7 @@ def cuts(files: MemoryFileSystem, change: Step) -> Iterator[tuple[int, MemoryFil
 
 
 def outcomes(disk: MemoryFileSystem, halves: Sequence[int]) -> Iterator[MemoryFileSystem]:
-    """All that the disk may have kept, with and without the names."""
+    """Yield each state that the disk could have after a power cut, with and without unsynced directory entries."""
     at_stake = disk.unsynced_sectors()
     for has_names in (False, True):
         for sizes in product((0, *halves, SECTOR_BYTES), repeat=len(at_stake)):
@@ -95,7 +95,7 @@ def assert_holds(disk: MemoryFileSystem, acknowledged: Model, attempted: Model, 
     assert not recovered.is_tail_suspect, where
     found = [model for model in (attempted, acknowledged) if model.describes(log, recovered)]
     assert found, (where, recovered)
-    # What was found counts, and goes on: the next write and the next power cut find it again.
+    # The recovered state must be durable and usable: it survives another write and another power cut.
     model = found[0].copy()
     for target in (log, model):
         target.append(make_entries(model.last_index + 1, model.last_index + 1, term=9), HardState(9, None, 0))

@@ -1,4 +1,4 @@
-"""What the kernel says of the processes that use a data directory."""
+"""Tests presence locks, by which the kernel reports whether the processes that use a data directory are alive."""
 
 from __future__ import annotations
 

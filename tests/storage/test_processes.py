@@ -1,4 +1,4 @@
-"""A pid that was read from a file says nothing by itself: in another container it is another process, or none."""
+"""A pid from a file cannot be trusted on its own: in another container it means a different process, or none."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_only_the_process_that_has_the_lock_is_taken_for_the_holder(
     assert locks(os.getpid(), lock) and not locks(os.getppid(), lock)
     monkeypatch.setattr("tauraft.storage.data_dir.is_stopped", lambda pid: True)
     assert f"process {os.getpid()}" in why_holder_is_away(str(tmp_path))
-    (tmp_path / "lock").write_text(f"{os.getppid()}\n")  # as a holder in another container wrote it
+    (tmp_path / "lock").write_text(f"{os.getppid()}\n")  # as if a process in another container had written its pid
     assert why_holder_is_away(str(tmp_path)) == ""
     directory.close()
     with open(lock) as other:

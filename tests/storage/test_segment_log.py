@@ -1,6 +1,6 @@
-"""What is particular to segments:
+"""Tests behaviour that is specific to the segment log.
 
-torn tails and flipped bits (SAFETY 23), full and failing disks (SAFETY 32), the bytes.
+This includes torn tails and flipped bits (SAFETY 23), full and failing disks (SAFETY 32), and the on-disk format.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def open_log(files: FileSystem, **options: int | bool) -> tuple[SegmentLog, Reco
 
 
 def small_log() -> tuple[MemoryFileSystem, list[Model], list[int]]:
-    """A log in one segment; what it held after each change, and how many bytes it took."""
+    """Write a log of one segment. Return its disk, and the log's model and size in bytes after each change."""
     files = MemoryFileSystem()
     log, _ = open_log(files, first_segment_bytes=2048)
     model = Model()
@@ -107,7 +107,7 @@ def test_any_flipped_byte_is_found_or_made_harmless(mask: int) -> None:
     for offset in range(sizes[-1]):
         copy = copy_of(files, content)
         copy.flip(FIRST, offset, mask)
-        if offset % SECTOR_BYTES == SECTOR_BYTES - 1:  # a sector's mark
+        if offset % SECTOR_BYTES == SECTOR_BYTES - 1:  # the marker byte at the end of a sector
             log, recovered = open_log(copy)
             outcomes["harmless"] += 1
             assert models[-1].describes(log, recovered)
@@ -149,8 +149,8 @@ def test_a_suspect_tail_stays_suspect_until_it_is_confirmed() -> None:
 
 
 def test_a_damaged_segment_is_suspected_at_each_start_until_that_is_written_down() -> None:
-    """It held one write, which may have been acknowledged, and nothing else says so."""
-    for offset in range(0, 75, 5):  # in its first record
+    """The segment's only write may have been acknowledged, and the damaged segment is the only evidence of it."""
+    for offset in range(0, 75, 5):  # offsets within the segment's first record
         files = MemoryFileSystem()
         log, _ = open_log(files, segment_bytes=2048, first_segment_bytes=2048)
         for index in range(1, 5):
@@ -170,7 +170,7 @@ def test_a_damaged_segment_is_suspected_at_each_start_until_that_is_written_down
 
 
 def test_a_reset_does_not_clear_a_suspicion() -> None:
-    """Entries of before the reset may be what was lost: a vote was given with them."""
+    """The lost entries may predate the reset, and the member may have voted on the basis of them."""
     files, _, sizes = small_log()
     files.flip(FIRST, sizes[-1] - 300)
     log, _ = open_log(files)
@@ -212,7 +212,7 @@ def test_any_flipped_byte_of_a_sealed_segment_is_found_when_opening() -> None:
         except LogCorrupt:
             pass
         else:
-            harmless += 1  # the index frame, and zeros behind it
+            harmless += 1  # the byte is in the index frame or in the zeros after it
             assert model.describes(log, recovered)
             assert not recovered.is_tail_suspect
             log.close()
@@ -350,10 +350,10 @@ def test_a_full_disk_refuses_and_works_again_when_there_is_space() -> None:
 
 
 def test_a_write_cut_short_by_a_full_disk_is_never_written_over() -> None:
-    """Where space is taken at the write (copy-on-write file systems), the file ends behind what was written.
+    """On a copy-on-write file system, a full disk can leave a partial write at the end of the file.
 
-    What it left would look like damage under a write that a power cut tears: the log goes on in a new segment, which
-    takes space.
+    If a power cut tore a later write to the same place, the leftover bytes would look like corruption. The log
+    therefore continues in a new segment, even though that needs more space.
     """
     files = MemoryFileSystem()
     log, _ = open_log(files, first_segment_bytes=4096, segment_bytes=4096)
@@ -398,7 +398,7 @@ def test_a_failed_sync_is_final() -> None:
 
 class _FailingWrites(MemoryFileSystem):
     is_failing = False
-    fails_after = -1  # so many writes
+    fails_after = -1  # the number of writes that succeed before one fails
 
     def write_inode(self, inode: _MemoryInode, offset: int, data: bytes, path: str) -> None:
         self.fails_after -= 1
@@ -408,7 +408,10 @@ class _FailingWrites(MemoryFileSystem):
 
 
 def interrupted_log(size: int, dies_after: int | None) -> MemoryFileSystem:
-    """One entry is safe; the next, of ``size`` bytes, meets a failing sync or (``dies_after``) its process's end."""
+    """Return a disk with one durable entry, on which appending a second entry of ``size`` bytes was interrupted.
+
+    The process dies after ``dies_after`` file operations. If that is None, the sync fails instead.
+    """
     files = MemoryFileSystem()
     log, _ = open_log(files, first_segment_bytes=2048)
     log.append(make_entries(1, 1), HardState(1, ALICE, 0))
@@ -426,7 +429,7 @@ def interrupted_log(size: int, dies_after: int | None) -> MemoryFileSystem:
 @pytest.mark.parametrize("size", [10, 1_950])  # the larger one starts a new segment
 @pytest.mark.parametrize("dies_after", [None, *range(12)])
 def test_what_open_finds_is_durable_although_it_was_never_synced(size: int, dies_after: int | None) -> None:
-    """It comes from the page cache; the restarted replica tells its leader that it has it; then the power goes."""
+    """A restarted replica may read an entry from the page cache and acknowledge it just before the power fails."""
     files = interrupted_log(size, dies_after)
     found = open_log(files)[1].last_index
     files.reboot()
@@ -456,7 +459,7 @@ def test_a_failed_write_is_final() -> None:
 
 
 def test_a_failed_write_is_final_whatever_was_written() -> None:
-    """Records, zeros for the next segment, the index of a full one."""
+    """The failing write may be a record, the preallocation of the next segment, or the index of a full segment."""
     for writes in range(30):
         files = _FailingWrites()
         log, _ = open_log(files, segment_bytes=1024, first_segment_bytes=1024)
@@ -508,7 +511,7 @@ def test_a_failed_sync_of_the_segment_being_prepared_is_final_too() -> None:
 
 
 def test_the_bytes_are_those_of_format_2() -> None:
-    """A change of these bytes is a new format: it needs a new number and a way from the old one."""
+    """Changing these bytes creates a new format, which needs a new format number and a migration from the old one."""
     files = MemoryFileSystem()
     log, _ = open_log(files)
     log.append(make_entries(1, 2), HardState(1, ALICE, 0))
@@ -525,7 +528,7 @@ def test_the_bytes_are_those_of_format_2() -> None:
 def test_another_format_is_refused_by_name() -> None:
     files, _, _ = small_log()
     content = read_whole(files, FIRST)
-    # The format is the first element of the first frame's msgpack array; the CRCs have to be made anew.
+    # The format number is the first element of the first frame's msgpack array. Changing it needs new CRCs.
     first = decode_frame(content, 0, 1, 0)
     assert first is not None
     payload = content[HEADER_BYTES : first.payload_end]

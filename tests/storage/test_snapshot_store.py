@@ -1,4 +1,4 @@
-"""Snapshots appear whole or not at all, prove their content, and come over the wire in any order."""
+"""Snapshots are stored atomically, are verified by digests, and can be received in chunks in any order."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ def test_a_damaged_snapshot_is_skipped_with_a_warning_and_left_there(
 
 
 def test_a_snapshot_that_this_node_did_not_write_is_not_read(caplog: pytest.LogCaptureFixture) -> None:
-    """Whoever may write to the directory can make every digest anew."""
+    """Digests are not enough, because anybody who can write to the directory can recompute them."""
     files = MemoryFileSystem()
     open_store(files)
     ours = SnapshotStore("/snapshots", files=files, secret=b"of this node")
@@ -194,7 +194,7 @@ def test_half_written_ones_are_swept_whoever_wrote_them() -> None:
 
 def test_a_power_cut_at_any_operation_leaves_all_or_nothing() -> None:
     def life(files: MemoryFileSystem) -> int:
-        """How many snapshots were acknowledged."""
+        """Write snapshots until the power fails, and return how many were completed."""
         done = 0
         try:
             store = open_store(files)
@@ -236,7 +236,7 @@ def test_chunks_come_in_any_order_and_more_than_once(seed: int) -> None:
         receiver.write(offset, reader.read(offset, length))
         with pytest.raises(ValueError, match="outside"):
             receiver.write(size, b"x")
-    while receiver.missing():  # resumed: it says what it lacks
+    while receiver.missing():  # resume the transfer with the missing ranges
         start, end = receiver.missing()[0]
         receiver.write(start, reader.read(start, min(end - start, 100)))
     assert receiver.commit() == reader.manifest

@@ -1,4 +1,4 @@
-"""Errors that say "try again" are no damage: once there are descriptors and memory again, all goes on (SAFETY 32)."""
+"""Transient errors are not corruption: storage recovers once descriptors and memory are available (SAFETY 32)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ KIND = next(iter(EntryKind))
 
 
 class Exhausted(RealFileSystem):
-    """Opens nothing while ``refusal`` is set."""
+    """A file system that fails to open files and sync directories while ``refusal`` holds an errno."""
 
     refusal: int | None = None
 

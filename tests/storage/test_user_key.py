@@ -1,4 +1,4 @@
-"""The key that the nodes of one user on one host share without being told to."""
+"""Tests the default cluster key, which all nodes of one user on one host share automatically."""
 
 from __future__ import annotations
 
