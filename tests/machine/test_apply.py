@@ -1,4 +1,4 @@
-"""What entries mean, seen from the log: exactly once, withdrawals, timers, and what no plugin or client can do to a replica."""
+"""Tests applying log entries: exactly-once commands, withdrawals, timers, and faulty plugins and clients."""
 
 from __future__ import annotations
 
@@ -31,19 +31,19 @@ DESK = "test.desk"
 
 @dataclass(frozen=True, slots=True)
 class Note(Command[int], fsm=DESK):
-    """Writes a line down; the answer is the revision."""
+    """Stores a line of text and returns the revision."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Take(Command[int], fsm=DESK):
-    """Waits for the desk; the answer is the revision of the grant."""
+    """Waits until the desk is free, takes it, and returns the revision of the grant."""
 
 
 @dataclass(frozen=True, slots=True)
 class Leave(Command[None], fsm=DESK):
-    """Gives the desk to the next, with an answer of the kind given."""
+    """Passes the desk to the next waiter. ``answer`` selects the kind of answer that the waiter gets."""
 
     answer: str = "good"
 
@@ -55,7 +55,7 @@ class Fail(Command[int], fsm=DESK):
 
 @dataclass(frozen=True, slots=True)
 class Later(Command[None], fsm=DESK):
-    """Runs ``how`` as a timer after ``seconds``, ``times`` times over."""
+    """Schedules ``times`` timers, each of which runs the command named by ``how`` after ``seconds``."""
 
     seconds: int
     how: str
@@ -64,7 +64,7 @@ class Later(Command[None], fsm=DESK):
 
 @dataclass(frozen=True, slots=True)
 class OnWall(Command[None], fsm=DESK):
-    """A note when the wall clock reaches ``at_ns``."""
+    """Schedules a ``Note`` for when the wall clock reaches ``at_ns``."""
 
     at_ns: int
 
@@ -165,7 +165,7 @@ def desk() -> Harness:
 def again(
     desk: Harness, session: SessionOf, reply: Reply[Any], *, acked_below: int = 0, message: Any = None
 ) -> Outcome | None:
-    """A second copy of a command arrives in the log; what it is answered with."""
+    """Apply a duplicate of an earlier command, and return its outcome, if any."""
     payload = desk.registry.encode(message or reply.message)
     item = Item(session.id, reply.sequence, acked_below, 0, payload, None)
     machine = desk.machine
@@ -442,7 +442,7 @@ def test_when_a_session_ends_its_waits_and_untaken_grants_are_given_back(desk: H
 
 
 def test_a_command_that_may_wait_is_refused_in_a_transaction_also_where_it_would_not(desk: Harness) -> None:
-    # A grant inside a transaction could not be withdrawn by a caller who never learned of it.
+    # If the caller never got the answer, a grant inside a transaction could not be withdrawn.
     alice, bob = desk.open(), desk.open()
     reply = alice.run(Transaction((encode_message(Note("a")), encode_message(Take()))))
     with pytest.raises(InvalidCommand):
@@ -451,7 +451,7 @@ def test_a_command_that_may_wait_is_refused_in_a_transaction_also_where_it_would
     assert bob.run(Take()).value
 
 
-# ---- what no plugin and no client can do to a replica ----
+# ---- faulty plugins and clients cannot harm a replica ----
 
 
 def test_an_answer_of_a_wrong_type_to_a_waiting_caller_fails_the_command_that_gave_it(desk: Harness) -> None:
@@ -554,7 +554,7 @@ def test_a_renewal_at_the_deadline_is_too_late_also_behind_more_timers_than_an_e
 
 
 def test_what_only_renews_sessions_and_moves_their_timers_is_told_from_what_somebody_waits_for(desk: Harness) -> None:
-    """The first goes to followers with the next heartbeat, and lets an idle leader go on beating slowly."""
+    """Entries that only renew sessions can wait for the next heartbeat, so an idle leader can keep its slow rate."""
     alice = desk.open(ttl_s=10)
     assert not desk.machine.only_renewed, "a session was opened"
     desk.now_ns += 5 * SECOND_NS
@@ -600,7 +600,7 @@ def test_now_never_goes_back_whatever_an_entry_says(desk: Harness) -> None:
     assert desk.machine.now_ns == now
 
 
-# ---- reads, and what decides results ----
+# ---- the applied index, and the plugin data that determines results (``decided_by``) ----
 
 
 def test_the_applied_index_advances_only_after_the_whole_entry(desk: Harness) -> None:
@@ -660,7 +660,7 @@ def test_a_wall_clock_set_back_is_on_record_and_fires_every_timer_on_it(desk: Ha
 
 
 def test_as_many_peers_use_a_join_token_as_may_however_close_together(desk: Harness) -> None:
-    """The leader has checked each of them before any was applied."""
+    """The leader may have admitted all the peers before any of their uses of the token was applied."""
     end_s = desk.wall_ns // SECOND_NS + 600
     tokens = desk.machine.system.tokens
     for peer_id in ("a", "b", "a", "c"):

@@ -1,4 +1,4 @@
-"""The memory of what changed lately. Covers: SAFETY 30, DESIGN "A bounded in-memory change log"."""
+"""Tests the bounded in-memory log of recent row changes. Covers: SAFETY 30."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Detached sessions, request ids and shared waits, in each order that the log can give them (SAFETY 49 to 51)."""
+"""Tests detached sessions, request ids and shared waits, in each possible log order (SAFETY 49 to 51)."""
 
 from __future__ import annotations
 

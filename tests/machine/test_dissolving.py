@@ -1,4 +1,4 @@
-"""When a cluster's log lets it dissolve into another one, and that a chain of such clusters always ends. Covers: SAFETY 9."""
+"""Tests when a cluster may dissolve into another one, and that such clusters never form a cycle. Covers: SAFETY 9."""
 
 from __future__ import annotations
 
@@ -57,12 +57,12 @@ def test_people_decide_about_one_with_data_and_the_newest_decision_counts() -> N
 
 
 class Clusters:
-    """Some clusters of one name. What is sent to a log arrives late, twice or not at all."""
+    """Several clusters with the same namespace. Commands sent to them may be delayed, duplicated or lost."""
 
     def __init__(self, random: Random) -> None:
         self.random = random
         self.logs = {bytes([number]) * 16: Harness(KeyValue) for number in range(random.randint(2, 4))}
-        self.was_pristine = dict.fromkeys(self.logs, True)  # as others last heard
+        self.was_pristine = dict.fromkeys(self.logs, True)  # each cluster's state as the others last saw it
         self.sent: list[tuple[bytes, Command[None]]] = []
 
     def newest(self, cluster: bytes) -> Decision:
@@ -82,7 +82,7 @@ class Clusters:
             self.send(own, Dissolve(other, ()))
 
     def heal(self, keep: bytes, drop: bytes) -> Iterator[None]:
-        """As ``replica.healing`` does it; the others go on at each ``yield``, and it may never be continued."""
+        """Follow the steps of ``administration.healing``. At each ``yield``, others may act or the heal may stop."""
         number = self.newest(drop).number + 1
         yield
         if self.logs[keep].machine.ending is not None:

@@ -13,9 +13,9 @@ HOUR_NS = 3_600 * SECOND_NS
 
 @pytest.mark.parametrize("seed", range(20))
 def test_any_sequence_of_restores_continues_above_all_that_was_issued(seed):
-    """Each restore takes any earlier backup to a host that knows nothing else, and whose clock is a little off."""
+    """Each restore loads a random earlier backup on a fresh host whose clock is slightly wrong."""
     random, now_ns = Random(seed), NOW_NS
-    revision = random.choice([0, 3 << 40])  # an older release may have restored it before
+    revision = random.choice([0, 3 << 40])  # an older tauraft version may have restored this cluster before
     backups = [(revision, now_ns)]
     for _ in range(50):
         seconds = random.choice([5, 600, 86_400 * 400])

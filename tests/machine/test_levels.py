@@ -1,4 +1,4 @@
-"""What entries mean has a number that members raise together, and plugins that are not needed any more can go. Covers: SAFETY 27."""
+"""Tests the cluster level, which versions the meaning of log entries, and retiring plugins. Covers: SAFETY 27."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Level(Command[int], fsm="test.level"):
 
 
 class Turns(FSM, name=NAME, version=3):
-    """The first one that takes a turn has it; the others wait."""
+    """The first caller to take a name gets it, and later callers wait."""
 
     turns: Table[str, int]
 

@@ -302,8 +302,9 @@ def test_below_level_3_the_class_is_found_by_its_code_and_the_text_is_kept(case:
 
 @pytest.mark.parametrize("case", RAISED)
 def test_released_clients_see_the_same_error_at_level_3(case: str) -> None:
-    *head, attributes = msgpack.unpackb(stored(case, 3), strict_map_key=True, max_ext_len=0)  # as they unpack it
-    del attributes[".details"]  # they read only the attributes that the class lists
+    # Unpack it as released clients do.
+    *head, attributes = msgpack.unpackb(stored(case, 3), strict_map_key=True, max_ext_len=0)
+    del attributes[".details"]  # released clients read only the attributes that the class lists
     assert [*head, attributes] == msgpack.unpackb(stored(case, 2))
 
 

@@ -1,4 +1,4 @@
-"""At the quota, commands that add to the state are refused, and everything that is needed to get out again works."""
+"""At the quota, commands that grow the state are refused, but everything needed to free space still works."""
 
 from __future__ import annotations
 
@@ -156,7 +156,7 @@ def test_the_refusal_has_the_form_that_every_release_decodes_as_refused() -> Non
 def test_reads_deletes_and_updates_of_the_same_size_go_on_above_the_quota() -> None:
     replica, session = filled()
     replica.system(SetQuota(KIB, False))
-    for _ in range(300):  # the revision and the version come to need more bytes
+    for _ in range(300):  # enough updates that the revision and the version need more bytes
         assert not is_refused(session, Put("4000/0", b"x" * 4_000))
     assert is_refused(session, Put("4000/0", bytes(4_100)))
     assert not is_refused(session, Put("4000/0", b"less")) and not is_refused(session, Delete("4000/1"))

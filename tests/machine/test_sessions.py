@@ -1,4 +1,4 @@
-"""What a session keeps of its answers while its client acknowledges them."""
+"""Tests which answers a session keeps as its client acknowledges them."""
 
 from __future__ import annotations
 

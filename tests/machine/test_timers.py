@@ -1,4 +1,4 @@
-"""What one plugin's timers may do to those of others."""
+"""One plugin's timers must not starve the timers of other plugins."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ NAME = "acme.polls"
 
 @dataclass(frozen=True, slots=True)
 class Poll(Command[None], fsm=NAME):
-    """Runs again at ``at_ns``, for ever."""
+    """Reschedules itself for ``at_ns`` (or for now, if that is 0) each time it runs."""
 
     at_ns: int
 
@@ -39,7 +39,7 @@ class Polls(FSM, name=NAME):
 
 @pytest.mark.parametrize("at_ns", [-1, 0, 1])
 def test_a_timer_that_is_always_due_leaves_their_turn_to_others(at_ns: int) -> None:
-    """It took every place in each entry: no key, lock or session ended any more, and an entry was due at once after each."""
+    """If that timer used every timer slot in each entry, keys, locks and sessions would never expire."""
     with MemoryCluster(plugins=[Polls]) as cluster:
         cluster.kv.put("k", b"v", ttl=5)
         cluster.submit(Poll(at_ns))
@@ -50,7 +50,7 @@ def test_a_timer_that_is_always_due_leaves_their_turn_to_others(at_ns: int) -> N
 
 @dataclass(frozen=True, slots=True)
 class Begin(Command[None], fsm=NAME):
-    """``count`` timers, each of which runs every ``every_ns``."""
+    """Starts ``count`` timers, each of which runs every ``every_ns``."""
 
     count: int
     every_ns: int
@@ -77,7 +77,7 @@ class Ticks(FSM, name=NAME):
 
 @pytest.mark.middle
 def test_a_plugin_whose_timers_are_due_faster_than_they_can_run_is_suspended(caplog: pytest.LogCaptureFixture) -> None:
-    """No deadline of others would come any more."""
+    """Otherwise the backlog would keep other plugins' deadlines from ever being reached."""
     with Cluster("/raft/ticks", storage="memory", discovery=[], force_bootstrap=True, plugins=[Ticks]) as cluster:
         cluster.submit(Begin(2_000, 1_000_000))
         cluster.kv.put("k", b"v")
@@ -89,7 +89,7 @@ def test_a_plugin_whose_timers_are_due_faster_than_they_can_run_is_suspended(cap
 
 @dataclass(frozen=True, slots=True)
 class Remind(Command[int], fsm="acme.notes"):
-    """``count`` notes that end almost at once. The answer: how many have ended."""
+    """Schedules ``count`` timers that are due almost immediately. Returns how many timers have fired so far."""
 
     count: int
 
@@ -117,7 +117,7 @@ class Notes(FSM, name="acme.notes"):
 
 @pytest.mark.middle
 def test_callers_who_schedule_more_than_can_run_wait_and_their_plugin_goes_on() -> None:
-    """It was suspended: as by a program that puts keys with a short ttl as fast as it can."""
+    """Otherwise a program that puts keys with a short TTL as fast as it can would get the plugin suspended."""
     with Cluster("/raft/notes", storage="memory", discovery=[], force_bootstrap=True, plugins=[Notes]) as cluster:
         begun, ends_at = 0, time.monotonic() + (MAX_BACKLOG_NS + 2 * CLOSES_AFTER_NS) / SECOND_NS
         while time.monotonic() < ends_at:
@@ -129,7 +129,7 @@ def test_callers_who_schedule_more_than_can_run_wait_and_their_plugin_goes_on() 
 
 @dataclass(frozen=True, slots=True)
 class Ring(Command[None], fsm="acme.bells"):
-    """Schedules ``count`` bells at one moment, one of which is this one."""
+    """Schedules ``count`` bells for ``at_ns``. With a ``count`` of 0, the command is itself a bell and rings."""
 
     at_ns: int
     count: int = 0
@@ -148,7 +148,7 @@ class Bells(FSM, name="acme.bells"):
 
 
 def ring_a_crowd(level: int, count: int, first_ns: int = 0) -> tuple[Harness, int]:
-    """All at the moment that is returned."""
+    """Schedule ``count`` bells for the same time, and return the replica and that time."""
     replica = Harness(Bells, level=level)
     at_ns = replica.now_ns + SECOND_NS
     replica.open().run(Ring(at_ns, count))
@@ -156,7 +156,7 @@ def ring_a_crowd(level: int, count: int, first_ns: int = 0) -> tuple[Harness, in
 
 
 def test_few_are_due_at_any_stamp_of_a_leader_however_many_have_one_deadline() -> None:
-    """One entry fired them all, or all commands waited until several had: keepalives too, so that others lost their locks."""
+    """Firing all timers at once would delay other commands, including keepalives, so clients could lose their locks."""
     replica, at_ns = ring_a_crowd(levels.SPREADS_TIMERS, 20 * AT_ONCE + 1)
     later_ns, wall_ns = at_ns + 5 * SECOND_NS, replica.wall_ns
     for _ in range(21):
