@@ -45,7 +45,7 @@ class Store:
 
 
 class Replica:
-    """Accepts everybody, as a leader does."""
+    """A fake replica that accepts every join request, as a leader does."""
 
     def __init__(self, genesis: Genesis) -> None:
         self.genesis = genesis
@@ -61,7 +61,7 @@ class Replica:
 
 
 class Leaderless(Replica):
-    """Has no leader yet, so it can let nobody in."""
+    """A fake replica that has no leader yet, so it cannot accept join requests."""
 
     async def join(self, request: messages.JoinRequest) -> messages.NotLeader:  # type: ignore[override]
         return messages.NotLeader(None)
@@ -85,7 +85,7 @@ class World:
         discoverer: type[StaticDiscoverer] = StaticDiscoverer,
         has_other_key: bool = False,
     ) -> None:
-        """``seeds``: peers, or addresses without a peer id."""
+        """Run one node until it is cancelled. Each of ``seeds`` is a peer's name, or an address without a peer id."""
         await anyio.sleep(after_s)
         started = trio.current_time()
         if has_other_key:
@@ -139,7 +139,10 @@ def test_nodes_that_know_one_another_end_in_one_cluster(count: int, gap_s: float
 
 @pytest.mark.parametrize("count", [3, 5])
 def test_nodes_that_hear_of_one_another_end_in_one_cluster(count: int) -> None:
-    """Each is given the one before it, the first nobody: the others are known by hearsay."""
+    """Each node has only the previous node as a seed, and the first has none.
+
+    They learn of the rest from each other.
+    """
 
     async def story() -> None:
         world = World(count)
@@ -160,7 +163,7 @@ def test_nodes_that_hear_of_one_another_end_in_one_cluster(count: int) -> None:
 
 
 class SeesThemRun(StaticDiscoverer):
-    """As the one of this host does of processes that are stopped, or have too little processor to answer."""
+    """Reports every peer as running, as local discovery does for a process that is paused or starved of CPU."""
 
     def look(self) -> list[Found]:
         return [Found(found.peer_id, found.addresses, is_running=True) for found in super().look()]
@@ -230,11 +233,11 @@ def test_nodes_with_and_without_expect_form_one_cluster(expects: tuple[int | Non
 
 
 def test_the_voters_of_a_genesis_are_told_by_one_that_finds_it_chosen_and_is_none_of_them() -> None:
-    """b and c had accepted it, a being away; then all stopped before b, its one voter, knew that it was chosen."""
+    """b and c accepted the genesis while a was offline. All stopped before b, its only voter, knew it was chosen."""
 
     async def story() -> None:
         world = World(3)
-        incarnation = 4  # as the world counts: three disks are there
+        incarnation = 4  # ``World.node`` uses the number of stores plus one
         chosen = Genesis(bytes(16), NAMESPACE, (Voter("b", incarnation),), "b")
         ballot = Ballot(1, "b")
         for name in ("a", "b", "c"):
@@ -254,7 +257,7 @@ def test_the_voters_of_a_genesis_are_told_by_one_that_finds_it_chosen_and_is_non
 
 
 def test_a_founder_takes_the_genesis_from_another_though_nobody_leads_yet() -> None:
-    """Three voters were chosen and one has started: two are needed before anybody can lead and let others join."""
+    """Two of the three chosen voters must start before there can be a leader that accepts join requests."""
 
     async def story() -> None:
         world = World(3, replica=Leaderless)
@@ -274,7 +277,7 @@ def test_a_founder_takes_the_genesis_from_another_though_nobody_leads_yet() -> N
 
 
 def form(world: World, *nodes: Callable[[], Awaitable[None]], patience_s: float = 60) -> None:
-    """Until all have formed, or that time is over."""
+    """Run the nodes until all have joined a cluster, or until ``patience_s`` has passed."""
 
     async def story() -> None:
         with anyio.move_on_after(patience_s):
@@ -291,7 +294,7 @@ def form(world: World, *nodes: Callable[[], Awaitable[None]], patience_s: float 
 @pytest.mark.parametrize("expect", [None, 3])
 @pytest.mark.parametrize("gap_s", [0.0, 1.0])
 def test_nodes_that_know_addresses_alone_end_in_one_cluster(expect: int | None, gap_s: float) -> None:
-    """The same list everywhere: a node finds itself in it, and one where nobody is."""
+    """All nodes get the same list, which includes their own address and one address at which nobody listens."""
     world = World(3)
     addresses = ["/memory/a", "/memory/b", "/memory/c", "/memory/gone"]
     options = Options(expect=expect)
@@ -345,7 +348,7 @@ def test_nobody_at_the_named_addresses_is_waited_for_as_long_as_the_window() -> 
 
 @pytest.mark.parametrize("expect", [None, 2])
 def test_an_address_at_which_somebody_has_another_key_keeps_nobody_from_forming(expect: int | None) -> None:
-    """A host was given the address of one that is gone."""
+    """This happens when the address of a retired host is reassigned to a host of another cluster."""
     world = World()
     addresses = ["/memory/a", "/memory/b", "/memory/x"]
     form(
@@ -376,7 +379,7 @@ def test_who_finds_only_others_with_another_key_is_told_so_when_its_window_is_ov
 
 @pytest.mark.parametrize("before_s", [pytest.param(0.0, marks=pytest.mark.middle), 20.0])
 def test_who_names_thousands_of_peers_keeps_nobody_from_joining(before_s: float) -> None:
-    """Before the cluster is there, and after."""
+    """The peer sends its lists either before or after the cluster has formed."""
     world = World()
     kept: list[int] = []
 
@@ -408,7 +411,7 @@ def test_who_names_thousands_of_peers_keeps_nobody_from_joining(before_s: float)
 
 
 class Witness(Store):
-    """A disk that knows of all others: of one ballot there is one genesis, or two could be chosen."""
+    """A store that checks that all nodes accept the same genesis for a ballot. Otherwise two could be chosen."""
 
     accepted: dict[Ballot, Genesis]
 
@@ -421,14 +424,14 @@ class Witness(Store):
 
 @pytest.mark.parametrize("seed", range(10, 20))
 def test_restarts_and_a_node_too_many_never_put_two_geneses_to_one_ballot(seed: int) -> None:
-    """Three of ``expect=3`` crash at any moment, and a fourth comes and goes: for who meets it, that is one too many."""
+    """Three nodes with ``expect=3`` crash at random, while a surplus fourth node keeps starting and stopping."""
     world, random, accepted = World(seed), Random(seed), dict[Ballot, Genesis]()
     for name in "abcd":
         store = world.stores[name] = Witness()
         store.accepted = accepted
 
     async def node(name: str, seeds: list[str], is_at_peace: Callable[[], bool]) -> None:
-        """Started again and again, as a supervisor does."""
+        """Keep restarting the node, as a supervisor does."""
         while name != "d" or not is_at_peace():
             with anyio.move_on_after(random.uniform(0.05, 1.0) if not is_at_peace() else 1000):
                 try:
@@ -453,7 +456,7 @@ def test_restarts_and_a_node_too_many_never_put_two_geneses_to_one_ballot(seed: 
 
 
 def test_who_answers_in_the_name_of_another_is_not_heard() -> None:
-    """By such an answer a member could be made to leave its cluster."""
+    """A forged answer could otherwise make a member leave its cluster."""
     heard: list[messages.PeerReport | None] = []
     names = iter(("b", "liar"))
 

@@ -61,10 +61,10 @@ def test_one_genesis_is_chosen_despite_lost_messages_duplicates_and_crashes(seed
             continue
         position = random.randrange(len(queue))
         kind, number, name = queue[position]
-        if random.random() > 0.1:  # else it is delivered, and comes again
+        if random.random() > 0.1:  # otherwise the message stays queued, and becomes a duplicate
             queue.pop(position)
         if random.random() < 0.15:
-            continue  # lost
+            continue  # the message is lost
         proposer, acceptor = proposers[number], Acceptor(decode_acceptor(disk[name]))
         if kind == "prepare":
             answer = acceptor.prepare(proposer.ballot)

@@ -24,10 +24,10 @@ def test_who_dissolves(own: Side, other: Side, outcome: Outcome) -> None:
 
 
 def test_two_never_dissolve_into_each_other_even_if_each_knows_an_earlier_state_of_the_other() -> None:
-    """A cluster that somebody has written to by then does not dissolve: that is checked again when it would."""
+    """Each cluster knows its own current state, because it checks again for writes just before it dissolves."""
     for low_is, low_was, high_is, high_was in product((False, True), repeat=4):
         if low_is > low_was or high_is > high_was:
-            continue  # data do not vanish
+            continue  # a cluster with data cannot become pristine again
         low = meet(Side(LOW, low_is), Side(HIGH, high_was))
         high = meet(Side(HIGH, high_is), Side(LOW, low_was))
         assert not (low is high is Outcome.DISSOLVE)
