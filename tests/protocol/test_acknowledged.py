@@ -1,4 +1,4 @@
-"""The set of what a session is done with: it only grows, whatever the order in which it is told."""
+"""A session's set of acknowledged sequence numbers only grows, in whatever order the acknowledgements arrive."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_a_session_stores_exactly_the_answers_that_are_not_acknowledged(
     for sequence in range(1, 40):
         session.answer(sequence, StoredAnswer(AnswerKind.VALUE, b"x", b"", sequence, None))
     for below, kept in messages:
-        for step in range(2):  # The second message only moves the floor, as it does behind a long wait.
+        for step in range(2):  # The second acknowledgement only raises ``below``, as happens during a long wait.
             session.acknowledge(below + step, sorted(kept))
             expected = {sequence for sequence in range(1, 40) if sequence not in session.acknowledged}
             assert set(session.answers) == expected and session.kept_bytes == len(expected)

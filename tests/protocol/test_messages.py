@@ -1,4 +1,4 @@
-"""The bytes between client and replica: fixed for good, and strict about what is let in."""
+"""The encoding of messages between client and replica never changes, and malformed frames are refused."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from hypothesis import given, strategies as st
 from tauraft import limits, protocol as protocol
 from tauraft.protocol import AnswerKind, MalformedFrame, MemberAddress, WatchStart
 
-# One whole frame of revision 9: the row k, new.
+# A complete frame in which revision 9 creates the row k.
 RECORDS = protocol.encode_records([(False, True, 9, 5, 7, [[b"k", None, b"n"]])])
-# Written down once, never changed: a release that cannot read these cannot talk to its neighbours.
+# Never change these bytes: a tauraft version that cannot read them cannot talk to adjacent versions.
 GOLDEN: list[tuple[Any, str]] = [
     (protocol.Hello(1, "web", "host2", 812), "950101a3776562a5686f737432cd032c"),
     (protocol.Open(b"n", b"h", 10**10), "9402c4016ec40168cf00000002540be400"),
@@ -108,9 +108,9 @@ def test_limits_are_checked_before_anything_is_built() -> None:
     with pytest.raises(MalformedFrame, match="over the limit"):
         protocol.decode_to_replica(b"\x00" * (limits.MAX_FRAME_BYTES + 1))
     with pytest.raises(MalformedFrame):
-        protocol.decode_to_replica(b"\xdd\xff\xff\xff\xff")  # an array said to have 4 billion items
+        protocol.decode_to_replica(b"\xdd\xff\xff\xff\xff")  # an array that claims 4 billion items
     with pytest.raises(MalformedFrame):
-        protocol.decode_to_replica(b"\x91" * 100_000)  # nested without end
+        protocol.decode_to_replica(b"\x91" * 100_000)  # very deeply nested arrays
     deep: Any = 1
     for _ in range(protocol.MAX_ARGUMENT_DEPTH):
         deep = [deep]
