@@ -216,8 +216,8 @@ class QuotaExceeded(_Coded):
     """The command would make the cluster's state larger than its quota, ``quota_bytes``. Reads and deletes still work.
 
     A command is refused if it adds more than it frees. This applies to new keys, znodes, queue items and counters, and
-    to larger values. It also applies to redriving or rescheduling queue items, and to triggering a cron job by hand. A
-    counter at 0 is not stored, so changing it counts as creating it.
+    to values that grow by more than a few bytes. It also applies to redriving or rescheduling queue items, and to
+    triggering a cron job by hand. A counter at 0 is not stored, so changing it counts as creating it.
 
     Locks, semaphores, leases, elections, groups, partitions, cron jobs, waits at barriers and console sign-ins keep
     working, because they may use a reserve of space above the quota. Workers can still claim, acknowledge, reject,

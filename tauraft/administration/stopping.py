@@ -187,7 +187,8 @@ class Stopping:
     async def _tell(self, member: Member, arguments: dict[str, Any]) -> bool | None:
         """Ask a member to add or release a stop reservation.
 
-        Return False if the member does not support reservations, and None if it did not answer.
+        Return None if the member did not answer. Return False if it is not working or does not support reservations.
+        It then has no reservation, so later checks judge it by its health alone.
         """
         if member == self._replica.me:
             await self.reservation(arguments)

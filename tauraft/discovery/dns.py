@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 log = get_logger("tauraft.discovery")
 
 # A name server may return cached answers of this age (30 s in Kubernetes). A new node may therefore stay unknown for a
-# long time, so formation must wait for the whole bootstrap window.
+# long time, so formation waits this long, or for ``bootstrap_timeout`` if that is shorter.
 CACHED_S: Final = 30.0
 # The timeouts of an SRV query: for one name server, and for all of them together. resolv.conf lists up to three
 # servers, and the first may be down.

@@ -501,8 +501,6 @@ class Namespace:
         if death is None:
             return
         text = death.describe("an earlier process died", self.options.namespace, self.node.data_dir)
-        # After the first recorded crash, log the handler's name and call it once more. After the second, stop with an
-        # error instead. The start after that tries the handler again, in case the operator has fixed the cause.
         if death.deaths >= 2:
             marker.acknowledge()
             raise Shutdown(text)

@@ -32,7 +32,7 @@ REPEAT_TICKS: Final = 10  # ticks before a proposal is retried
 FIRST_ACTIVATION_TICKS: Final = 50  # how long a new cluster waits for a founder that has not announced its plugins
 SETTLE_TICKS: Final = 10  # how long a new leader of an existing cluster delays commands while a plugin is activated
 STOPPED_ANNOUNCEMENT_TICKS: Final = 600  # how often a replica that has stopped applying repeats its announcement
-RUNG_SIZES: Final = (1, 3, 5)  # voters grow 1 -> 3 -> 5, each in one joint change (docs/internals/forming.md)
+RUNG_SIZES: Final = (1, 3, 5)  # voters grow 1 -> 3 -> 5, each in one joint change
 STOPPED_NS: Final = 5 * SECOND_NS  # if this process was paused for this long, it restarts timing the members' silence
 
 
@@ -368,7 +368,7 @@ class Upkeep:
     def _promotion(self, membership: Membership, caught_up: list[Member]) -> DueChange | None:
         """Return a change that promotes caught-up learners to reach the next odd number of voters, if there are enough.
 
-        See docs/internals/forming.md.
+        An even number of voters would need a larger majority without tolerating more failures.
         """
         voters = len(membership.voters)
         for size in RUNG_SIZES:

@@ -17,7 +17,8 @@ cannot reconstruct a state from before it.
 
 Upgrading or retiring a plugin also limits ``as_of``, because that plugin's older rows no longer fit its tables. The
 history file marks that point with a ``RESHAPED`` line. Below cluster level 3, some members may be unable to read such a
-line, so the recorder leaves a gap instead, which affects all plugins.
+line, so the recorder leaves a gap instead, which affects all plugins. A history that is kept only in memory is dropped
+for all plugins at any level.
 
 No failure here may stop the replica (SAFETY 24), because the entry that caused it would be replayed at each start. If
 writing the history fails, the node logs a warning and tries again later, leaving a gap. If loading DuckDB fails, the
