@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import importlib
 import json
 import subprocess
@@ -151,9 +152,16 @@ def test_the_new_release_passes_its_own_tests(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+def without_layout(source: str) -> tuple[set[str], list[str]]:
+    """Return a module's imports and its other statements. The example is reformatted, which also sorts its imports."""
+    statements = ast.parse(source).body
+    imports = [one for one in statements if isinstance(one, ast.Import | ast.ImportFrom)]
+    return {ast.unparse(one) for one in imports}, [ast.unparse(one) for one in statements if one not in imports]
+
+
 def test_the_old_release_is_what_new_plugin_writes(tmp_path: Path) -> None:
-    """Compares only the files under ``src``. Whitespace and order are ignored, because the example is reformatted."""
+    """Compares only the files under ``src``."""
     for path, text in rendered(names_of("acme-counter")).items():
         if path.startswith("src/"):
             kept = (PACKAGE / "v1" / path).read_text(encoding="utf-8")
-            assert sorted("".join(kept.split())) == sorted("".join(text.split())), path
+            assert without_layout(kept) == without_layout(text), path
