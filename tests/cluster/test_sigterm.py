@@ -105,8 +105,8 @@ with tauraft.Cluster("/raft/test", storage="memory", discovery=[], force_bootstr
     [
         ("cluster.kv.put('k', b'v')", "tauraft_primitives.leases"),
         ("cluster.lock('x')", "tauraft.holds"),
-        ("cluster.queue('x').len()", "tauraft_primitives.queues.messages"),
-        ("tauraft.types.Owner", "tauraft.types"),
+        ("cluster.queue('x').len()", "tauraft_primitives.queues._blocking"),
+        ("tauraft.events.Put", "tauraft_primitives.kv.events"),
     ],
 )
 def test_a_handler_that_interrupts_the_first_use_of_something_can_use_it_too(
@@ -114,5 +114,5 @@ def test_a_handler_that_interrupts_the_first_use_of_something_can_use_it_too(
 ) -> None:
     """The signal arrives during a lazy import. The handler must not see a partially initialized module."""
     program = processes.script(IN_A_HANDLER.format(use=use), module)
-    assert program.line() in ("0", "1")  # 0 means that the module was already imported, so no signal was raised
+    assert program.line() == "1", "the module was already imported, so no signal was raised"
     assert program.process.wait(30) == 0 and "Error" not in program.errors

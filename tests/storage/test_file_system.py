@@ -255,10 +255,15 @@ def test_a_full_disk_takes_what_fits_and_says_so() -> None:
     assert files.used_bytes == 0
 
 
-def test_where_a_file_system_has_no_full_sync_an_ordinary_one_is_made(tmp_path: Path) -> None:
+def test_where_a_file_system_has_no_full_sync_an_ordinary_one_is_made(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """macOS refuses a full sync on network volumes. On Linux, an unknown ``fcntl`` command simulates that error."""
     unknown = 9_999
+    synced: list[int] = []
+    monkeypatch.setattr("os.fsync", synced.append)
     with (tmp_path / "f").open("wb") as file:
         sync_fully(file.fileno(), unknown)
+        assert synced == [file.fileno()]
     with pytest.raises(OSError, match="Bad file descriptor"):
         sync_fully(-1 & 0xFFFF, unknown)
