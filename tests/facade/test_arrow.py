@@ -1,4 +1,4 @@
-"""Rows of SQL as an Arrow table."""
+"""Tests the conversion of SQL results to Arrow tables."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import tauraft
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[tauraft.Cluster]:
     with tauraft.Cluster("/raft/arrow", storage="memory") as cluster:
-        cluster.sql("SELECT 1")  # a history in memory begins with the first query
+        cluster.sql("SELECT 1")  # with in-memory storage, history is recorded only from the first query on
         cluster.kv.put("a", b"\0\xff")
         cluster.kv.put("b", b"")
         yield cluster

@@ -21,7 +21,7 @@ WHOLE_LIFE = ["start", "closing", "stop", "wait"]
 
 
 class Recorder(BackgroundWork):
-    """Records its hooks, and raises in the one that ``fails_in`` names."""
+    """Records the calls of its hooks, and raises in the hook that ``fails_in`` names."""
 
     fails_in = ""
 
@@ -103,9 +103,9 @@ def test_work_starts_again_with_the_cluster_object() -> None:
 
 def test_work_is_stopped_before_a_cluster_object_that_ended_by_itself_starts_again() -> None:
     host = MachineHost([KeyValue])
-    with blocking(host), blocking(host) as cluster:  # the first one keeps the replica running
+    with blocking(host), blocking(host) as cluster:  # the first cluster object keeps the replica running
         work = cluster.background(Recorder)
-        cluster._caller.close()  # as when its node fails: nobody has called close()
+        cluster._caller.close()  # simulates a node failure: the program has not called close()
         cluster.start(5)
         assert work.calls == ["start", "stop", "start"]
         work.threads[0].join(5)

@@ -1,4 +1,4 @@
-"""Gates, latches, double and cyclic barriers as callers use them, blocking and awaited, over the real apply engine."""
+"""Tests the sync and async APIs of gates, latches, double barriers and cyclic barriers on real state machines."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_a_double_barrier_is_entered_and_left_together(cluster: Primitives, othe
     assert is_in.wait(5)
     leaves = InThread(lambda: (barrier.leave(), story.append("all are out")))
     with pytest.raises(errors.NotHolder):
-        leaves.value()  # another thread than the one that entered
+        leaves.value()  # leave() was called by a thread that had not entered
     may_leave.set()
     barrier.leave()
     works.value()
@@ -157,7 +157,7 @@ def test_a_cyclic_barrier_runs_its_action_once_a_round_before_anyone_goes_on(
     assert [story.count("action"), story.count("on")] == [3, 9]
     for number in range(3):
         actions = [place for place, told in enumerate(story) if told == "action"]
-        assert story[: actions[number]].count("on") >= 3 * number - 2  # nobody is a whole round ahead
+        assert story[: actions[number]].count("on") >= 3 * number - 2  # no party is a whole round ahead
         assert story[: actions[number]].count("on") <= 3 * number
     assert cluster.cyclic_barrier("c", 3).info().generation == 3
 

@@ -1,4 +1,4 @@
-"""Callers in asyncio, trio and threads, over a real engine thread and an in-memory replica."""
+"""Tests ``Caller`` and ``AsyncCaller`` in threads, asyncio and trio, with a real engine and an in-memory replica."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.replica.memory_replica import Add, Count, Give, MemoryReplica, Take
 
 
 class MemoryHost:
-    """One replica for any number of callers of this process."""
+    """Provides one in-memory replica, which all callers in this process share."""
 
     fatal_error = None
     unavailable_reason = ""
@@ -153,7 +153,7 @@ def test_a_start_that_runs_out_says_no_leader_and_leaves_nothing_running(host: M
 def test_a_start_that_lasts_says_what_it_waits_for(
     host: MemoryHost, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It has no end of its own: who mistyped an address saw nothing for ever."""
+    """By default ``start()`` has no timeout. Without this message, a mistyped address would cause a silent hang."""
     monkeypatch.setattr("tauraft.facade.caller_core.START_REMINDER_S", 0.01)
     host.has_leader, host.unavailable_reason = False, "waiting: 1 of 3 nodes are running"
     with pytest.raises(errors.NoLeader):
@@ -462,7 +462,7 @@ def test_when_the_host_fails_its_callers_are_told_why(host: MemoryHost) -> None:
     caller = Caller(broken, timeout=10, session_ttl=10, label=None)
     with pytest.raises(errors.DataDirectoryError) as refused:
         caller.start(5)
-    # Its reader needs the sentence, and not its way through the engine's tasks.
+    # The user needs the error message, not a traceback through the engine's tasks.
     assert "in broken" not in "".join(traceback.format_exception(refused.value))
     with pytest.raises(errors.Shutdown, match="another machine"):
         caller.submit(Add("a"), None)

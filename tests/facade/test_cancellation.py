@@ -1,7 +1,8 @@
-"""Nothing stays held, wherever whoever takes a hold is interrupted: at each await of asyncio and trio, at each line of a thread.
+"""Tests that an interrupted acquire or release leaves nothing held.
 
-Systematic: the same use is run again and again, interrupted one step later each time, until it comes to its end
-uninterrupted.  After each the hold is free within a second: another session takes it.
+Each test repeats the same operation and interrupts it one step later each time, until it completes without an
+interruption. A step is an await in asyncio and trio, and a line of code in a thread. After each interruption, another
+session must be able to acquire the same resource promptly.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def host() -> MachineHost:
 
 
 def meeting(cluster: Any) -> Any:
-    """Of one party: who stayed in would keep the next round out."""
+    """Return a one-party double barrier with a lock's methods. A party left inside would block the next round."""
     barrier = cluster.double_barrier("d", 1)
     barrier.release = barrier.leave
     if isinstance(cluster, Primitives):
@@ -61,7 +62,10 @@ def meeting(cluster: Any) -> Any:
 
 
 class Steps:
-    """Something of ours that is no block by itself, as one: ``enter`` and ``leave`` give what is called or awaited."""
+    """Adapts two functions to a context manager with ``acquire`` and ``release``.
+
+    In the async form, the results of ``enter`` and ``leave`` are awaited.
+    """
 
     def __init__(self, enter: Callable[[Any], Any], leave: Callable[[Any], Any] = lambda entered: None) -> None:
         self._enter, self._leave = enter, leave
@@ -94,7 +98,10 @@ names = count()
 
 
 def doing(cluster: Any, *, again: bool = False) -> Any:
-    """``once``: what was interrupted is done by another at once. A name each time, since what is done is done."""
+    """Return a block that runs a ``once``. If the run is interrupted, another session must be able to run it at once.
+
+    A completed ``once`` never runs again, so each call uses a new name. With ``again``, it reuses the previous name.
+    """
     if not again:
         next(names)
     once = cluster.once(f"once {names!r}")
@@ -118,20 +125,23 @@ def doing(cluster: Any, *, again: bool = False) -> Any:
 
 
 class Joining:
-    """Joins when it is entered, where it may be interrupted."""
+    """Joins a group in ``__enter__`` rather than in the constructor, so that the test can interrupt the join."""
 
     def __init__(self, cluster: Primitives) -> None:
         self._group = cluster.group("g")
 
     def __enter__(self) -> None:
-        self._member = self._group._join(b"", "me")  # without what makes it awaitable in the async form
+        self._member = self._group._join(b"", "me")  # skips the wrapper that the async form needs
 
     def __exit__(self, *exc: Any) -> None:
         self._member.__exit__(*exc)
 
 
 def joining(cluster: Any, *, alone: bool = False) -> Any:
-    """A member of an id of its own: who stayed in would keep the next one out."""
+    """Return a block that joins a group under a fixed id. A member left behind would block the next join.
+
+    With ``alone``, the block only waits until that member is gone.
+    """
     if not alone and isinstance(cluster, Primitives):
         return Joining(cluster)
     if not alone:
@@ -142,7 +152,10 @@ def joining(cluster: Any, *, alone: bool = False) -> Any:
 
 
 class Sharing:
-    """A worker joins, takes the only partition, gives it back and leaves: what stayed would be nobody else's."""
+    """A worker that joins, acquires the only partition, releases it and leaves.
+
+    If the worker were left behind, no other worker could get the partition.
+    """
 
     def __init__(self, cluster: Any) -> None:
         self._mine = cluster.partitioner("p", 1)
@@ -177,7 +190,7 @@ class Sharing:
             await self._mine.__aexit__(*exc)
 
     def acquire(self, timeout: float) -> Any:
-        """All of it, as another has it when nothing stayed behind."""
+        """Wait until no worker is left, which means that another session could get the partition."""
         return self._taken() if isinstance(self._mine, AsyncPartitioner) else self._taken_blocking()
 
     def _taken_blocking(self) -> Any:
@@ -207,7 +220,7 @@ async def awaited_without_member(cluster: Any) -> Any:
     return Steps(lambda timeout: nothing(), lambda exc: nothing())
 
 
-# What is taken, and what of it another session can have when all is given back.
+# For each kind: what the interrupted session acquires, and what another session must be able to acquire afterwards.
 KINDS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     "lock": (lambda c: c.lock("x"), lambda c: c.lock("x")),
     "ttl": (lambda c: c.lock("x", ttl=30), lambda c: c.lock("x")),
@@ -226,7 +239,7 @@ KINDS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
 
 
 class Stepped(Awaitable[None]):
-    """Runs a coroutine, and says before each time that it is about to be suspended, and after each time it went on."""
+    """Runs a coroutine, and calls ``at`` with the step's number each time the coroutine is about to be suspended."""
 
     def __init__(self, work: Coroutine[Any, Any, None], at: Callable[[int], object]) -> None:
         self._work = work
@@ -288,7 +301,8 @@ def test_cancelled_at_each_await_of_asyncio(host: MachineHost, kind: str, conten
                             loop.call_soon(cancel_when_answered)
 
                     def cancel_when_answered() -> None:
-                        # What it waits for is there, and it has not been woken: the answer would be lost with it.
+                        # Cancel when the answer has arrived but the task has not resumed yet, so that the task never
+                        # sees the answer.
                         waits_for = getattr(task, "_fut_waiter", None)
                         if waits_for is None or waits_for.done():
                             task.cancel()
@@ -399,10 +413,11 @@ def is_in_finalizer(frame: FrameType | None) -> bool:
 
 
 class Interrupter:
-    """Raises ``error`` in the place of the ``step``-th line that runs in our modules, as Ctrl-C or a time limit might.
+    """A trace function that raises ``error`` instead of running the ``step``-th line in tauraft's modules.
 
-    Not at ``with`` and ``try`` themselves: the interpreter takes signals at calls and loops, a tracer would everywhere. Nor in finalizers, which
-    raise nothing into the program.
+    This simulates Ctrl-C or a time limit. Lines that begin a ``with`` or ``try`` are skipped, because the interpreter
+    handles signals only at calls and loops, whereas a tracer could raise anywhere. Finalizers are skipped too, because
+    their exceptions never reach the program.
     """
 
     def __init__(self, step: int, error: type[BaseException]) -> None:
@@ -431,7 +446,7 @@ class Interrupter:
 
 
 class TimeLimitExceeded(Exception):
-    """As workers of task queues raise it in a job's thread, from a signal's handler or another thread."""
+    """Simulates the time limit of a task queue, which is raised in a job by a signal handler or another thread."""
 
 
 @pytest.fixture(params=[KeyboardInterrupt, TimeLimitExceeded])

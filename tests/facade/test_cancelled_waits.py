@@ -115,7 +115,7 @@ class SteppedHost(MachineHost):
 
 
 class Run:
-    """One kind of wait, cancelled again and again. The waiter never has two waits that are not cancelled."""
+    """Cancels one kind of wait repeatedly. At any time, the waiter has at most one wait that is not cancelled."""
 
     def __init__(self, replica: SteppedReplica, mine: AsyncPrimitives, wait: Wait, dice: Random) -> None:
         self._replica, self._mine, self._wait, self._dice = replica, mine, wait, dice

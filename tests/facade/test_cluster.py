@@ -1,4 +1,4 @@
-"""The facades' own: options checked without I/O, what a cluster knows of itself, and that its twins are what their sources say."""
+"""Tests the cluster object itself: option validation without I/O, its lifecycle, and the generated sync modules."""
 
 from __future__ import annotations
 
@@ -160,7 +160,7 @@ def test_keys_come_from_a_file_or_an_option_and_the_nearer_of_them_counts(
 
 
 def test_a_node_listens_at_addresses_of_its_host_and_not_at_a_name() -> None:
-    """Which address that is only the resolver knows, and on Debian a host's own name is loopback."""
+    """A host name's address depends on the resolver. On Debian, a machine's own name resolves to loopback."""
     with pytest.raises(errors.InvalidOption, match="'db1:4001' is a host name; use an IP address of this host"):
         Cluster(NAMESPACE, listen=["db1:4001"], encryption_key=bytes(32))
 
@@ -169,7 +169,7 @@ def test_a_node_listens_at_addresses_of_its_host_and_not_at_a_name() -> None:
 def test_who_names_other_hosts_is_told_to_listen_where_they_can_reach_it(
     peer: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It is no error: dead peers are none, and alone on its host a node works all the same."""
+    """This is a warning and not an error: unreachable peers are allowed, and the node still works on its own host."""
     Cluster(NAMESPACE, peers=[peer], listen=["0.0.0.0:4001"], encryption_key=bytes(32))
     Cluster(NAMESPACE, peers=["localhost:4001", "127.0.0.1:4002"])
     assert caplog.messages == []
@@ -222,7 +222,10 @@ def test_the_async_facade_is_the_same_awaited(host: NodeHost) -> None:
 
 
 def test_a_start_raises_when_another_thread_closes_the_object_meanwhile(tmp_path: Path) -> None:
-    """Also in the first moment, in which the start has told nobody yet: it went on, and the closed object served."""
+    """This includes the moment before ``start()`` has contacted the engine.
+
+    If ``start()`` continued there, the closed object would go on serving.
+    """
     for pause_s in (0, 0.001, 0.1):
         cluster = Cluster(NAMESPACE, data_dir=tmp_path, discovery=[], expect=3)
         with ThreadPoolExecutor() as threads:

@@ -1,7 +1,7 @@
-"""What every primitive keeps, asked of each handle that the facades give: names, values, types, waits, snapshots of state.
+"""Tests the rules that all primitives share: names, values, types, waits and state snapshots.
 
-The handles are found, not listed: whatever ``Primitives`` makes is asked. What cannot be guessed of one stands in the tables below,
-and a handle that is missing there fails its test.
+The handles are discovered from ``Primitives``, so a new primitive is tested automatically. The tables below supply what
+cannot be derived from a handle's signature. A test fails if a handle is missing from its table.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def _handle_of(function: Any) -> str:
     return hint.__name__ if getattr(hint, "__module__", "").startswith(("tauraft_primitives.", "tauraft.holds")) else ""
 
 
-# Facade's method or property -> the class of its handle.
+# Maps each method or property of the facade to the class of the handle that it returns.
 HANDLES = {
     name: kind
     for name, member in vars(Primitives).items()
@@ -45,7 +45,7 @@ HANDLES = {
 }
 METHODS = {name: getattr(Primitives, name) for name in HANDLES if not isinstance(getattr(Primitives, name), property)}
 NAMED = [name for name, method in METHODS.items() if {"name", "names"} & set(inspect.signature(method).parameters)]
-# What a handle is made with, where something is needed.
+# Values for the required parameters of the methods that create handles.
 GIVEN: dict[str, Any] = {
     "name": "n",
     "names": ["n"],
@@ -81,7 +81,7 @@ def entries(cluster: MemoryCluster) -> int:
     return cluster.status().commit_index
 
 
-# ---- four facades ----
+# ---- all four facades ----
 
 
 @pytest.mark.parametrize("handle", HANDLES)
@@ -110,7 +110,7 @@ def test_every_handle_is_exported_under_both_its_names(handle: str) -> None:
     assert public == {name for name in dir(twin) if not name.startswith("_")}
 
 
-# ---- names, types and values, at the call ----
+# ---- names, types and values are validated at the call ----
 
 BAD_NAMES = [
     pytest.param("", errors.InvalidArgument, id="empty"),
@@ -157,11 +157,11 @@ def test_an_option_of_the_wrong_type_is_a_type_error_at_the_call(
     cluster: MemoryCluster, handle: str, option: str
 ) -> None:
     before = entries(cluster)
-    # One of a few words is a value: another one is a wrong value, of whatever type.
+    # For an option with a fixed set of choices, anything else is an invalid value, whatever its type.
     is_choice = "Literal" in str(inspect.signature(METHODS[handle]).parameters[option].annotation)
     with pytest.raises(errors.InvalidArgument if is_choice else TypeError):
         made = make(cluster, handle, **{option: object()})
-        made.__enter__()  # where it is made for `with`, that is its call
+        made.__enter__()  # a handle that is made for `with` may validate only when it is entered
     assert entries(cluster) == before
 
 
@@ -226,7 +226,7 @@ class Place(StrEnum):
     NAME = "n"
 
 
-class OldPlace(str, Enum):  # noqa: UP042 - what programs had before Python 3.11
+class OldPlace(str, Enum):  # noqa: UP042 - the usual form before Python 3.11
     NAME = "n"
 
 
@@ -266,7 +266,7 @@ def test_members_of_enums_are_the_text_and_numbers_that_they_are(cluster: Memory
     assert ENUMS[option](cluster)
 
 
-NO_UTF_8 = "caf\udce9.txt"  # as os.listdir() gives the name of a file that was made elsewhere
+NO_UTF_8 = "caf\udce9.txt"  # how os.listdir() returns a file name that is not valid UTF-8
 
 TEXTS: dict[str, Callable[[Any], Any]] = {
     "label": lambda c: tauraft.Cluster("/raft/x", label=NO_UTF_8),
@@ -297,7 +297,7 @@ def test_a_value_of_a_mebibyte_is_stored(cluster: MemoryCluster) -> None:
 
 
 def in_a_thread(wait: Callable[[Any, float], Any]) -> Callable[[Any, float], Any]:
-    """As another party than the one that occupies it."""
+    """Wrap ``wait`` to run in a new thread, so that the waiter is a different party from the holder."""
 
     def run(cluster: Any, patience: float) -> Any:
         with ThreadPoolExecutor(1) as thread:
@@ -307,7 +307,7 @@ def in_a_thread(wait: Callable[[Any, float], Any]) -> Callable[[Any, float], Any
 
 
 class Turn:
-    """The turn of ``once`` that another has."""
+    """Holds the turn of a ``once``, so that the next caller has to wait."""
 
     def __init__(self, cluster: Any) -> None:
         self._cluster = cluster
@@ -318,21 +318,22 @@ class Turn:
 
 
 class OnlyPartition:
-    """What a worker has, all of it; the next waits."""
+    """A worker that holds the only partition, so that the next request for a partition has to wait."""
 
     worker: Any
 
     def __init__(self, cluster: Any) -> None:
         OnlyPartition.worker = cluster.partitioner("w", 1).__enter__()
         self._cluster = cluster
-        # Without a handle, which would wait to be called.
+        # Submit the command directly. A handle would add a wait of its own, for the partition's reassignment.
         self._token = cluster.submit(TakePartition("w", self.worker._worker)).token
 
     def release(self) -> None:
         self._cluster.submit(ReleasePartition("w", 0, self._token))
 
 
-# What occupies it and what then waits; the rest of a handle's waits stand in its own tests.
+# For each handle: a function that occupies the resource, and a function that then waits for it. A handle's other waits
+# are tested in its own test file.
 WAITS: dict[str, tuple[Callable[[Any], Any], Callable[[Any, float], Any]]] = {
     "lock": (lambda c: c.lock("w").acquire(), lambda c, t: c.lock("w", reentrant="thread").acquire(timeout=t)),
     "lock_all": (lambda c: c.lock("w").acquire(), lambda c, t: c.lock_all(["v", "w"]).acquire(timeout=t)),
@@ -364,7 +365,7 @@ WAITLESS = {
     "raft_leadership",
     "group",
 }
-# A wait that ends broken, not withdrawn, for all who take part.
+# Handles on which a timeout breaks the wait for all parties, instead of withdrawing only the caller's wait.
 BREAKS = {"cyclic_barrier"}
 
 
@@ -386,17 +387,17 @@ def test_a_wait_that_ran_out_leaves_no_ghost(handle: str) -> None:
             ]
             assert [
                 wait for wait in waits if not isinstance(wait, AwaitRecall)
-            ] == []  # a facade that holds a lock listens for its recall
+            ] == []  # a facade that holds a lock always waits for news that the lock was broken
         if held is not None:
             held.release()
-            wait(cluster, 5)  # nobody is before us
+            wait(cluster, 5)  # succeeds only if no timed-out waiter is still ahead in the queue
 
 
 @pytest.mark.parametrize(
     "patience", [1e9 + 1, 1e10, sys.maxsize, 10**30, 10**400], ids=["1e9+1", "1e10", "maxsize", "1e30", "1e400"]
 )
 def test_a_wait_of_any_length_is_a_wait(cluster: MemoryCluster, patience: float) -> None:
-    """More seconds than 64 bits of nanoseconds can count stopped the node, and all that stood on it."""
+    """A timeout that overflows 64 bits of nanoseconds must not crash the node."""
     with cluster.lock("long", timeout=patience), pytest.raises(errors.WaitTimeout):
         in_a_thread(lambda c, t: c.lock("long").acquire(timeout=t))(cluster, 0)
     cluster.queue("long").put(b"")
@@ -404,9 +405,9 @@ def test_a_wait_of_any_length_is_a_wait(cluster: MemoryCluster, patience: float)
     assert not cluster.session.lost.is_set()
 
 
-# ---- what is there ----
+# ---- reporting state ----
 
-# Those without an ``info``.
+# How to read the state of the handles that have no ``info`` method.
 INFO: dict[str, Callable[[Any], Any]] = {
     "kv": lambda c: (c.kv.put("k", b"v"), c.kv.get("k"))[1],
     "fenced": lambda c: (c.kv.put("k", b"v"), c.fenced(1).get("k"))[1],
@@ -415,7 +416,8 @@ INFO: dict[str, Callable[[Any], Any]] = {
     "schedules": lambda c: c.schedules.put("i", "@every 1h"),
 }
 WITH_INFO = [name for name, kind in HANDLES.items() if hasattr(getattr(tauraft, kind), "info")]
-# Several locks are told one by one; ids by the handle alone; leadership by its election, and by `status`.
+# These report their state elsewhere: ``lock_all`` through each single lock, ``ids`` only through the handle, and the
+# two kinds of leadership through their election and ``status``.
 TOLD_ELSEWHERE = {"lock_all", "ids", "leadership", "raft_leadership"}
 
 

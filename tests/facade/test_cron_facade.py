@@ -1,4 +1,4 @@
-"""Cron functions and schedules as callers hold them: on threads, in asyncio and in trio, over the real apply engine in one process."""
+"""Tests cron functions and schedules in threads, asyncio and trio, on real state machines in one process."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def host() -> MachineHost:
 
 @pytest.fixture(params=["asyncio", "trio"])
 def run(request: pytest.FixtureRequest) -> Callable[[Callable[[], Coroutine[Any, Any, None]]], None]:
-    """Runs a story on either loop."""
+    """Return a function that runs an async scenario. The test runs once with asyncio and once with trio."""
     return trio.run if request.param == "trio" else lambda story: asyncio.run(story())
 
 
@@ -250,7 +250,7 @@ def test_a_function_that_stops_because_its_time_out_is_over_has_failed(memory: M
     with memory:
         memory.schedules.trigger("job")
         assert began.wait(5)
-        memory.advance(4.95)  # the process has counted the run out, the cluster not yet
+        memory.advance(4.95)  # the run has timed out locally, but not yet in the cluster
         wait_until("it is reported", lambda: states(memory) == ["FAILED"])
         assert memory.schedules.history("job")[0].error == "TimeoutError: it ran longer than 5 s"
 
@@ -271,7 +271,7 @@ def test_closing_tells_what_runs_and_waits_for_it(memory: MemoryCluster) -> None
 
 
 def test_a_run_whose_start_is_unconfirmed_is_not_executed_and_is_handed_back(host: MachineHost) -> None:
-    """SAFETY 22."""
+    """Covers: SAFETY 22."""
     ran: list[int] = []
     with blocking(host) as cluster:
         cluster._caller._plain_ns = 200_000_000
@@ -293,7 +293,7 @@ def test_a_run_whose_start_is_unconfirmed_is_not_executed_and_is_handed_back(hos
         cluster.schedules.trigger("job")
         wait_until("it has run once, the second time it was given", lambda: states(cluster) == ["OK"])
         assert held
-        cluster._caller.engine.post(lambda _: propose(held), None)  # the late copy
+        cluster._caller.engine.post(lambda _: propose(held), None)  # the delayed Start command finally arrives
         assert cluster.schedules.history("job")[0].attempts == 1
     assert ran == [1]
 
@@ -421,7 +421,7 @@ def test_closing_cancels_what_runs_and_nothing_runs_afterwards(
 
 
 async def over(cluster: Any, job: str) -> None:
-    """Waits until the newest tick of the job has come to its end."""
+    """Wait until every tick in the job's history has finished."""
     import anyio
 
     with anyio.fail_after(10):
@@ -445,7 +445,7 @@ def test_a_cluster_may_be_closed_from_a_function_that_it_runs(
             await cluster.close()
 
         with anyio.fail_after(10):
-            await cluster.schedules.trigger("job")  # what was added is there
+            await cluster.schedules.trigger("job")  # the job that was just added is already declared
             while cluster._caller.is_open:
                 await anyio.sleep(0.01)
 
@@ -476,7 +476,10 @@ def test_a_function_whose_declaration_is_refused_is_not_added() -> None:
 def test_jobs_that_ended_with_their_event_loop_are_missed_in_the_log(
     host: MachineHost, caplog: pytest.LogCaptureFixture, run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
 ) -> None:
-    """`asyncio.run(cluster.start())` and then a server with a loop of its own: nothing ran, and nothing said so."""
+    """A program may call ``asyncio.run(cluster.start())`` and then start a server with its own event loop.
+
+    Without the log message, the jobs would silently never run.
+    """
     cluster = awaited(host)
     cluster.cron("@every 1d", name="job")(lambda tick: None)
 

@@ -22,7 +22,7 @@ from tauraft_primitives.locks.messages import Acquire, Break, Info
 
 
 class Policy:
-    """Records what ``tauraft_authorize`` is asked, and refuses the actions in ``denied`` to everybody."""
+    """Records the calls of ``tauraft_authorize``, and refuses the actions in ``denied`` to every peer."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[str, str, str]] = []

@@ -1,4 +1,4 @@
-"""Elections as callers use them, blocking and awaited, over the real apply engine."""
+"""Tests the sync and async APIs of elections on real state machines."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def is_waiting(cluster: Primitives, name: str = "x", count: int = 1) -> Callable
 
 
 def end_session(host: MachineHost, of: Any) -> None:
-    """The cluster ends the session of this facade, as when it has not heard of it for too long."""
+    """Make the cluster end the session of the facade ``of``, as it does when the session expires."""
     session = of.session.id
 
     def end(_: None) -> None:
@@ -155,7 +155,7 @@ def test_run_calls_main_while_it_leads_and_returns_what_it_returned(cluster: Pri
 def test_transfer_hands_leadership_to_the_session_named(cluster: Primitives, other: Primitives) -> None:
     election = cluster.election("x")
     with cluster.leadership("x"), pytest.raises(errors.NotHolder):
-        election.transfer(other.session.id)  # another handle has the term
+        election.transfer(other.session.id)  # the term belongs to another handle
     term = election.campaign()
     with pytest.raises(errors.NoCandidate):
         election.transfer(other.session.id)
@@ -247,7 +247,7 @@ def test_what_was_asked_from_another_thread_counts_though_the_body_ends_by_itsel
         try:
             runs.value()
         except errors.LeadershipLost:
-            pass  # it was cut before it came to its end
+            pass  # the transfer took effect before main() returned
         term = named.value()
         assert is_waiting(cluster)(), "whoever is ahead still waits"
         term.resign()
@@ -267,7 +267,7 @@ async def test_closing_lets_main_end_before_another_starts(
                 story.append("leads")
                 await sleep(60)
             finally:
-                # What it does at its end takes a while, shielded or not awaiting: the loop is not asked meanwhile.
+                # Simulate slow cleanup that cancellation cannot interrupt, because it never yields to the event loop.
                 threading.Event().wait(0.1)
                 story.append("has ended")
 
@@ -344,7 +344,7 @@ async def all_of(*tasks: Callable[[], Awaitable[None]]) -> None:
 
 
 def raft_leader_is(host: MachineHost, cluster: Any, peer_id: str) -> None:
-    """The replica says so, as it would having heard it from its peers."""
+    """Make the replica announce ``peer_id`` as the Raft leader, as if it had learned that from its peers."""
     cluster._caller.engine.post(lambda _: host.service.leader_changed(LeaderInfo(peer_id, ())), None)
 
 

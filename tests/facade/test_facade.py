@@ -1,4 +1,4 @@
-"""KV, locks, sessions and transactions through both facades, over the real apply engine in one process."""
+"""Tests KV, locks, sessions and transactions through the sync and async facades, on real state machines."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def cluster(host: MachineHost) -> Iterator[Primitives]:
 
 
 def either_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Runs an async test once under asyncio, once under trio."""
+    """Decorate an async test so that it runs once under asyncio and once under trio."""
 
     @pytest.mark.parametrize("loop", ["asyncio", "trio"])
     def run(host: MachineHost, loop: str) -> None:
@@ -331,7 +331,7 @@ def test_verify_asks_the_cluster_and_believes_it(cluster: Primitives, monkeypatc
     with pytest.raises(errors.LockLost), cluster.lock("x") as hold:
         hold.verify()
         monkeypatch.setattr(cluster, "query", lambda *asked, **options: False)
-        hold.check()  # nobody has told this process yet
+        hold.check()  # passes, because this process has not learned of the loss yet
         hold.verify()
 
 

@@ -1,4 +1,4 @@
-"""Facts about members, and what `tauraft doctor` makes of them."""
+"""Tests the findings that `tauraft doctor` derives from the facts that members report."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ S = 1_000_000_000
 
 
 def member(name: str, **facts: Any) -> dict[str, Any]:
-    """One of three that are well."""
+    """Return the report of one member of a healthy three-member cluster, with ``facts`` overriding the defaults."""
     others = [one for one in "abc" if one != name]
     return {
         "peer_id": name, "name": name, "is_voter": True, "addresses": [f"/ip4/10.0.0.{ord(name)}/tcp/4001"],

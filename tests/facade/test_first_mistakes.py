@@ -1,4 +1,4 @@
-"""What somebody does wrong in the first hour is answered with what to do, before anything is sent."""
+"""Tests that typical beginners' mistakes raise an error that says what to do, before anything is sent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What a forked child has of its parent: every method of every handle says so, and none of them waits, or tells a lie."""
+"""Tests the handles that a forked child inherits from its parent.
+
+Every method must raise ``ForkedProcess``. None may block, or return a result that is true only of the parent.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from tauraft_primitives.kv.messages import KEYS, Get
 from tests.facade.test_facade import blocking
 from tests.replica.machine_replica import MachineHost
 
-# By the name of a parameter that has no default. Another one here is a method that this test does not know yet.
+# Values for required parameters, by name. If a new method has a parameter that is missing here, the test fails.
 ARGUMENTS: dict[str, Any] = {
     "table": 1, "body": b"x", "bodies": [b"x"], "burst": 1, "command": Add("c", 1), "data": b"x", "expected": b"x", "id": "i", "key": "k",
     "main": lambda *_: None, "metadata": b"x", "n": 1, "name": "n", "new": b"x", "patience": 0.0, "permits": 2,
@@ -40,9 +43,10 @@ EXACTLY: dict[tuple[str, str], tuple[Any, ...]] = {
     ("KV", "delete"): ("k",),
     ("Primitives", "delete"): ("k",),
 }
-# What is only noted down, and said when its block ends.
+# These methods only record an operation locally. It is sent when the batch's block exits.
 LOCAL = {("Batch", "put"), ("Batch", "delete")}
-# Those of a facade that make a handle; the handles are walked themselves. Those that end what is a copy do just that.
+# Facade methods that the walk skips. Most only create a handle, whose methods are walked separately. The others do not
+# have to raise in a child: ``close``, for example, just closes the child's copy.
 MAKERS = {
     "as_of", "background", "barrier", "counter", "cron", "cyclic_barrier", "double_barrier", "election", "fenced", "gate", "group", "ids", "latch",
     "leadership", "lock", "lock_all", "once", "partitioner", "queue", "raft_leadership", "rate_limit", "rwlock", "semaphore",
@@ -64,7 +68,7 @@ def cluster() -> Iterator[Primitives]:
 
 
 def handles(cluster: Primitives) -> dict[str, Any]:
-    """One of each kind, in use."""
+    """Return one handle of each kind, with the holds acquired."""
     cluster.queue("q").put(b"item")
     rwlock, semaphore, election = cluster.rwlock("rw"), cluster.semaphore("s", 2), cluster.election("e")
     partitioner = cluster.partitioner("p", 1)
@@ -102,7 +106,10 @@ def walked(kind: str, handle: Any) -> Iterator[tuple[str, Callable[[], Any]]]:
 
 
 def came_of(call: Callable[[], Any]) -> str:
-    """Empty: it said that this is a fork's child, at the latest when what it returned was entered."""
+    """Run ``call``, and enter its result if that is a context manager.
+
+    Return an empty string if this raises ``ForkedProcess``. Otherwise, describe what happened instead.
+    """
     try:
         result = call()
         if hasattr(result, "__enter__"):
@@ -116,7 +123,7 @@ def came_of(call: Callable[[], Any]) -> str:
 
 
 def in_child(work: Callable[[], str]) -> str:
-    """What ``work`` said in a forked child."""
+    """Run ``work`` in a forked child, and return its result or the repr of its exception."""
     reads, writes = os.pipe()
     child = os.fork()
     if child == 0:
@@ -176,7 +183,8 @@ def test_a_child_can_start_what_its_parent_started_and_has_nothing_that_the_pare
                     for name, call in walked(kind, here[kind])
                     if name != "info" and (came := came_of(call))
                 ]
-                # A cluster of its own, in memory: a block of the parent's would go on.
+                # The child has its own in-memory cluster, so its ids start again. If it used the block of ids that the
+                # parent reserved, it would get ``first + 1``.
                 return "\n".join([*wrong, f"ids {ids.next()}"])
 
         assert in_child(work) == f"ids {first}"
@@ -186,7 +194,7 @@ def test_a_child_can_start_what_its_parent_started_and_has_nothing_that_the_pare
 
 @pytest.mark.parametrize("on_close", ["stay", "leave"])
 def test_a_child_does_not_take_itself_for_its_parents_member(on_close: Literal["stay", "leave"]) -> None:
-    """Each worker that was forked after the start believed that it leads."""
+    """Otherwise, every worker that is forked after ``start()`` would believe that it is the leader."""
     with tauraft.Cluster("/raft/forked", storage="memory", on_close=on_close) as cluster:
         assert cluster.is_leader
         looks = ("is_leader", "state", "leader", "peer_id", "addresses")
@@ -243,7 +251,7 @@ def test_the_walk_knows_every_handle_there_is() -> None:
         "Cron",
         "Tick",
         "Turn",
-    }  # of a method walked here, or inside a call of the user's
+    }  # returned by a method that is walked here, or passed to a user's function
     decorators = {"HoldDecorator", "RwDecorators"}  # For each call, they make one of the handles that are walked here.
     known = {"Primitives", "Session", "Signal", "Permit"}
     assert found - bases - met_otherwise - decorators == set(_kinds()) - known

@@ -1,4 +1,7 @@
-"""A program in C that forks by itself, as uWSGI does, runs none of Python's at-fork hooks: the child learns it from its process id."""
+"""Tests forks made by C code, as in uWSGI.
+
+Such a fork runs none of Python's at-fork hooks, so the child must detect the fork from its process id.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,11 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the C library i
 
 
 def fork_in_c() -> int:
-    """With the engine's thread held still: a child hangs, in Python itself, if another thread waited for the interpreter's lock at the fork."""
+    """Fork through libc while the engine's thread is paused.
+
+    The pause is needed because the child hangs inside Python itself if another thread was waiting for the GIL at the
+    time of the fork.
+    """
     stands, may_go_on = threading.Event(), threading.Event()
 
     def stand(_: None) -> None:
@@ -35,12 +42,12 @@ def fork_in_c() -> int:
         may_go_on.wait()
 
     before = sys.getswitchinterval()
-    sys.setswitchinterval(100)  # so that this thread goes on only when that one has blocked
+    sys.setswitchinterval(100)  # this thread then resumes only after the engine's thread has blocked
     try:
         if engine._engine is not None:
             engine._engine.post(stand, None)
             stands.wait()
-        time.sleep(0.01)  # for the threads that it gave work before
+        time.sleep(0.01)  # let the engine's worker threads finish their work
         child: int = ctypes.PyDLL(None).fork()
     finally:
         sys.setswitchinterval(before)
@@ -49,12 +56,12 @@ def fork_in_c() -> int:
 
 
 def ends_well(work: Callable[[], bool]) -> bool:
-    """Does ``work`` return True in a child? Killed by the alarm if it waits for ever."""
+    """Return whether ``work`` returns True in a forked child. An alarm kills the child if it hangs."""
     child = fork_in_c()
     if child == 0:
         code = 1
         try:
-            signal.signal(signal.SIGALRM, signal.SIG_DFL)  # pytest's handler needs a Python that runs
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)  # pytest's handler cannot run if the interpreter hangs
             signal.alarm(30)
             code = 0 if work() else 2
         finally:
@@ -141,7 +148,7 @@ def test_a_child_that_never_uses_it_keeps_nothing_from_the_next_process(tmp_path
     child = fork_in_c()
     if child == 0:
         os.close(write)
-        os.read(read, 1)  # lives until the parent has looked
+        os.read(read, 1)  # stay alive until the parent has finished its checks
         os._exit(0)
     directory.close()
     here.close()

@@ -1,4 +1,7 @@
-"""A function that a user gives is called the same way everywhere. What it returns is awaited, or refused: nothing counts as done that never ran."""
+"""Tests that every API calls a user's function in the same way.
+
+An awaitable result is either awaited or refused, so that a function whose body never ran does not count as done.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ from tests.facade.test_facade import wait_until
 
 
 def plainly(function: Callable[..., Any]) -> Callable[..., Any]:
-    """As many decorators do: the result is no coroutine function, also if ``function`` is one."""
+    """Wrap ``function`` as many decorators do: the wrapper is a plain function, even around a coroutine function."""
     return wraps(function)(lambda *arguments: function(*arguments))
 
 
@@ -38,7 +41,7 @@ def nested(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class Work:
-    """Functions of all kinds; each notes what it was given after it has waited, and returns ``b"done"``."""
+    """Provides one function of each kind. When its body runs, each records its arguments in ``ran``."""
 
     def __init__(self) -> None:
         self.ran: list[Any] = []
@@ -201,7 +204,7 @@ def test_work_that_a_function_passes_on_to_an_executor_is_waited_for() -> None:
 
 
 class Textless(Exception):
-    """Its text needs what its maker forgot, as happens to classes that are raised once in a year."""
+    """An exception whose ``__str__`` fails because an argument is missing, a typical bug in rarely raised classes."""
 
     def __str__(self) -> str:
         return self.args[1]  # type: ignore[no-any-return]
@@ -221,8 +224,8 @@ class Textless(Exception):
 def test_whatever_the_text_of_an_exception_is_what_raised_it_has_failed(
     error: Exception, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A cron run stayed RUNNING, and an item claimed, until their process ended."""
-    caplog.set_level(logging.CRITICAL, "tauraft")  # pytest's workers cannot send each other such text
+    """If formatting the error failed, the cron run would stay RUNNING and the item claimed until the process exits."""
+    caplog.set_level(logging.CRITICAL, "tauraft")  # pytest's workers cannot serialize such text
 
     def fail(tick: object) -> None:
         raise error
@@ -281,7 +284,7 @@ def test_a_command_of_a_plugin_that_only_makes_a_coroutine_does_not_end_well(
 
 @pytest.mark.parametrize("kind", ["coroutine", "plain"])
 def test_measurements_that_go_nowhere_are_an_error_of_the_plugin(kind: str, caplog: pytest.LogCaptureFixture) -> None:
-    """A hook that is a coroutine function, and one whose result takes no samples."""
+    """The metrics hook is either a coroutine function, or returns a callable that does not accept samples."""
 
     class Plugin:
         pass

@@ -1,4 +1,4 @@
-"""However many holds with a ttl a process has, it keeps them all, by few commands; and one that is over takes no other with it."""
+"""Tests that a process renews any number of holds with few commands, and that losing one hold affects no other."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HELD = 300
 
 @pytest.fixture
 def renewals(monkeypatch: pytest.MonkeyPatch) -> list[None]:
-    """An item for each command by which holds were renewed."""
+    """Return a list that grows by one item for each renewal command that is submitted."""
     calls: list[None] = []
     submit = Session.submit
 

@@ -1,4 +1,4 @@
-"""Locks by several, permits, readers and writers, and fenced writes, through both facades over the real apply engine."""
+"""Tests ``lock_all``, semaphores, read-write locks and fenced writes through the sync and async facades."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def other(host: MachineHost, cluster: Primitives) -> Iterator[Primitives]:
 
 
 class InThread(threading.Thread):
-    """Calls something that waits, and keeps what came of it."""
+    """Runs a blocking call in a thread, and keeps its result or exception."""
 
     def __init__(self, call: Callable[[], Any]) -> None:
         super().__init__(daemon=True)
@@ -69,7 +69,7 @@ class InThread(threading.Thread):
         return self.result
 
 
-# ---- several at once ----
+# ---- several locks at once ----
 
 
 def test_lock_all_gives_a_hold_for_each_name_and_takes_them_back_together(
@@ -124,7 +124,7 @@ def test_the_holder_of_a_broken_lock_is_notified_before_the_next_waiter_gets_it(
 def test_what_was_given_back_while_there_was_no_room_is_so_once_there_is(
     cluster: Primitives, other: Primitives, monkeypatch: pytest.MonkeyPatch, kind: str, bound: str
 ) -> None:
-    """The lock was held as long as its process lived, and the item was done again."""
+    """Without a retry, the lock would stay held until the process exits, and the item would be processed twice."""
     if kind == "a lock":
         give_back = cluster.lock("x").acquire().release
     else:
@@ -163,7 +163,7 @@ def test_who_could_not_ask_to_be_told_that_another_is_to_have_it_asks_again(
 def test_one_that_is_broken_before_its_holder_has_it_is_taken_again_at_once(
     cluster: Primitives, other: Primitives, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its holder would wait for itself, as long as the ttl."""
+    """If the caller did not release the broken lock first, it would wait for its own hold until the ttl expires."""
     confirm, broken = Primitives.transaction, []
 
     def break_first(self: Primitives, *commands: Any, **options: Any) -> Any:
@@ -249,7 +249,7 @@ def test_what_is_printed_says_what_it_is(cluster: Primitives) -> None:
 
 
 def test_who_pickles_what_belongs_to_a_cluster_is_told_what_to_send_instead(cluster: Primitives) -> None:
-    """As an argument of a task, or of a function in a process pool."""
+    """This happens when a handle is passed as an argument to a task queue or a process pool."""
     lock = cluster.lock("x")
     hold = lock.acquire()
     for thing in (cluster, cluster.kv, cluster.session, lock, hold, hold.lost, cluster.counter("c")):
@@ -298,7 +298,7 @@ USES: dict[str, Callable[[Any, Any], Any]] = {
 def test_a_function_that_its_call_would_not_run_is_refused(
     cluster: Primitives, use: Callable[[Any, Any], Any], function: object
 ) -> None:
-    """A coroutine or generator was made under the lock, and its body run without it."""
+    """Otherwise, the call would only create a coroutine or generator, whose body would run without the lock."""
     with pytest.raises(TypeError, match=r"coroutine function|generator function|not awaited|got int"):
         use(cluster, function)
 
@@ -307,7 +307,7 @@ def test_a_function_that_its_call_would_not_run_is_refused(
 def test_a_function_that_cannot_be_called_is_refused_before_its_time(
     cluster: Primitives, use: Callable[[Any, Any], Any]
 ) -> None:
-    """It failed when it was called: at night, or once the leader had died."""
+    """Otherwise, a wrong signature would fail only at the first call, which may be at night or during a failover."""
     with pytest.raises(TypeError, match=r"must take \((turn|term|)\), but its signature is \(one, two\)"):
         use(cluster, lambda one, two: None)
 
@@ -377,7 +377,7 @@ def test_nobody_holds_a_lock_that_cools_down() -> None:
     assert holds.position_in_words(QueuePosition(None, None, None, 3)) == "held by nobody now; 3 ahead of you"
 
 
-# ---- loss ----
+# ---- losing a hold ----
 
 
 def test_the_lost_signal_is_set_and_calls_back(cluster: Primitives) -> None:
@@ -393,7 +393,7 @@ def test_the_lost_signal_is_set_and_calls_back(cluster: Primitives) -> None:
 
 
 def end_session(cluster: Any, host: MachineHost) -> None:
-    """The cluster ends it, as when its ttl ran out."""
+    """Make the cluster end the session, as it does when the session's ttl expires."""
     assert host.replica is not None
     replica, session = host.replica, cluster.session.id
     cluster._caller.engine.post(lambda _: replica.propose([replica._system(Close(session))]), None)
@@ -490,7 +490,7 @@ def test_readers_share_and_a_writer_waits_its_turn(cluster: Primitives, other: P
 
     def is_kept_out() -> bool:
         hold = rwlock.read.try_acquire()
-        if hold is not None:  # the writer has not asked yet
+        if hold is not None:  # the writer is not waiting yet
             hold.release()
         return hold is None
 
@@ -499,7 +499,7 @@ def test_readers_share_and_a_writer_waits_its_turn(cluster: Primitives, other: P
         again = rwlock.read.acquire()
         writes = InThread(lambda: other.rwlock("r").write.acquire(timeout=10))
         wait_until("readers are kept out", lambda: InThread(is_kept_out).value())
-        one_more = rwlock.read.acquire(timeout=0)  # who reads already may read again
+        one_more = rwlock.read.acquire(timeout=0)  # a current reader may acquire again, although a writer waits
         again.release()
     assert writes.is_alive()
     with pytest.raises(errors.WaitTimeout):

@@ -1,4 +1,7 @@
-"""No hold outlives what keeps it: the facade's close, its node's failure, a fork, a loop that stopped (SAFETY 2 to 6)."""
+"""Tests that a hold is lost when its facade closes or its node fails, and is not valid in a forked child.
+
+The file also covers an event loop that stops and a machine that sleeps. Covers: SAFETY 2 to 6.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ from tests.replica.machine_replica import MachineHost
 
 
 class FailingHost(MachineHost):
-    """A node that stops when told, as one does whose disk failed."""
+    """A node that crashes with a disk error when ``fail`` is set."""
 
     def __init__(self) -> None:
         super().__init__([Locks, Semaphores])
@@ -54,7 +57,7 @@ def test_a_hold_is_lost_when_its_facade_is_closed_before_the_lock_goes_to_the_ne
     with closing(started(host)) as other:
         cluster = started(host)
         hold, brief = cluster.lock("x").acquire(), cluster.lock("y", ttl=60).acquire()
-        permit = cluster.semaphore("s", 1).acquire()  # nothing but the session's end takes it away
+        permit = cluster.semaphore("s", 1).acquire()  # only the end of the session releases this permit
         lost_when_ended: list[bool] = []
 
         class Listener:

@@ -1,4 +1,4 @@
-"""KV's watches, transactions and leases through both facades, over the real apply engine in one process."""
+"""Tests KV watches, transactions and leases through the sync and async facades, on real state machines."""
 
 from __future__ import annotations
 

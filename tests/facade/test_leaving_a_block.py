@@ -1,4 +1,7 @@
-"""Leaving ``with`` does not wait for the cluster: the engine gives the hold back, before all that this process does next."""
+"""Tests that leaving a ``with`` block does not wait for the cluster.
+
+The engine releases the hold in the background, and orders the release before whatever this process does next.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from tests.replica.machine_replica import MachineHost, MachineReplica
 
 
 class SlowReplica(MachineReplica):
-    """Commits no release as long as ``keeps`` is true; everything else overtakes them."""
+    """Holds back every ``Release`` while ``keeps`` is true, so that all other commands overtake it."""
 
     keeps = False
     kept: list[Item]

@@ -1,4 +1,7 @@
-"""Blocks in generators: fixtures and dependencies of web frameworks begin them in one thread or task, and end them in another."""
+"""Tests ``with`` blocks that are entered in one thread or task and exited in another.
+
+This happens in generators, such as test fixtures and the dependencies of web frameworks.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +85,7 @@ def test_what_one_task_of_trio_entered_another_gives_back(host: MachineHost, kin
 def test_of_several_that_share_a_handle_each_gives_back_its_own(
     host: MachineHost, shared: Callable[[Any], Any]
 ) -> None:
-    """They were entered on one thread and are left on others, in another order."""
+    """The blocks are entered on one thread and exited in a different order, one of them on another thread."""
     with blocking(host) as cluster, ThreadPoolExecutor(1) as thread:
         handle = shared(cluster)
         generators = [holding(handle) for _ in range(3)]

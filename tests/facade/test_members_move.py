@@ -1,4 +1,4 @@
-"""A client that has been linked for long knows where the members are now."""
+"""Tests that a client with a long-lived connection learns the members' new addresses."""
 
 from __future__ import annotations
 

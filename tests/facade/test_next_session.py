@@ -1,4 +1,4 @@
-"""After a lost session another one follows: what goes on, and what stays lost (docs/internals/sessions.md)."""
+"""Tests what continues and what stays lost when a new session replaces a lost one (docs/internals/sessions.md)."""
 
 from __future__ import annotations
 
@@ -170,7 +170,10 @@ def test_a_member_comes_back_as_itself_under_a_new_token(host: MachineHost, clus
 
 @pytest.fixture
 def returns(cluster: Primitives, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """Holds back the commands with which members would join again. Calling an item sends its command."""
+    """Hold back the commands with which group members rejoin.
+
+    Calling an item of the returned list sends its command.
+    """
     held: list[Any] = []
     caller = cluster._caller
     submit = caller.submit_in_background
@@ -264,7 +267,7 @@ def test_who_waits_does_not_ask_again_and_again_when_the_session_is_lost_while_t
         begin = cluster._caller._begin
         monkeypatch.setattr(cluster._caller, "_begin", lambda reply: (begun.append(reply), begin(reply)))
         lost = cluster.session.lost
-        cluster._caller.bodies.begin()  # a block that the end has to wait for
+        cluster._caller.bodies.begin()  # simulates a running block, for which close() has to wait
         closes = InThread(cluster.close)
         wait_until("it closes", lambda: cluster._caller.life.holds_ended.is_set)
         end_session(host, cluster)

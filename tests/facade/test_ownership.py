@@ -1,4 +1,4 @@
-"""Who may release through a handle, and blocks that are entered on something that is already over."""
+"""Tests who may release a hold through a handle, and what happens when a block is entered on a hold that has ended."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def in_both_loops(story: Story) -> Callable[[str], None]:
 
 
 async def in_a_helper_task(call: Callable[[], Awaitable[Any]]) -> None:
-    """Run ``call`` as ``asyncio.shield`` does, and ``asyncio.wait_for`` in Python 3.11."""
+    """Run ``call`` in a separate task, as ``asyncio.shield`` does, and as ``asyncio.wait_for`` does in Python 3.11."""
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(call)
 
@@ -202,7 +202,7 @@ def test_parties_that_share_a_barrier_may_wrap_each_step_in_wait_for() -> None:
     asyncio.run(main())
 
 
-# ---- entering a block on something that is over ----
+# ---- entering a block on a hold that has ended ----
 
 HOLDS: dict[str, Callable[[Any], Any]] = {
     "lock": lambda cluster: cluster.lock("x").acquire(),

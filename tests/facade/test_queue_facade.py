@@ -1,4 +1,4 @@
-"""Queues, counters and ids as callers hold them: from threads, asyncio and trio, over the real apply engine in one process."""
+"""Tests queues, counters and ids in threads, asyncio and trio, on real state machines in one process."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def cluster(host: MachineHost) -> Iterator[Primitives]:
 
 @pytest.fixture(params=["asyncio", "trio"])
 def run(request: pytest.FixtureRequest) -> Callable[[Callable[[], Coroutine[Any, Any, None]]], None]:
-    """Runs a story on either loop."""
+    """Return a function that runs an async scenario. The test runs once with asyncio and once with trio."""
     return trio.run if request.param == "trio" else lambda story: asyncio.run(story())
 
 
@@ -110,7 +110,7 @@ def test_leaving_with_an_exception_gives_the_item_back_and_says_why(cluster: Pri
 
 
 def test_an_item_that_cannot_be_worked_on_holds_up_no_other(cluster: Primitives) -> None:
-    """It came back at once, in front of them, for ever."""
+    """Without a retry delay, the failing item would return at once to the front of the queue and block the others."""
     queue = cluster.queue("q")
     queue.put_many([b"poison", b"good", b"good"])
     for _ in range(3):
@@ -338,7 +338,7 @@ def test_an_outbox_and_an_inbox_are_one_step_each(cluster: Primitives) -> None:
 def test_a_claim_that_nobody_could_answer_in_time_is_asked_for_once_more(
     cluster: Primitives, monkeypatch: pytest.MonkeyPatch, times: int
 ) -> None:
-    """While a leader is elected: a loop that only knows ``QueueEmpty`` goes on."""
+    """A claim may time out during a leader election. The retry lets a loop that catches only ``QueueEmpty`` go on."""
     queue = cluster.queue("q")
     submit, asked = cluster._caller.submit, list[TakeItems]()
 
@@ -551,7 +551,11 @@ def test_cancelled_at_every_checkpoint_from_trio_nothing_stays_claimed(host: Mac
 
 
 class Interrupted(Holder):
-    """A facade whose calls are interrupted: ``at`` which submission, or with "tenure" when a claim is made of its answer."""
+    """A fake facade that raises ``KeyboardInterrupt``.
+
+    ``at`` is the number of the submission to interrupt. With "tenure", the interrupt comes while the answer is being
+    turned into a claim.
+    """
 
     def __init__(self, at: int | str) -> None:
         self.at = at
@@ -595,7 +599,10 @@ def test_an_end_that_was_interrupted_is_said_by_the_engine() -> None:
 
 
 async def settled(cluster: AsyncPrimitives) -> None:
-    """What was interrupted has been said by now: it was handed to the engine before this was."""
+    """Assert that no item is still claimed.
+
+    The cleanup of an interrupted call reached the engine before this barrier, so it has been applied by then.
+    """
     await cluster.barrier()
     stats = await cluster.queue("q").stats()
     assert stats.claimed == 0, stats

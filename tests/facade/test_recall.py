@@ -1,4 +1,4 @@
-"""How a facade learns that holds of its are taken away, step by step: what comes first, and what fails on the way."""
+"""Tests step by step how a facade learns that its holds were revoked: the order of events, and failures on the way."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ Done = Callable[[bytes | None, BaseException | None], object]
 
 
 class Facade:
-    """What the listener needs of one, all in this thread. ``listening``: the wait that is in the cluster now."""
+    """A single-threaded fake of what ``RecallListener`` needs from a facade.
+
+    ``listening`` is the completion callback of the wait that is currently pending in the cluster.
+    """
 
     def __init__(self) -> None:
         self.listening: Done | None = None

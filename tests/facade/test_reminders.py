@@ -1,4 +1,7 @@
-"""However many callers of a process wait, it asks one question at a time who is ahead, and the log says it once."""
+"""Tests the "still waiting" log messages.
+
+However many callers wait, a process sends one queue position query at a time, and logs one message for it.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ THINGS: dict[str, Callable[[AsyncMemoryCluster], Any]] = {
 
 @pytest.fixture
 def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The questions who is ahead that the replica answers."""
+    """Return a list that records each queue position query that the replica answers."""
     found: list[str] = []
     answer = Runner.answer
 
@@ -42,7 +45,7 @@ async def wait_all(
     cluster: AsyncMemoryCluster, *things: Callable[[AsyncMemoryCluster], Any]
 ) -> list[asyncio.Task[Any]]:
     tasks = [asyncio.ensure_future(thing(cluster)) for thing in things]
-    await cluster.kv.put("sent", b"")  # after them
+    await cluster.kv.put("sent", b"")  # when this returns, the tasks' earlier commands have been sent too
     return tasks
 
 
@@ -103,8 +106,9 @@ def test_where_the_first_caller_waits_no_more_the_next_is_told(
             tasks = await wait_all(
                 cluster, *[lambda cluster, name=name: cluster.lock(name).acquire() for name in "abb"]
             )
-            cluster.advance(5.5)  # the turn of "a"
-            wait_until("the first is in the log", lambda: len(caplog.records) == 1)  # each line has its own thread
+            cluster.advance(5.5)  # the reminder for "a" is due
+            # Each message is logged by its own thread.
+            wait_until("the first is in the log", lambda: len(caplog.records) == 1)
             await held.release()
             cluster.advance(1)
             wait_until("both are in the log", lambda: len(caplog.records) == 2)

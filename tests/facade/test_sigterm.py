@@ -1,4 +1,4 @@
-"""``signals=True``: SIGTERM leaves the block of a cluster object, and the program's own handler is there again afterwards."""
+"""Tests ``signals=True``: SIGTERM exits the cluster object's block, and the program's own handler is restored."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rate limits, things done once, groups and partitions as callers use them, over the real apply engine."""
+"""Tests the public APIs of rate limits, ``once``, groups and partitions on real state machines."""
 
 from __future__ import annotations
 
@@ -239,7 +239,7 @@ def test_partitions_are_handed_over_when_they_are_let_go(cluster: Primitives, ot
             with pytest.raises(errors.LockLost):
                 called.check()
             with called:
-                called.check()  # comes out of the block as its ordinary end
+                called.check()  # raises, and the block treats that as a normal exit
             moved = theirs.next(5)
             assert (moved.partition, moved.token > called.token) == (called.partition, True)
             kept.check()
@@ -317,7 +317,7 @@ async def test_a_worker_is_cut_short_when_its_partition_is_called_for_and_none_o
         assert not working
 
 
-# ---- wrong use ----
+# ---- misuse ----
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""SQL as a user writes it: both facades, a cluster in memory, the examples of the docs."""
+"""Tests SQL queries through the sync and async facades on an in-memory cluster, including the docs' examples."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tauraft.limits import MAX_COMMAND_BYTES
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[tauraft.Cluster]:
     with tauraft.Cluster("/raft/sql", storage="memory") as cluster:
-        cluster.sql("SELECT 1")  # history in memory begins here
+        cluster.sql("SELECT 1")  # with in-memory storage, history is recorded only from the first query on
         yield cluster
 
 

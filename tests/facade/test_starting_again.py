@@ -1,4 +1,7 @@
-"""An object that was closed, or could not start, is started again: as by each test of an application whose module has it."""
+"""Tests restarting a cluster object that was closed or failed to start.
+
+An application with a module-level cluster object does this in each of its own tests.
+"""
 
 from __future__ import annotations
 

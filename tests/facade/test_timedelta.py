@@ -117,7 +117,8 @@ ARGUMENTS = {
     "permits": 1, "spec": "@daily", "main": lambda term: None, "work": lambda turn: b"", "expected": None,
     "started": 1e9, "renewal": None, "ttl": 5, "delay": 5,
 }  # fmt: skip
-# These end the client, cannot run in the simulator, or load DuckDB. They pass their timeout to the shared validators.
+# These methods close the client, cannot run in the simulator, or load DuckDB. They pass their timeout to the shared
+# validators.
 NOT_CALLED = {"__init__", "start", "close", "sql", "can_stop"}
 
 

@@ -1,4 +1,4 @@
-"""Spans by OpenTelemetry's API alone: a provider of this test's own records them."""
+"""Tests tracing with only OpenTelemetry's API. A provider that is defined here records the spans."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.facade.test_holds import InThread
 
 
 class Recorded(trace.NonRecordingSpan):
-    """One that says what it is; it is listed when it has ended."""
+    """A span that keeps its name, parent and exceptions, and appends itself to ``ended`` when it ends."""
 
     def __init__(self, ended: list[Recorded], name: str, parent: trace.SpanContext, id: int, given: Any) -> None:
         trace_id = parent.trace_id if parent.is_valid else 1_000 + id

@@ -1,4 +1,7 @@
-"""What people type and save works like the clean form, or the message names the cause (``tauraft.user_input`` and all that uses it)."""
+"""Tests ``tauraft.user_input`` and its callers.
+
+Text that people type, paste or save must either work like its clean form, or raise an error that names the cause.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,7 @@ def test_what_is_no_key_is_explained_and_not_shown(content: str, says: str) -> N
 
 
 def pasted(text: str) -> bytes:
-    """From a page."""
+    """Return ``text`` as if copied from a web page, with a code fence and non-breaking spaces."""
     return ("```toml\n" + text.replace(" = ", " =\u00a0") + "```\n").encode()
 
 
@@ -196,7 +199,7 @@ def test_the_command_line_takes_the_same_forms() -> None:
 
 
 def test_a_program_knows_which_options_are_set_outside_of_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`tauraft up` has a label of its own for members that nobody has named."""
+    """`tauraft up` needs this to apply its default label only if the user has set none."""
     monkeypatch.chdir(tmp_path)
     assert not is_set_outside("label")
     monkeypatch.setenv("TAURAFT_LABEL", " ")

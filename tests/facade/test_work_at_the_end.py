@@ -1,4 +1,7 @@
-"""A process that ends in an orderly way takes no more work, and what it has begun is finished and reported: nobody else does it again."""
+"""Tests graceful shutdown: a closing process accepts no new work, and finishes and reports the work it has begun.
+
+No other process then has to repeat that work.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ def host() -> MachineHost:
 
 
 class Body:
-    """Goes on until it may end, and notes whether it was told to stop."""
+    """A work function that blocks until ``may_end`` is set, and then records whether its hold was lost."""
 
     def __init__(self) -> None:
         self.began, self.may_end = threading.Event(), threading.Event()

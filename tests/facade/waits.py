@@ -1,4 +1,4 @@
-"""Every kind of wait, for ``test_cancelled_waits.py``. A new command that waits needs a kind here."""
+"""Defines every kind of wait for ``test_cancelled_waits.py``. Add a kind here for each new command that waits."""
 
 from __future__ import annotations
 
@@ -162,7 +162,7 @@ async def leaving_a_double_barrier(mine: AsyncPrimitives, other: AsyncPrimitives
     barrier, theirs = mine.double_barrier("x", parties), other.double_barrier("x", parties)
 
     async def enter_and_finish(handle: Any) -> None:
-        await handle.enter()  # any task may then leave in the place of this one
+        await handle.enter()  # once this task has ended, any task may leave on its behalf
 
     async with anyio.create_task_group() as tasks:
         for handle in [theirs] + [barrier] * (parties - 1):
@@ -186,7 +186,7 @@ async def cyclic_barrier(mine: AsyncPrimitives, other: AsyncPrimitives) -> Wait:
             try:
                 await barrier.wait()
                 return
-            except errors.BrokenBarrier:  # by the cancellation of the previous wait
+            except errors.BrokenBarrier:  # the cancellation of the previous wait broke the barrier
                 await barrier.reset()
 
     return Wait(wait, never)
@@ -208,7 +208,7 @@ async def claim(mine: AsyncPrimitives, other: AsyncPrimitives) -> Wait:
         await job.ack()
 
     async def check() -> None:
-        await queue.len()  # this follows whatever the waiter has given back
+        await queue.len()  # this query is ordered after the waiter's pending releases
         while left:
             await work(await other.queue("x").claim())
         assert await queue.len() == 0
