@@ -1,4 +1,4 @@
-"""One machine, driven by hand: commands of sessions, and a cluster clock that moves when told. No loop, no network, no log.
+"""Drives one state machine directly, with sessions and a manual clock. There is no event loop, network or log.
 
 replica = Harness(Locks)
 alice, bob = replica.open(), replica.open()
@@ -31,7 +31,7 @@ WALL_START_NS = 1_700_000_000 * SECOND_NS
 
 
 class Reply(Generic[R]):
-    """What became of one command."""
+    """The outcome of one command, which is None while the command waits."""
 
     def __init__(self, message: Command[R], sequence: int) -> None:
         self.message = message
@@ -48,7 +48,7 @@ class Reply(Generic[R]):
 
     @property
     def value(self) -> R:
-        """Raises what the command was refused with."""
+        """Return the command's result, or raise the error with which it was refused."""
         assert self.outcome is not None, f"{self.message} waits"
         if self.outcome.kind is AnswerKind.ERROR:
             raise errors.decode(self.outcome.data)
@@ -66,7 +66,7 @@ class SessionOf:
         self._next = 1
 
     def run(self, command: Command[R], *, wait_s: float = 0) -> Reply[R]:
-        """``wait_s``: the log's own patience with a wait, 0 for ever."""
+        """Apply ``command``. ``wait_s`` is the timeout that the state machine enforces on a wait, or 0 for none."""
         reply: Reply[R] = Reply(command, self._next)
         self._next += 1
         self._harness.expect(self.id, reply)
@@ -76,12 +76,12 @@ class SessionOf:
         return reply
 
     def withdraw(self, reply: Reply[Any]) -> None:
-        """The caller gives up, also on an answer that it never learned."""
+        """Withdraw a command whose caller gives up. This also undoes a grant that the caller never received."""
         reply.outcome = None
         self._harness.system(Withdraw(self.id, reply.sequence))
 
     def learn(self) -> None:
-        """It has all its answers, and has said so: they are withdrawn no more, not even at its end."""
+        """Acknowledge all answers so far, so that they cannot be withdrawn, not even when the session ends."""
         self._harness.system(Withdraw(self.id, 0, self._next))
 
     def end(self) -> None:
@@ -89,7 +89,7 @@ class SessionOf:
 
 
 class Harness:
-    """A replica of one, with the FSMs given, all active unless told otherwise, at the newest level of the cluster."""
+    """A single replica that runs the given FSMs. By default, all are active and the cluster level is the newest."""
 
     def __init__(self, *fsms: type[FSM], activate: bool = True, level: int = levels.NEWEST) -> None:
         self.registry = Registry(fsms)
@@ -116,15 +116,15 @@ class Harness:
         return found
 
     def measured(self, name: str) -> dict[tuple[tuple[str, str], ...], float]:
-        """The values of a measurement now, by labels."""
+        """Return the current values of the metric ``name``, keyed by their labels."""
         return {one.labels: one.value for one in self.machine.measurements(self.now_ns) if one.name == name}
 
     def fsm(self, kind: type[FSM]) -> Any:
-        """The live state machine, to look at its tables."""
+        """Return the live state machine, so that a test can inspect its tables."""
         return self.machine._fsms[kind.fsm_name]
 
     def restore(self) -> None:
-        """Go on with a machine that was made from a snapshot of this one."""
+        """Replace the machine with one that is restored from a snapshot of it."""
         view = self.machine.freeze()
         rows = [row for rows in view.slices(100) for row in rows]
         view.close()
@@ -133,7 +133,7 @@ class Harness:
         self.machine = fresh
 
     def advance(self, seconds: float, *, wall_seconds: float | None = None) -> None:
-        """Move both clocks; timers due on the way fire in order, as a leader's ticks would have them fire."""
+        """Advance the cluster clock and the wall clock, and fire the timers that become due, in order."""
         target = self.now_ns + int(seconds * SECOND_NS)
         wall_target = self.wall_ns + int((seconds if wall_seconds is None else wall_seconds) * SECOND_NS)
         while True:
@@ -151,7 +151,7 @@ class Harness:
         self.system(Tick())
 
     def set_wall_back(self, seconds: float) -> None:
-        """As a leader does once the voters' clocks were set back; then what is due because of it."""
+        """Set the wall clock back, as a leader does after the voters' clocks were set back, and fire due timers."""
         self.wall_ns -= int(seconds * SECOND_NS)
         self.system(SetWall(self.wall_ns))
         self.system(Tick())
@@ -163,7 +163,7 @@ class Harness:
         self._waiting[session, reply.sequence] = reply
 
     def commit(self, items: list[Item]) -> None:
-        """One entry."""
+        """Apply ``items`` as one log entry, and store each outcome in its reply."""
         machine = self.machine
         data = encode_batch(self.now_ns, self.wall_ns, "leader", items)
         outcomes, _ = machine.apply(Entry(machine.applied_index + 1, 1, EntryKind.BATCH, data))

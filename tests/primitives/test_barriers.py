@@ -51,7 +51,7 @@ def done(replies: Iterable[Reply[Any]]) -> list[bool]:
 
 
 def who_broke(reply: Reply[Any]) -> int | None:
-    """The session that broke it; None: nobody's loss."""
+    """Assert that the reply is ``BrokenBarrier``. Return the session that broke the barrier, or None if none did."""
     with pytest.raises(BrokenBarrier) as error:
         _ = reply.value
     return None if error.value.who is None else int(error.value.who["session"])
@@ -203,7 +203,7 @@ def test_nobody_waits_for_who_does_not_come_back(replica: Harness, how: str) -> 
     elif how == "never learned it was in":
         alice.withdraw(first)
     elif how == "departs":
-        bob.run(Depart("d", place))  # not its own
+        bob.run(Depart("d", place))  # has no effect, because the place is alice's
         assert replica.query(AskDouble("d")).arrived == 2  # type: ignore[union-attr]
         alice.run(Depart("d", place))
     else:

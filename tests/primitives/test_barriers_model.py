@@ -1,7 +1,8 @@
-"""Double and cyclic barriers against simple models, over random stories of sessions that come, give up, act and die.
+"""Compares double and cyclic barriers with simple models, while sessions randomly arrive, give up, act and die.
 
-After each step exactly those may have gone on whom the model lets go, which is never before all have arrived; whoever must be told that
-the barrier broke has been told who broke it; and when everybody has left, nothing may be left in any table.
+After each step, the barrier must have released exactly the parties that the model releases, and never before all have
+arrived. The parties of a broken barrier must have been told who broke it. When all sessions have left, every table must
+be empty.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Party:
 
 
 def told(reply: Reply[Any], who: SessionOf | None) -> None:
-    """It was broken, and says by whom."""
+    """Assert that the reply is ``BrokenBarrier``, and that the error names ``who`` as the cause."""
     with pytest.raises(BrokenBarrier) as error:
         _ = reply.value
     assert (None if error.value.who is None else error.value.who["session"]) == (None if who is None else who.id)
@@ -170,7 +171,7 @@ class Cycling(Meeting):
         self.broken_by: SessionOf | None = None
         self.expected: dict[SessionOf, int] = {}
         self.actor: Party | None = None
-        self.round: list[Party] = []  # while somebody acts
+        self.round: list[Party] = []  # the parties of the round whose action is running
         self.acted = 0
 
     def fresh(self) -> None:

@@ -1,4 +1,4 @@
-"""Who may sign in to the console, command by command."""
+"""Tests the state machine that decides who may sign in to the console, command by command."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tauraft_primitives.console.messages import (
 )
 from tests.primitives.harness import Harness, SessionOf
 
-CODE, VISIT = hash_of("code"), hash_of("visit")  # what the cluster has of them
+CODE, VISIT = hash_of("code"), hash_of("visit")  # the cluster stores only these hashes
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def test_a_code_opens_the_console_once(replica: Harness, node: SessionOf) -> Non
 
 
 def test_who_reads_the_state_cannot_sign_in_with_it_or_sign_others_out(node: SessionOf, replica: Harness) -> None:
-    """Every client can read all tables, also the hashes of an operator's code and visit."""
+    """Every client can read all tables, including the hashes of an operator's sign-in code and browser cookie."""
     node.run(AdmitOperator(CODE))
     assert not node.run(Enter(CODE, hash_of("mine"))).value
     assert node.run(Enter("code", VISIT)).value
@@ -101,7 +101,7 @@ def test_no_client_signs_operators_out_by_admitting_many(replica: Harness, node:
 
 
 def test_only_operators_say_who_lets_people_in_and_where() -> None:
-    """A client that names an address of its own would be sent operators' codes."""
+    """Otherwise, a client could announce its own address as the console, and receive operators' sign-in codes."""
     assert AdmitOperator.by_operator and Serve.by_operator
     assert not Admit.by_operator
 

@@ -1,4 +1,4 @@
-"""The cron state machine by hand: what is due, who runs it, what becomes of it. The clock moves when told."""
+"""Tests the cron state machine on a manual clock: when a tick is due, who runs it, and how the run ends."""
 
 from __future__ import annotations
 
@@ -37,16 +37,16 @@ from tauraft_primitives.fencing.messages import CheckHold
 from tests.primitives.harness import SECOND_NS, WALL_START_NS, Harness, Reply, SessionOf
 
 START = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=WALL_START_NS // 1_000)
-LEADER = "leader"  # who proposes the harness's entries
+LEADER = "leader"  # the peer id under which the harness proposes its entries
 
 
 def done(reply: Reply[Any]) -> Any:
-    """Raises what it was refused with."""
+    """Return the command's result, or raise the error with which it was refused."""
     return reply.value
 
 
 class Runner:
-    """A process that registered jobs, on the machine by hand."""
+    """Simulates a process that has registered jobs and waits for their ticks."""
 
     def __init__(
         self, replica: Harness, *jobs: str, peer: str = LEADER, is_own: bool = False, label: str | None = None
@@ -72,7 +72,7 @@ class Runner:
         return self.served.is_done
 
     def take(self, *, start: bool = True) -> Assigned:
-        """The tick it was given; it waits for the next at once, and starts this one."""
+        """Return the assigned tick, after waiting for the next one and, by default, starting this one."""
         assigned = self.served.value
         self.wait()
         if start:
@@ -96,7 +96,7 @@ def declare(
 
 
 def rows(replica: Harness, job: str = "job") -> list[TickRow]:
-    """In the order of the schedule."""
+    """Return the job's history, oldest tick first."""
     return list(reversed(replica.query(History(job, 1_000))))
 
 
@@ -105,11 +105,11 @@ def states(replica: Harness, job: str = "job") -> list[str]:
 
 
 def offsets(replica: Harness, job: str = "job") -> list[float]:
-    """When the ticks were scheduled, in seconds after the start."""
+    """Return the scheduled times of the job's ticks, in seconds after ``START``."""
     return [(row.scheduled_at - START).total_seconds() for row in rows(replica, job)]
 
 
-# ---- one row a tick, one run a row ----
+# ---- one row per tick, one run per row ----
 
 
 def test_a_due_tick_is_fired_once_run_once_and_has_one_row() -> None:
@@ -240,7 +240,7 @@ def test_timers_are_not_for_sessions_and_serving_needs_a_registration() -> None:
             done(session.run(command))
 
 
-# ---- runners that are lost ----
+# ---- lost runners ----
 
 
 def test_a_lost_runner_of_at_least_once_runs_again_in_the_same_row_with_a_new_token() -> None:
@@ -414,7 +414,7 @@ def test_a_run_ends_at_the_timeout_it_began_with_whatever_becomes_of_its_job(cha
 
 
 def overlapping(overlap: str, level: int = levels.NEWEST) -> tuple[Harness, Runner, Assigned]:
-    """The first tick runs, and three more have come due."""
+    """Set up a job whose first tick is still running while three more become due."""
     replica = Harness(Cron, level=level)
     declare(replica, overlap=overlap)
     runner = Runner(replica, "job")
@@ -437,7 +437,7 @@ def test_forbidden_overlap_skips_what_comes_due_meanwhile() -> None:
 @pytest.mark.parametrize(("level", "second"), [(1, "SKIPPED misfire"), (levels.NEWEST, "FIRED")])
 def test_allowed_overlap_runs_beside(level: int, second: str) -> None:
     replica, runner, running = overlapping("allow", level)
-    # At level 1 the older of the two that found no runner free counts as missed.
+    # At level 1, two ticks find no free runner, and the older one counts as a misfire.
     assert states(replica) == ["RUNNING", "FIRED", second, "FIRED"]
     runner.run()
     assert runner.take().scheduled_at == running.scheduled_at + timedelta(seconds=30 if level == 1 else 20)
@@ -562,7 +562,7 @@ def test_a_retry_counts_as_running() -> None:
 
 
 def missed(misfire: str, seconds: float = 45, **policy: Any) -> tuple[Harness, Runner]:
-    """The clock jumps over four ticks, as it does when nobody leads for so long."""
+    """Set up a job and jump the clock (by default over four ticks), as after a long time without a leader."""
     replica = Harness(Cron)
     declare(replica, misfire=misfire, **policy)
     runner = Runner(replica, "job")
@@ -682,7 +682,7 @@ def test_jitter_is_the_same_for_everybody_less_than_said_and_keeps_ticks_in_orde
     assert min(late) >= 0 and max(late) <= 10, "never as late as the next tick"
 
 
-# ---- who runs ----
+# ---- choice of the runner ----
 
 
 def test_on_the_leader_its_own_process_runs_then_its_stand_bys_then_anybody() -> None:
@@ -709,7 +709,7 @@ def test_a_leaders_process_with_its_hands_full_is_waited_for() -> None:
     replica = Harness(Cron)
     declare(replica, run_on="leader")
     own = Runner(replica, "job", is_own=True)
-    own.session.withdraw(own.served)  # between two waits
+    own.session.withdraw(own.served)  # the runner is busy: it is registered, but not waiting for a tick
     other = Runner(replica, "job", peer="follower")
     replica.advance(10)
     assert not other.has_one
@@ -722,7 +722,7 @@ def test_a_leaders_process_that_goes_is_not_waited_for_any_longer(leaves: bool) 
     replica = Harness(Cron)
     declare(replica, run_on="leader")
     own = Runner(replica, "job", is_own=True)
-    own.session.withdraw(own.served)  # it hangs between two waits
+    own.session.withdraw(own.served)  # the runner hangs: it is registered, but not waiting for a tick
     other = Runner(replica, "job", peer="follower")
     replica.advance(10)
     assert not other.has_one
@@ -1061,7 +1061,7 @@ YEARS = 10 * 365 * 86_400.0
 
 
 def jump_wall(replica: Harness, seconds: float) -> None:
-    """The clocks of the machines were set ahead."""
+    """Move only the wall clock forward, as if the hosts' clocks had been set ahead."""
     replica.wall_ns += int(seconds * SECOND_NS)
     replica.advance(0)
 
@@ -1095,7 +1095,7 @@ def test_a_clock_jump_of_ten_years_and_back_neither_floods_nor_stalls_the_schedu
 def test_nothing_that_ran_while_the_clock_was_ahead_runs_again_when_it_gets_there(
     misfire: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cron_fsm, "MAX_JOB_LEDGER", 3)  # rows do not help
+    monkeypatch.setattr(cron_fsm, "MAX_JOB_LEDGER", 3)  # the history is then too short to reveal duplicates
     for module in (cron_due, cron_fsm):
         monkeypatch.setattr(module, "MAX_CAUGHT_UP", 30)
     replica = Harness(Cron)
@@ -1110,7 +1110,7 @@ def test_nothing_that_ran_while_the_clock_was_ahead_runs_again_when_it_gets_ther
             while runner.has_one:
                 ran.append(runner.run().scheduled_at)
 
-    jump_wall(replica, 3_000)  # enough that one row stands for most of what was missed
+    jump_wall(replica, 3_000)  # far enough that a single row summarizes most of the missed ticks
     while runner.has_one:
         ran.append(runner.run().scheduled_at)
     pass_by(5)

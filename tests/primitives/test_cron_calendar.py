@@ -1,4 +1,7 @@
-"""When schedules are due: cron lines against the parser's own iterator, daylight saving against tables made by hand."""
+"""Tests when schedules are due.
+
+Cron expressions are compared with the parser's own iterator, and daylight saving with the tables in this file.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +35,12 @@ def ticks(schedule: Schedule, start: datetime, count: int, **daylight: Any) -> l
 
 
 def local(schedule: Schedule, start: str, count: int, **daylight: Any) -> list[str]:
-    """As a clock on the wall there shows them, with the offset from UTC."""
+    """Return the next ticks as local times in the schedule's zone, with the UTC offset."""
     begin = datetime.fromisoformat(start).replace(tzinfo=zone_of(schedule.zone))
     return [at.astimezone(begin.tzinfo).strftime("%d %H:%M %z") for at in ticks(schedule, begin, count, **daylight)]
 
 
-# ---- cron lines ----
+# ---- cron expressions ----
 
 
 def random_field(random: Random, low: int, high: int) -> str:
@@ -125,7 +128,8 @@ def test_the_rules_of_a_zone_are_sent_along_and_others_are_refused() -> None:
 
 # ---- daylight saving ----
 
-# What a fixed time of day does in a gap (run_after, skip) and in a repeat (first, both); the day before and after stand for all others.
+# The ticks of a fixed time of day when daylight saving skips that time (GAPS: run_after, skip) or repeats it (REPEATS:
+# first, both). The days before and after the change represent all ordinary days.
 GAPS = [
     # 29 March 2026, 02:00 -> 03:00
     (BERLIN, "30 2 * * *", "2026-03-28T00:00", ["28 02:30 +0100", "29 03:00 +0200", "30 02:30 +0200"], ["28 02:30 +0100", "30 02:30 +0200", "31 02:30 +0200"]),
@@ -147,7 +151,7 @@ REPEATS = [
     (LORD_HOWE, "45 1 * * *", "2026-04-04T00:00", ["04 01:45 +1100", "05 01:45 +1100", "06 01:45 +1030"], ["04 01:45 +1100", "05 01:45 +1100", "05 01:45 +1030"]),
     (LORD_HOWE, "15 1 * * *", "2026-04-04T00:00", ["04 01:15 +1100", "05 01:15 +1100", "06 01:15 +1030"], ["04 01:15 +1100", "05 01:15 +1100", "06 01:15 +1030"]),
 ]  # fmt: skip
-# Whose minute or hour begins with * goes by the clock, whatever is said of gaps and repeats.
+# A schedule whose minute or hour field begins with * follows the clock, and ignores the gap and repeat options.
 STEADY = [
     (BERLIN, "*/30 * * * *", "2026-03-29T01:00", ["29 01:30 +0100", "29 03:00 +0200", "29 03:30 +0200"]),
     (BERLIN, "30 * * * *", "2026-03-29T01:00", ["29 01:30 +0100", "29 03:30 +0200", "29 04:30 +0200"]),
@@ -192,6 +196,6 @@ def test_a_year_of_ticks_is_in_order_and_matches_the_wall(zone: str, line: str) 
     found = ticks(schedule, datetime(2026, 1, 1, tzinfo=UTC), 2_000, repeat="both", gap="skip")
     assert all(earlier < later for earlier, later in pairwise(found))
     for at in found:
-        wall = at.astimezone(zone_of(schedule.zone))  # the machine may have older rules
+        wall = at.astimezone(zone_of(schedule.zone))  # the host's own zone database may have older rules
         assert wall.minute in schedule.calendar.minutes and wall.hour in schedule.calendar.hours
     assert latest_tick(schedule, 0, micros(found[-1]), repeat="both", gap="skip") == micros(found[-1])

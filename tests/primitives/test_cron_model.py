@@ -1,7 +1,7 @@
-"""Cron against a model that is nothing but lists: any sequence of commands, times and losses gives what the model says.
+"""Compares the cron state machine with a list-based model, over random commands, clock steps and lost sessions.
 
-The model knows no index, no timer and no crew: it looks at all its ticks each time. Durations never end at one moment (each has
-its own microseconds), so there is one order of events.  Covers: G cron-rows.
+The model has no indexes or timers, and scans all its ticks each time. Each duration has its own number of microseconds,
+so no two end at the same moment and the order of events is unambiguous.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ EVERY_US = {"a": 10_000_000, "b": 7_300_000}
 @dataclass(eq=False)
 class ModelTick:
     job: str
-    at: int  # us
+    at: int  # in microseconds
     number: int
     state: str = "FIRED"
     attempts: int = 0
@@ -51,7 +51,7 @@ class ModelTick:
     token: int = 0
     session: SessionOf | None = None
     given_by: Reply[Any] | None = None
-    due: int | None = None  # us: its back-off or its time-out ends
+    due: int | None = None  # when the backoff or the timeout ends, in microseconds
     reason: str | None = None
 
     @property
@@ -62,7 +62,7 @@ class ModelTick:
 @dataclass(eq=False)
 class ModelJob:
     policy: Policy
-    mark: int  # us
+    mark: int  # the wall time up to which ticks have been handled, in microseconds
     is_paused: bool = False
 
 
@@ -84,7 +84,7 @@ class CronAgainstModel(RuleBasedStateMachine):
         self.jobs: dict[str, ModelJob] = {}
         self.ticks: list[ModelTick] = []
         self.runners = [self.new_runner() for _ in range(3)]
-        self.line: list[ModelRunner] = []  # of those that wait
+        self.line: list[ModelRunner] = []  # the runners that wait for a tick, in order
         self.tokens: list[tuple[int, ModelRunner]] = []
         self.durations = 0
 
@@ -102,7 +102,7 @@ class CronAgainstModel(RuleBasedStateMachine):
         return runner
 
     def lasting(self, whole: float) -> float:
-        """A duration that ends when no other does."""
+        """Return ``whole`` plus a unique fraction, so that no two durations end at the same moment."""
         self.durations += 1
         return whole + self.durations * 1e-5
 
@@ -126,7 +126,7 @@ class CronAgainstModel(RuleBasedStateMachine):
         busy: Any = self.of(job, "held", "resting")
         pending = self.of(job, "pending")
         if self.level > 1 and pending and policy.misfire != "all":
-            # Runners of both jobs are always there, so the tick that waits for one is as good as running.
+            # Both jobs always have registered runners, so a tick that waits for a runner counts as running.
             if policy.overlap == "allow":
                 makes_up = True
             else:
@@ -147,7 +147,7 @@ class CronAgainstModel(RuleBasedStateMachine):
         return self.write(job, at, reason=reason)
 
     def come_due(self, job: str) -> None:
-        """All that the wall clock has passed."""
+        """Admit or skip every tick of ``job`` whose time the wall clock has passed."""
         known = self.jobs[job]
         every = EVERY_US[job]
         due = list(range((known.mark // every + 1) * every, self.now + 1, every))
@@ -179,7 +179,7 @@ class CronAgainstModel(RuleBasedStateMachine):
             self.learn(runner)
 
     def learn(self, runner: ModelRunner) -> None:
-        """Compare what a runner was given with what the machine gave it, and note the token."""
+        """Check that the machine assigned the same tick to the runner as the model did, and record the token."""
         for tick in runner.given:
             if tick.given_by is runner.served and tick.where == "held" and runner.served is not None and not tick.token:
                 given = runner.served.value
@@ -220,7 +220,7 @@ class CronAgainstModel(RuleBasedStateMachine):
             (t for t in self.ticks if t.where == "held" and t.token == token and t.session is runner.session), None
         )
 
-    # ---- what happens ----
+    # ---- rules ----
 
     @rule(
         job=st.sampled_from("ab"),
@@ -308,7 +308,7 @@ class CronAgainstModel(RuleBasedStateMachine):
 
     @rule(place=st.integers(0, 2))
     def runner_gives_up(self, place: int) -> None:
-        """Waiting, or answered and never told."""
+        """Withdraw the runner's wait, which is either pending or has an answer that the runner never received."""
         runner = self.runners[place]
         if runner.served is None:
             return
@@ -356,7 +356,7 @@ class CronAgainstModel(RuleBasedStateMachine):
         return sorted(zip(times, names, strict=True))
 
     def catch_up(self) -> None:
-        """What the cluster's clock brings comes before what the wall clock does, each in its order."""
+        """Handle all due events: first those of the cluster clock, then those of the wall clock, each in time order."""
         while (first := next(iter(self.deadlines()), None)) is not None and first[0] <= self.cluster_now:
             tick = first[1]
             tick.due = None
@@ -410,7 +410,7 @@ class CronAgainstModel(RuleBasedStateMachine):
     def snapshot(self) -> None:
         self.replica.restore()
 
-    # ---- what is so at any time ----
+    # ---- invariants ----
 
     @invariant()
     def each_tick_has_the_row_that_the_model_says(self) -> None:

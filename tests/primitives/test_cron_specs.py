@@ -1,4 +1,4 @@
-"""Specs as people type them."""
+"""Tests schedule specs as people type them: a variant either means the same as its clean form, or is refused."""
 
 from __future__ import annotations
 

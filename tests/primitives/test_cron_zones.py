@@ -1,4 +1,4 @@
-"""Time zones whose rules come from clients: read like Python reads them where they are sound, refused where they are not."""
+"""Tests the time zone rules that clients send. Valid rules must match ``zoneinfo``, and invalid ones are refused."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from tauraft_primitives.cron.messages import Declare, Schedule
 from tauraft_primitives.cron.specs import read_spec, read_zone
 from tests.primitives.harness import Harness
 
-# Summer in the north and in the south, half hours, an offset that turns at noon, "winter time", a footer with two days' hours, and none.
+# These zones cover daylight saving in both hemispheres, offsets of half an hour, a skipped day, negative daylight
+# saving, TZif footers with hours outside 0 to 24, and no daylight saving at all.
 ZONES = (
     "Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "Pacific/Chatham", "Pacific/Apia", "Europe/Dublin", "America/Nuuk",
     "Africa/Casablanca", "Asia/Gaza", "Asia/Kathmandu", "America/Caracas", "Antarctica/Troll", "Etc/GMT+5",

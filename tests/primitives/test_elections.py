@@ -1,4 +1,4 @@
-"""The election state machine, command by command; and that what one session held is given back in its order."""
+"""Tests the election state machine command by command, including what happens when a session is lost."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Elections against a simple model, over random stories of sessions.
+"""Compares elections with a simple model, over random actions of sessions.
 
-The model is a list of who stands, in order, a leader, and until when the next must wait.  After each step the real machine must have
-elected just whom the model says, tokens must have grown; and when everybody has left, nothing may be left in any table.
+The model is an ordered list of candidates, a leader, and the time until which the next leader must wait. After each
+step, the real machine must have elected the same leader as the model, and tokens must have increased. When all sessions
+have left, every table must be empty.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class Electing(RuleBasedStateMachine):
         self.closed_until = self.elected_at + self.leader.min_tenure
         self.leader = None
 
-    # ---- what happens ----
+    # ---- rules ----
 
     @rule(who=st.integers(0, 2), priority=st.integers(0, 2), min_tenure=st.sampled_from([0, 0, 5]))
     def stand(self, who: int, priority: int, min_tenure: int) -> None:
@@ -116,7 +117,7 @@ class Electing(RuleBasedStateMachine):
 
     @rule(seconds=st.integers(1, 6))
     def time_passes(self, seconds: int) -> None:
-        for _ in range(seconds):  # the model's clock ticks in seconds, so it elects when the machine does
+        for _ in range(seconds):  # step by single seconds, so that the model elects at the same time as the machine
             self.now += 1
             self.replica.advance(1)
             self.settle()
@@ -125,7 +126,7 @@ class Electing(RuleBasedStateMachine):
     def restore(self) -> None:
         self.replica.restore()
 
-    # ---- what is always so ----
+    # ---- invariants ----
 
     @invariant()
     def the_leader_is_the_models(self) -> None:

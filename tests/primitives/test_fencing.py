@@ -1,4 +1,4 @@
-"""``CheckHold``: a transaction conditional on a hold, of whatever kind."""
+"""Tests ``CheckHold``, which makes a transaction conditional on a hold of any kind."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The state machines of groups and partitions, command by command; and partitions over random stories of workers."""
+"""Tests the state machines of groups and partitions command by command, and partitions with random workers."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def test_many_members_are_told_in_pages_that_are_not_too_large(replica: Harness)
 
 
 class WorkerOf:
-    """A worker of the harness, with what it holds."""
+    """Simulates a partition worker on the harness, and tracks the partitions that it holds."""
 
     def __init__(self, session: SessionOf, partitions: int = 4, name: str = "p") -> None:
         self.session, self.name = session, name
@@ -134,7 +134,7 @@ class WorkerOf:
         self.calls: dict[int, Reply[None]] = {}
 
     def take_all(self) -> list[int]:
-        """Everything that is free for it; what it took now."""
+        """Acquire every partition that is available to this worker, and return the newly acquired ones."""
         taken = []
         while True:
             try:
@@ -250,7 +250,10 @@ def test_another_number_of_partitions_is_a_mismatch(replica: Harness) -> None:
 
 
 class Sharing(RuleBasedStateMachine):
-    """Workers that come, go, take, let go and die: no partition is ever held twice, and each is had by somebody in the end."""
+    """Workers randomly join, leave, acquire, release and die.
+
+    No partition may ever have two holders, and each must have a holder in the end.
+    """
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""The harness that the primitives' tests stand on does what a replica would."""
+"""Tests that the harness of the primitives' tests behaves like a real replica."""
 
 from __future__ import annotations
 

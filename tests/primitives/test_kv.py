@@ -1,4 +1,4 @@
-"""The key-value state machine, by hand. Covers: PRIMITIVES "KV"."""
+"""Tests the key-value state machine, command by command."""
 
 from __future__ import annotations
 

@@ -376,7 +376,7 @@ def test_lock_all_is_passed_also_by_one_that_its_holder_waits_for(replica: Harne
     all_of_it = carol.run(AcquireAll(("a", "c")))
     (of_bob,) = take(bob, "a")
     assert not of_bob.is_done
-    take(alice, "d")  # from here on carol waits for alice, who waits for bob, who waits for carol
+    take(alice, "d")  # now carol waits for alice, alice for bob, and bob for carol
     assert of_bob.is_done
     assert not all_of_it.is_done
 
@@ -472,7 +472,7 @@ def test_a_cycle_through_lock_all_has_its_victim_too(replica: Harness) -> None:
 
 
 def test_a_cycle_closed_by_a_grant_is_found(replica: Harness) -> None:
-    """A party that waits twice is granted one of the two, and with it closes the cycle."""
+    """A party waits for two locks. When it is granted one of them, that grant creates the cycle."""
     alice, bob, carol = (replica.open() for _ in range(3))
     (of_carol,) = take(carol, "a")
     take(bob, "b")
@@ -486,11 +486,11 @@ def test_a_cycle_closed_by_a_grant_is_found(replica: Harness) -> None:
         _ = second.value
 
 
-# ---- size ----
+# ---- scaling ----
 
 
 def hand_over_ns(waiters: int) -> float:
-    """Nanoseconds a hand-over takes with that many in the queue: the best of some, since the machine has other work."""
+    """Return the nanoseconds that a handover takes with this many waiters. The minimum of 40 filters out noise."""
     replica = Harness(Locks)
     sessions = [replica.open() for _ in range(20)]
     holder = replica.open()

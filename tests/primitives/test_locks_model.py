@@ -1,8 +1,8 @@
-"""Locks, permits, readers and writers against a simple model, over random stories of sessions.
+"""Compares locks, semaphores and read-write locks with a simple model, over random actions of sessions.
 
-The model is what a person would write on paper: queues, holders, permits.  After each step the real machine must have
-granted just what the model says, no two may hold what excludes the other, tokens must have grown, permits must add up; and
-when everybody has left, nothing may be left in any table.
+The model consists of queues, holders and permits. After each step, the real machine must have granted exactly what the
+model grants. No two holds may conflict, tokens must have increased, and permits must add up. When all sessions have
+left, every table must be empty.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PERMITS = 3
 
 @dataclass(eq=False)
 class Wanted:
-    """One request of the model. ``weight``: permits; PERMITS is alone, for writers and locks."""
+    """One request in the model. ``weight`` is a number of permits. Locks and writers take all ``PERMITS``."""
 
     kind: str  # lock, permits, rw
     names: tuple[str, ...]
@@ -55,7 +55,10 @@ class Locking(RuleBasedStateMachine):
         return PERMITS - sum(one.weight for one in self.holding if one.kind == kind and name in one.held)
 
     def settle(self) -> None:
-        """Whoever is first in all its queues and has room is granted; in any order, since first ones do not compete."""
+        """Grant each request that is first in all its queues and has enough free permits.
+
+        The order does not matter, because two such requests never share a queue.
+        """
         moved = True
         while moved:
             moved = False
@@ -84,11 +87,11 @@ class Locking(RuleBasedStateMachine):
         self.settle()
 
     def new_party(self) -> int:
-        # Each request of its own: who waits for itself, or in a circle, is the business of other tests.
+        # Each request gets its own party, so that no deadlock arises. Other tests cover deadlocks.
         self.party += 1
         return self.party
 
-    # ---- what happens ----
+    # ---- rules ----
 
     @rule(who=st.integers(0, 2), name=st.sampled_from(NAMES))
     def lock(self, who: int, name: str) -> None:
@@ -105,7 +108,7 @@ class Locking(RuleBasedStateMachine):
 
     @rule(who=st.integers(0, 2), name=st.sampled_from(NAMES), writes=st.booleans())
     def rwlock(self, who: int, name: str, writes: bool) -> None:
-        # At most three readers, so that the model's permits fit.
+        # The model represents readers as permits, so it supports at most three.
         if not writes and sum(one.kind == "rw" and name in one.names for one in self.holding + self.waiting) >= 3:
             return
         command = AcquireRw(name, "write" if writes else "read", party=self.new_party())
@@ -158,7 +161,7 @@ class Locking(RuleBasedStateMachine):
         self.holding = [one for one in self.holding if one.session is not lost]
         self.settle()
 
-    # ---- what is always so ----
+    # ---- invariants ----
 
     @invariant()
     def nobody_else_was_granted(self) -> None:

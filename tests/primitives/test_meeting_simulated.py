@@ -1,4 +1,4 @@
-"""Elections and barriers over three replicas that are cut off and killed."""
+"""Tests elections, barriers and partitions on three simulated replicas, with network partitions and crashes."""
 
 from __future__ import annotations
 

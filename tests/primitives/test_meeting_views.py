@@ -1,4 +1,4 @@
-"""The short names in SQL of what meets: each answers, and shows what is there."""
+"""Tests the SQL views of elections, barriers, rate limits, groups, ``once`` and partitions."""
 
 from __future__ import annotations
 

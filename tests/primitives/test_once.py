@@ -128,13 +128,16 @@ def test_what_cannot_be_meant_is_refused_when_it_is_made(make: Any, error: type[
 
 
 class Doing(RuleBasedStateMachine):
-    """Sessions that ask, finish, give up and die: one runs at a time, in order, and once it is done all have its result."""
+    """Sessions randomly begin, finish, give up and die.
+
+    One session runs the work at a time, in order of arrival. When the work is done, every session gets its result.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.replica = Harness(Once)
         self.sessions = [self.replica.open() for _ in range(3)]
-        self.asking: list[tuple[SessionOf, Reply[Begun]]] = []  # the first of them runs it
+        self.asking: list[tuple[SessionOf, Reply[Begun]]] = []  # the first in this list has the turn
         self.result: bytes | None = None
         self.last_token = 0
 

@@ -1,4 +1,4 @@
-"""One command with many items stores the same rows as a command for each."""
+"""Tests that one command with many items stores the same rows as one command per item."""
 
 from __future__ import annotations
 

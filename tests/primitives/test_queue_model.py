@@ -1,7 +1,7 @@
-"""The queue against a model that is nothing but lists: any sequence of commands, times and losses gives what the model says.
+"""Compares the queue state machine with a list-based model, over random commands, clock steps and lost sessions.
 
-The model looks through all its items for each claim, so it has none of the indexes that it checks. Durations never end at one
-moment (each has its own microseconds), so there is one order of events. Covers: G queue-delivery.
+The model scans all its items for each claim, so it shares none of the indexes that it checks. Each duration has its own
+number of microseconds, so no two end at the same moment and the order of events is unambiguous.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class ModelItem:
     token: int | None = None
     claimed_by: Any = None  # the reply of the claim
     is_interrupted: bool = False
-    forgotten_at: float = 0.0  # of an acknowledged one: when its id may be put again
+    forgotten_at: float = 0.0  # for an acknowledged item: when its id may be used again
 
 
 @dataclass(eq=False)
@@ -89,7 +89,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
     # ---- the model ----
 
     def lasting(self, whole: int) -> float:
-        """A duration that ends when no other does."""
+        """Return ``whole`` plus a unique fraction, so that no two durations end at the same moment."""
         self.durations += 1
         return whole + self.durations * 1e-5
 
@@ -129,12 +129,12 @@ class QueueAgainstModel(RuleBasedStateMachine):
         return bool(claimer.got)
 
     def settle(self) -> None:
-        """Whoever waits is served, first come first served, as long as there is anything for anybody."""
+        """Serve the waiting claimers in order of arrival, as long as matching items are available."""
         self.waiters = [waiter for waiter in self.waiters if not self.take(waiter)]
         self.learn()
 
     def learn(self) -> None:
-        """Compare what claimers were given with what the machine gave them, and note the tokens."""
+        """Check that the machine gave each claimer the same items as the model did, and record the tokens."""
         for claimer in self.answered:
             if not claimer.is_compared:
                 claimer.is_compared = True
@@ -150,7 +150,8 @@ class QueueAgainstModel(RuleBasedStateMachine):
         item.token, item.due = None, None
         if not counts:
             item.attempts -= 1
-        delay *= item.attempts < self.max_attempts  # whoever would claim it next finds it dead
+        # No delay after the last attempt: the next claim dead-letters the item.
+        delay *= item.attempts < self.max_attempts
         if item.is_interrupted:
             item.state = "purged"
         elif item.expires is not None and item.expires <= self.now:
@@ -163,7 +164,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
     def held(self, token: int) -> ModelItem | None:
         return next((item for item in self.items if item.state == "claimed" and item.token == token), None)
 
-    # ---- what happens ----
+    # ---- rules ----
 
     @rule(
         id_=st.sampled_from([None, None, None, "a", "b"]),
@@ -275,7 +276,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
             if not moments or min(moments) > target:
                 break
             self.now = min(moments)
-            # Claims of one command end together, each by a timer of its own, in the order they were made.
+            # The claims of one command expire at the same time. Each has its own timer, and they fire in claim order.
             ending = [item for item in self.items if self.now in (item.due, item.expires)]
             for item in sorted(ending, key=lambda item: item.claimed_by.got.index(item) if item.token else 0):
                 if item.due == self.now and item.state == "claimed":
@@ -301,7 +302,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: self.waiters or self.answered)
     @rule(data=st.data())
     def caller_gives_up(self, data: st.DataObject) -> None:
-        """Waiting, or answered and never told."""
+        """Withdraw a claim command, which is either pending or has an answer that the caller never received."""
         claimer = data.draw(st.sampled_from(self.waiters + self.answered))
         claimer.session.withdraw(claimer.reply)
         assert claimer.reply.is_withdrawn
@@ -372,7 +373,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
         self.replica.restore()
         self.fsm = self.replica.fsm(Queues)
 
-    # ---- what is so at any time ----
+    # ---- invariants ----
 
     @invariant()
     def everyone_who_waits_still_waits(self) -> None:
@@ -412,7 +413,8 @@ class QueueAgainstModel(RuleBasedStateMachine):
         assert len(fsm.ledger) == len(fsm.items) - len(present) - len(fsm.dead) - len(remembered)
         timers = [item.due for item in present if item.due is not None]
         timers += [item.expires for item in present if item.expires is not None]
-        # One a session besides. A claimed item's ttl has fired when it passed, and is looked at when the item returns.
+        # Each of the three sessions has a timer too. If a claimed item's ttl has passed, its timer has already fired,
+        # and the ttl is checked again when the item returns to the queue.
         fired = [item for item in claimed if item.expires is not None and item.expires <= self.now]
         assert len(self.replica.machine.system.timers) == 3 + len(timers) - len(fired) + len(remembered)
 

@@ -1,4 +1,4 @@
-"""The queue state machine, driven by hand: who is given what, when it comes back, and where it ends."""
+"""Tests the queue state machine command by command: who gets an item, when it is redelivered, and how it ends."""
 
 from __future__ import annotations
 
@@ -201,7 +201,7 @@ def test_every_claim_has_a_token_of_its_own_and_it_fences(replica: Harness) -> N
     tokens = [item.token for item in alice.run(TakeItems("q", count=3)).value]
     waiting = [wait_for_claim(bob), wait_for_claim(bob), wait_for_claim(bob)]
     tokens.append(waiting[0].value[0].token)
-    alice.end()  # three items go to two claimers, in one revision
+    alice.end()  # alice's three items are released in one revision, and two go to the waiting claimers
     tokens += [reply.value[0].token for reply in waiting[1:]]
     assert tokens == sorted(set(tokens))
     held = replica.fsm(Queues).is_held
@@ -368,7 +368,7 @@ def test_an_item_with_a_ttl_goes_where_nobody_claims_it(replica: Harness) -> Non
     replica.advance(10)
     assert (state_of(replica, "waits"), state_of(replica, "later")) == ("expired", "expired")
     assert stats(alice) == QueueStats(0, 0, 0, 0, None)
-    assert replica.machine.next_deadline_ns() is not None  # the session's
+    assert replica.machine.next_deadline_ns() is not None  # the session's timer
     assert len(replica.machine.system.timers) == 1
 
 
@@ -390,10 +390,10 @@ def test_an_acknowledged_item_leaves_no_timer(replica: Harness) -> None:
     job = claim(alice)
     assert job is not None
     alice.run(Ack(job.token))
-    assert len(replica.machine.system.timers) == 1  # the session's
+    assert len(replica.machine.system.timers) == 1  # the session's timer
 
 
-# ---- the dead ----
+# ---- dead letters ----
 
 
 def test_an_item_claimed_too_often_is_dead_with_its_history_and_comes_back_by_redrive(replica: Harness) -> None:
@@ -422,7 +422,7 @@ def test_an_item_claimed_too_often_is_dead_with_its_history_and_comes_back_by_re
 
 @pytest.mark.parametrize(("level", "dies"), [(1, False), (2, True)])
 def test_where_no_limit_was_declared_an_item_is_dead_after_twenty_claims(level: int, dies: bool) -> None:
-    """Members of the first release know no such limit."""
+    """At level 1 there is no default limit, because members that run tauraft's first version do not have one."""
     replica = Harness(Queues, level=level)
     alice = replica.open()
     put(alice, "a", id="i")
@@ -627,7 +627,7 @@ def test_the_ledger_keeps_the_last_of_what_has_ended_and_forgets_the_rest(
         job = claim(alice)
         assert job is not None
         alice.run(Ack(job.token))
-    put(alice, id="3")  # put again: its old end is overwritten, not kept beside it
+    put(alice, id="3")  # reusing the id replaces the record of the finished item
     assert [state_of(replica, str(number)) for number in range(5)] == [None, None, "acked", "ready", "acked"]
     assert len(replica.fsm(Queues).ledger) == 2
 
@@ -641,7 +641,7 @@ def test_a_queue_of_which_there_is_nothing_to_say_has_no_row(replica: Harness) -
     assert len(replica.fsm(Queues).queues) == 0
 
 
-# ---- operators, the reference's names ----
+# ---- pause, purge, pop, peek and statistics ----
 
 
 def test_a_paused_queue_takes_puts_and_acks_and_gives_nothing(replica: Harness) -> None:
@@ -704,7 +704,7 @@ def test_stats_tell_the_age_of_the_oldest_item_that_is_not_done(replica: Harness
     assert stats(alice).oldest_age == 6
 
 
-# ---- with the others ----
+# ---- together with other primitives ----
 
 
 def test_an_outbox_is_one_step_or_nothing() -> None:
@@ -765,7 +765,7 @@ def test_a_queue_survives_a_snapshot_partly_claimed(replica: Harness) -> None:
 
 @pytest.mark.middle
 def test_of_consumers_killed_at_random_no_item_is_lost_and_each_ends_once(replica: Harness) -> None:
-    """The full size, with real processes: benchmarks/queue_soak.py."""
+    """benchmarks/queue_soak.py runs this scenario at full size, with real processes."""
     terminal = {"acked", "dead", "expired"}
     ended: Tally[str] = Tally()
     items, draw = 1_000, Random(5)
@@ -807,7 +807,7 @@ def test_of_consumers_killed_at_random_no_item_is_lost_and_each_ends_once(replic
 
 
 def test_no_operation_looks_through_the_items_of_a_queue(replica: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The million is measured by benchmarks/queue_scale.py; here it is counted how many rows a command walks over."""
+    """Count the rows that each operation scans. benchmarks/queue_scale.py measures the times with a million items."""
     alice, bob = replica.open(), replica.open()
     for number in range(400):
         group = f"g{number % 20}" if number % 2 else None
@@ -857,7 +857,7 @@ def test_no_operation_looks_through_the_items_of_a_queue(replica: Harness, monke
         "a delay over": lambda: replica.advance(51),
     }
     found = {name: rows_walked(act) for name, act in operations.items()}
-    # The delays end one by one, each by its own timer: a few rows each.
+    # Each of the 80 delays ends by its own timer, which scans a few rows.
     assert found.pop("a delay over") < 80 * 8
     assert max(found.values()) < 40, found
 

@@ -1,4 +1,4 @@
-"""The rate limit state machine, command by command and against the arithmetic of a bucket."""
+"""Tests the rate limit state machine command by command, and compares it with an exact token bucket."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def test_it_never_gives_more_than_a_bucket_would(steps: list[tuple[int, int]], r
     replica = Harness(Rates)
     alice = replica.open()
     burst = 4
-    level = Fraction(burst)  # of an exact bucket; ours counts in nanoseconds
+    level = Fraction(burst)  # the level of an exact token bucket; the state machine rounds to nanoseconds
     for milliseconds, n in steps:
         replica.advance(milliseconds / 1_000)
         level = min(Fraction(burst), level + Fraction(milliseconds, 1_000) * Fraction(rate))

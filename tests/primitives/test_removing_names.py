@@ -1,4 +1,4 @@
-"""Whatever is kept by name can be removed, and many unused names do not hide the important ones."""
+"""Tests that every named object can be removed, and that many unused names do not hide the important ones."""
 
 import pytest
 

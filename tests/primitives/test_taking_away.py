@@ -1,4 +1,4 @@
-"""What a session holds ends by its own word: nobody else gives it back, whoever knows its token."""
+"""Tests that only the holding session can release or change a hold, even if another session knows the token."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""In which order what a session held is given back at its end."""
+"""Tests the order in which a session's holds are released when the session ends."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_locks_go_first_then_claims_candidacies_places_and_memberships_whatever_
     alice.run(Enqueue("q", b"item"))
     alice.run(TakeItems("q", 1e6, 1, None, wait=False))
     alice.run(Acquire("l"))
-    # Whoever waits gets a token of its own, in the order of what is given back.
+    # Each waiter gets its own token, so the tokens show the order in which alice's holds were released.
     leads = bob.run(Campaign("e"))
     claims = bob.run(TakeItems("q", 1e6, 1, None, wait=True))
     holds = bob.run(Acquire("l"))
@@ -144,7 +144,7 @@ def test_a_session_that_is_ending_runs_nothing_and_survives_a_snapshot() -> None
     with pytest.raises(SessionLost):
         _ = alice.run(Acquire("another")).value
     replica.restore()
-    alice.end()  # said twice
+    alice.end()  # a duplicate Close
     replica.advance(1)
     assert all(wait.value.waited for wait in waits) and len(replica.fsm(Locks).holds) == 2
     assert replica.machine.sessions.get(alice.id) is None
