@@ -19,7 +19,7 @@ class Book(Command[int], fsm=SEATS):
 
 @dataclass(frozen=True, slots=True)
 class BookNow(Command[int], fsm=SEATS):
-    """As ``Book``, for a client that knows that the command never waits."""
+    """Like ``Book``, but the client knows that this command never waits."""
 
     waits: ClassVar[bool] = False
     seat: int
@@ -37,7 +37,7 @@ class Note(Command[None], fsm=SEATS):
 
 @dataclass(frozen=True, slots=True)
 class Outcomes(Query[tuple[tuple[int, str], ...]], fsm=SEATS):
-    """Answered with every seat that was booked, and the cause of its withdrawal or an empty string."""
+    """Returns every seat that was booked, each with the cause of its withdrawal or an empty string."""
 
 
 class Seats(FSM, name=SEATS, version=1):

@@ -1,6 +1,6 @@
-"""An answer that its caller has taken is never withdrawn, and one that it has abandoned always is. Covers: SAFETY 4.
+"""Tests that an answer is never withdrawn once its caller has taken it, and always if the caller has abandoned it.
 
-A real session talks to a real command service and state machine, on a mock clock.
+A real session talks to a real command service and state machine, on a mock clock. Covers: SAFETY 4.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class Shop(World):
 
 
 def play(story: Callable[[Shop], Awaitable[None]], waits: int = 0, break_at: int | None = None) -> Shop:
-    """Run ``story`` in a session that has so many pending waits."""
+    """Run ``story`` in a session that has ``waits`` pending waits."""
     shops = []
 
     async def main() -> None:
@@ -263,7 +263,7 @@ def test_a_client_that_closes_while_it_moves_to_another_member_keeps_its_answers
 
 def test_a_caller_that_is_interrupted_right_after_taking_its_answer_can_still_withdraw_it() -> None:
     async def story(shop: Shop) -> None:
-        for seat in range(30):  # The acknowledgement timer fires at another moment each time.
+        for seat in range(30):  # The acknowledgement timer fires at a different moment each time.
             result = await shop.answered(seat)
             await trio.sleep(seat / 100)
             shop.session.taken(result.submission)

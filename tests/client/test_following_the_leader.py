@@ -1,4 +1,4 @@
-"""A client of a follower moves to the leader, and loses nothing by that."""
+"""Tests that a client that is connected to a follower moves to the leader without losing a request."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ S = 1_000_000_000
 
 
 class Replica:
-    """One end of a link to ``peer_id``. It answers no call until told to."""
+    """A fake link to the replica ``peer_id``. It records calls, and leaves it to the test to answer them."""
 
     is_local = is_of_host = False
     protocol = 1

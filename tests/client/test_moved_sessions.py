@@ -1,4 +1,4 @@
-"""What a session does when its cluster was dissolved into another one (docs/internals/forming.md)."""
+"""Tests what a session does when its cluster is dissolved into another cluster (docs/internals/forming.md)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Link:
 
 
 class Client:
-    """A session in the cluster ``OLD``, in which a job was declared, and a command waits for its answer."""
+    """A session in the cluster ``OLD`` that has declared a job and has one unanswered command."""
 
     def __init__(self) -> None:
         self.now, self.told = S, list[BaseException | None]()
@@ -106,7 +106,7 @@ def test_one_that_is_closed_meanwhile_is_closed_without_the_old_cluster() -> Non
 
 
 def test_another_cluster_that_does_not_know_the_old_one_gets_no_commands_of_it() -> None:
-    """There are two, and the client has addresses in both."""
+    """Two separate clusters exist, and the client has addresses of both."""
     client = Client()
     client.session.link_down()
     client.session.received(Moved(b"x" * 16, False))
@@ -119,7 +119,7 @@ def test_another_cluster_that_does_not_know_the_old_one_gets_no_commands_of_it()
 def test_a_session_that_follows_a_lost_one_declares_again_what_another_cluster_does_not_know(
     cluster: bytes, declared: list[bytes], is_greeted_before: bool
 ) -> None:
-    """``is_greeted_before``: the next link's welcome had come before the session was lost."""
+    """With ``is_greeted_before``, the next link's ``Welcome`` arrives before the session is lost."""
     client = Client()
     client.submit(b"tick", declares=True, waits=True)
     client.session.received(Answer(7, 3, 3, AnswerKind.VALUE, b""))

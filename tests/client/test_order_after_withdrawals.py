@@ -1,7 +1,7 @@
-"""What a session sends after a cancelled wait takes effect after its withdrawal. Covers: SAFETY 4.
+"""Tests that whatever a session sends after a cancelled wait takes effect after that wait's withdrawal.
 
 A real session talks to a real command service and state machine, on a mock clock. The replica loses the withdrawal, so
-it is confirmed only when the service proposes it again.
+it is confirmed only when the service proposes it again. Covers: SAFETY 4.
 """
 
 from __future__ import annotations

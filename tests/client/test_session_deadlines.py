@@ -1,4 +1,4 @@
-"""When a session wants to be woken, step by step on a clock moved by hand."""
+"""Tests a session's deadlines and wakeups step by step, on a manual clock."""
 
 from __future__ import annotations
 
@@ -42,7 +42,10 @@ def test_an_open_session_is_woken_to_renew_before_its_deadline() -> None:
 
 
 def test_a_session_that_is_nearly_over_when_its_answer_comes_is_not_used() -> None:
-    """A member that starts under load applies its log first. The first call was told that the session is lost."""
+    """A member that starts under load applies its log first, so it may answer ``Open`` late.
+
+    If the client used that session, its first call would fail because the session is lost.
+    """
     now = [S]
     session = Session(ttl_ns=10 * S, clock=lambda: now[0], random_bytes=bytes)
     session.link_up(Link())
@@ -52,7 +55,7 @@ def test_a_session_that_is_nearly_over_when_its_answer_comes_is_not_used() -> No
 
 
 def test_a_lost_session_asks_for_no_more_wake_ups() -> None:
-    """Its deadline lies in the past for ever: whoever kept its time span at full speed."""
+    """A lost session's deadline stays in the past. If it were reported, the timer task would spin at full speed."""
     now = [S]
     session = opened_session(now)
     now[0] = session.deadline_ns
@@ -101,7 +104,7 @@ def test_a_closed_session_asks_for_no_more_wake_ups() -> None:
 @pytest.mark.parametrize("code", ["not-authorized", "invalid-command"])
 @pytest.mark.parametrize("is_sent_again", [False, True])
 def test_who_is_refused_when_he_asks_again_may_have_been_let_in_before(is_sent_again: bool, code: str) -> None:
-    """By another replica, policy or release: then it is not certain that nothing happened."""
+    """The first attempt may have been accepted by another replica, policy or version, so the outcome is unknown."""
     session = opened_session([S])
     told: list[BaseException | None] = []
     session.submit(
@@ -119,7 +122,7 @@ def test_who_is_refused_when_he_asks_again_may_have_been_let_in_before(is_sent_a
 
 
 class Payload(bytes):
-    """A command's bytes, which can be counted."""
+    """A command payload that counts its live instances."""
 
     alive = 0
 
@@ -138,7 +141,7 @@ def submit_refused(session: Session, sequence: int) -> None:
 
 
 def test_what_is_answered_does_not_stay_until_its_deadline() -> None:
-    """Ten thousand commands a second would leave a hundred thousand of them in memory."""
+    """Otherwise, 10,000 commands per second would keep 100,000 answered commands in memory."""
     session = opened_session([S])
     for sequence in range(1, 10 * SWEEP_DEADLINES):
         submit_refused(session, sequence)
@@ -161,7 +164,7 @@ def test_who_is_not_answered_is_told_at_its_deadline_however_many_others_were_an
 
 
 def test_answers_that_weigh_much_are_acknowledged_while_something_waits() -> None:
-    """Each is in every replica's memory, and in its snapshots, until then."""
+    """Until an answer is acknowledged, every replica keeps it in memory and in its snapshots."""
     session, sent = opened_session([S]), []
     link = session._link
     assert link is not None

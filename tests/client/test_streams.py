@@ -1,4 +1,4 @@
-"""Clients over message streams: frames instead of objects, several replicas' addresses, a leader to follow."""
+"""Tests clients over message streams: encoded frames, a choice of replica addresses, and following the leader."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def session_of(net: Net, ttl_s: float = 10, *, only_reads: bool = False) -> Call
 
 @asynccontextmanager
 async def nodes(*names: str) -> AsyncIterator[Net]:
-    """Command services at several addresses, in front of one replica."""
+    """Run a command service at each of the given addresses, all in front of one replica."""
     net = Net()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(net.replica.run)
@@ -179,7 +179,7 @@ def test_who_only_reads_is_served_from_elsewhere_by_a_replica_whose_disk_is_full
 
 
 class Knowing(MemoryReplica):
-    """It knows another member."""
+    """A replica that reports another member, B."""
 
     async def call(self, method: str, arguments: dict[str, Any]) -> Any:
         return [{"peer_id": "B", "addresses": ["/memory/B"]}]
