@@ -1,4 +1,4 @@
-"""What an engine does to the interpreter it runs in, and undoes; when it lingers for a caller."""
+"""Tests how the engine starts, stops and is woken, and when it lingers (waits briefly for a caller's next request)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.facade.test_facade import wait_until
 
 
 class SetClock(SystemClock):
-    """No time passes between an answer and the next question, unless somebody lets it."""
+    """A monotonic clock that stands still unless the test moves it, so that every request counts as prompt."""
 
     def __init__(self) -> None:
         self.now_ns = 1_000_000_000_000
@@ -32,7 +32,7 @@ class SetClock(SystemClock):
 
 
 class Caller:
-    """One whom the engine answers at once, as a driver does: in a task, between turns; and then it lingers for the next."""
+    """A caller that the engine answers at once from a task, as a driver does. The engine then calls ``linger``."""
 
     def __init__(self) -> None:
         self.clock = SetClock()
@@ -41,7 +41,7 @@ class Caller:
         self._done: SimpleQueue[tuple[str, float]] = SimpleQueue()
 
     def asks(self, name: str, *events: str) -> None:
-        """Returns when answered. ``events`` wake somebody afterwards, and are nobody's answer."""
+        """Send a request and wait for its answer. Each of ``events`` then wakes a waiter that has sent no request."""
         waiter = Waiter(None)
         task = partial(self._answer_and_linger, {name: waiter, **{event: Waiter(None) for event in events}})
         self.engine.post(lambda _: self.engine.spawn(task, lambda *_: None), None)
@@ -60,11 +60,11 @@ class Caller:
         self.engine.post(lambda _: self._done.put((name, 0)), None)
 
     def notes_here(self, name: str) -> None:
-        """In the engine's thread."""
+        """Record ``name`` as done. Call this on the engine's thread."""
         self._done.put((name, 0))
 
     def next_done(self) -> tuple[str, float]:
-        """What the engine was through with next, and for how many seconds it had lingered then."""
+        """Return the name of the next item that the engine finished, and the seconds for which it then lingered."""
         return self._done.get(timeout=10)
 
     def next_is(self, name: str) -> float:
@@ -83,11 +83,12 @@ def caller() -> Iterator[Caller]:
 def test_who_asks_again_at_once_is_waited_for(caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tauraft.engine.engine.LINGER_S", 5.0)
     caller.asks("first")
-    assert caller.next_is("first") < 1  # nobody knows yet how prompt this caller is
+    assert caller.next_is("first") < 1  # the engine does not know yet that this caller is prompt
     caller.asks("second")
-    wait_until("the engine lingers", lambda: caller.engine._lingers)  # it does not if a post is waiting already
+    # The engine does not linger if a post is already waiting.
+    wait_until("the engine lingers", lambda: caller.engine._lingers)
     caller.notes("third")
-    caller.next_is("third")  # taken where the second was answered
+    caller.next_is("third")  # handled while the engine lingers after the second answer
     assert caller.next_is("second") < 4
 
 
@@ -126,7 +127,7 @@ def test_it_stops_while_it_lingers(caller: Caller, monkeypatch: pytest.MonkeyPat
 
 
 def test_nothing_posted_is_lost_however_it_meets_the_end_of_a_linger(caller: Caller) -> None:
-    """Each must be run though nothing else wakes the engine for it."""
+    """Each post must run, even though nothing else wakes the engine afterwards."""
     for number in range(1_000):
         caller.asks("ask")
         time.sleep(number % 20 * 0.000_02)
@@ -135,7 +136,10 @@ def test_nothing_posted_is_lost_however_it_meets_the_end_of_a_linger(caller: Cal
 
 
 def test_a_signal_handler_gets_its_answer_wherever_it_interrupts_a_post(caller: Caller) -> None:
-    """Its thread was about to wake the engine, and goes on only after the handler: both waited for ever."""
+    """The interrupted thread may be about to wake the engine, and resumes only after the handler returns.
+
+    If the handler relied on that wakeup, both would wait forever.
+    """
 
     def ask() -> Waiter:
         waiter = Waiter(None)
@@ -163,7 +167,7 @@ def test_a_signal_handler_gets_its_answer_wherever_it_interrupts_a_post(caller: 
         finally:
             sys.settrace(before)
         assert waiter.wait_blocking(5)
-    assert at > 8  # it went through a whole post that wakes the engine
+    assert at > 8  # the loop has covered a whole post, including the wakeup of the engine
 
 
 def test_when_its_loop_breaks_whoever_waits_is_told() -> None:
@@ -194,7 +198,7 @@ def test_when_its_loop_breaks_whoever_waits_is_told() -> None:
 
 
 def goes_on(caller: Caller, name: str) -> None:
-    """He posts something whose answer he does not wait for. When that turn has ended, "end" is done."""
+    """Post a request without waiting for its answer. When the engine's turn ends, "end" is recorded as done."""
 
     def take(_: object) -> None:
         caller.engine.expect_successor()
@@ -206,7 +210,7 @@ def goes_on(caller: Caller, name: str) -> None:
 
 def test_what_follows_at_once_is_of_the_same_turn(caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tauraft.engine.engine.FOLLOWS_S", 5.0)
-    goes_on(caller, "first")  # nobody knows yet that something will follow
+    goes_on(caller, "first")  # the engine does not know yet that another request will follow
     for name in ("first", "end"):
         caller.next_is(name)
     caller.notes("next")
@@ -234,7 +238,7 @@ def test_where_nothing_follows_it_is_waited_for_once(caller: Caller, monkeypatch
 
 
 def test_whoever_starts_an_engine_that_cannot_run_is_told_why(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Under gevent, which leaves nothing to wait for sockets with, it was an ``AssertionError`` without a word."""
+    """For example, gevent removes ``select.epoll``. The error must name the cause, not be a bare ``AssertionError``."""
 
     def run(*_: object, **__: object) -> None:
         raise AttributeError("module 'select' has no attribute 'epoll'")

@@ -1,4 +1,4 @@
-"""Processes of `multiprocessing` end without Python's `atexit`: what they began comes to its end all the same."""
+"""Tests that a `multiprocessing` child finishes its work at exit, although it does not run `atexit` handlers."""
 
 from __future__ import annotations
 

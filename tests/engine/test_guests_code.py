@@ -1,5 +1,8 @@
-"""What belongs to the program around us may run on the engine's thread, or interrupt any line of a caller's: log handlers, finalizers, the
-handlers of signals. None of it stops the engine, and nobody waits for ever."""
+"""Tests application code that runs at unexpected places: log handlers, finalizers and signal handlers.
+
+Such code may run on the engine's thread, or interrupt a caller at any line. It must neither stop the engine nor cause a
+deadlock.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +70,7 @@ def in_engine(cluster: Primitives, call: Callable[[], object]) -> None:
 
 
 def test_a_log_handler_may_use_the_cluster(cluster: Primitives, handle: Any) -> None:
-    """On the engine's thread it waited for itself, and every other caller with it."""
+    """If the handler ran on the engine's thread, it would deadlock the engine and block every other caller."""
     took = SimpleQueue[object]()
 
     def lock(message: str) -> None:
@@ -82,7 +85,7 @@ def test_a_log_handler_may_use_the_cluster(cluster: Primitives, handle: Any) -> 
 def test_a_log_handler_that_raises_or_blocks_does_not_stop_the_engine(
     cluster: Primitives, handle: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A replica ended because of it: "the disk failed (the log server is away)"."""
+    """If the handler's ``OSError`` reached the code that logs, the replica would mistake it for a disk failure."""
     may_go_on, has_failed = threading.Event(), threading.Event()
 
     def fail(message: str) -> None:
@@ -136,7 +139,7 @@ def test_what_was_logged_last_is_handled_before_the_engine_has_stopped(host: Mac
 
 
 class Job:
-    """Gives its lock back when it is collected, or closes a cluster object."""
+    """An object in a reference cycle whose finalizer calls ``ends``, to release a lock or close a cluster object."""
 
     def __init__(self, ends: Callable[[], object]) -> None:
         self.ends = ends
@@ -148,7 +151,7 @@ class Job:
 
 
 def test_a_finalizer_on_the_engines_thread_gives_its_lock_back(cluster: Primitives) -> None:
-    """The garbage collector runs it in whatever thread it likes. There it waited for the engine, which was itself."""
+    """The garbage collector may run on any thread. On the engine's thread, waiting for the release would deadlock."""
     Job(cluster.lock("x").acquire().release)
     in_engine(cluster, gc.collect)
     cluster.lock("x").acquire(timeout=10).release()
@@ -177,7 +180,7 @@ def test_whoever_would_wait_on_the_engines_thread_is_told(cluster: Primitives) -
     assert "cannot wait for the cluster on tauraft's engine thread" in str(told.get(timeout=10))
 
 
-# ---- signals' handlers ----
+# ---- signal handlers ----
 
 HANDLERS: dict[str, Callable[[Primitives, Any], object]] = {
     "closes": lambda cluster, hold: cluster.close(),
@@ -188,9 +191,9 @@ HANDLERS: dict[str, Callable[[Primitives, Any], object]] = {
 
 @pytest.mark.middle
 @pytest.mark.parametrize("kind", HANDLERS)
-@pytest.mark.usefixtures("cluster")  # so that the engine and the replica last
+@pytest.mark.usefixtures("cluster")  # keeps the engine and the replica running between rounds
 def test_a_signals_handler_may_use_the_cluster_wherever_it_interrupts(host: MachineHost, kind: str) -> None:
-    """It waited for ever for what the line that it had interrupted had locked."""
+    """The handler must not wait for an internal lock that the interrupted code holds, because that would deadlock."""
     handler, before = HANDLERS[kind], sys.gettrace()
     at, was_reached = 0, True
     while was_reached:
@@ -203,7 +206,7 @@ def test_a_signals_handler_may_use_the_cluster_wherever_it_interrupts(host: Mach
                 if "tauraft" not in frame.f_code.co_filename:
                     return None
                 lines += event == "line"
-                if lines == at and not was_reached:  # noqa: B023 - it is used in this round
+                if lines == at and not was_reached:  # noqa: B023 - used only in this iteration
                     was_reached = True
                     sys.settrace(None)
                     handler(cluster, hold)  # noqa: B023
@@ -222,7 +225,7 @@ def test_a_signals_handler_may_use_the_cluster_wherever_it_interrupts(host: Mach
 
 
 def test_a_callback_that_raises_or_blocks_keeps_no_other_from_running(caplog: pytest.LogCaptureFixture) -> None:
-    """The second one was never called: it may be the one that stops the work under a lost lock."""
+    """A later callback may be the one that stops the work after a lock is lost, so it must always run."""
     ran, may_end, signal = SimpleQueue[str](), threading.Event(), SignalState(None)
     signal.add_callback(lambda: 1 / 0)
     signal.add_callback(lambda: sys.exit(3))
@@ -234,13 +237,13 @@ def test_a_callback_that_raises_or_blocks_keeps_no_other_from_running(caplog: py
     wait_until("the errors are logged", lambda: "ZeroDivisionError" in caplog.text and "SystemExit" in caplog.text)
 
 
-# ---- other threads, while one closes ----
+# ---- other threads during close() ----
 
 
 def test_who_leaves_a_block_or_takes_a_hold_while_its_cluster_object_closes_ends_no_other(
     host: MachineHost, cluster: Primitives
 ) -> None:
-    """What came to the engine just after the end raised there, and ended every cluster of the process."""
+    """A request may reach the engine just after the close. If it raised there, all cluster objects would stop."""
     for use in (
         lambda held: held.__exit__(None, None, None),
         lambda held: held._holder.tenure(ttl=5, started=held._holder.now(), renewal=None),
@@ -248,7 +251,7 @@ def test_who_leaves_a_block_or_takes_a_hold_while_its_cluster_object_closes_ends
         closing = blocking(host).start()
         held = closing.lock("x").acquire()
         goes_on = threading.Event()
-        in_engine(cluster, lambda: goes_on.wait(20))  # noqa: B023 - in this round
+        in_engine(cluster, lambda: goes_on.wait(20))  # noqa: B023 - used only in this iteration
         use(held)
         closing.close(timeout=0.01)
         goes_on.set()

@@ -1,4 +1,4 @@
-"""tauraft leaves the interpreter of the application that hosts it alone."""
+"""Tests that tauraft preserves the global interpreter state of the application in which it runs."""
 
 import dataclasses
 import importlib

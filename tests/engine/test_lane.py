@@ -1,4 +1,7 @@
-"""The lane beside trio's tasks, with real descriptors: none of the two may hold the other up, or miss anything."""
+"""Tests the lane (the engine's fast path for I/O) alongside trio's tasks, with real file descriptors.
+
+Neither the lane nor trio may starve the other or miss an event.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,7 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 
 def test_what_comes_is_taken_without_a_task() -> None:
-    """A hundred messages, each of which causes the next: trio's loop does not turn meanwhile."""
+    """Each of 100 messages triggers the next one. The lane handles them with hardly any iterations of trio's loop."""
 
     async def story(lane: Lane) -> None:
         passes = 0
@@ -121,7 +124,7 @@ def test_a_deadline_that_a_call_brings_forward_is_kept() -> None:
 def test_a_flood_leaves_tasks_timers_other_threads_and_other_descriptors_their_turn() -> None:
     async def story(lane: Lane) -> None:
         with pair() as (near, _), pair() as (quiet, its_end):
-            near.close()  # each look finds it readable
+            near.close()
             with socket.socket() as always:
                 always.setblocking(False)
                 heard = trio.Event()
@@ -132,7 +135,8 @@ def test_a_flood_leaves_tasks_timers_other_threads_and_other_descriptors_their_t
                     return True
 
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(lane.watch, always.fileno(), lambda: False)  # hung up: readable for ever
+                    # An unconnected socket is always readable.
+                    nursery.start_soon(lane.watch, always.fileno(), lambda: False)
                     nursery.start_soon(lane.watch, quiet.fileno(), hear)
                     await trio.sleep(0.01)
                     its_end.send(b"x")

@@ -1,4 +1,4 @@
-"""The memory of a process is the lowest of the limits of its host, its cgroups and its resource limits."""
+"""Tests that a process's memory limit is the lowest of the host's memory, its cgroup limits and its rlimits."""
 
 from __future__ import annotations
 

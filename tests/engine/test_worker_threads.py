@@ -1,4 +1,4 @@
-"""Work for which the system gives no thread waits for one; what the work itself raises comes at once."""
+"""Tests that work waits if the system cannot start a thread, and that the work's own errors are raised at once."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tauraft.engine.worker_threads import run_in_thread
 
 @pytest.fixture
 def without_threads(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The names of the threads that the system refused; it refuses three."""
+    """Make the next three thread starts fail, and return a list that collects the names of those threads."""
     refused: list[str] = []
     start = threading.Thread.start
 
@@ -26,12 +26,13 @@ def without_threads(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         start(thread)
 
     monkeypatch.setattr(threading.Thread, "start", refuse)
-    monkeypatch.setattr(_thread_cache, "THREAD_CACHE", _thread_cache.ThreadCache())  # no idle thread is left
+    # So that trio has no idle thread to reuse.
+    monkeypatch.setattr(_thread_cache, "THREAD_CACHE", _thread_cache.ThreadCache())
     return refused
 
 
 def test_work_waits_for_a_thread(without_threads: list[str]) -> None:
-    """It raised, and that ended the replica: a moment without threads cost the process its node."""
+    """If the error were raised, a brief shortage of threads would stop the replica."""
     assert trio.run(run_in_thread, lambda: "done") == "done"
     assert len(without_threads) == 3
 
