@@ -1,4 +1,4 @@
-"""A third party's plugin: notes on boards, which its handle's users watch. It has nothing that the public contract does not give."""
+"""A sample third-party plugin that stores notes, which its users can watch. It uses only the public plugin API."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Fades(Command[None], fsm=BOARD):
 
 @dataclass(frozen=True, slots=True)
 class RunAll(Command[tuple[bytes, ...]], fsm=BOARD):
-    """Runs the parts; ``forgive``: one that is refused is left out."""
+    """Runs the encoded commands in ``parts``. With ``forgive``, a refused command is skipped instead of failing all."""
 
     parts: tuple[bytes, ...]
     forgive: bool = False
@@ -113,7 +113,7 @@ class Board(FSM, name=BOARD, version=1):
 
 
 class AsyncBoard:
-    """Its handle. ``watch`` yields (name, text or None)."""
+    """The plugin's handle. ``watch`` yields (name, text or None)."""
 
     def __init__(self, cluster: AsyncSubmitter) -> None:
         self._cluster = cluster

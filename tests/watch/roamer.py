@@ -1,4 +1,4 @@
-"""A simulated client that takes another node at each of its links, and whose link is cut when told; it keeps watches."""
+"""A simulated client with watches. It picks another node for each new connection, and a test can cut its connection."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tauraft.transport.transport import MessageStream, PeerUnreachable
 class Roamer(SimulatedClient):
     links = 0
     attached_to = ""
-    stays_with = ""  # a peer id: it takes no other node
+    stays_with = ""  # if set, the client connects only to the node with this peer id
     _stream: MessageStream | None = None
 
     async def _live(self, task_status: Any) -> None:
@@ -52,7 +52,7 @@ class Roamer(SimulatedClient):
         raise PeerUnreachable("no node answers")
 
     async def cut(self) -> None:
-        """The link dies; whatever was on it may be lost."""
+        """Close the connection. Messages in flight may be lost."""
         if self._stream is not None:
             await self._stream.aclose()
 
@@ -73,7 +73,7 @@ class Roamer(SimulatedClient):
 
 
 class Watched:
-    """What a roamer's watch has seen. ``is_reading`` False: it takes nothing."""
+    """Collects what one of a roamer's watches delivers. While ``is_reading`` is False, it reads nothing."""
 
     def __init__(self, request: WatchRequest) -> None:
         self._request = request

@@ -95,7 +95,7 @@ def test_a_command_prints_a_notice_at_each_end_of_an_outage_or_fails(
         missed = cluster.client(leader).kv.put("k", b"1")
 
         class Healing:
-            """A watch in whose waits simulated time passes. It ends the partition when the command has reported it."""
+            """Advances simulated time while it waits, and heals the partition once the outage is reported."""
 
             is_cut_off = property(lambda _: watch.is_cut_off)
 

@@ -1,4 +1,4 @@
-"""Watches of a third party's plugin through both facades, over the real apply engine in one process."""
+"""Tests watches of a third-party plugin through the sync and async facades, on real state machines in one process."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_an_upgrade_resynchronizes_the_watches_of_that_plugin_alone(monkeypatch:
     with closing(cluster), cluster.watch(TableName("acme.shelf", "items", str, int)) as upgraded:
         start = cluster.submit(Pin("a", "start"))
         before = cluster.submit(Pin("a", "before"))
-        replica._log.append(upgrade)  # It shares an entry with the next command.
+        replica._log.append(upgrade)  # The upgrade shares a log entry with the next command.
         during = cluster.submit(Pin("a", "during"))
         state = upgraded.next(5)
         assert isinstance(state, State) and list(state.rows) == [("bolts", 3)]
@@ -356,7 +356,7 @@ def test_a_cursor_of_another_cluster_is_told_the_state(cluster: Primitives, host
 
 
 class Deaf:
-    """A link that only notes what is said."""
+    """A fake link that only records the messages that are sent on it."""
 
     peer_id, rank, is_local = "A", Rank.MEMBER, False
 
@@ -377,7 +377,7 @@ def test_a_watch_goes_on_at_a_replica_that_has_yet_to_apply_what_made_its_table(
         applied, replica.machine = (
             replica.machine,
             Machine(replica.registry),
-        )  # as after a take-over: all is still in the log
+        )  # as after a takeover: the new machine has not applied the log yet
         replica.read_index = confirmed.append  # type: ignore[method-assign]
 
         class End:

@@ -1,4 +1,7 @@
-"""Watches on three nodes under one seed: links cut, nodes crashed, replicas that lag, snapshots installed. Covers: SAFETY 30."""
+"""Tests watches on three simulated nodes, with cut connections, crashes, lagging replicas and installed snapshots.
+
+Covers: SAFETY 30.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ def request(**options: Any) -> WatchRequest:
 
 
 def expected(node: SimulatedNode, after: int, low: str = "", high: str = "\U0010ffff") -> list[Frame[str, Note]]:
-    """What a replica that never stopped has, as a watch would tell it."""
+    """Return the frames that a watch should deliver, from the change log of a replica that never stopped."""
     assert node.replica is not None
     log = node.replica.machine.change_log
     assert log.base <= after, "the truth is gone: the test writes too much"
@@ -48,7 +51,7 @@ def _changes(frame: RevisionChanges, low: str, high: str) -> tuple[RowChange[str
 
 
 async def write(client: SimulatedClient, random: Random, size: int = 20) -> None:
-    """One random command; what cannot be said now may still happen, once."""
+    """Submit one random command and ignore errors. A command that fails here may still be applied, at most once."""
     name = random.choice("abcdef")
     command: Any = random.choice(
         [
@@ -80,7 +83,7 @@ def test_reconnected_a_hundred_times_on_other_nodes_a_watch_has_no_gap_and_no_du
         world.snapshot_commands = 100_000
         world.start_all()
         await world.wait_for_leader()
-        truth = world.nodes[2]  # never stopped: it has every frame
+        truth = world.nodes[2]  # this node is never stopped, so it has every frame
         world._clients += 1
         async with world.client() as writer, Roamer(world, "roamer", 10.0) as roamer, trio.open_nursery() as nursery:
             await writer.opened()
@@ -179,7 +182,7 @@ def test_a_replica_that_lags_behind_the_cursor_waits_rather_than_resyncs() -> No
             watched = await roamer.watch(request())
             lagging = world.nodes[(roamer.links + 1) % 3]
             assert lagging in followers
-            # Peers of it are gone; clients still reach it.
+            # This partition separates the lagging node from its peers, while the roamer can still reach it.
             others = [node.peer_id for node in world.nodes if node is not lagging]
             world.network.partition([lagging.peer_id, "roamer"], [*others, "client-1"])
             world.network.heal()
@@ -219,9 +222,10 @@ def test_a_snapshot_that_is_installed_tells_the_state_to_whoever_watches_there()
             await writer.submit(Pin("before", "x"))
             await trio.sleep(1)
             assert absent.replica is not None
-            has_own_snapshot = absent.replica._log.snapshot.index > 0  # Loading it is a restart, too.
+            # Loading its own snapshot also restarts the node's change log.
+            has_own_snapshot = absent.replica._log.snapshot.index > 0
             await absent.kill()
-            for number in range(700):  # more than a leader keeps at hand
+            for number in range(700):  # more entries than the leader retains, so it must send a snapshot
                 last = await writer.submit(Pin(f"{number:03}", "y"), timeout_s=30)
             absent.start()
             await trio.sleep(20)
@@ -244,7 +248,7 @@ def test_a_snapshot_that_is_installed_tells_the_state_to_whoever_watches_there()
 
 
 def test_rows_that_were_wrong_on_one_replica_are_told_again_when_they_are_put_right() -> None:
-    """No command has run since, so the revision is the same."""
+    """No command runs between the wrong and the repaired state, so both have the same revision."""
 
     async def story(world: World) -> None:
         world.plugins = [Board]
