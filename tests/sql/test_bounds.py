@@ -1,4 +1,4 @@
-"""History and SQL need little memory however large the rows are, and none of their failures reaches the replica."""
+"""Tests that history and SQL use little memory even for large rows, and that their failures never reach the replica."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keys and rows as SQL columns: what goes in comes out of DuckDB, in a column of its type."""
+"""Tests how keys and rows map to SQL columns: DuckDB must return each value unchanged, in a column of its type."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ class Inner:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    Key: str  # SQL's names know no case: the key's own column is there already
+    Key: str  # SQL names are case-insensitive, so this collides with the key column
     inner: Inner
     many: tuple[Inner, ...]
     named: Mapping[str, bytes]
     ticket: Ticket[int]
     pair: tuple[int, str]
     colour: Colour
-    either: int | str  # no one type of SQL
+    either: int | str  # no single SQL type fits
     anything: Any
     mode: Literal["a", "b"]
     at: datetime | None
@@ -165,7 +165,7 @@ def test_a_dataclass_without_fields_has_a_key() -> None:
 
 
 def test_fields_that_differ_in_case_alone_are_one_json_column() -> None:
-    """As a STRUCT they made every query fail, also those of other tables."""
+    """As a STRUCT, such fields would make every query fail, including queries of other tables."""
     names, kinds, row = rows_of(describe_table("a/b", int, Cased), 3, Cased(1, 2))
     assert (names, kinds, row) == (["key", "value"], ["BIGINT", "JSON"], (3, '{"x":1,"X":2}'))
     _, _, row = rows_of(describe_table("a/b", int, tuple[Cased, ...]), 3, (Cased(1, 2),))

@@ -1,4 +1,4 @@
-"""The database behind SQL, without the process around it."""
+"""Tests the database that answers SQL queries directly, without its subprocess."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""History's files: what a crash, a flipped bit or somebody's hand leaves of them."""
+"""Tests how the history files recover from a crash, a flipped bit or a manual edit."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ def test_a_gap_ends_what_is_without_one(disk: MemoryFileSystem) -> None:
 
 
 def test_power_lost_at_any_operation_costs_at_most_the_end(disk: MemoryFileSystem) -> None:
-    """Whatever was synced is there; what is there is a prefix of what was written, and it goes on."""
+    """Everything that was synced survives. The result is a prefix of what was written, and accepts new appends."""
     for operations in range(1, 60):
         files = MemoryFileSystem()
         files.make_directory(DIRECTORY)
@@ -174,7 +174,7 @@ def test_power_lost_at_any_operation_costs_at_most_the_end(disk: MemoryFileSyste
 
 
 def test_a_full_file_becomes_parquet_of_the_same_changes(tmp_path: Path) -> None:
-    """A few megabytes at a time: here the second line alone is more."""
+    """The file is converted a few megabytes at a time. Here the second change alone is larger than one batch."""
     source, target = tmp_path / "live.tsv", tmp_path / "sealed.parquet"
     long = '"' + "é" * MIB + '"'
     changes = [

@@ -1,4 +1,4 @@
-"""What the process that answers SQL keeps from the node: memory, files, time, and its own end."""
+"""Tests how the SQL subprocess shields the node from a query's memory use, file access, run time and crashes."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def peak_bytes(pid: int) -> int:
 
 @pytest.fixture
 def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Python runs within a program that is no Python itself. It notes when it is started."""
+    """Pretend that Python is embedded in another program, such as uWSGI. If run, that program creates ``started``."""
     program = tmp_path / "uwsgi"
     program.write_text(f"#!/bin/sh\ntouch {tmp_path}/started\n")
     program.chmod(0o755)
@@ -70,7 +70,7 @@ def test_sql_finds_a_python_where_a_server_has_one_built_in(program: Path) -> No
 
 
 def test_a_frozen_program_is_not_started_again_to_answer_sql(program: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would ask SQL too, and start the next one."""
+    """The new process would run the application again, which would query SQL and start yet another process."""
     monkeypatch.setattr(sys, "frozen", True, raising=False)
     with pytest.raises(Refused, match="frozen program"):
         DatabaseProcess(None, MEMORY_BYTES)
@@ -114,7 +114,7 @@ def test_a_query_that_asks_for_more_memory_than_there_is_for_sql_is_refused_and_
 
 
 def test_the_process_can_write_no_file_whatever_it_is_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # As if a way around the look at the statement had been found: COPY runs when it is explained with ANALYZE.
+    # Disable the read-only check of statements, as if a query had bypassed it. EXPLAIN ANALYZE really executes a COPY.
     start = (
         "import sys; sys.path[:] = sys.argv[4:]; from tauraft.sql import process as s, database; "
         "database.only_reads = lambda query: None; s.serve(*sys.argv[1:4])"
@@ -199,7 +199,8 @@ def test_a_query_that_does_not_stop_in_time_ends_its_process_and_the_next_one_st
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask_too_much)
             await trio.testing.wait_all_tasks_blocked(0.1)
-            os.kill(desk.processes[0].pid, signal.SIGSTOP)  # it hears nothing, as in a call that nobody can interrupt
+            # The process stops responding, as in an uninterruptible call.
+            os.kill(desk.processes[0].pid, signal.SIGSTOP)
         assert await desk.ask("SELECT value FROM kv") == [(b"1",)]
         assert len(desk.processes) == 2
 

@@ -1,4 +1,4 @@
-"""The recorder over a real machine: state, history and the past in SQL, and all that may be wrong with its files."""
+"""Tests the recorder on a real state machine: SQL queries of the state, history and past, and damaged history files."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class StoreV2(FSM, name="acme.store", version=2):
     shelves: Table[str, ItemV2]
     sql_views: ClassVar[dict[str, str]] = {
         "stock": "SELECT key AS name, shelf FROM acme_store_shelves",
-        "kv": "SELECT 1",  # taken by another plugin, active before
+        "kv": "SELECT 1",  # another plugin that was activated earlier already has this name
         "broken": "SELECT nothing FROM nowhere",
     }
 
@@ -82,7 +82,7 @@ class Greedy(FSM, name="acme.greedy"):
 
 
 class Desk:
-    """A machine and its recorder; ``with desk.asking() as ask``."""
+    """A state machine and its recorder. ``ask`` runs a SQL query."""
 
     def __init__(self, directory: Path | None, *, replica: Harness | None = None, max_bytes: int = 1 << 20) -> None:
         self.replica = replica or Harness(KeyValue, Locks)
@@ -179,7 +179,7 @@ def test_history_has_every_change_once(on_disk: Desk) -> None:
 
 
 def test_the_past_is_the_present_undone(on_disk: Desk) -> None:
-    """At every revision there was, the state in SQL is what it was then."""
+    """For every past revision, a query with ``as_of`` returns the state at that revision."""
     session = on_disk.replica.open()
     seen: dict[int, list[tuple[str, bytes]]] = {}
     commands: list[Command[Any]] = [
@@ -247,7 +247,7 @@ def test_a_restart_goes_on_without_a_gap(on_disk: Desk) -> None:
 
 
 def test_entries_applied_again_are_recorded_once(tmp_path: Path) -> None:
-    """After a crash the log is applied from the snapshot on: history has had a part of it."""
+    """After a crash, the log is replayed from the snapshot, although the history already has some of those entries."""
 
     def commands(desk: Desk, numbers: range) -> None:
         session = desk.replica.open()
@@ -258,7 +258,7 @@ def test_entries_applied_again_are_recorded_once(tmp_path: Path) -> None:
         commands(desk, range(20))
         trio.run(desk.recorder.flush)
     with desk_at(tmp_path) as desk:
-        commands(desk, range(20))  # the same commands, as the log has them
+        commands(desk, range(20))  # the same commands again, as in a replay of the log
         desk.replica.open().run(Put("k", b"last"))
         found = desk.ask("SELECT count(*), count(DISTINCT revision) FROM history WHERE view = 'tauraft_kv_kv'")
         assert found == [(21, 21)]
@@ -272,7 +272,7 @@ def test_an_entry_of_which_a_crash_left_a_part_is_completed(
     monkeypatch.setattr(text, "BLOCK_BYTES", 1)
 
     def commit(desk: Desk) -> None:
-        """Three commands in one entry."""
+        """Commit three commands in one log entry."""
         session, registry = desk.replica.open(), desk.replica.registry
         puts = [Put("k", b"%d" % number) for number in range(3)]
         items = [Item(session.id, 1 + n, 0, 0, registry.encode(put), None) for n, put in enumerate(puts)]
@@ -285,7 +285,7 @@ def test_an_entry_of_which_a_crash_left_a_part_is_completed(
     content = live.read_bytes()
     lines = content.splitlines(keepends=True)
     heads = [place for place, one in enumerate(lines) if one.split(b"\t")[2] == b"#"]
-    live.write_bytes(b"".join(lines[: heads[-1]]))  # the last block of the entry never came to the disk
+    live.write_bytes(b"".join(lines[: heads[-1]]))  # the entry's last block never reached the disk
     monkeypatch.setattr(text, "BLOCK_BYTES", block)
     with desk_at(tmp_path) as desk:
         commit(desk)
@@ -301,7 +301,7 @@ def test_history_behind_the_snapshot_has_a_gap(on_disk: Desk) -> None:
     old = session.run(Put("k", b"1")).value
     trio.run(on_disk.recorder.flush)
     on_disk.recorder.close()
-    lost = session.run(Put("k", b"2")).value  # nobody recorded it, and the log below is gone
+    lost = session.run(Put("k", b"2")).value  # not recorded, and not replayed from the log either
     on_disk.recorder = on_disk.make()
     trio.run(on_disk.recorder.open)
     session.run(Put("k", b"3"))
@@ -348,7 +348,7 @@ def test_a_disk_that_fails_costs_history_not_the_node(
 
 
 def test_a_revision_is_never_cut_in_two(on_disk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A grant at a hand-over is a frame of its own, of the same revision."""
+    """When a lock is handed over, the grant is a separate frame with the same revision as the release."""
     monkeypatch.setattr(text, "BLOCK_BYTES", 1)
     alice, bob = on_disk.replica.open(), on_disk.replica.open()
     first = alice.run(Acquire("x", reason="a" * 10)).value
@@ -367,7 +367,7 @@ def test_who_falls_behind_gets_a_gap_not_a_growing_queue(on_disk: Desk, monkeypa
     session = on_disk.replica.open()
     session.run(Put("k", b"before"))
     assert on_disk.ask("SELECT value FROM kv") == [(b"before",)]
-    for number in range(60):  # no worker runs in between
+    for number in range(60):  # the recorder's worker does not run between these commands
         session.run(Put("k", b"%d" % number))
     assert on_disk.recorder.gaps >= 1
     assert on_disk.recorder._changes <= 50
@@ -480,7 +480,7 @@ def test_retention_drops_the_oldest_files(tmp_path: Path) -> None:
         session = desk.replica.open()
         for number in range(300):
             session.run(Put("k", os.urandom(1_000)))
-            if number % 10 == 0:  # more at once would be a file larger than all may be
+            if number % 10 == 0:  # a larger batch would make one file exceed the size limit of the whole history
                 trio.run(desk.recorder.flush)
         assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 3 << 16
         (first, last) = desk.ask("SELECT min(revision), max(revision) FROM history WHERE view = 'tauraft_kv_kv'")[0]
@@ -491,7 +491,7 @@ def test_retention_drops_the_oldest_files(tmp_path: Path) -> None:
 
 
 def test_sealed_files_count_once(tmp_path: Path) -> None:
-    """While a query's database is there, and when it is filled anew."""
+    """This must hold both while the query database stays open and after it is reloaded."""
     with desk_at(tmp_path, max_bytes=8 << 20) as desk:
         desk.recorder._files._file_bytes = 4_000  # type: ignore[union-attr]
         session = desk.replica.open()
