@@ -1,4 +1,4 @@
-"""The guards that refuse a stale token: in a process, and in a database."""
+"""Tests the guards that refuse a stale fencing token, both within a process and in a database."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def test_duckdb_updates_a_row_with_a_fence_of_its_own_or_leaves_it() -> None:
 
 
 def test_mysql_reads_what_is_committed_now_and_remembers_first() -> None:
-    """tests/fencing/test_mysql.py tries it, where there is a server."""
+    """This checks only the SQL text. tests/fencing/test_mysql.py runs it if a MySQL server is installed."""
     assert MYSQL.admit.endswith(" FOR UPDATE") and "GREATEST(greatest, %(token)s)" in MYSQL.remember
     assert "RETURNING" not in MYSQL.conditional_update("t", "a = 1", "id = %(id)s")
 

@@ -1,4 +1,4 @@
-"""Fencing in MySQL and MariaDB, on a real server: that in PATH, or those whose programs ``MYSQL_SERVERS`` names."""
+"""Tests fencing on real MySQL and MariaDB servers: those in PATH, and the executables listed in ``MYSQL_SERVERS``."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.middle, pytest.mark.skipif(not SERVERS, reason="there 
 
 @pytest.fixture(scope="module", params=SERVERS or [""])
 def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A server that listens on a socket alone."""
+    """Start a server that listens only on a Unix socket, and yield the socket's path."""
     at, program = tmp_path_factory.mktemp("mysql"), Path(request.param).resolve()
     data, socket = at / "data", at / "socket"
     common = ["--no-defaults", f"--datadir={data}"]
@@ -89,7 +89,7 @@ def test_a_transaction_that_began_before_the_successor_wrote_is_not_taken(server
     with connected(server) as late, late.cursor() as sleeper, connected(server) as next_, next_.cursor() as successor:
         assert admitted(sleeper, "reports", 5)
         late.commit()
-        sleeper.execute("SELECT * FROM tauraft_fences")  # from here on it reads the tables as they are now
+        sleeper.execute("SELECT * FROM tauraft_fences")  # fixes the snapshot that this transaction's plain reads see
         assert admitted(successor, "reports", 6)
         outcome: list[bool] = []
         writes = threading.Thread(target=lambda: outcome.append(admitted(sleeper, "reports", 5)))
