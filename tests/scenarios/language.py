@@ -1,39 +1,52 @@
-"""The language of the scenarios: files of commands, each with what came of it below.
+"""Parses and runs scenario files, which list commands with the expected output below each one.
 
 ::
 
-    # Why this is worth telling.
+    # What this scenario shows.
     > cluster abc
     > campaign a
       a asks who would vote for it, in term 0
       a -> b PreVote? term 1, log to 0@0
 
-A line that begins with ``>`` is a command; the indented lines below it are its output, which ``run`` makes and the
-test compares (``pytest --rewrite`` writes it down anew: then *read* it).  Everything else is for the reader.
-``quietly`` before a command leaves its output out.  Nothing is delivered unless a command says so.
+A line that begins with ``>`` is a command, and the indented lines below it are its expected output. ``run`` produces
+the actual output, and the test compares the two. ``pytest --rewrite`` replaces the expected output with the actual
+output, so review the diff afterwards. All other lines are comments.
 
-Nodes are letters; ``a2`` is another incarnation of a; ``all`` is everyone. Links are written ``a>b``, ``a>*``, ``*>b``.
+``quietly`` before a command suppresses its output. A message is delivered only when a command delivers it.
 
-    cluster abc [learners=de] [OPTION=VALUE ...]     founding members, with options of RaftConfig (on, off or a number)
-    join d [OPTION=VALUE ...]                        a node with an empty disk, who learns all else from its leader
-    disk a terms=1,1,2 [term= vote= commit=]         what its disk holds; the node starts from it
-    campaign|forget|lost|crash|down|start a          lost: the leader's stream closed; down: until `start`
-    tick a|all [COUNT]
-    propose a WORD ...                               one entry a word
-    change a +d ~e -b [implicit|explicit]            voter, learner, away; `change a leave` leaves a joint membership
-    read a NUMBER | transfer a b | unreachable a b | snapshot-ended a b ok|failed | compact a [INDEX] [keep=COUNT]
-    wire                                             what is under way
-    deliver [LINK] [KIND] [first|last|twice]         all that fits, as it was sent; or one of it; twice: and leave it there
-    drop [LINK] [KIND] [first|last]
-    settle                                           deliver until nothing moves
-    hold|release LINK|writes a|applies a             what is on its way to the disk, or to the state machine, waits
-    write a [COUNT] | apply a [COUNT]                let so many of what is held go on
-    cut LINK ... | isolate a | heal                  a cut link loses what is sent on it
+Nodes are named by letters. ``a2`` is the second incarnation of node a, and ``all`` means every node. A link is written
+as ``a>b``, ``a>*`` or ``*>b``. The commands are::
+
+    cluster abc [learners=de] [OPTION=VALUE ...]  Create the founders, with RaftConfig options (on, off or a number).
+    join d [OPTION=VALUE ...]                     Create a node with an empty disk, to be filled by its leader.
+    disk a terms=1,1,2 [term= vote= commit=]      Set the log and hard state on a's disk, and restart the node.
+    campaign a                                    Start an election on node a.
+    forget a                                      Make node a forget its leader.
+    lost a                                        Report to node a that its connection to the leader has closed.
+    crash a                                       Restart node a from its disk. Its pending writes are lost.
+    down a | start a                              Stop node a, or start it again from its disk.
+    tick a|all [COUNT]                            Advance the node's clock.
+    propose a WORD ...                            Propose one entry for each word.
+    change a +d ~e -b [implicit|explicit]         Add a voter (+), add a learner (~) or remove a member (-).
+    change a leave                                Leave a joint membership.
+    read a NUMBER                                 Request a read index. NUMBER identifies the read.
+    transfer a b                                  Transfer leadership from a to b.
+    unreachable a b                               Report to node a that b is unreachable.
+    snapshot-ended a b ok|failed                  Report to node a how its snapshot transfer to b ended.
+    compact a [INDEX] [keep=COUNT]                Take a snapshot and compact the log, keeping COUNT covered entries.
+    wire                                          List the messages in flight.
+    deliver [LINK] [KIND] [first|last|twice]      Deliver all matching messages in order, or only the first or last.
+                                                  With `twice`, they also stay in flight.
+    drop [LINK] [KIND] [first|last]               Drop the matching messages.
+    settle                                        Deliver messages until only those on held links are left.
+    hold|release LINK|writes a|applies a          Pause or resume a link, a's disk writes, or a's applying of entries.
+    write a [COUNT] | apply a [COUNT]             Complete COUNT held writes, or apply COUNT held entries.
+    cut LINK ... | isolate a | heal               Cut links, or restore all of them. A cut link drops every message.
     forge vote|prevote|refusal|timeout|append FROM TO [INDEX@TERM:WORD ...] term=N [log=INDEX@TERM] [commit=INDEX]
-                                                     a message that nobody here sent: `log` is what a vote's sender
-                                                     has, or what an Append's entries follow
-    lose a hard-state | rollback a INDEX             the disk is not what it was
-    status a|all | log a|all
+                                                  Deliver a message that no node sent. `log` is the candidate's last
+                                                  entry in a vote request, and the preceding entry in an Append.
+    lose a hard-state | rollback a INDEX          Erase a's hard state, or remove the entries after INDEX from its disk.
+    status a|all | log a|all                      Print the node's status or its log.
 """
 
 from __future__ import annotations
@@ -69,7 +82,7 @@ _TRANSITIONS = {"implicit": Transition.JOINT_IMPLICIT, "explicit": Transition.JO
 
 @dataclass(slots=True)
 class Part:
-    """Lines for the reader, then a command (none at the end of a file) and its output."""
+    """A piece of a scenario file: comment lines, then a command and its output. The last part has no command."""
 
     prose: list[str] = field(default_factory=list)
     command: str | None = None
@@ -102,7 +115,7 @@ def _lines(parts: Sequence[Part]) -> Iterator[str]:
 
 
 def run(path: Path) -> str:
-    """The file as it would be if all its output were right."""
+    """Run a scenario, and return the text of its file with the actual output below each command."""
     parts = parse(path.read_text(encoding="utf-8"))
     teller = Teller()
     for part in parts:
@@ -116,7 +129,7 @@ def run(path: Path) -> str:
 
 
 class Teller:
-    """Carries out commands, and says what came of each."""
+    """Executes scenario commands, and returns the output of each."""
 
     def __init__(self) -> None:
         self.world = World()
@@ -140,7 +153,7 @@ class Teller:
             self.world.say(f"STOPPED: {error}")
         return [] if is_quiet else self.world.story
 
-    # Who there is.
+    # Creating and finding nodes.
 
     def _cluster(self, founders: str, learners: str = "", **options: str) -> None:
         self._founding = Membership(frozenset(map(_member, founders)), learners=frozenset(map(_member, learners)))
@@ -170,7 +183,7 @@ class Teller:
     def _nodes(self, who: str) -> list[Node]:
         return list(self.world.nodes.values()) if who == "all" else [self._node(one) for one in who.split(",")]
 
-    # What they do.
+    # Actions of nodes.
 
     def _campaign(self, who: str) -> None:
         self._node(who).raft.campaign()
@@ -230,7 +243,7 @@ class Teller:
     def _compact(self, who: str, index: str = "", keep: str = "0") -> None:
         node = self._node(who)
         at = int(index) if index else node.raft.log.applied
-        # What is still cached would be served from memory: as after a long while, it is there no more.
+        # Evict the compacted entries from the log's cache too. Otherwise the node would still serve them from memory.
         node.disk.take_snapshot(at, node.raft.membership, int(keep))
         log = node.raft.log
         keep_from = max(log._tail_first, node.disk.first_index())
@@ -238,7 +251,7 @@ class Teller:
         log._tail_first = keep_from
         self.world.say(f"{who} has {words.snapshot(node.disk.snapshot)}, and entries from {node.disk.first_index()} on")
 
-    # The wire.
+    # The network.
 
     def _wire(self) -> None:
         for message in self.world.on_wire:
@@ -308,7 +321,7 @@ class Teller:
     def _write(self, who: str, count: str = "1") -> None:
         node = self._node(who)
         for _ in range(int(count)):
-            # A Ready with nothing to write and nothing to say is no write to wait for.
+            # A Ready that needs no sync and holds back no messages does not count as one of the writes.
             while node.unwritten and not (node.unwritten[0].must_sync or node.unwritten[0].messages_after_persist):
                 self.world.finish_write(node)
             if not node.unwritten:
@@ -368,7 +381,7 @@ class Teller:
     def _rollback(self, who: str, index: str) -> None:
         self.world.roll_back(self._node(who), int(index))
 
-    # Looking.
+    # Inspection.
 
     def _status(self, who: str) -> None:
         for node in self._nodes(who):

@@ -1,4 +1,7 @@
-"""Each ``*.txt`` here is a story of a few cores that must come out as it is written (``language.py`` says how to read it)."""
+"""Runs each ``*.txt`` scenario in this folder, and checks that the Raft cores produce exactly the recorded output.
+
+``language.py`` describes the format of the files.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""How a scenario says things: one line for each, so that a reader follows the story without the code.
+"""Formats Raft's messages and states as lines of scenario output, which can be read without knowing the code.
 
-``5@2 x`` is entry 5, of term 2, holding x.  ``-`` in the place of a name is nobody.  ``a2`` is the second incarnation of a.
+``5@2 x`` is the entry with index 5, term 2 and data x. ``-`` in place of a name means no node. ``a2`` is the second
+incarnation of node a.
 """
 
 from __future__ import annotations
@@ -160,7 +161,7 @@ def _round(number: int) -> str:
 
 
 def status(raft: Raft) -> list[str]:
-    """The replica, and what a leader knows of each member."""
+    """Format a replica's status. For a leader, add a line with each member's replication progress."""
     picture = raft.status()
     role_name = Role(picture.role).name.lower().replace("_", "-")
     lines = [

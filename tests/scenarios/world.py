@@ -1,11 +1,11 @@
-"""Several cores, their disks and the wire between them, for the scenarios: everything happens when it is told to, and is told.
+"""Provides the Raft cores, disks and network on which scenarios run. Nothing happens until a command asks for it.
 
-A ``Node`` carries out its Readies as a driver would, but its writes and its applying can be held back and let go one at
-a time.  What nodes send lies on the wire until it is delivered, dropped or settled.  Each thing that happens becomes a
-line of ``World.story`` (``words.py`` says how it reads).
+Each ``Node`` processes its ``Ready`` objects as a real driver would, but a scenario can hold back its disk writes and
+its applying of entries, and then release them one at a time. A message stays in flight until it is delivered or
+dropped. Each event adds a line to ``World.story``, formatted by ``words.py``.
 
-After each turn of a node the properties that no run may break are checked: one leader a term, one entry an index, nothing
-applied that is not on the disk.
+Every run checks three invariants: each term has at most one leader, all nodes apply the same entry at an index, and no
+node applies an entry before it is on that node's disk.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.scenarios import words
 
 
 class Node:
-    """One replica. ``told_commit`` is the commit index the story knows of."""
+    """One replica. ``told_commit`` is the last commit index that was reported in the scenario's output."""
 
     def __init__(self, me: Member, founding: Membership, seed: int, options: dict[str, Any]) -> None:
         self.me = me
@@ -36,7 +36,7 @@ class Node:
         self.start()
 
     def start(self) -> None:
-        """From what is on the disk, and nothing else."""
+        """Start or restart the node from the contents of its disk, discarding everything in memory."""
         self._starts += 1
         self.is_down = False
         self.unwritten: deque[Ready] = deque()
@@ -53,7 +53,7 @@ class Node:
 
 
 class World:
-    """See the module. ``on_wire`` is in the order of sending."""
+    """The nodes and the network of one scenario. ``on_wire`` lists the messages in flight, oldest first."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, Node] = {}
@@ -70,7 +70,7 @@ class World:
     # A node's turn.
 
     def turn(self, node: Node) -> None:
-        """Carry out all that the core asks for now, as far as nothing is held."""
+        """Process all of the core's ``Ready`` objects. Writes and applies that the scenario holds back are queued."""
         if node.is_down:
             return
         self._notice_commit(node)
@@ -95,7 +95,7 @@ class World:
         self._check(node)
 
     def finish_write(self, node: Node) -> None:
-        """The oldest Ready under way reaches the disk, and what waited for it leaves."""
+        """Write the oldest pending ``Ready`` to the disk, and send the messages that were waiting for that write."""
         ready = node.unwritten.popleft()
         node.disk.write(ready)
         if ready.must_sync:
@@ -126,7 +126,7 @@ class World:
         if raft.role is Role.LEADER:
             assert self._leader_of_term.setdefault(raft.term, node.name) == node.name, "two leaders in one term"
 
-    # The wire.
+    # The network.
 
     def _send(self, messages: tuple[Message, ...]) -> None:
         for message in messages:
@@ -143,7 +143,7 @@ class World:
             self.turn(node)
 
     def settle(self) -> None:
-        """Deliver what is on the wire, in order, links that are held apart, until nothing moves."""
+        """Deliver messages in the order in which they were sent, until only those on held links are left."""
         for _ in range(10_000):
             moving = next((one for one in self.on_wire if not self._is_held(one)), None)
             if moving is None:
@@ -161,7 +161,7 @@ class World:
         node.disk.hard_state = HardState()
 
     def roll_back(self, node: Node, keep_to: Index) -> None:
-        """The disk is an older copy of itself: what came after ``keep_to`` is gone."""
+        """Remove the entries after ``keep_to`` from the disk, as if it had been restored from an old backup."""
         disk = node.disk
         del disk.log[keep_to - disk.base[0] :]
         disk.hard_state = replace(disk.hard_state, commit=min(disk.hard_state.commit, keep_to))
