@@ -1,4 +1,4 @@
-"""The simulator makes and drops millions of objects, so that full passes of Python's collector are many."""
+"""Speeds up the simulator tests, which allocate millions of objects and so cause many full garbage collections."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 @pytest.fixture(autouse=True, scope="module")
 def _spared_collector() -> Iterator[None]:
-    """It need not look at what thousands of tests before have left in caches: that made a seed take half as long again."""
+    """Hide the objects of earlier tests from the garbage collector. Scanning them makes a seed take 50 % longer."""
     gc.collect()
     gc.freeze()
     yield

@@ -1,10 +1,10 @@
-"""Nodes that form a cluster on the memory network, under seeds, and a run of as many as wanted:
+"""Simulates cluster formation on the in-memory network. To run many seeds:
 
     python -m tests.simulator.forming --count 10000 [--seed 0]
 
-Each seed is another story: three quarters of them with ``expect``, where no kill, no cut and no lost message may make a second cluster, and the
-others without, where nodes begin on both sides of a cut and every side that nobody has written to must join the other.  It ends at the first seed that
-fails, and names it.
+Three quarters of the seeds use ``expect``. In those, no crash, partition or lost message may produce a second cluster.
+In the other seeds, a cluster forms on each side of a partition. After the partition heals, a cluster without data must
+join the other one. The command stops at the first failing seed and prints its number.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ NAMESPACE = "/raft/forming"
 
 
 class Forming:
-    """One namespace's nodes: disks that survive, processes that come and go."""
+    """The nodes of one namespace. Their processes can be killed and restarted, and their disks survive."""
 
     def __init__(self, seed: int, count: int, nursery: trio.Nursery) -> None:
         self.random = Random(seed)
@@ -71,7 +71,7 @@ class Forming:
                 formed = await formation.form()
                 self.one.took_up(name, formed.genesis)
                 if dies_with_genesis:
-                    return  # on its disk, and nobody was told
+                    return  # the genesis is on this node's disk, but the node dies before it becomes a member
                 self.members.add(name)
                 formation.became_member(Replica(formed.genesis))
                 await trio.sleep_forever()
@@ -99,12 +99,12 @@ def play(seed: int, count: int, story: Callable[[Forming], Awaitable[None]]) -> 
 
 
 def windows(forming: Forming, expect: int | None = None) -> Options:
-    """Each node its own: what its operator wrote."""
+    """Return formation options with a random bootstrap timeout, as if each node were configured separately."""
     return Options(bootstrap_timeout_s=forming.random.choice((1.0, 2.0, 10.0)), expect=expect)
 
 
 async def expected(forming: Forming) -> None:
-    """All nodes know how many there will be. Any may be killed and cut off at any moment, and messages are lost."""
+    """Form a cluster with ``expect`` set on every node, while nodes crash, links are cut and messages are lost."""
     random, count = forming.random, len(forming.names)
     for number, name in enumerate(forming.names):
         for other in forming.names[number + 1 :]:
@@ -147,7 +147,7 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=100)
     parser.add_argument("--seed", type=int, default=0, help="the first one")
     options = parser.parse_args()
-    logging.disable(logging.CRITICAL)  # a node whose power is cut says so with a traceback
+    logging.disable(logging.CRITICAL)  # otherwise each simulated power cut logs a traceback
     began_s = time.monotonic()
     for seed in range(options.seed, options.seed + options.count):
         try:

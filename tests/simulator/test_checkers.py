@@ -1,4 +1,4 @@
-"""The checkers can fail: each is shown a history that breaks its property. Covers: G."""
+"""Tests the checkers themselves: each must reject a history that violates its property."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Workers that are voters, in a crash loop: killed at random, started again by a supervisor, each under the name it had.
+"""Tests a crash loop of workers that are also voters. A supervisor restarts each killed worker under the same name.
 
-Each joins a group by its own name and takes a lock, as a service does that is to run once; it exits when its name is taken, as one does
-that finds another of itself.  So the cluster comes up only if what the dead held is given back before the next life asks for it, although no
-life is long enough for a session to run out.  Afterwards no session, name or lock of the dead is left, within seconds.
+Like a singleton service, each worker joins a group under its own name, acquires a lock, and exits if the name is
+already taken. No session lives long enough to expire. The cluster therefore comes up only if a dead process's name and
+lock are released before its successor asks for them. Within seconds of the last crash, no session, name or lock of a
+dead process may remain.
 """
 
 from __future__ import annotations
@@ -22,12 +23,12 @@ from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.groups.messages import Join
 from tauraft_primitives.locks.messages import Acquire
 
-SESSION_TTL_S = 600.0  # nothing of the dead runs out by itself
+SESSION_TTL_S = 600.0  # so long that no session of a dead process expires during the test
 CRASHES_S = 20.0
 
 
 class Worker(SimulatedClient):
-    """A program in the process that runs ``node``: it ends with it, and reaches nobody else."""
+    """A client in the process of ``node``. It dies with that process, and can reach no other node."""
 
     def __init__(self, world: World, node: SimulatedNode) -> None:
         super().__init__(world, f"worker-{node.number}", SESSION_TTL_S)
@@ -57,7 +58,7 @@ def presence_of(node: SimulatedNode) -> str:
 
 
 class Supervisor:
-    """Keeps one worker running, and kills it as long as ``crashes`` says so."""
+    """Keeps restarting one worker, and kills it at random times until ``crashes_until``."""
 
     def __init__(self, world: World, node: SimulatedNode) -> None:
         self.world, self.node = world, node
@@ -77,7 +78,7 @@ class Supervisor:
             await trio.sleep(self.random.uniform(0.05, 1))
 
     async def work(self) -> None:
-        """Returns when it finds that it runs already."""
+        """Join the group and hold the lock forever. Return if the worker's name is already taken."""
         name = self.node.peer_id
         async with Worker(self.world, self.node) as worker:
             await worker.opened()
@@ -96,7 +97,7 @@ async def story(world: World) -> None:
     until = trio.current_time() + CRASHES_S
     for supervisor in supervisors:
         world.nursery.start_soon(supervisor.run, until)
-    await trio.sleep(CRASHES_S + 8)  # the last that were to be killed have been
+    await trio.sleep(CRASHES_S + 8)  # by now the last kills have happened
     await world.wait_until(lambda: all(one.has_joined for one in supervisors), 15)
     assert sum(one.found_itself for one in supervisors) == 0, "a worker met its own former life"
     leader = await world.wait_for_leader()

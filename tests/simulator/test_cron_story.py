@@ -1,4 +1,4 @@
-"""Cron on three nodes whose leader changes all the time, with runners that die while they run. Covers: G cron-rows."""
+"""Tests cron on three nodes, with frequent leader changes and with runners that die in the middle of a job."""
 
 from __future__ import annotations
 
@@ -82,7 +82,9 @@ class Story:
                 node.start()
 
     async def step_clocks(self, world: World) -> None:
-        """Of one node at a time: the others keep the cluster's clock where it is, as soon as they are heard again."""
+        """Step the wall clock of one node at a time. While the other two are reachable, they keep cluster
+        time right.
+        """
         while True:
             await trio.sleep(world.random.uniform(5, 20))
             for node in world.nodes:
@@ -93,12 +95,12 @@ class Story:
     async def employ(self, world: World) -> None:
         while True:
             async with world.client(ttl_s=2.0) as client:
-                with trio.move_on_after(world.random.uniform(5, 40)):  # then it is gone, without a word
+                with trio.move_on_after(world.random.uniform(5, 40)):  # then the client vanishes silently
                     await client.opened()
                     try:
                         await self.work(world, client)
                     except TauraftError:
-                        pass  # its session is lost: a new one
+                        pass  # the session is lost, so start a new one
 
     async def work(self, world: World, client: SimulatedClient) -> None:
         held: dict[int, str] = {}
@@ -118,7 +120,9 @@ class Story:
         try:
             await client.submit(Start(assigned.token), 5.0)
         except TauraftError:
-            return  # not certain: it does not run. (A careful one gives it back; this one's session ends sooner or later.)
+            # Without a confirmed start, the job must not run. A real runner would hand the tick back, but this one
+            # relies on its session ending eventually.
+            return
         if client.is_past_deadline:
             return
         held[assigned.token] = assigned.job
@@ -138,7 +142,9 @@ class Story:
             return
 
     def check(self, fsm: Any) -> None:
-        """Each second has exactly one row, and that one is over; a row in the name of several says which."""
+        """Check that exactly one finished row covers each second. A row that covers several seconds has
+        ``until`` set.
+        """
         assert not fsm.live and not fsm.pending and not fsm.runs
         for name in self.names:
             rows = [(at, tick) for (job, at), tick in fsm.ticks.items() if job == name]
@@ -170,7 +176,7 @@ TEN_YEARS_S = 3_652 * 86_400.0
 
 
 async def clocks_run_ahead_and_are_set_back(world: World) -> None:
-    """As on machines whose clock was wrong when they started, and an operator's or NTP's hand."""
+    """Set all wall clocks ten years ahead and then correct them, as an operator or NTP would."""
     ran: list[datetime] = []
     world.start_all()
     await world.wait_for_leader()

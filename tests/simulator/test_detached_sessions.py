@@ -54,7 +54,7 @@ async def send(gateway: SimulatedClient, command: Command[Any]) -> bytes:
 
 
 class Site:
-    """The gateways in the members' processes, and an unreliable way to reach them."""
+    """The gateways in the members' processes, and unreliable connections to them."""
 
     def __init__(self, world: World) -> None:
         self.world, self.random = world, world.random

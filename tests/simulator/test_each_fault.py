@@ -1,7 +1,7 @@
-"""Each fault by itself, with clients at work: every one of them is met in each run of the suite.
+"""Tests each fault on its own under client load, so that every run of the suite exercises every fault.
 
-The seeds of ``test_seeds`` mix them. The verdict is the same: linearizable, nobody held what another held, nothing
-acknowledged was lost, all replicas alike, and all works again soon after the last fault.
+``test_seeds.py`` mixes the faults. Both files check the same properties: the history is linearizable, locks are
+exclusive, no acknowledged write is lost, the replicas agree, and the cluster recovers soon after the last fault.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from tests.simulator.chaos.tally import RELEASES
 
 pytestmark = pytest.mark.middle
 
-# (seed, rounds): where others are given, this run is known to find a replica that runs a command twice or a leader that
-# commits alone.
+# Maps each fault to (seed, rounds). Values other than (1, 1) select runs that are known to detect a replica that
+# applies a command twice, or a leader that commits without a majority.
 FAULTS: dict[str, tuple[int, int]] = {
     "kill_leader": (2, 2),
     "kill_follower": (1, 1),
@@ -53,7 +53,8 @@ FAULTS: dict[str, tuple[int, int]] = {
     "roll_out": (1, 1),
     "kill_all_workers": (1, 1),
 }
-# (hazard, seed): go_to_the_limits has an answer larger than any may be in the first, and the largest commands at once, without a leader, in the second.
+# Pairs of (hazard, seed). With seed 1, go_to_the_limits requests an answer above the size limit. With seed 10, it sends
+# several large commands at once while there is no leader.
 HAZARD_RUNS = [*((name, 1) for name in HAZARDS if name != "far_member"), ("go_to_the_limits", 10)]
 
 
@@ -75,7 +76,10 @@ def test_a_far_member_that_was_away_catches_up_while_the_others_write_on() -> No
 
 
 def test_after_the_faults_each_member_runs_the_newest_release_that_any_has_installed() -> None:
-    """Seed 73010: a member that has it installed, and still runs the one before, would stop when the level rises."""
+    """A member that has the new version installed but still runs the old one would stop when the level rises.
+
+    ``Nemesis.peace`` must therefore restart such a member. Chaos seed 73010 found this case.
+    """
 
     async def story(world: World) -> None:
         nemesis = Nemesis(world, Random(0), releases=RELEASES)
@@ -89,11 +93,11 @@ def test_after_the_faults_each_member_runs_the_newest_release_that_any_has_insta
 
 
 def test_a_snapshot_installed_under_load_survives_kills_half_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A follower that was away is sent a snapshot while writes go on; its process, or its power, ends in the middle of it."""
+    """A returning follower receives a snapshot under write load, and crashes or loses power during the transfer."""
     monkeypatch.setattr(
         "tauraft.replica.retention.KEPT_LOG_BYTES", 0
-    )  # the log is kept for twice a snapshot's bytes, no more
-    # Nor in the leader's memory, from which it would catch up without a snapshot.
+    )  # the retained log is then limited to twice the snapshot's size
+    # Shrink the leader's log cache too. Otherwise the follower would catch up from it without a snapshot.
     monkeypatch.setattr("tauraft.core.log._CACHED_ENTRIES", 3)
 
     async def story(world: World) -> None:
@@ -124,11 +128,11 @@ def test_a_snapshot_installed_under_load_survives_kills_half_way(monkeypatch: py
             deaths = 0
             for _ in range(4):
                 await slow.cut_power()
-                await trio.sleep(12)  # until the log that it lacks is gone
+                await trio.sleep(12)  # until the entries that the follower needs are compacted
                 slow.start()
                 with trio.fail_after(30):
                     while not any(name.startswith("tmp-") for name in _names(slow)):
-                        await trio.sleep(0.001)  # the whole snapshot is there within milliseconds
+                        await trio.sleep(0.001)  # the whole transfer takes only milliseconds
                 deaths += 1
                 slow.is_doomed = True
                 slow.disk.lose_power_after(random.randrange(6))
@@ -202,13 +206,13 @@ class Alarms(FSM, name="test.alarms", version=1):
 
 
 def test_timers_fire_once_whoever_leads_when_they_are_due() -> None:
-    """Each leader proposes what is due by its own clock, the old one too, until it has heard of the new one."""
+    """Each leader proposes the timers that are due by its own clock, even a deposed leader that is still unaware."""
 
     async def story(world: World) -> None:
         world.plugins = (Alarms,)
         world.start_all()
         await world.wait_for_leader()
-        async with world.client(ttl_s=60) as client:  # longer than it may be cut off
+        async with world.client(ttl_s=60) as client:  # longer than the client can be cut off
             await client.opened()
             names = [f"a{number}" for number in range(60)]
             for number, name in enumerate(names):

@@ -1,4 +1,4 @@
-"""Random faults hit a cluster that is idle most of the time. Locks stay exclusive, and it becomes idle again."""
+"""Tests random faults in a mostly idle cluster. Locks must stay exclusive, and the cluster must become idle again."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The formation driver on the memory network, under seeds: who starts when, who dies when, and which links are cut.
+"""Tests the formation driver on the in-memory network. The seed chooses start times, crashes and cut links.
 
 Covers: SAFETY 10, SAFETY 11.
 """
@@ -27,7 +27,10 @@ def test_nodes_with_different_discovery_windows_form_one_cluster(seed: int, coun
 
 
 def test_two_founders_that_hold_each_other_to_be_late_do_not_wait_for_ever() -> None:
-    """Their windows differ; the others have given their word to one of them, and the other wanted it."""
+    """In this seed, two nodes with different bootstrap timeouts each choose themselves as the founder.
+
+    The remaining nodes have promised to follow one of the two, so the other would wait for their promises forever.
+    """
     test_nodes_with_different_discovery_windows_form_one_cluster(137, 9)
 
 
@@ -40,11 +43,11 @@ def test_with_expect_no_kill_and_no_cut_makes_a_second_cluster(seed: int, count:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_an_author_that_dies_with_its_genesis_begins_no_second_cluster_when_expected(seed: int) -> None:
-    """Chosen is chosen: the others finish what it proposed, and it finds on its disk what they are members of."""
+    """A chosen genesis is final. The other nodes form that cluster, and its author rejoins it after a restart."""
 
     async def story(forming: Forming) -> None:
         for name in forming.names:
-            # The lowest peer id proposes.
+            # The node with the lowest peer id proposes the genesis.
             forming.start(name, windows(forming, 3), dies_with_genesis=name == forming.names[0])
         while forming.disks[forming.names[0]].genesis is None:
             await trio.sleep(0.01)

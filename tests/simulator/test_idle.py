@@ -1,4 +1,4 @@
-"""What is only waited for costs nothing: a cluster with thousands of waits and deadlines commits the sessions' keepalives, and nothing else."""
+"""Tests that waiting is free: a cluster with thousands of waiters and deadlines commits only session keepalives."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MINUTE_S = 60.0
 
 
 def committed(node: SimulatedNode, after: int) -> Counter[str]:
-    """How many messages of each kind the entries behind ``after`` hold."""
+    """Count the committed messages after index ``after`` by tag. The key "entries" has the number of log entries."""
     replica = node.replica
     assert replica is not None
     log = replica.raft.log

@@ -1,6 +1,6 @@
-"""How many functions of ours one caller's put, get and lock enter, in his process and in three members.
+"""Limits the number of tauraft function calls that one put, get or lock costs, in the client and three members.
 
-``tests/transport/test_carrier_calls.py`` has what a message takes on a real connection.
+``tests/transport/test_carrier_calls.py`` counts the calls for a message on a real connection.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from tests.counting import Counter
 
 Operation: TypeAlias = Callable[[], object]
 
-ONE_WAY_S = 0.0002  # on every link, so that all goes the same way each time
-CALLS = 40  # before the next snapshot, which simulated nodes take far more often than others
+ONE_WAY_S = 0.0002  # the same delay on every link, so that each operation takes the same path
+CALLS = 40  # few enough to end before the next snapshot, which simulated nodes take very often
 
 
 def putting(client: Any) -> Operation:
@@ -41,7 +41,10 @@ def locking(client: Any) -> Operation:
 
 @pytest.mark.parametrize(("begin", "most"), [(putting, 590), (getting, 312), (locking, 1335)])
 def test_an_operation_enters_few_functions(begin: Callable[[Any], Operation], most: int) -> None:
-    """``most`` is hardly above what it takes, which is some calls more in a process that has run other tests. Lower it with each change that makes the way shorter; raise it only for a reason."""
+    """``most`` is just above the measured count, which is slightly higher if the process has run other tests.
+
+    Lower the limit whenever a change saves calls. Raise it only for a good reason.
+    """
     with SimulatedCluster() as cluster:
         make_links_alike(cluster)
         operation = begin(cluster.client(cluster.leader))
@@ -50,7 +53,7 @@ def test_an_operation_enters_few_functions(begin: Callable[[Any], Operation], mo
         with _counting(cluster) as counter:
             for _ in range(CALLS):
                 operation()
-    assert counter.calls / CALLS <= most  # with what a spare member does for several of them together
+    assert counter.calls / CALLS <= most  # an average, because one follower handles several writes in one batch
 
 
 def make_links_alike(cluster: SimulatedCluster) -> None:
@@ -64,7 +67,7 @@ def make_links_alike(cluster: SimulatedCluster) -> None:
 
 @contextmanager
 def _counting(cluster: SimulatedCluster) -> Iterator[Counter]:
-    """In this thread and in the engine's."""
+    """Count tauraft's function calls in this thread and in the engine thread."""
     engine, counter, before = cluster._running(), Counter(), sys.getprofile()
     engine.post(lambda _: sys.setprofile(counter), None)
     sys.setprofile(counter)

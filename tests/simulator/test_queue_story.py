@@ -1,4 +1,4 @@
-"""A queue on three nodes that crash, with consumers that die in the middle of their work. Covers: G queue-delivery, F client-killed."""
+"""Tests a queue on three nodes that crash, with consumers that die in the middle of their work."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def story(world: World) -> None:
         nonlocal refused
         while True:
             async with world.client(ttl_s=2.0) as client:
-                with trio.move_on_after(world.random.uniform(1, 6)):  # then it is gone, without a word
+                with trio.move_on_after(world.random.uniform(1, 6)):  # then the client vanishes silently
                     try:
                         while True:
                             take = TakeItems("jobs", visibility=1.0, count=2, wait=True)
@@ -43,7 +43,7 @@ async def story(world: World) -> None:
                                 else:
                                     acknowledged[item.id] += 1
                     except TauraftError:
-                        pass  # its session is lost: a new one
+                        pass  # the session is lost, so start a new one
 
     async def crash_nodes() -> None:
         while True:

@@ -1,4 +1,4 @@
-"""Idle namespaces share their heartbeats and write nothing, and failures during idleness are noticed as soon as ever."""
+"""Tests that idle namespaces share their heartbeats and write nothing, without slowing down failure detection."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_idle_namespaces_cost_one_wake_up_and_one_frame_for_each_peer_and_no_syn
         assert counts["sync"] == counts["_tick_upkeep"] == 0
         # Each node sends a frame to each peer, and answers each peer's frame.
         assert 0 < counts["send"] <= 3 * 4 * beats
-        # A node wakes at each beat, and once more for each peer if its heartbeat is due before the next.
+        # A node wakes at each beat, and once more for each peer whose heartbeat is due before the next beat.
         assert counts["_beat"] <= 3 * 3 * beats
         assert not any(client.is_past_deadline for client in clients)
         for replica in replicas(world):

@@ -1,4 +1,4 @@
-"""A cluster's quota follows its members' memory, is announced before it is reached, and spares what must go on."""
+"""Tests that the quota follows the members' memory, warns before it is reached, and does not block coordination."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def change(cluster: SimulatedCluster, kind: StepKind, number: int) -> None:
     async def propose() -> None:
         leader, node = cluster.world.leader, cluster.world.nodes[number]
         assert leader is not None and leader.replica is not None
-        leader.replica.upkeep._max_voters = 1  # so that a learner stays one
+        leader.replica.upkeep._max_voters = 1  # prevents the automatic promotion of a learner
         leader.replica.propose_change(MembershipChange((Step(kind, Member(node.peer_id, node.incarnation)),)))
 
     cluster._do(propose)
@@ -192,7 +192,7 @@ def test_members_agree_on_every_refusal_across_restarts_and_snapshots() -> None:
 
 def test_the_status_the_log_and_the_metrics_warn_before_the_quota_is_reached(caplog: pytest.LogCaptureFixture) -> None:
     with MemoryCluster() as cluster, caplog.at_level(logging.WARNING, "tauraft"):
-        assert cluster.quota().quota_bytes is None  # whatever memory the machine has that runs the test
+        assert cluster.quota().quota_bytes is None  # regardless of the test machine's memory
         cluster.set_quota(MIB)
         cluster.kv.put("a", bytes(600 * KIB))
         assert not of_quota(cluster)

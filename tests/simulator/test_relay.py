@@ -322,7 +322,8 @@ def test_the_hooks_of_both_members_authorize_a_relayed_client_under_its_own_iden
                     await request()
             with pytest.raises(errors.Refused, match=third.peer_id):
                 await client.submit(Add("sum"))
-            world.network.cut(here.peer_id, third.peer_id)  # This member itself rejects what its hooks cannot see.
+            # The client's own member must reject a command that its hooks cannot inspect.
+            world.network.cut(here.peer_id, third.peer_id)
             with pytest.raises(errors.InvalidCommand):
                 await client.submit(dataclass(frozen=True)(Unknown)(), timeout_s=0.5)
         assert asked == {(here.peer_id, Rank.MEMBER)}
@@ -342,7 +343,7 @@ def test_the_session_of_a_dead_process_ends_long_before_its_ttl(opened: str, die
             await cut_from_leader(world, leader, here)
             await trio.sleep(1)
             if dies == "after":
-                world.network.cut(client.name, here.peer_id)  # It never reconnects to its own member.
+                world.network.cut(client.name, here.peer_id)  # The client never reconnects to its own member.
                 world.network.heal(leader.peer_id, here.peer_id)
                 await world.wait_until(lambda: not through(here))
             client.kill()

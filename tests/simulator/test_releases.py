@@ -1,4 +1,7 @@
-"""A message gets a field in a new release, while members of the one before are there. Covers: SAFETY 41."""
+"""Tests a plugin release that adds a field to a command, while some members still run the previous release.
+
+Covers: SAFETY 41.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +69,7 @@ def test_a_new_field_is_used_once_every_member_knows_it(seed: int) -> None:
                 try:
                     assert await client.submit(NewAdd("a", "new")) == 3 + 4
                 except InvalidCommand:
-                    await trio.sleep(0.5)  # the last one has not said yet what it can read
+                    await trio.sleep(0.5)  # the last member has not yet reported which fields it can read
                 else:
                     break
         assert all(node.is_running for node in world.nodes)
@@ -76,7 +79,7 @@ def test_a_new_field_is_used_once_every_member_knows_it(seed: int) -> None:
 
 @pytest.mark.parametrize("is_part", [False, True])
 def test_who_cannot_read_what_the_others_could_stops_before_it_and_goes_on_with_their_release(is_part: bool) -> None:
-    """It was set back to an older release, and what it can read is not known to the leader yet."""
+    """A member has been downgraded, and the leader does not know yet that it cannot read the new field."""
     old = Harness(OldNotes)
     session = old.open()
     session.run(OldAdd("a"))

@@ -1,4 +1,4 @@
-"""A member that was away while all the others were replaced knows nobody of its cluster any more, and comes back all the same.
+"""Tests that a member can rejoin after all the members that it knew were replaced while it was away.
 
 Covers: SAFETY 43.
 """
@@ -38,7 +38,7 @@ async def form(town: Town) -> None:
 
 
 async def replace_all_but(town: Town, away: House) -> None:
-    """``n0`` and ``n1`` leave and are switched off; ``n3`` and ``n4`` have come before."""
+    """Add ``n3`` and ``n4``, and then remove ``n0`` and ``n1`` and switch them off."""
     for name in LATER:
         town.houses[name].start()
     await voters_are(town, *FIRST, *LATER)
@@ -57,7 +57,7 @@ async def replace_all_but(town: Town, away: House) -> None:
 @pytest.mark.parametrize("says_who", [True, False])
 @pytest.mark.parametrize("runs", [True, False])
 def test_who_was_away_while_all_others_were_replaced_finds_those_who_came(runs: bool, says_who: bool) -> None:
-    """``runs``: it was cut off, and not switched off."""
+    """If ``runs`` is true, the absent member is partitioned from the cluster. Otherwise it is switched off."""
 
     async def story(town: Town) -> None:
         town.says_who = says_who

@@ -1,4 +1,7 @@
-"""A session that holds nothing is renewed without the log, and still ends on time (SAFETY 48)."""
+"""Tests resting sessions: an idle session that holds nothing is renewed without log entries, and expires on time.
+
+Covers: SAFETY 48.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from tests.simulator.test_idle import committed
 from tests.simulator.test_quiescence import followers_of, isolate, replica_of, seconds_until
 
 TTL_S = 3.0
-LATE_S = 0.5  # for clock drift, and for the heartbeat that tells a follower of the end
+LATE_S = 0.5  # allows for clock drift, and for the heartbeat that tells a follower that the session has ended
 
 
 async def start(world: World, other_namespaces: int = 0) -> SimulatedNode:
@@ -177,7 +180,7 @@ def test_no_keepalive_is_answered_without_the_log_while_a_command_is_on_its_way(
     async def story(world: World) -> None:
         home = followers_of(world, await start(world))[0]
         client = await rest(world, home)
-        monkeypatch.setattr(replica_of(home), "propose", lambda items: None)  # whatever it forwards is lost
+        monkeypatch.setattr(replica_of(home), "propose", lambda items: None)  # drops all forwarded commands
         deadline_ns = client.connector.session.deadline_ns
         with trio.move_on_after(TTL_S / 2):
             await client.submit(Acquire("lock"))

@@ -1,6 +1,6 @@
-"""Runs of the real node under faults drawn from a seed; a failure names the seed that reproduces it exactly.
+"""Runs real nodes under faults that are generated from a seed. A failure reports the seed, which reproduces it exactly.
 
-Covers: SAFETY 1, SAFETY 3, SAFETY 4, SAFETY 5, SAFETY 12, SAFETY 15, SAFETY 24, SAFETY 25, SAFETY 28, G.
+Covers: SAFETY 1, SAFETY 3, SAFETY 4, SAFETY 5, SAFETY 12, SAFETY 15, SAFETY 24, SAFETY 25, SAFETY 28.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tests.simulator.chaos.runs import play
 
 BLOCK = 10
 BLOCKS = 20
-QUICK_BLOCKS = 1  # `.ci/run` has the others
+QUICK_BLOCKS = 1  # `.ci/run` runs the remaining blocks
 
 
 @pytest.mark.middle

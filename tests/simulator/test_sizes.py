@@ -1,4 +1,9 @@
-"""Commands at the limits of their sizes, on three nodes with restarts and snapshots: what is let in can go all the way. Covers: SAFETY 38."""
+"""Tests commands at the size limits, on three nodes with restarts and snapshots.
+
+Any command that the cluster accepts must also be applied, answered, stored and delivered to watchers.
+
+Covers: SAFETY 38.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ SIZES: Final = (10, MIB, MAX_COMMAND_BYTES // 2, MAX_COMMAND_BYTES - 200, MAX_CO
 
 @dataclass(frozen=True, slots=True)
 class Keep(Command[bytes | None], fsm=NAME):
-    """The answer is what was there."""
+    """Stores a value, and returns the previous one."""
 
     name: str
     value: bytes
@@ -37,7 +42,7 @@ class Grow(Command[int], fsm=NAME):
 
 @dataclass(frozen=True, slots=True)
 class Later(Command[None], fsm=NAME):
-    """A timer keeps the value for a second."""
+    """Schedules a timer that stores the value one second later."""
 
     name: str
     value: bytes
@@ -76,7 +81,7 @@ NAMES: Final = ("a", "b", "k" * (MAX_KEY_BYTES - 100), "k" * MAX_KEY_BYTES)
 
 
 async def do_something(client: SimulatedClient, random: Random, model: dict[str, bytes]) -> None:
-    """One command or query. What it says is what the model says, or that it is too large."""
+    """Send one random command or query. It must either agree with ``model`` or fail with ``TooLarge``."""
     name, value = random.choice(NAMES), bytes([random.randrange(256)]) * random.choice(SIZES)
     kind = random.choice((Keep, Grow, Later, Join))
     before, is_key_valid = model.get(name, b""), len(name) < MAX_KEY_BYTES

@@ -1,4 +1,4 @@
-"""Members whose disks are slow, in whole simulated clusters."""
+"""Tests whole simulated clusters in which some members have slow disks."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_a_write_waits_for_a_slow_leader_and_for_a_slow_majority_but_not_for_one
 
 @asynccontextmanager
 async def busy_cluster(world: World, think_s: float = 0.3) -> AsyncIterator[tuple[SimulatedNode, list[str]]]:
-    """Start a cluster with a writing client. Yield its leader, and the list of the leaders that follow it."""
+    """Start a cluster with a writing client. Yield its leader, and a list that collects the later leaders."""
     world.start_all()
     first = await world.wait_for_leader()
     successors: list[str] = []

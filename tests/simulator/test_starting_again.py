@@ -1,4 +1,6 @@
-"""How soon a cluster has a leader again after all its processes ended, and that one member's start deposes nobody."""
+"""Tests that a cluster elects a leader quickly after a full restart, and that a follower's restart deposes no
+leader.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ def test_those_that_start_again_elect_a_leader_without_waiting_out_a_time_out(re
     async def story(world: World) -> None:
         world.start_all()
         leader = await world.wait_for_leader()
-        if world.random.random() < 0.5:  # who votes is known only once the log is applied
+        if world.random.random() < 0.5:  # after a change, nodes must apply their log to know the voters
             assert leader.replica is not None
             index = leader.replica.propose_change(MembershipChange((Step(StepKind.ADD_LEARNER, Member("z", 1)),)))
             await world.wait_until(

@@ -1,4 +1,4 @@
-"""Two clusters of one namespace that meet, under seeds (docs/internals/forming.md). Covers: SAFETY 9."""
+"""Tests what happens when two clusters of the same namespace meet (docs/internals/forming.md). Covers: SAFETY 9."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ def test_of_two_that_nobody_has_written_to_one_joins_the_other(seed: int) -> Non
 
 
 def test_a_program_notices_nothing_of_it_and_its_declarations_come_along() -> None:
-    """It declared a job where nobody had written, and writes while its node moves."""
+    """A client declares a cron job in a cluster without data, and then writes while its node joins the other
+    cluster.
+    """
 
     async def story(town: Town) -> None:
         await town.formed_apart(["n0"], ["n1"])
@@ -47,7 +49,7 @@ def test_a_program_notices_nothing_of_it_and_its_declarations_come_along() -> No
 
 @pytest.mark.parametrize("seed", range(3))
 def test_a_member_that_was_away_follows_the_others(seed: int) -> None:
-    """It comes back with the old cluster's disk, and nobody is left there to make up a majority."""
+    """The member restarts with the old cluster's data, but that cluster no longer has enough members for a majority."""
 
     async def story(town: Town) -> None:
         await town.formed_apart(["n0", "n1", "n2"], ["n3"])
@@ -73,7 +75,10 @@ def test_no_acknowledged_write_is_lost_when_two_clusters_meet(seed: int) -> None
 @pytest.mark.middle
 @pytest.mark.parametrize("seed", range(20))
 def test_people_who_heal_at_once_and_in_vain_leave_one_cluster_and_all_data(seed: int, tmp_path: Path) -> None:
-    """They do not agree on which one to keep, and nodes are killed meanwhile. In the end somebody does it in peace."""
+    """Operators run ``heal`` concurrently and disagree on which cluster to keep, while nodes are killed.
+
+    Afterwards, ``heal`` is repeated without faults until one cluster remains.
+    """
 
     async def heal(house: House, keep: bytes | None) -> None:
         administration = None if house.namespace is None else house.namespace.administration

@@ -1,11 +1,11 @@
-"""Two holders never: workers that write under a lock, killed, cut off, and written off while they sleep.
+"""Tests that a lock never has two holders while its workers are killed, partitioned, or paused until they expire.
 
-Half of the workers are careful: they look at their deadline before each write.  The others are like a process that was
-stopped in the middle of a write: they are cut off for longer than their session lasts, and write all the same when they
-are back.  The resource looks at tokens.  What must come out: careful holders never overlap, not even in what they know; no
-write is taken whose token is behind one that was; and stale writes were really tried, and refused.
+Half of the workers are careful: they check their deadline before each write. The others behave like a process that was
+paused just before a write. They are cut off for longer than their session's ttl, and still write when they return. The
+protected resource checks fencing tokens.
 
-Covers: G mutual-exclusion, G tokens-increase, E local-clock-expiry.
+Careful workers must never believe that they hold the lock at the same time. The resource must never accept a token
+lower than one that it has already accepted. The run must also contain stale writes that the resource refuses.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ ROUNDS = 40
 
 @dataclass
 class Resource:
-    """What the lock protects. ``taken``: the tokens of the writes that it took."""
+    """The resource that the lock protects. ``taken`` lists the tokens of the writes that it accepted."""
 
     guard: FencedResource = field(default_factory=FencedResource)
     taken: list[int] = field(default_factory=list)
@@ -74,7 +74,7 @@ class Story:
                         ttl = LOCK_TTL_S if random.random() < 0.5 else None
                         await self.hold(client, ttl, is_careful)
                 except TauraftError:
-                    pass  # lost, or its outcome is unknown: a new session
+                    pass  # the session is lost or the outcome is unknown, so start a new session
                 if random.random() < 0.3:
                     self.killed += 1
                     client.kill()
@@ -106,7 +106,7 @@ class Story:
                 self.resource.write(grant.token)
                 pause_s = random.uniform(0, 0.3)
                 left_s = pause_s if ends_ns is None else (ends_ns - client.clock.boottime_ns()) / 1e9
-                # One that looks at its deadline has ended by then, whatever it was about to do.
+                # A careful worker stops by its deadline, so it must not sleep past it.
                 await trio.sleep(max(0.0, min(pause_s, left_s / 1.02)) if is_careful else pause_s)
         finally:
             if is_careful:
@@ -114,7 +114,7 @@ class Story:
         await client.submit(Release("x", grant.token))
 
     async def fall_asleep(self, client: SimulatedClient) -> None:
-        """As if stopped: nothing of it gets out or in until its session and its lock are long gone."""
+        """Simulate a paused process: cut the client off for long enough that its session and its lock expire."""
         self.cut_off += 1
         nodes = [node.peer_id for node in self.world.nodes]
         self.world.network.partition([client.name], nodes)

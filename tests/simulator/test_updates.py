@@ -1,4 +1,7 @@
-"""A release whose entries mean something else comes to a cluster that works, member by member. Covers: SAFETY 27, SAFETY 41."""
+"""Tests rolling upgrades of a busy cluster to a release that applies log entries differently.
+
+Covers: SAFETY 27, SAFETY 41.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ async def restart(world: World, node: SimulatedNode, release: int) -> None:
     install(node, release)
     node.start()
     await caught_up(world, node)
-    await trio.sleep(0.5)  # for the client to work
+    await trio.sleep(0.5)  # let the client make progress
 
 
 async def caught_up(world: World, node: SimulatedNode) -> None:
@@ -40,7 +43,7 @@ def levels_of(world: World) -> set[int]:
 
 
 def at_work(seed: int, act: Callable[[World, SimulatedClient], Awaitable[None]]) -> None:
-    """``act`` while a client adds all the time, and sees no error."""
+    """Run ``act`` while a client keeps incrementing a sum. The client must see no error and no wrong sum."""
 
     async def story(world: World) -> None:
         world.snapshot_commands = world.random.choice((5, 1_000))

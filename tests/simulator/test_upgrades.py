@@ -1,4 +1,4 @@
-"""A plugin's new version rolls through a cluster that works all the while, and a replica that lacks it. Covers: SAFETY 27."""
+"""Tests rolling upgrades of a plugin in a busy cluster, and replicas that lack the new version. Covers: SAFETY 27."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Add(Command[int], fsm=NAME):
 
 @dataclass(frozen=True, slots=True)
 class Upgrades(Query[int], fsm=NAME):
-    """How often ``upgrade`` has run on this state."""
+    """Returns how many times ``upgrade`` has run on this state."""
 
 
 class TallyV1(FSM, name=NAME, version=1):
@@ -45,7 +45,7 @@ class TallyV1(FSM, name=NAME, version=1):
 
 
 class TallyV2(FSM, name=NAME, version=2):
-    """Counts in tenths."""
+    """Stores the sums in tenths, so every amount is multiplied by ten."""
 
     sums: Table[str, int]
     upgraded: Table[int, int]
@@ -119,7 +119,7 @@ def test_a_rolling_upgrade_runs_once_while_commands_go_on(seed: int) -> None:
             await trio.sleep(1)
             assert await client.query(Upgrades()) == 1
             nursery.cancel_scope.cancel()
-        # Each answer follows from the one before; at one place, once, the unit changes.
+        # The sum grows by 1 before the upgrade and by 10 after it. The unit changes exactly once.
         steps = [after - before for before, after in pairwise(sums)]
         changes = [place for place, step in enumerate(steps) if step not in (1, 10)]
         assert len(changes) == 1
@@ -133,7 +133,7 @@ def test_a_rolling_upgrade_runs_once_while_commands_go_on(seed: int) -> None:
 
 
 def hold_trials(node: SimulatedNode) -> trio.Event:
-    """It tries nothing until the event is set."""
+    """Delay the node's trial runs of plugin upgrades until the returned event is set."""
     released = trio.Event()
 
     async def run_when_released(work: Callable[[], Any]) -> Any:
@@ -146,14 +146,17 @@ def hold_trials(node: SimulatedNode) -> trio.Event:
 
 
 def results_of(node: SimulatedNode) -> set[str]:
-    """Who has said how the trial went there."""
+    """Return the peer ids of the members whose trial results ``node`` has applied."""
     assert node.replica is not None
     trial = node.replica.machine.system.trials.get(NAME)
     return set() if trial is None else {result.peer_id for result in trial.results}
 
 
 async def upgraded_without(world: World, laggard: SimulatedNode) -> None:
-    """Everyone has tried version 2; ``laggard`` dies before it is activated, and will come back with version 1 only."""
+    """Activate version 2 while ``laggard`` is down, and leave only version 1 installed on ``laggard``.
+
+    ``laggard`` passes the trial of version 2 first, and is killed just before the activation.
+    """
     await started(world)
     first, last = (node for node in world.nodes if node is not laggard)
     for node in (laggard, first):
@@ -198,7 +201,7 @@ def test_a_replica_without_the_plugin_version_stops_applying_but_stores_entries_
         async with world.client() as client:
             await client.opened()
             before = replica.raft.log.stable
-            # With one of the others gone, its disk and its vote are needed for every commit and election.
+            # With another voter down, every commit and every election needs the laggard.
             leader = await world.wait_for_leader()
             await leader.kill()
             for _ in range(5):
@@ -210,7 +213,7 @@ def test_a_replica_without_the_plugin_version_stops_applying_but_stores_entries_
             leader.start()
             await is_serving(world, leader)
 
-            await restart_with(laggard, BOTH)  # the package is installed
+            await restart_with(laggard, BOTH)  # install the missing version
             await world.wait_until(lambda: laggard.replica is not None and version_of(laggard) == 2)
             await is_serving(world, laggard)
         world.observe()
@@ -287,7 +290,7 @@ def test_a_version_that_is_taken_back_where_a_snapshot_needs_it_costs_nobody_the
         async with world.client() as client:
             leader = await world.wait_for_leader()
             await leader.kill()
-            for _ in range(20):  # also over the next snapshots
+            for _ in range(20):  # enough commands to trigger more snapshots
                 await client.submit(Add("a"), timeout_s=30)
             leader.start()
             await is_serving(world, leader)
@@ -333,7 +336,7 @@ def test_a_command_of_a_plugin_that_was_never_active_is_refused() -> None:
 
 
 def broken(how: str) -> type[FSM]:
-    """A version 2 that cannot take over."""
+    """Return a version 2 whose ``upgrade`` raises if ``how`` is "raises", and is nondeterministic otherwise."""
 
     class Broken(TallyV2, name=NAME, version=2):
         sums: Table[str, int]
@@ -353,7 +356,7 @@ DRAWN = count()
 
 
 async def warned(nodes: Sequence[SimulatedNode], *words: str) -> None:
-    """Each of them says why."""
+    """Wait until each node reports a warning that contains all of ``words``."""
 
     def says(node: SimulatedNode) -> bool:
         assert node.replica is not None
@@ -432,7 +435,7 @@ def test_the_log_of_a_voter_without_the_version_goes_with_the_snapshots_of_other
 
 
 def test_large_commands_let_such_a_log_go_as_soon_as_that_of_others() -> None:
-    """Measured in entries alone, 10,000 commands of 1 MiB would fill its disk."""
+    """If only the number of entries triggered compaction, 10,000 commands of 1 MiB would fill the laggard's disk."""
 
     async def story(world: World) -> None:
         world.snapshot_commands = 200
@@ -446,7 +449,7 @@ def test_large_commands_let_such_a_log_go_as_soon_as_that_of_others() -> None:
                 await client.opened()
                 for _ in range(count):
                     await client.submit(Put("k", bytes(100_000)))
-            await trio.sleep(1.1)  # it asks for a snapshot once a second
+            await trio.sleep(1.1)  # the laggard requests a snapshot at most once a second
 
         def entries_kept() -> int:
             assert laggard.replica is not None
@@ -456,7 +459,7 @@ def test_large_commands_let_such_a_log_go_as_soon_as_that_of_others() -> None:
         for _ in range(6):
             await put(25)
         await world.wait_until(lambda: entries_kept() < 60)
-        for _ in range(8):  # none of its lives sees many bytes
+        for _ in range(8):  # frequent restarts, so that no single process receives many bytes
             await put(10)
             await restart_with(laggard, (TallyV1,))
             await world.wait_until(lambda: laggard.replica is not None and laggard.replica.stopped.is_set())

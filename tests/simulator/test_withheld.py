@@ -1,4 +1,7 @@
-"""How long, in simulated time, anybody waits for what a leader withholds from a spare member."""
+"""Tests the delays, in simulated time, that arise when a leader defers its messages to a spare member.
+
+A spare member is a follower that the leader does not need for a majority.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +63,10 @@ def test_all_members_follow_a_busy_writer_closely_and_get_its_last_write():
 
 
 def lag_behind_a_busy_writer_s(cluster, client, between=lambda: None):
-    """How old the oldest write was that some member had not applied, at most, once three heartbeats have passed."""
+    """Write continuously, and return the longest time for which any member lagged behind a write.
+
+    The first three heartbeat intervals are not measured.
+    """
     began, written, lag_s = client.now(), [], 0.0
     while client.now() < began + 0.45:
         written.append((client.kv.put("k", b"v"), client.now()))
@@ -96,7 +102,7 @@ def test_no_member_lags_while_somebody_attends_a_follower(how):
         if how == "watches":
             stack.enter_context(other.kv.watch("other"))
         elif how == "waits":
-            stack.enter_context(other.lock("held"))  # a holder waits to be told if its lock is broken
+            stack.enter_context(other.lock("held"))  # a holder waits for a notification that its lock is broken
             cluster.advance(5)
         assert lag_behind_a_busy_writer_s(cluster, client, between) <= 2 * WITHHELD_S
 

@@ -1,4 +1,4 @@
-"""The simulated world itself: time that must move, and single faults with what must follow.
+"""Tests the simulator itself, such as its livelock detection, and the consequences of some single faults.
 
 Covers: SAFETY 18.
 """
@@ -40,7 +40,7 @@ def test_a_process_that_is_stopped_does_nothing_and_knows_nothing_new_when_it_go
         first.resume()
         await world.wait_until(lambda: not raft.is_leader, 1)
         first.pause()
-        await first.kill()  # also where it is stopped
+        await first.kill()  # a paused process can be killed too
         first.start()
         await world.wait_until(lambda: first.is_up)
 
@@ -59,14 +59,14 @@ def test_a_run_that_fails_says_how_it_is_played_again(monkeypatch: pytest.Monkey
 
 
 def test_a_leader_cut_off_with_a_due_timer_sleeps_until_a_quorum_is_back() -> None:
-    """It proposed the tick, could not commit it, and woke for the same timer without end."""
+    """The leader proposes the timer but cannot commit it. It must not keep waking up for that same timer."""
 
     async def story(world: World) -> None:
         world.start_all()
         leader = await world.wait_for_leader()
         async with world.client(ttl_s=1.0) as client:
             await client.opened()
-        # The client is gone and its session's expiry is the timer: it comes due within the leader's last second.
+        # The timer is the expiry of the closed client's session. It becomes due just before the leader steps down.
         await trio.sleep(0.6)
         others = [node.peer_id for node in world.nodes if node is not leader]
         world.network.partition([leader.peer_id], others)

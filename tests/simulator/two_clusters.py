@@ -1,7 +1,8 @@
-"""Whole nodes of one namespace, formation and its folders included, on a network and on disks in memory.
+"""Runs complete nodes of one namespace, including formation and data directories, on an in-memory network and disks.
 
-``Town`` has the nodes. Each has a disk that survives, and a client that writes keys and notes which were acknowledged. What a run needs of
-``simulator.world`` is used here; that world itself begins with one cluster that is there already.
+A ``Town`` holds the nodes, and a ``House`` is one node. Each node has a disk that survives restarts, and a client that
+writes keys and records which writes were acknowledged. This module reuses parts of ``tauraft.simulator``, but not its
+``World``, which always starts with one cluster that is already formed.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ NAMESPACE = "/raft/met"
 
 
 class Known:
-    """A discoverer that knows where all nodes are, running or not. ``says_who``: it also knows their names, unlike a list of addresses."""
+    """A discoverer that knows the addresses of all nodes, whether they run or not.
+
+    If ``says_who`` is true, it also reports their peer ids, which a plain list of addresses cannot do.
+    """
 
     name = "test.known"
     minimum_s = 0.5
@@ -62,7 +66,7 @@ class Known:
 
 
 class OnNetwork:
-    """The plugin that brings a node its transport and its discoverer."""
+    """The plugin that provides a node's transport and discoverer."""
 
     def __init__(self, town: Town, name: str) -> None:
         self._town, self._name = town, name
@@ -81,7 +85,7 @@ class _Engine(NoEngine):
 
 
 class House:
-    """One node: a disk, and while it runs a process with a client in it."""
+    """One node. It has a disk and, while it runs, a process that contains a client."""
 
     def __init__(self, town: Town, name: str) -> None:
         self.town, self.name = town, name
@@ -100,7 +104,7 @@ class House:
         self.town.nursery.start_soon(self._live)
 
     async def kill(self) -> None:
-        """kill -9, or, if its power was lost, what remains of that."""
+        """Kill the process as ``kill -9`` would. If the disk has already lost power, clean up the remaining tasks."""
         self.town.network.stop(self.name)
         self._scope.cancel()
         await self._has_ended.wait()
@@ -142,12 +146,12 @@ class House:
                     except* Shutdown as group:
                         if PowerLost.__name__ not in str(group.exceptions):
                             raise
-                    await trio.sleep_forever()  # until ``kill``: nothing of this process can be used any more
+                    await trio.sleep_forever()  # the process is unusable now, and waits for ``kill``
         finally:
             self.namespace = self.session = None
             self._has_ended.set()
 
-    # What is seen of it.
+    # Inspection.
 
     def __str__(self) -> str:
         namespace = self.namespace
@@ -175,7 +179,7 @@ class House:
 
     @property
     def rivals(self) -> int:
-        """How many other clusters with data it knows."""
+        """The number of other clusters with data that this node knows of."""
         replica = None if self.namespace is None else self.namespace.replica
         return 0 if replica is None else len(replica.rivals.known())
 
@@ -185,16 +189,19 @@ class House:
         return replica is not None and replica.machine.has_data
 
     async def keys(self) -> set[str]:
-        """Those of its cluster, also if this process's session is lost. None while it is between two clusters."""
+        """Return the keys in this node's cluster, or an empty set while the node is moving between clusters.
+
+        This reads from the replica directly, so it works even if the client's session is lost.
+        """
         replica = None if self.namespace is None else self.namespace.replica
         if replica is None:
             return set()
-        with trio.move_on_after(10) as patience:  # a replica that leaves its cluster meanwhile answers no more
+        with trio.move_on_after(10) as patience:  # a replica that leaves its cluster meanwhile never answers
             await confirm_read(replica)
         return set() if patience.cancelled_caught else set(replica.machine.answer(Keys()))
 
     def archived(self, directory: Path) -> set[str]:
-        """The keys in the backups of dissolved clusters on its disk."""
+        """Return the keys in the backups that dissolved clusters have left on this node's disk."""
         found: set[str] = set()
         for folder in self.disk.list_directory("/"):
             path = f"/{folder}/{ARCHIVE_FILE}"
@@ -205,7 +212,7 @@ class House:
         return found
 
     async def write(self, key: str) -> None:
-        """As a program does; whether it was acknowledged is noted."""
+        """Write ``key`` through the node's client, and record the key if the write is acknowledged."""
         if self.session is None or self.session.state is State.LOST:
             return
         try:
@@ -285,7 +292,7 @@ class Town:
             raise AssertionError("not in time: " + "; ".join(str(house) for house in self.houses.values()))
 
     async def formed_apart(self, *groups: Sequence[str]) -> None:
-        """Each group forms a cluster, and they cannot hear each other yet."""
+        """Partition the network into ``groups``, and wait until each group has formed its own cluster."""
         self.network.partition(*groups)
         for group in groups:
             for name in group:
@@ -299,9 +306,9 @@ class Town:
 
 
 async def met(town: Town) -> None:
-    """Two clusters meet. Messages are lost, nodes are killed and lose power at any moment, and programs write when they like.
+    """Let two clusters meet while messages are lost, nodes crash or lose power, and clients write at random times.
 
-    In the end there is one cluster, or two that both have data; and all that was acknowledged is there.
+    In the end there must be either one cluster, or two that both have data. No acknowledged write may be lost.
     """
     random = town.random
     names = list(town.names)

@@ -1,6 +1,6 @@
-"""``python -m tests.simulator.chaos SEED [--count N]``: play seeds, one line each.
+"""Runs chaos seeds and prints one line for each: ``python -m tests.simulator.chaos SEED [--count N]``.
 
-Without ``--go-on`` the first that fails ends it, with its traceback.
+Without ``--go-on``, the command stops at the first failing seed and prints its traceback.
 """
 
 from __future__ import annotations

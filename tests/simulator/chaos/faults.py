@@ -1,11 +1,16 @@
-"""The nemesis: draws faults from the seed and undoes them, until told to stop; then everything is well again.
+"""Provides the nemesis, which injects random faults chosen by the seed and heals each one afterwards.
 
-What it can do to a machine: kill its process (what was written stays, synced or not), also in quick succession, stop it and let it go on,
-cut its power (what was not synced is lost or torn), do either in the middle of a write, also to all machines at one time, fail a sync or
-all of them, fill the disk, slow it down, lose it whole, step its wall clock.  To the network: split it, isolate the leader, cut one direction or one link
-of a mesh, flap, lose, duplicate and delay, slow one follower down.  To the cluster: hand leadership over, once or again and again, take a
-member out and in again, update its members and set some of them back.  To clients: kill one that may hold something, or all that live in the members'
-own processes.
+It has four groups of faults:
+
+- Machines: it kills a process, once or in a crash loop, which keeps even unsynced writes. It pauses and resumes a
+  process. It cuts the power, which loses or tears unsynced writes. Kills and power cuts can strike in the middle of a
+  write, or on all machines at once. It also fails one sync or all syncs, fills, slows down or wipes a disk, and steps
+  a wall clock.
+- The network: it creates partitions, isolates the leader, cuts one link in one or both directions, makes a link flap,
+  and slows down one follower. It also drops, duplicates and delays messages.
+- The cluster: it transfers leadership once or repeatedly, removes a member and adds it again, and upgrades or
+  downgrades members.
+- Clients: it kills one client, which may hold a lock, or all clients that run in the members' own processes.
 """
 
 from __future__ import annotations
@@ -28,7 +33,7 @@ OF_ONE = frozenset((
     "step_wall", "kill_client", "cut_power_of_all_while_writing", "pause_leader", "restart_again_and_again", "roll_out",
     "kill_all_workers", "slow_disk",
 ))  # fmt: skip
-JOIN_S = 60.0  # a member that was taken out or lost its disk is in again by then
+JOIN_S = 60.0  # the time limit for rejoining, for example after a member was removed or lost its disk
 
 
 def draw_sync_times(random: Random) -> Callable[[], float]:
@@ -38,9 +43,11 @@ def draw_sync_times(random: Random) -> Callable[[], float]:
 
 
 class Nemesis:
-    """``victims``: the clients that may be killed, as they come and go. ``only``: the names of faults; else any.
+    """Injects faults into a simulated world.
 
-    ``write``: has somebody write several sectors now. ``releases``: the members begin with the first, and are updated to the others.
+    ``victims`` is the live list of clients that may be killed. ``only`` restricts the faults to those named, and allows
+    all faults if it is empty. ``write`` is a callback that makes a client write several disk sectors at once.
+    ``releases`` lists software versions: the members start with the first, and are upgraded to the later ones.
     """
 
     def __init__(
@@ -77,7 +84,7 @@ class Nemesis:
             self._faults = tuple(getattr(self, f"_{name}") for name in only)
 
     async def torment(self, rounds: int) -> None:
-        """``rounds`` faults, each healed after a while, then peace."""
+        """Inject ``rounds`` faults one after another, healing each after a while. Then restore the whole cluster."""
         for _ in range(rounds):
             fault = self._random.choice(self._faults)
             self.done.append(f"{trio.current_time():.2f} {fault.__name__.strip('_')}")
@@ -144,7 +151,7 @@ class Nemesis:
         await self._down(self.world.nodes, power=True)
 
     async def _kill_while_writing(self) -> None:
-        """The process dies between two operations on its disk, and the machine, a little after its restart, as well."""
+        """Kill a process between two disk operations. Then cut the power, in half of the cases after a restart."""
         node = self._random.choice([self._leader(), *self.world.nodes])
         await self._die_writing(node)
         await node.kill()
@@ -165,7 +172,7 @@ class Nemesis:
             await node.ended()
 
     async def _cut_power_of_all_while_writing(self) -> None:
-        """A rack, or the one machine that all run on: the same entry is half written on every disk."""
+        """Cut the power of all nodes while they sync the same entry, as when they share a rack or a machine."""
         for node in self.world.nodes:
             node.is_doomed = True
             node.disk.lose_power_in_sync_of(10 * SECTOR_BYTES)
@@ -178,7 +185,7 @@ class Nemesis:
         await self._down(self.world.nodes, power=True)
 
     async def _restart_again_and_again(self) -> None:
-        """A crash loop: what each process said arrives late, and twice, while the next ones live."""
+        """Put a node into a crash loop. Its messages are delayed and duplicated, so they arrive after it restarts."""
         node = self._random.choice(self.world.nodes)
         slow = self._random.uniform(0.1, 1)
         self._all_links(lambda: (0, 0.9, (0.0, slow)))
@@ -189,14 +196,14 @@ class Nemesis:
         self.world.calm_links()
 
     async def _pause_leader(self) -> None:
-        """Stopped (a debugger, a moved VM, a starved host), it knows nothing of the leader after it when it goes on."""
+        """Pause the leader, as a debugger or a VM migration would. It resumes unaware of any newer leader."""
         leader = self._leader()
         leader.pause()
         await trio.sleep(self._random.choice((0.3, 1.5, 3, 12)) * self._random.uniform(0.5, 1.1))
         leader.resume()
 
     async def _stay_away(self) -> None:
-        """A follower comes back when the log that it needs is long gone, and must arrive while the others write on."""
+        """Keep a follower down until the entries that it needs are compacted. It must then catch up under load."""
         leader = self._leader()
         others = [node for node in self.world.nodes if node is not leader]
         node = next((node for node in others if node.is_far), self._random.choice(others))
@@ -205,7 +212,10 @@ class Nemesis:
         node.start()
 
     async def _fail_sync(self) -> None:
-        """The node must stop; its process starts again over what the page cache pretends, and loses power later."""
+        """Fail one sync, which must stop the node.
+
+        The node then restarts and reads data that may exist only in the page cache. Later it loses power.
+        """
         node = self._random.choice([self._leader(), *self.world.nodes])
         node.is_doomed = True
         node.disk.fail_syncs(1)
@@ -219,7 +229,7 @@ class Nemesis:
         await self._down([node], power=True)
 
     async def _fail_all_syncs(self) -> None:
-        """A disk that is broken: each process on it stops, until the disk is replaced by a sound copy of what it holds."""
+        """Fail every sync on one disk, so that each restarted process stops again. Then repair the disk."""
         node = self._random.choice([self._leader(), *self.world.nodes])
         node.disk.fail_syncs(None)
         for _ in range(3):
@@ -235,7 +245,7 @@ class Nemesis:
         await self._down([node], power=True)
 
     async def _fill_disk(self) -> None:
-        """It holds all it has acknowledged, takes nothing for a while, and goes on by itself."""
+        """Fill a disk for a while. The node must keep what it has acknowledged, and recover without a restart."""
         node = self._random.choice([self._leader(), *self.world.nodes])
         node.disk.set_capacity(node.disk.used_bytes + self._random.randrange(2_000))
         await trio.sleep(self._pause())
@@ -252,7 +262,7 @@ class Nemesis:
             node.slow_disk(None)
 
     async def _lose_disk(self) -> None:
-        """It comes back empty: another member, which replaces the one that it was (SAFETY 14)."""
+        """Wipe a node's disk. The node returns as a new member, which replaces its old incarnation (SAFETY 14)."""
         node = self._random.choice(self.world.nodes)
         await node.lose_disk()
         await trio.sleep(self._pause())
@@ -270,21 +280,24 @@ class Nemesis:
             try:
                 await leader.administration.call("transfer_leadership", {})
             except TauraftError:
-                pass  # it has just lost it by itself
+                pass  # the node has just lost leadership anyway
 
     async def _elect_again_and_again(self) -> None:
         for _ in range(self._random.randrange(8, 20)):
             await self._transfer()
             await trio.sleep(self._random.uniform(0, 0.3))
 
-    # Releases. A machine's next process runs what is installed there, whatever the last one has ended by.
+    # Software versions. A machine's next process runs the installed version, however the previous process ended.
 
     def _install(self, node: SimulatedNode, release: int) -> None:
         node.release = release
         node.plugins, node.newest_level = self._releases[release].plugins, self._releases[release].newest_level
 
     def _install_somewhere(self) -> None:
-        """The next release on a machine that does not have it; or the one before, which is possible until all members run the next."""
+        """Install the next version on a random machine, or roll that machine back to the oldest version in use.
+
+        A rollback is possible only while some member still runs the oldest version.
+        """
         nodes = self.world.nodes
         oldest = min(node.release for node in nodes)
         node = self._random.choice(nodes)
@@ -294,7 +307,7 @@ class Nemesis:
             self._install(node, oldest)
 
     async def _roll_out(self) -> None:
-        """The next release, member by member."""
+        """Do a rolling upgrade to the next version."""
         release = min(min(node.release for node in self.world.nodes) + 1, len(self._releases) - 1)
         for node in self._random.sample(self.world.nodes, len(self.world.nodes)):
             await node.kill()
@@ -311,7 +324,7 @@ class Nemesis:
         await self._add(node, replaces=False)
 
     async def _add(self, node: SimulatedNode, *, replaces: bool) -> None:
-        """As formation does: asked again and again, by whoever leads, and a voter again once caught up."""
+        """Add a node as formation does: first as a learner, then as a voter, retrying each step at the leader."""
         member = Member(node.peer_id, node.incarnation)
         await self._at_leader(lambda administration: administration.add(member, is_voter=False, timeout_s=5.0))
         await self._at_leader(lambda administration: administration.add(member, is_voter=True, timeout_s=5.0))
@@ -338,9 +351,10 @@ class Nemesis:
         await trio.sleep(self._pause())
 
     async def _kill_all_workers(self) -> None:
-        """Each member's process is also a worker, in a group under a name of its own, and all are killed at one time.
+        """Run a worker in each member's process, and then kill all processes at once.
 
-        Started again, none may be refused its name because of the process before it: it would exit, and take its vote with it.
+        Each worker joins a group under its node's name. After the restart, no worker may be refused that name because
+        its previous process still has it. A real worker would then exit, and the cluster would lose a voter.
         """
         for _ in range(2):
             with trio.fail_after(JOIN_S):
@@ -396,14 +410,14 @@ class Nemesis:
         self.world.network.heal()
 
     async def _cut_a_mesh(self) -> None:
-        """One link, both ways: its ends see each other no more, and everybody else sees both."""
+        """Cut one link in both directions. All other nodes can still reach both of its ends."""
         source, target = self._random.sample(self._names(), 2)
         self.world.network.cut(source, target)
         await trio.sleep(self._pause())
         self.world.network.heal()
 
     async def _slow_follower(self) -> None:
-        """Everything to and from it takes half a second: what others send it must not pile up without bound."""
+        """Delay all traffic to and from one follower by about 0.5 s. Messages for it must not pile up without limit."""
         leader = self._leader().peer_id
         slow = self._random.choice([name for name in self._names() if name != leader])
         for other in self._names():

@@ -1,6 +1,7 @@
-"""What some clients do that must cost nobody else anything: some runs have some of it besides the workload.
+"""Provides hazards: client behaviours that must not harm other clients. Some runs add them to the normal workload.
 
-Each is a job for ``Workload.employ``, and judges what it is told itself; that the others go on undisturbed is judged as in any run.
+Each hazard is a job for ``Workload.employ``, and checks the responses that it gets. The usual checkers of a run verify
+that the other clients are unaffected.
 """
 
 from __future__ import annotations
@@ -23,21 +24,21 @@ from tests.simulator.chaos.unruly import FAILURES, Fail, FailToAnswer, Keep, Loo
 from tests.simulator.chaos.workload import THINK_S, Workload
 
 LARGE: Final = bytes(5 * MIB)
-MAX_LOST: Final = 2  # sessions, by faults that come at that time
-LARGE_ONES: Final = 3  # together they are more than any frame holds
+MAX_LOST: Final = 2  # how many sessions unrelated faults may end while a large command is pending
+LARGE_ONES: Final = 3  # together, this many large commands exceed the size limit of a frame
 
 
 class Hazards:
     def __init__(self, workload: Workload) -> None:
         self._workload = workload
-        self.met = 0  # refusals that were due, and came
-        self._lost: set[str] = set()  # clients, over a command at the limits
+        self.met = 0  # counts the expected refusals
+        self._lost: set[str] = set()  # the clients that lost their session during a large command
 
     def _goes_on(self, client: SimulatedClient) -> bool:
         return not self._workload.is_over and not client.is_lost
 
     async def call_an_unruly_plugin(self, client: SimulatedClient, random: Random) -> None:
-        """Each call is refused, or its outcome unknown; none is answered as if all were well."""
+        """Call a plugin that fails. Each failing call must be refused or have an unknown outcome, never succeed."""
         while self._goes_on(client):
             kind = random.choice(FAILURES)
             match random.randrange(5):
@@ -55,7 +56,7 @@ class Hazards:
             await trio.sleep(random.uniform(0, 2 * THINK_S))
 
     async def call_a_fickle_plugin(self, client: SimulatedClient, random: Random) -> None:
-        """Its replicas differ by its own fault: it may be suspended, and no member for it."""
+        """Call a nondeterministic plugin. The cluster may suspend the plugin, but no member may stop because of it."""
         while self._goes_on(client):
             try:
                 await client.submit(LookAtTheClock(), 3)
@@ -72,14 +73,14 @@ class Hazards:
             raise AssertionError(f"{what} was answered with {answer!r:.60}")
 
     async def go_to_the_limits(self, client: SimulatedClient, random: Random) -> None:
-        """Commands, answers and rows as large as they may be, one more than that, and many at once.
+        """Use commands, answers or rows around their size limits, or send several large commands at once.
 
-        Once for each client: megabytes through three replicas take more of the CPU than all else in a run.
+        Each client does this only once, because replicating megabytes takes more CPU time than the rest of a run.
         """
         await trio.sleep(random.uniform(0, 8))
         match random.choice(("commands", "commands", "commands", "answer", "row", "transaction")):
             case "commands":
-                # The leader hears of none of it: whoever follows the next one has all of it to send at the same time.
+                # The paused leader gets none of the commands, so all of them must go to the next leader at once.
                 leader = self._workload.world.leader
                 async with trio.open_nursery() as nursery:
                     if leader is not None:
@@ -107,9 +108,12 @@ class Hazards:
             await trio.sleep(1)
 
     async def _answered(self, client: SimulatedClient, command: Command[Any]) -> Any:
-        """None where it was refused. What nobody can answer costs one session after the other."""
+        """Retry ``command`` until it is answered. Return None if it is refused or the session is lost.
+
+        A command that the cluster can never answer would end one session after another, which fails the run.
+        """
         while not client.is_lost:
-            is_calm = self._workload.is_over  # the last fault is over, too
+            is_calm = self._workload.is_over  # true only after the last fault has ended
             try:
                 return await client.submit(command, 20)
             except Unavailable:
@@ -124,7 +128,10 @@ class Hazards:
         return None
 
     async def work_beside_a_long_wait(self, client: SimulatedClient, random: Random) -> None:
-        """One task waits for what does not come; others of the same session send more commands than a session keeps answers of."""
+        """Wait for a lock that is never released, while other tasks send commands in the same session.
+
+        The other tasks send more commands than a session stores answers for. The long wait must not get them refused.
+        """
 
         name = f"long/{client.name}"
         while self._goes_on(client):
@@ -151,7 +158,7 @@ class Hazards:
             nursery.cancel_scope.cancel()
 
     async def let_a_crowd_expire(self, client: SimulatedClient, random: Random) -> None:
-        """Hundreds of keys whose ttl ends at one moment, several times over."""
+        """Repeatedly write up to hundreds of keys that all expire at the same moment."""
         crowd = range(random.choice((AT_ONCE, 200, MAX_PARTS)))
         while self._goes_on(client):
             ttl = random.uniform(0.5, 4)

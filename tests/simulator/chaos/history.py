@@ -1,7 +1,7 @@
-"""What clients did and saw: operations with when they were called and when they returned.
+"""Records the clients' operations, with the time of each call and return.
 
-Times are the simulated world's, in seconds.  An operation whose outcome its client never learned has
-``outcome`` UNKNOWN and counts as possibly taking effect at any time after its call.
+Times are in simulated seconds. If a client never learned the outcome of an operation, ``known`` is ``Known.UNKNOWN``.
+Such an operation may take effect at any time after its call.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class Known(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """``kind`` put, get, cas, add, ...; ``argument`` and ``result`` as that kind means them."""
+    """One call by a client. ``checkers.linearizability`` lists the kinds, with their arguments and results."""
 
     client: str
     kind: str
@@ -34,12 +34,12 @@ class Operation:
 
     @property
     def latest(self) -> float:
-        """It took effect before this time, if it did."""
+        """The latest time at which the operation can have taken effect."""
         return math.inf if self.known is Known.UNKNOWN else self.returned
 
 
 class History:
-    """Operations in the order in which they ended; unknown ones are added when given up."""
+    """Operations in the order in which they ended. One with an unknown outcome ends when its client gives up."""
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []

@@ -46,7 +46,7 @@ class Site:
         self.crashes: dict[str, trio.CancelScope] = {}  # cancelling one ends that host's crash early
         self._applied_index = 0
         self._down_s: dict[str, float] = {}  # when each host's process was last found not to run
-        self._held_down: defaultdict[str, set[str]] = defaultdict(set)  # by whom
+        self._held_down: defaultdict[str, set[str]] = defaultdict(set)  # for each host, who keeps its process down
         self._switching: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
         self._becoming_evident: list[tuple[Fault, Callable[[], bool]]] = []
 
@@ -226,8 +226,8 @@ class Outages:
     async def run(self, is_lasting: bool) -> None:
         """Inject faults until ``make_peace`` is called, and return when all have ended.
 
-        If ``is_lasting`` is true, the first fault is a death or a very slow disk, and is the only one for a minute.
-        ``doctor`` must then distinguish the two.
+        If ``is_lasting`` is true, the first fault is a dead host or a very slow disk, and no other fault starts for a
+        minute. ``doctor`` must then distinguish a dead host from a slow one.
         """
         random = self._random
         kinds = [
@@ -325,7 +325,7 @@ class Outages:
         await self._slow_down(node, draw_sync_times(self._random), self._random.uniform(10, 60))
 
     async def _slow_down(self, node: SimulatedNode, draw: Callable[[], float], duration_s: float) -> None:
-        """Slow the disk down, which is evident once the node's recent writes have all been made on it."""
+        """Slow the disk down. The fault is evident once the node has made more than ``RECENT_WRITES`` slow syncs."""
         syncs = Counter[int]()
 
         def sync_s() -> float:

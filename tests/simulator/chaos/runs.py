@@ -1,7 +1,8 @@
-"""One whole run: a cluster, clients at work, a nemesis, peace, and the verdict of every checker.
+"""Plays one chaos run: starts a cluster and its clients, injects faults, heals them, and runs every checker.
 
-The seed chooses how many members there are, how far one of them is, which faults come, and what some clients do besides that must cost
-nobody else anything (``hazards``).  ``python -m tests.simulator.chaos SEED [--count N]`` plays it from the command line.
+The seed chooses the number of members, whether one member has a slow network link (a *far* member), the faults, and the
+client misbehaviours from ``hazards.py``. ``python -m tests.simulator.chaos SEED [--count N]`` plays a run from the
+command line.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ from tests.simulator.chaos.tally import RELEASES
 from tests.simulator.chaos.unruly import FICKLE, Fickle, Unruly
 from tests.simulator.chaos.workload import Work, Workload
 
-PEACE_S = 60.0  # how soon after the last fault all must work again
-NEAR_ENTRIES = 30  # behind the leader, under load, is who has caught up
-# How many in a hundred runs have clients that do this, or a member that is far from the others.
+PEACE_S = 60.0  # how soon after the last fault everything must work again
+NEAR_ENTRIES = 30  # under load, a member counts as caught up if it is at most this many entries behind
+# The percentage of runs that include each hazard. "far_member" gives one member a slow network link.
 HAZARDS: Final = {
     "call_an_unruly_plugin": 40,
     "call_a_fickle_plugin": 15,
@@ -41,7 +42,9 @@ HAZARDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """``trace``: a digest of all that clients and replicas went through; equal for equal seeds."""
+    """The result of a run. ``trace`` is a digest of the history and the final state, and is the same for each
+    replay.
+    """
 
     acknowledged: int
     counted: int
@@ -51,9 +54,10 @@ class Outcome:
 
 
 def play(seed: int, *, rounds: int = 4, only: Sequence[str] = (), hazards: Sequence[str] | None = None) -> Outcome:
-    """``only``: of the nemesis' faults, by name; ``hazards``: by name too; None: the seed chooses.
+    """Play one seed, and return its outcome.
 
-    Raises ``SeedFailed`` with the command that plays the same run again.
+    ``only`` restricts the nemesis to the named faults. ``hazards`` names the hazards to include. If it is None, the
+    seed chooses them. A failure raises ``SeedFailed``, whose message includes the command that replays the run.
     """
     found: list[Outcome] = []
 
@@ -65,7 +69,7 @@ def play(seed: int, *, rounds: int = 4, only: Sequence[str] = (), hazards: Seque
         [name for name, percent in HAZARDS.items() if draw.randrange(100) < percent] if hazards is None else hazards
     )
     if hazards is None and "far_member" in chosen:
-        # A snapshot with megabytes in it would be on its way to that member for longer than a run lasts.
+        # Sending a snapshot of several megabytes to the far member would take longer than the whole run.
         chosen = [name for name in chosen if name != "go_to_the_limits"]
     replicas = 5 if seed % 5 == 4 else 1 if seed % 10 == 3 and not only else 3
     try:
@@ -122,7 +126,10 @@ async def _story(world: World, rounds: int, only: Sequence[str], hazards: Sequen
 
 
 async def _all_catch_up(world: World) -> None:
-    """While the others write on. A member that gets one snapshot after the other, each too old when it arrives, never does."""
+    """Wait until all members have caught up, while the clients keep writing.
+
+    This fails if a member receives one snapshot after another because each is already too old when it arrives.
+    """
 
     def behind() -> dict[str, int]:
         applied = {node.peer_id: node.replica.machine.applied_index if node.replica else 0 for node in world.nodes}
@@ -155,7 +162,7 @@ async def _judge(world: World, workload: Workload) -> None:
                     f"the count is {count}, with {workload.counted} increments acknowledged and "
                     f"{workload.maybe_counted} of unknown outcome"
                 )
-            # A holder that left without releasing is out once its session has ended.
+            # If a holder left without releasing the lock, the lock becomes free when the holder's session expires.
             while True:
                 info = await client.query(Info("lock"))
                 if info.holder is None and not info.waiters:

@@ -1,7 +1,7 @@
-"""Bounds that a short run would never reach, lowered for as long as it lasts: what happens at a bound happens in seconds.
+"""Lowers limits that a short run would never reach, so that the run exercises them within seconds.
 
-The workload of a run is a thousandth of a busy cluster's.  So is then what a session may leave unacknowledged, what a leader
-remembers of its log beside the disk, and how fast a snapshot moves.
+A run has about a thousandth of the load of a busy cluster. This module therefore scales down the number of
+unacknowledged answers per session, the size of the leader's log cache, and the speed of snapshot transfers.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ MAX_OUTSTANDING: Final = 64
 
 @contextmanager
 def scaled_down(random: Random, *, has_far_member: bool = False) -> Iterator[None]:
-    """Of the whole process. To a far member a snapshot takes seconds, in which the leader's log moves on."""
+    """Lower the limits in the whole process for the duration of the block.
+
+    With ``has_far_member``, a snapshot transfer to that member takes seconds, during which the leader's log grows.
+    """
     lowered: Mapping[ModuleType, Mapping[str, Any]] = {
         apply: {"MAX_OUTSTANDING": MAX_OUTSTANDING},
         acknowledging: {"ACKNOWLEDGE_EVERY": MAX_OUTSTANDING // 16},

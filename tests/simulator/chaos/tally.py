@@ -1,8 +1,9 @@
-"""A plugin for the workload: sums that show at once when a command took effect twice, or not at all.
+"""Provides a workload plugin that keeps sums, which reveal any command that was applied twice or not at all.
 
-In three releases, so that a run can update its members one by one.  The second has one more field in its message, and a second version of
-its state machine beside the first.  Each runs one more level of the cluster, and at each level a command writes another row: members that
-were not at the same level for the same entry would differ.
+The plugin comes in three releases, so that a run can do rolling upgrades. The second release adds a field to the
+command, and ships version 2 of the state machine alongside version 1. Each release supports a higher cluster level than
+the one before. A command writes a different row at each level, so members would diverge if they applied the same entry
+at different levels.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ NAME: Final = "simulator.tally"
 
 @dataclass(frozen=True, slots=True)
 class Add(Command[int], fsm=NAME):
-    """Answers the sum after it."""
+    """Adds ``amount`` to a sum, and returns the new sum."""
 
     name: str
     amount: int
@@ -40,7 +41,7 @@ class Tally(FSM, name=NAME, version=1):
 
 @dataclass(frozen=True, slots=True)
 class AddWithNote(Command[int], fsm=NAME, tag="Add"):
-    """``Add`` as the second release has it."""
+    """The ``Add`` command as the second release defines it."""
 
     name: str
     amount: int
@@ -48,7 +49,7 @@ class AddWithNote(Command[int], fsm=NAME, tag="Add"):
 
 
 class TallyAsBefore(FSM, name=NAME, version=1):
-    """The first version, in the second release."""
+    """Version 1 of the state machine, as the second release ships it."""
 
     sums: Table[str, int]
 

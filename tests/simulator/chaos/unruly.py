@@ -1,7 +1,8 @@
-"""A plugin that does everything wrong that a plugin can do, for the workload: kv and locks beside it must not notice.
+"""Provides plugins that misbehave in every possible way. The KV store and the locks must be unaffected by them.
 
-It raises whatever Python has, in commands, timers and queries, after it has changed rows; it answers and keeps what is not of the declared
-type, and what is larger than anything may be.  All of it is the same on every replica; what is not is in a plugin of its own.
+``Unruly`` raises many kinds of exception in commands, timers and queries, also after it has changed rows. It returns
+and stores values that have the wrong type or exceed the size limits. It does all this identically on every replica.
+Nondeterministic behaviour is in a separate plugin, ``Fickle``.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from tauraft.records import dataclass
 
 NAME: Final = "simulator.unruly"
 FICKLE: Final = "simulator.fickle"
-# What stands for the machine's own trouble in other places (SAFETY 40) is among them: here the plugin raised it by name.
+# Some of these exceptions, such as OSError, normally indicate a problem with the host. Here the plugin raises them
+# itself, so they must affect only the plugin (SAFETY 40).
 FAILURES: Final = (
     "ValueError", "KeyError", "AssertionError", "RecursionError", "StopIteration", "OSError", "PermissionError", "TimeoutError",
     "BlockingIOError", "EOFError", "NotImplementedError", "UnicodeError",
@@ -30,7 +32,9 @@ def _fail(kind: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Fail(Command[int], fsm=NAME):
-    """Changes a row, then raises ``kind``; ``in_ns``: not now, but in a timer."""
+    """Changes a row, then raises the exception named ``kind``. If ``in_ns`` is set, a timer raises it that
+    much later.
+    """
 
     kind: str
     in_ns: int = 0
@@ -43,28 +47,28 @@ class FailToAnswer(Query[int], fsm=NAME):
 
 @dataclass(frozen=True, slots=True)
 class Mistype(Command[int], fsm=NAME):
-    """Keeps a row, or gives an answer, that has not its type."""
+    """Stores a row of the wrong type if ``in_row`` is true, and otherwise returns an answer of the wrong type."""
 
     in_row: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Swallow(Command[int], fsm=NAME):
-    """Answers how long ``data`` is: a command as large as one can be."""
+    """Returns the length of ``data``. It is used to send very large commands."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Tell(Command[bytes], fsm=NAME):
-    """An answer of that size, from a command of a few bytes."""
+    """Returns an answer of ``size_bytes`` bytes, although the command itself is small."""
 
     size_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
 class Keep(Command[int], fsm=NAME):
-    """Lets one row grow by ``size_bytes``; 0 removes it."""
+    """Grows one row by ``size_bytes``. A size of 0 deletes the row."""
 
     size_bytes: int
 
@@ -114,7 +118,7 @@ class Unruly(FSM, name=NAME, version=1):
 
 @dataclass(frozen=True, slots=True)
 class LookAtTheClock(Command[None], fsm=FICKLE):
-    """Keeps what the clock says where and when it is applied: each replica has another state."""
+    """Stores the local time at which it is applied, so that the replicas diverge."""
 
 
 class Fickle(FSM, name=FICKLE, version=1):

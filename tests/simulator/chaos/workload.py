@@ -1,8 +1,11 @@
-"""What simulated clients do, and what they note.
+"""Provides the jobs of the simulated clients, and records their operations for the checkers.
 
-Registers, pairs written and read in transactions, and sums for linearizability (a sum also shows a command that took effect twice),
-counting under a lock for exclusion, and large values so that logs and snapshots grow.  Each client is a real session.  Nothing is retried
-here: an error is noted with its outcome, as a careful user would; what a killed client was doing is noted as unknown.
+To test linearizability, clients use registers, sums, and a pair of keys that they read and write in transactions. The
+sums also reveal a command that was applied twice. To test mutual exclusion, clients increment a counter under a lock.
+One client writes large values, so that logs and snapshots grow.
+
+Each client has a real session. A recorded operation is never retried: its error is recorded with the outcome that the
+error reports. If a client is killed, its pending operation is recorded with an unknown outcome.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ PAIR = ("pair/a", "pair/b")
 
 
 class Workload:
-    """Shared books of all clients of one run."""
+    """The jobs of one run's clients, and the history and counters that they share."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -41,13 +44,14 @@ class Workload:
         self.maybe_counted = 0
         self.acknowledged = 0
         self.is_over = False
-        self.clients: list[SimulatedClient] = []  # at work
+        self.clients: list[SimulatedClient] = []  # the clients that are currently running
         self._is_large_due = trio.Event()
 
     async def employ(self, work: Work, random: Random) -> None:
-        """A client after a client: one that is killed or loses its session is followed by another."""
+        """Run ``work`` until the run is over, starting a new client whenever one is killed or loses its session."""
         while not self.is_over:
-            # Some clients can use only the node on their host, which relays them while it cannot serve.
+            # Some clients can reach only the node on their own host. While that node cannot serve them, it relays their
+            # requests to another member.
             host = random.choice(self.world.nodes) if random.random() < ON_A_HOST else None
             async with self.world.client(host=host) as client:
                 self.clients.append(client)
@@ -57,7 +61,7 @@ class Workload:
                 self.clients.remove(client)
 
     async def use_registers(self, client: SimulatedClient, random: Random) -> None:
-        """Puts, gets, compare-and-sets and sums of distinct values on few keys, and on a pair of keys in transactions."""
+        """Run random puts, gets, compare-and-sets and additions on a few keys, and transactions on a pair of keys."""
         number = 0
         while not self.is_over and not client.is_lost:
             number += 1
@@ -85,7 +89,7 @@ class Workload:
                 case _:
                     amount = random.randrange(1, 1 << 30)
                     sum_of = f"sum-{random.randrange(2)}"
-                    # Callers have the next release of a plugin's messages before all members do, or after.
+                    # A client may get the next version of a plugin's commands before or after the members do.
                     added = random.choice((Add, AddWithNote))(sum_of, amount)
                     await self._note(client, "add", sum_of, amount, client.submit(added, 3), _itself)
             await trio.sleep(random.uniform(0, THINK_S))
@@ -112,11 +116,11 @@ class Workload:
             self.history.add(Operation(client.name, kind, key, argument, result, called, trio.current_time(), known))
 
     def write_large(self) -> None:
-        """A client that grows the state writes some twenty sectors now."""
+        """Make the client that runs ``grow`` write about twenty disk sectors immediately."""
         self._is_large_due.set()
 
     async def grow(self, client: SimulatedClient, random: Random) -> None:
-        """Values of some kilobytes, so that segments are changed and snapshots have pieces."""
+        """Write values of a few kilobytes, so that log segments roll over and snapshots consist of several pieces."""
         while not self.is_over and not client.is_lost:
             size = 10_000 if self._is_large_due.is_set() else random.randrange(4_000)
             self._is_large_due = trio.Event()
@@ -128,7 +132,7 @@ class Workload:
                 await self._is_large_due.wait()
 
     async def count_under_lock(self, client: SimulatedClient, random: Random) -> None:
-        """Read, add one, write, under one lock: any overlap of two holders shows as a lost increment."""
+        """Increment a counter by a read and a write under a lock. Two overlapping holders would lose an increment."""
         while not self.is_over and not client.is_lost:
             try:
                 with trio.move_on_after(random.choice((0.3, 3, 30, 30))) as waited:
@@ -137,7 +141,7 @@ class Workload:
                 await trio.sleep(random.uniform(0.05, 0.2))
                 continue
             if waited.cancelled_caught or client.is_past_deadline:
-                continue  # gave up, or the session was lost while the grant was on its way: it does not count as held
+                continue  # the client gave up, or lost its session before the grant arrived
             token = grant.token
             self.exclusion.acquired("lock", client.name, token)
             client.on_lost = lambda token=token: self.exclusion.gave_up("lock", client.name, token)  # type: ignore[misc]
@@ -173,7 +177,7 @@ class Workload:
 
 
 def _one_of(both: Transaction, done: Any) -> str | None:
-    """What both of the pair hold."""
+    """Return the value that both keys of the pair hold, or a "torn" marker if they differ."""
     first, second = map(_text, both.result_of(done).results)
     return first if first == second else f"torn: {first}, {second}"
 

@@ -1,1 +1,1 @@
-"""What must be true of every run. Each file checks one property over a history or over the replicas' states."""
+"""The invariants of a simulated run. Each module checks one property of the history or of the replicas' states."""

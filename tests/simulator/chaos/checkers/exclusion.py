@@ -1,14 +1,14 @@
-"""Mutual exclusion, as an outside resource sees it: tokens only grow, and two holds never overlap in knowledge.
+"""Checks mutual exclusion as an outside resource sees it: fencing tokens increase, and holders never overlap.
 
-A worker reports when it has a hold and when it knows to have given it up or lost it (its own deadline, whichever is
-first).  Between the two nobody else may have a hold of the same name.
+A worker calls ``acquired`` when it gets a lock. It calls ``gave_up`` when it releases the lock or when its local
+deadline passes, whichever happens first. Between the two calls, no other worker may acquire the same lock.
 """
 
 from __future__ import annotations
 
 
 class TwoHolders(AssertionError):
-    """Two workers held one name at one time, or a token did not grow."""
+    """Two workers held the same lock at the same time, or a fencing token did not increase."""
 
 
 class Exclusion:

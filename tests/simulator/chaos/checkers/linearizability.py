@@ -1,12 +1,16 @@
-"""Linearizability of a register per key: every history must have one order that explains all answers.
+"""Checks that a history is linearizable: for each key, some order of the operations must explain all their results.
 
-The search is Wing and Gong's with Lowe's memory of (done operations, state): take any operation that was
-called before every undone one returned, try it on the state, go deeper, or come back.  Keys are independent
-registers, which keeps each search small.  An operation of unknown outcome may be placed anywhere after
-its call, or nowhere.
+The checker uses Wing and Gong's backtracking search, with Lowe's cache of (finished operations, state) pairs. At each
+step it tries every remaining operation that was called before the earliest return of a remaining operation. Each key is
+an independent register, which keeps each search small. An operation with an unknown outcome may take effect at any time
+after its call, or never.
 
-Kinds: ``put`` (argument: the value; result None), ``get`` (result: value or None), ``cas`` (argument: (expected, new); result: bool),
-``add`` (argument: n; result: the sum after it).
+These kinds of operation are supported:
+
+- ``put``: the argument is the value, and the result is None.
+- ``get``: the result is the value, or None.
+- ``cas``: the argument is ``(expected, new)``, and the result is whether the swap succeeded.
+- ``add``: the argument is a number, and the result is the new sum.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ class NotLinearizable(AssertionError):
 
 
 def check_linearizable(history: History) -> None:
-    """Raises ``NotLinearizable`` naming the key and its operations."""
+    """Raise ``NotLinearizable``, with the key and its operations, if the history of any key is not linearizable."""
     for key in history.named_keys():
         operations = [o for o in history.of_key(key) if o.known is not Known.NOT_APPLIED]
         if not _explainable(operations):
@@ -33,7 +37,7 @@ def check_linearizable(history: History) -> None:
 
 
 def _after(state: Any, operation: Operation) -> Any:
-    """The state after it, or _MISMATCH where its answer contradicts the state."""
+    """Return the state after ``operation``, or ``_MISMATCH`` if the operation's result contradicts ``state``."""
     is_sure = operation.known is Known.OK
     match operation.kind:
         case "put":
@@ -65,7 +69,7 @@ def _explainable(operations: Sequence[Operation]) -> bool:
         if (done, state) in seen:
             continue
         seen.add((done, state))
-        # Only what was called before the earliest return among the undone sure ones can come next.
+        # An operation can come next only if it was called before any remaining acknowledged operation returned.
         horizon = min(ordered[place].latest for place in sure if place not in done)
         for place, operation in enumerate(ordered):
             if place in done:

@@ -1,6 +1,6 @@
-"""Formation's promise 6: who forms together ends in one cluster; with ``expect=N`` a second one can never be (SAFETY 10).
+"""Checks that nodes that form a cluster together end up in the same cluster.
 
-Fed with each genesis that a node took up, when it did.
+With ``expect=N``, a second cluster must be impossible (SAFETY 10). Call ``took_up`` whenever a node adopts a genesis.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from tauraft.formation import Genesis
 
 
 class TwoClusters(AssertionError):
-    """Nodes of one namespace began two clusters."""
+    """The nodes of one namespace founded two clusters."""
 
 
 class OneCluster:

@@ -20,7 +20,7 @@ from typing import Final
 from tauraft.core import Membership
 
 STALL_S: Final = 6.0  # enough for an election that has to be repeated twice
-SLOW_STALL_S: Final = 12.0  # the same if a disk is slow, because every vote is synced
+SLOW_STALL_S: Final = 12.0  # replaces STALL_S if a disk is slow, because every vote is synced
 ONSET_S: Final = 3.0  # a stall that begins later than this after an action has another cause
 
 
@@ -95,7 +95,7 @@ class QuorumChecker:
 
     def __init__(self) -> None:
         self.faults: list[Fault] = []
-        self._watched: list[tuple[Action, float]] = []  # with the time at which each took effect
+        self._watched: list[tuple[Action, float]] = []  # each action, with the time at which it took effect
         self._commit, self._committed_s = 0, 0.0
 
     def evident_faults(self, asked_s: float, now_s: float) -> list[Fault]:
