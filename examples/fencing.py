@@ -1,9 +1,15 @@
-"""A holder that slept through the end of its lock wakes up and writes; its token is stale, and the database refuses it.
+"""Shows how a fencing token protects a database from a lock holder that was paused until its lock expired.
 
     python fencing.py
 
-The ledger is SQLite; the statements are those for DuckDB, and the ones for PostgreSQL (``tauraft.fencing.POSTGRES``) do the same. A row
-keeps the greatest token that wrote it, and an UPDATE touches it only with one that is at least as great: one statement, no race.
+The paused holder wakes up and writes, but another holder has written in the meantime. The database rejects the late
+write because its token is stale.
+
+Each row stores the highest token that has written to it. An UPDATE changes the row only if the writer's token is at
+least as high. The check and the write are a single statement, so there is no race between them.
+
+The ledger uses SQLite, which accepts the statements that tauraft provides for DuckDB. For PostgreSQL, use
+``tauraft.fencing.POSTGRES``.
 """
 
 from __future__ import annotations
@@ -25,7 +31,7 @@ class Ledger:
         self._db.commit()
 
     def add(self, amount: int, token: int) -> None:
-        """Raises ``StaleToken``: another has had the lock since ``token`` was given, and nothing was written."""
+        """Add ``amount`` to the balance. Raise ``StaleToken`` and write nothing if a higher token has written."""
         with self._db:
             written = self._db.execute(ADD, {"name": "till", "amount": amount, "token": token}).fetchone()
         if written is None:
@@ -40,7 +46,11 @@ class Ledger:
 
 
 def story(sleeper: tauraft.Hold, cluster: tauraft.Cluster, ledger: Ledger) -> str:
-    """``sleeper``'s lock is over, and it does not know: it was suspended, or its machine was."""
+    """Write as the lock's new holder, then try a late write with the token of ``sleeper``. Return the outcome.
+
+    ``sleeper`` stands for a holder that does not know that its lock has expired, because its process or machine was
+    suspended.
+    """
     with cluster.lock("till", ttl=5) as hold:
         ledger.add(100, hold.token)
     try:

@@ -1,9 +1,11 @@
-"""A service that runs once in a cluster: start it as often as you like, one serves, and when that one is gone the next does.
+"""Uses leader election to keep one instance of a service active. If that instance dies, another takes over.
 
-    python singleton.py          # in three terminals; then kill the one that serves
+    python singleton.py          # run this in three terminals, then kill the process that serves
 
-Whoever serves has a term, whose token fences: what it writes under it is refused once another was elected, however late it
-comes. ``term.lost`` is set when this process must count itself out, before another can be elected.
+The elected process gets a ``Term`` object with a fencing token. Once another process is elected, the cluster rejects
+every write that checks the old token, however late that write arrives.
+
+The event ``term.lost`` tells the elected process to stop serving. It is set before another process can be elected.
 """
 
 from __future__ import annotations
@@ -17,12 +19,13 @@ BEAT_S = float(os.environ.get("BEAT_S", "1"))
 
 
 def serve(cluster: tauraft.Cluster, term: tauraft.Term) -> None:
-    """The service, until its term is lost. It says so, and keeps where it is for the one that comes next."""
+    """Run the service until ``term`` is lost. Progress is stored in the cluster, so that a successor can resume."""
     print(f"process {os.getpid()} serves, with token {term.token}", flush=True)
     while not term.lost.is_set():
         entry = cluster.kv.get("progress")
         step = 1 if entry is None else int(entry.value) + 1
-        # All or nothing, and nothing once the term is over: however this process ends, no step is half done.
+        # The transaction is atomic, so a crash cannot leave a step half done. CheckHold makes it fail if this process
+        # is no longer the elected one.
         cluster.transaction(
             CheckHold(term.token),
             Put("progress", b"%d" % step),

@@ -1,9 +1,11 @@
-"""A log of one's own, by the hook ``tauraft_log_store``: here in SQLite, where other programs can read it while the node runs.
+"""Stores the Raft log in SQLite through the hook ``tauraft_log_store``, so that other programs can read it live.
 
     python sqlite_log.py
 
-Each call is one transaction, and on the disk when it returns. ``tauraft.testing.check_log_store`` holds the log to all that tauraft relies
-on; the test in ``tests/examples`` runs it.
+Each write is one SQLite transaction, and is durable when the method returns.
+
+``tauraft.testing.check_log_store`` checks that a log store keeps every guarantee that tauraft relies on. A test in
+``tests/examples`` runs that check on this store.
 """
 
 from __future__ import annotations
@@ -38,12 +40,13 @@ TABLES = """
 
 
 class SQLiteLog:
-    """What a ``LogStore`` must do is said in ``tauraft.storage.log_store``."""
+    """Implements the ``LogStore`` protocol. ``tauraft.storage.log_store`` documents what each method must do."""
 
     def __init__(self, directory: str, must_exist: bool = False) -> None:
         self._path = Path(directory, "log.sqlite")
         self._must_exist = must_exist
-        # The entry before the first, its term, what Raft must not forget, and the snapshot that the log begins after.
+        # The base is the index just before the first stored entry. The hard state is the state that Raft must keep
+        # across restarts. The snapshot, if there is one, is the one after which the log begins.
         self._base, self._base_term, self._hard_state = 0, 0, HardState()
         self._snapshot: SnapshotMeta | None = None
 
@@ -113,17 +116,20 @@ class SQLiteLog:
                 self._save(up_to, term, None, None)
 
     def prepare(self) -> None:
-        """There is nothing that could be done beforehand."""
+        """Do nothing, because this store has no work that it could do ahead of the next ``append``."""
 
     def confirm_tail(self) -> None:
-        """SQLite drops a transaction that a power cut tore, and nobody was told of it: no tail is ever suspect."""
+        """Do nothing, because this store never reports a suspect tail.
+
+        SQLite rolls back a transaction that a power failure interrupted, and such a write was never acknowledged.
+        """
 
     def close(self) -> None:
         self._db.close()
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        """All or nothing. After a failure nothing more is written, since what is on the disk is unknown."""
+        """Run the block in a transaction. After a failure, close the database, because its state on disk is unknown."""
         before = self._base, self._base_term, self._hard_state, self._snapshot
         try:
             self._db.execute("BEGIN")

@@ -1,11 +1,13 @@
-"""A pool of workers on one queue: start as many as you like, on as many hosts as you like, and kill any of them.
+"""A pool of workers that share one queue. You can start any number of workers, and kill any of them.
 
-    python worker_pool.py work           # in three terminals
+    python worker_pool.py work           # run this in three terminals
     python worker_pool.py put one two three bad
     python worker_pool.py show
 
-An item is claimed by one worker at a time. A worker that is killed, or too slow, loses its claim, and another does the item; whoever
-comes late is told so by its token. An item that fails three times is set aside with the reason, and holds up nobody.
+One worker at a time claims each item. A worker that is killed or too slow loses its claim, and the item is delivered
+again. If the slow worker finishes later, it gets ``StaleClaim``.
+
+An item that fails three times is dead-lettered with the reason for the failure, so it does not block other items.
 """
 
 from __future__ import annotations
@@ -23,30 +25,31 @@ def jobs(cluster: tauraft.Cluster) -> tauraft.Queue:
 
 
 def do(body: bytes) -> bytes:
-    """The work: here, to shout."""
+    """Convert the body to upper case. This stands in for real work, and fails for a body that starts with "bad"."""
     if body.startswith(b"bad"):
         raise ValueError(f"{body.decode()} cannot be shouted")
     return body.upper()
 
 
 def work(cluster: tauraft.Cluster, stop: threading.Event) -> None:
-    """One worker, until ``stop``. Threads of one process and processes of many hosts alike."""
+    """Process items until ``stop`` is set. Workers can be threads of one process, or processes on many machines."""
     while not stop.is_set():
         try:
             work_on_one(cluster)
         except tauraft.QueueEmpty:
             continue
-        except (ValueError, tauraft.StaleClaim) as error:  # a bad item; or it took too long, and another has it
+        except (ValueError, tauraft.StaleClaim) as error:  # the item is bad, or the claim has expired
             print(error, file=sys.stderr)
-        except tauraft.Unavailable as error:  # most nodes are down: it goes on when they are back
+        except tauraft.Unavailable as error:  # there is no quorum; retry until enough nodes are back
             print(error, file=sys.stderr)
 
 
 def work_on_one(cluster: tauraft.Cluster) -> None:
-    # Acknowledged at the end of the block. If it raises, the item is given back with the reason.
+    # The item is acknowledged when the block exits. If the block raises, the attempt fails with that error as its
+    # reason.
     with jobs(cluster).claim(visibility=30, timeout=0.5) as claim:
         result = do(claim.body)
-        # Under the item's id: whoever else did it too wrote the same.
+        # The key is the item's id, so the write is idempotent: a second delivery stores the same result again.
         cluster.kv.put(f"results/{claim.id}", result)
 
 

@@ -1,6 +1,7 @@
-# Rules for Prometheus (rule_files:). What each number means is in docs/monitoring.md; the bounds are where people usually want to know.
+# Alert rules for Prometheus. List this file under rule_files in the Prometheus configuration.
+# docs/monitoring.md describes each metric. The thresholds are starting points that you can adjust.
 #
-# If the targets have a label "namespace" of their own, as in Kubernetes, scrape with honor_labels: true.
+# If the scrape targets have their own "namespace" label, as in Kubernetes, scrape them with honor_labels: true.
 
 groups:
   - name: tauraft

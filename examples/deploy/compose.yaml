@@ -1,11 +1,12 @@
-# Three nodes on one machine, to try things out: for a cluster that survives a machine, run one on each.
+# Runs three nodes on one machine, for trying tauraft out. To survive the loss of a machine, run each node on a separate
+# machine.
 #
 #   tauraft key new members.key && echo "TAURAFT_ENCRYPTION_KEY=$(cat members.key)" > .env
 #   docker compose up --build
 #   docker compose exec node1 tauraft -n /raft/app status
 #   curl http://127.0.0.1:8081/readyz
 #
-# To upgrade, replace one node at a time, each when the cluster can spare it:
+# To upgrade, replace one node at a time. Before each one, wait until the cluster can spare it:
 #
 #   docker compose build
 #   for node in node1 node2 node3; do

@@ -1,4 +1,5 @@
-# Three nodes in Kubernetes. Programs in the same namespace use them with tauraft.Client("/raft/app", ["tauraft:4001"], key_file=...).
+# Runs three nodes in Kubernetes. Programs in the same Kubernetes namespace connect with
+# tauraft.Client("/raft/app", ["tauraft:4001"], key_file=...).
 #
 #   tauraft key new members.key
 #   kubectl create secret generic tauraft --from-file=members.key
@@ -11,7 +12,7 @@ metadata:
   labels: {app: tauraft}
 spec:
   clusterIP: None
-  # The nodes find each other by this name, before any of them is ready.
+  # The nodes discover each other through this service's DNS name, so it must list them before they are ready.
   publishNotReadyAddresses: true
   selector: {app: tauraft}
   ports:
@@ -26,7 +27,7 @@ metadata:
 spec:
   serviceName: tauraft
   replicas: 3
-  # None of them is ready before there are two.
+  # Start the pods together. A pod is not ready without a quorum, so an ordered start would wait forever.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: tauraft}
@@ -52,7 +53,7 @@ spec:
             matchLabels: {app: tauraft}
       containers:
         - name: tauraft
-          image: tauraft  # built from the Dockerfile here, with the name that it has in your registry
+          image: tauraft  # build it from the Dockerfile in this folder, and use its name in your registry
           args:
             - up
             - /raft/app
