@@ -1,4 +1,4 @@
-"""Three member processes and a client process for a benchmark, in a directory that goes with them."""
+"""Runs a benchmark's cluster in a temporary directory: three member processes and one client process."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any
 
 
 class Worker:
-    """One process of ``benchmarks.worker``."""
+    """A ``benchmarks.worker`` process, which is controlled through lines of JSON on its standard input and output."""
 
     def __init__(self, arguments: Sequence[str], state_dir: str) -> None:
         self.process = subprocess.Popen(
@@ -72,7 +72,7 @@ class BenchCluster:
 
     @property
     def client(self) -> Worker:
-        """A process of its own, started when it is first asked for."""
+        """The client process, which is started on first use."""
         if self._client is None:
             options = [option for option in self._options if option == "--profile"]
             self._client = Worker(["client", *self.addresses, *options], self.directory).wait_until_ready()

@@ -1,8 +1,13 @@
-"""Seconds from the start of a process to its first acknowledged write, imports included: ``python -m benchmarks.cold_start``.
+"""Measures the time from starting a process to its first acknowledged write, including imports.
 
-Four cases on empty directories, preset ``local``: a node alone; a second process of the same script (a standby); three nodes with a
-directory each started at once (the slowest counts); and all three started again after kill -9.  ``--imports`` prints the twenty most
-expensive imports of the first case.
+Run it with ``python -m benchmarks.cold_start``. Each round starts with empty directories and the ``local`` preset, and
+measures four cases.
+
+"alone" is a single node. "standby" is a second process that uses the first one's data directory. "three together" is
+three nodes that start at once, each with its own directory; the slowest node counts. "three again" is the same three
+nodes, restarted after SIGKILL.
+
+With ``--imports``, the benchmark instead prints the twenty slowest imports of a single node.
 """
 
 from __future__ import annotations
@@ -31,9 +36,10 @@ with tauraft.Cluster("/raft/cold", preset="local", data_dir=directory) as cluste
 
 
 def start(processes: Processes, directories: list[str]) -> tuple[float, list[Worker]]:
-    """Until the last of them has its first write acknowledged."""
+    """Start a process for each directory. Return the seconds until all of them have written, and the processes."""
     began = time.monotonic()
-    # With an option of the interpreter it is a new process, not a fork of one that has imported tauraft already.
+    # The interpreter option -s makes the harness start a new interpreter. Without an option, the harness would fork a
+    # process that has already imported tauraft.
     workers = [processes.start(["-s", "-c", SCRIPT, directory]) for directory in directories]
     for worker in workers:
         worker.line()

@@ -1,8 +1,11 @@
-"""Measures what Python's default collector settings cost embedded voters: ``python -m benchmarks.collector``.
+"""Measures how much Python's default garbage collector settings slow down embedded voters.
 
-Three processes each run an ``AsyncCluster``, and the leader's process writes with 64 puts in flight, and then with one.
-Runs alternate between Python's default threshold and the one that ``tauraft up`` sets for itself. The benchmark reports the
-median of each, with the collector's share of the three processes' processor time and its longest pause.
+Run it with ``python -m benchmarks.collector``. Three processes each run an ``AsyncCluster``. The leader's process
+writes with 64 puts in flight, and then with one put at a time.
+
+Runs alternate between Python's default collection threshold and the threshold that ``tauraft up`` uses. For each
+threshold, the benchmark prints the medians of throughput, p99 latency, the collector's share of the processor time of
+all three processes, and the longest collection.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ KEYS = 1_000
 
 
 class Pauses(list[float]):
-    """The processor seconds of each collection. Add it to ``gc.callbacks``."""
+    """A list of the processor seconds that each garbage collection took. Add it to ``gc.callbacks`` to fill it."""
 
     began_s = 0.0
 
@@ -53,7 +56,10 @@ async def write(cluster: tauraft.AsyncCluster, writers: int, seconds: float) -> 
 
 
 async def serve(data_dir: str, pipe: Connection) -> None:
-    """Write when the parent sends (writers, seconds). Answer each message with the totals since the last one."""
+    """Run a voter, and write whenever the parent sends (writers, seconds).
+
+    Each reply has the put latencies, and the processor time and collection pauses since the previous reply.
+    """
     gc.callbacks.append(pauses := Pauses())
     async with tauraft.AsyncCluster("/raft/collector", data_dir=data_dir, expect=VOTERS) as cluster:
         await cluster.kv.put("ready", b"")

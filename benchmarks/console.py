@@ -1,9 +1,9 @@
-"""How soon the console shows something, and what it costs a node that nobody asks.
+"""Measures how fast the console's pages appear, and what an unused console costs an idle node.
 
     python -m benchmarks.console [--locks 100000] [--items 1000000] [--idle 60]
 
-The first paint is what Chromium tells (``first-contentful-paint``), from the click on a link, each page opened ten times. The idle figures are
-of `tauraft up` with `--http` beside one without, which run at the same time.
+Chromium opens each page ten times, and reports the time from navigation to ``first-contentful-paint``. The idle cost
+compares two `tauraft up` processes that run at the same time, one with `--http` and one without.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def fill(cluster: tauraft.Cluster, locks: int, items: int) -> None:
 def measure_paints(address: str) -> None:
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
-        page = browser.new_context(bypass_csp=True).new_page()  # to ask it for its times
+        page = browser.new_context(bypass_csp=True).new_page()  # the CSP would block the script that reads timings
         for name in PAGES:
             found = []
             for _ in range(OPENED):
@@ -60,7 +60,7 @@ def measure_paints(address: str) -> None:
 
 @contextmanager
 def running(directory: Path, *options: str) -> Iterator[int]:
-    """A node; gives its process id."""
+    """Run a `tauraft up` node while the block runs, and yield its process id."""
     command = [sys.executable, "-m", "tauraft", "up", "/raft/idle", "--data-dir", str(directory), *options]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:
@@ -73,7 +73,7 @@ def running(directory: Path, *options: str) -> Iterator[int]:
 
 
 def used(pid: int) -> tuple[float, float]:
-    """Seconds of processor time, and MB that no other process shares."""
+    """Return the processor seconds that a process has used, and its private memory in MB."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     seconds = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
     memory = sum(
@@ -102,6 +102,11 @@ def measure_idle(seconds: float) -> None:
 @click.option("--items", default=1_000_000)
 @click.option("--idle", default=60.0, help="Seconds.")
 def main(locks: int, items: int, idle: float) -> None:
+    """Measure how fast the console's pages appear, and what an unused console costs an idle node.
+
+    The pages show a cluster with --locks held locks and --items queued items. The idle cost is measured over --idle
+    seconds.
+    """
     measure_idle(idle)
     with tauraft.Cluster("/raft/large", storage="memory", timeout=60) as cluster:
         fill(cluster, locks, items)

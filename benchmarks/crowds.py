@@ -1,8 +1,10 @@
-"""What one item costs where there are many, and how long others wait meanwhile: part of ``python -m benchmarks.growth``.
+"""The burst workloads of ``python -m benchmarks.growth``, such as many keys that expire at the same moment.
 
-Each measurement has a process of its own with a lone durable member, and a *neighbour*: a client in another process that puts one key after
-another and has nothing to do with the rest. The cost is processor time of the member's process, so a busy machine changes it little. The
-neighbour's worst wait means something on a quiet machine only.
+Each measurement runs in its own process, with a durable single-member cluster. It has two results:
+
+- The cost per item is processor time of the member's process, so other load on the machine changes it little.
+- The worst wait is the longest put of the *neighbour*, an unrelated client in another process that keeps writing one
+  key. This figure is meaningful only on a quiet machine.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ import tauraft
 from tauraft.commands import Enqueue
 
 NAMESPACE: Final = "/raft/crowds"
-AT_ONCE: Final = 250  # calls that are under way together
+AT_ONCE: Final = 250  # the number of concurrent calls
 A_BATCH: Final = 1_000
 SAMPLE: Final = 4 * A_BATCH
 
@@ -39,21 +41,21 @@ async def in_turns(call: Callable[[int], Any], count: int) -> list[Any]:
 
 
 async def put_all(cluster: tauraft.AsyncCluster, prefix: str, count: int, moment: float) -> None:
-    """Keys that end at ``moment``."""
+    """Write ``count`` keys that all expire at the monotonic time ``moment``."""
     for first in range(0, count, A_BATCH):
         async with cluster.kv.batch() as batch:
             for number in range(first, first + A_BATCH):
                 batch.put(f"{prefix}{number}", b"value", ttl=moment - time.monotonic())
 
 
-# Each prepares, then yields; what it does from there until its end is measured.
+# Each workload below sets up its state and then yields. Only the part after the yield is measured.
 
 
 async def keys(cluster: tauraft.AsyncCluster, count: int) -> AsyncIterator[None]:
-    """Keys whose ttl ends at one moment."""
+    """Let many keys expire at the same moment."""
     began = time.monotonic()
     await put_all(cluster, "lasting/", SAMPLE, began + 3_600)
-    # By how long that took, all are there by then.
+    # Use the duration of that sample to choose an expiry time by which all keys will have been written.
     moment = time.monotonic() + 10 + 4 * (time.monotonic() - began) * count / SAMPLE
     await put_all(cluster, "cache/", count, moment)
     await asyncio.sleep(moment - time.monotonic() - 0.1)
@@ -63,7 +65,7 @@ async def keys(cluster: tauraft.AsyncCluster, count: int) -> AsyncIterator[None]
 
 
 async def locks(cluster: tauraft.AsyncCluster, count: int) -> AsyncIterator[None]:
-    """Locks that one process takes, and that end with its session."""
+    """Acquire many locks in one session, and release them all by closing the session."""
     async with member() as holder:
         yield
         await in_turns(lambda number: holder.lock(f"lock/{number}").acquire(), count)
@@ -73,7 +75,7 @@ async def locks(cluster: tauraft.AsyncCluster, count: int) -> AsyncIterator[None
 
 
 async def members(cluster: tauraft.AsyncCluster, count: int) -> AsyncIterator[None]:
-    """Members that join a group which somebody watches."""
+    """Let many members join a group that is being watched."""
     async with cluster.group("web").watch() as present:
         yield
         joining = asyncio.ensure_future(in_turns(lambda number: cluster.group("web").join(b"10.0.0.5"), count))
@@ -83,7 +85,7 @@ async def members(cluster: tauraft.AsyncCluster, count: int) -> AsyncIterator[No
 
 
 async def waiters(cluster: tauraft.AsyncCluster, count: int) -> AsyncIterator[None]:
-    """Tasks that wait for one lock, each of which then has it."""
+    """Pass one lock through many waiting tasks."""
     held = await cluster.lock("popular").acquire()
 
     async def use() -> None:
@@ -98,8 +100,9 @@ async def waiters(cluster: tauraft.AsyncCluster, count: int) -> AsyncIterator[No
 
 
 async def delayed(cluster: tauraft.AsyncCluster, count: int) -> AsyncIterator[None]:
-    """Items of a queue whose delay ends at one moment."""
-    moment = time.monotonic() + 2 + count / 200  # a negative delay is refused: then this machine is too slow
+    """Let many delayed queue items become ready at the same moment."""
+    # If the machine is too slow to enqueue all items by then, the delay becomes negative and is rejected.
+    moment = time.monotonic() + 2 + count / 200
     queue = cluster.queue("jobs")
     for _ in range(0, count, A_BATCH):
         await cluster.transaction(*[Enqueue("jobs", b"item", delay=moment - time.monotonic())] * A_BATCH)
@@ -110,7 +113,10 @@ async def delayed(cluster: tauraft.AsyncCluster, count: int) -> AsyncIterator[No
 
 
 async def purged(cluster: tauraft.AsyncCluster, count: int) -> AsyncIterator[None]:
-    """Items of a queue that is purged. As many have ended before as are remembered, so that each drops an older one."""
+    """Purge a queue of many items.
+
+    An earlier purge fills the cluster's record of finished items, so each item purged here also evicts an older one.
+    """
     queue = cluster.queue("jobs")
     for wanted in (10_000, count):
         await queue.purge()
@@ -121,7 +127,7 @@ async def purged(cluster: tauraft.AsyncCluster, count: int) -> AsyncIterator[Non
 
 
 async def deleted(cluster: tauraft.AsyncCluster, count: int) -> AsyncIterator[None]:
-    """Keys that one call deletes, in parts."""
+    """Delete many keys with one call that uses ``in_parts=True``."""
     for first in range(0, count, A_BATCH):
         async with cluster.kv.batch() as batch:
             for number in range(first, first + A_BATCH):
@@ -131,7 +137,7 @@ async def deleted(cluster: tauraft.AsyncCluster, count: int) -> AsyncIterator[No
 
 
 async def jobs(cluster: tauraft.AsyncCluster, count: int) -> AsyncIterator[None]:
-    """Cron jobs that are due in one second."""
+    """Run many cron jobs that are all due in the same second."""
     ran: list[int] = []
     due = datetime.now(UTC).replace(microsecond=0) + timedelta(seconds=5 + count // 100)
     worker = member()
@@ -150,7 +156,7 @@ async def jobs(cluster: tauraft.AsyncCluster, count: int) -> AsyncIterator[None]
             await asyncio.sleep(0.02)
 
 
-# with the usual sizes; ten times as many are compared with them
+# Each workload with its base number of items. ``benchmarks.growth`` compares that size with ten times as many items.
 CROWDS: Final[dict[str, tuple[Callable[[tauraft.AsyncCluster, int], AsyncIterator[None]], int]]] = {
     "keys": (keys, 20_000),
     "locks": (locks, 1_000),
@@ -164,7 +170,7 @@ CROWDS: Final[dict[str, tuple[Callable[[tauraft.AsyncCluster, int], AsyncIterato
 
 
 class Neighbour:
-    """The client that has nothing to do with the rest."""
+    """An unrelated client in another process, which shows how long a burst stalls other clients."""
 
     def __init__(self) -> None:
         self._process = subprocess.Popen(
@@ -173,10 +179,10 @@ class Neighbour:
             stdout=subprocess.PIPE,
             text=True,
         )
-        self.worst_ms()  # it has begun
+        self.worst_ms()  # waits until the client is writing
 
     def worst_ms(self) -> float:
-        """Since the last time."""
+        """Return the duration of the client's slowest put since the previous call, in milliseconds."""
         assert self._process.stdin is not None and self._process.stdout is not None
         self._process.stdin.write("\n")
         self._process.stdin.flush()

@@ -1,10 +1,13 @@
-"""What distance costs: three test hosts (``tests/hosts``) with a round trip of so many milliseconds between them.
+"""Measures how network latency between three simulated hosts (``tests/hosts``) affects writes. It needs root.
 
     python -m benchmarks.distance [--round-trip-ms 50] [--loss 0.001] [--seconds 20] [--snapshot-mb 500]
 
-Prints, for a client beside the leader, how long its puts take in round trips: between all three hosts, and with one host near the leader, where
-the far one must not slow them.  There must be no election meanwhile.  With ``--snapshot-mb`` a far host then joins a cluster with so much data:
-printed are how fast it gets it, and the puts meanwhile.  Needs root.
+The leader's process writes for ``--seconds`` in each of two layouts, and the benchmark prints the latency of its puts.
+In the first layout, all hosts are ``--round-trip-ms`` apart. In the second, one follower is near the leader, so the
+distant follower should not slow the puts down. The benchmark also prints the number of elections, which should be 0.
+
+With ``--snapshot-mb``, a distant host instead joins a cluster that holds that many megabytes. The benchmark prints the
+transfer rate, and the latency of puts before and during the transfer.
 """
 
 from __future__ import annotations
@@ -73,7 +76,7 @@ def main() -> None:
 
 
 def snapshot(hosts: Hosts, size_mb: int, preset: str, delay_s: float) -> None:
-    """The third host joins late, far away."""
+    """Fill a cluster of two nearby hosts, and measure how fast a distant third host catches up from a snapshot."""
     hosts.change(delay_s=delay_s, near=[0, 1])
     hosts.have_large_frames()
     workers = [begin(host, preset, 2) for host in hosts.hosts[:2]]

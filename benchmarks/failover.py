@@ -1,10 +1,14 @@
-"""How long writes stand still when the leader's process is killed: ``python -m benchmarks.failover [--rounds 20]``.
+"""Measures how long writes pause when the leader's process is killed.
 
-Three voters, each a process with a data directory of its own.  Two writers put one key after another: a ``Client`` over libp2p in this
-process, and the process of a follower itself.  Each round kills the leader with SIGKILL and measures, for each writer, the longest
-pause between two acknowledgements around the kill; then the killed one is started again and caught up.
+Run it with ``python -m benchmarks.failover``. Three voters run in separate processes, each with its own data directory.
+Two writers put keys continuously: "remote" is a ``Client`` in the benchmark's process, and "follower" writes from a
+follower's process.
 
-At the end every acknowledged key must be there (none lost) in version 1 (none applied twice), else the exit code is 1.
+Each round kills the leader with SIGKILL, and records each writer's longest pause between two acknowledgements. The
+killed node then restarts and catches up.
+
+At the end, every acknowledged key must exist and have version 1. The exit code is 1 if a write was lost or applied
+twice.
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ class Run:
             ),
             "three voters that know their leader",
         )
-        # Caught up, or the round would measure the catching up.
+        # Wait for all nodes to catch up. Otherwise the pause would include the time that a follower needs to do so.
         indexes = lambda: [node.ask("cluster.status().applied_index") for node in self.nodes]  # noqa: E731
         eventually(lambda: max(found := indexes()) - min(found) < 20, "all are caught up")
 
@@ -75,7 +79,7 @@ class Run:
         )
 
     def judge(self) -> tuple[int, int]:
-        """(lost, applied twice)"""
+        """Return the number of acknowledged writes that were lost, and the number of writes applied more than once."""
         self.settle()
         node = self.nodes[0]
         versions: dict[str, int] = {}
@@ -102,7 +106,7 @@ def main() -> int:
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="failover-") as directory:
         processes = Processes(Path(directory))
-        os.environ["TAURAFT_STATE_DIR"] = str(processes.state)  # where the client finds the key that its members made
+        os.environ["TAURAFT_STATE_DIR"] = str(processes.state)  # the client reads the members' cluster key from here
         try:
             run = Run(processes, arguments.preset)
             for number in range(arguments.rounds):

@@ -1,8 +1,11 @@
-"""How long many hosts take to become one cluster: ``python -m benchmarks.forming [--hosts 20] [--discovery lan dns rendezvous peers]``.
+"""Measures how long many simulated hosts (``tests/hosts``) take to form one cluster. It needs root.
 
-Test hosts (``tests/hosts``) that have a key and one way of discovery start in a random order: ``--gap 0`` together, else that many seconds apart.  With
-``--late`` one of them has no network for the first seconds.  Exit code 1 unless there is one cluster at the end, of which each is a member.
-Needs root.
+    python -m benchmarks.forming [--hosts 20] [--discovery lan dns rendezvous peers] [--gap 0] [--late]
+
+Each discovery method is measured separately. The hosts share a cluster key, and start in random order, ``--gap``
+seconds apart. With ``--late``, the first host has no network until 8 seconds after the last host has started.
+
+The exit code is 1 if the hosts do not all become members of the same cluster.
 """
 
 from __future__ import annotations
@@ -29,7 +32,10 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 
 def form(directory: Path, count: int, discovery: str, gap_s: float, *, has_late: bool) -> tuple[float, str]:
-    """Seconds, from the start of the last one, and what there is at the end. Raises ``AssertionError`` unless it is one cluster."""
+    """Form a cluster. Return the seconds that this took after the last host started, and a summary of the roles.
+
+    Raises ``AssertionError`` if the hosts do not all join the same cluster.
+    """
     hosts = Hosts(directory, count)
     try:
         hosts.switch_on()

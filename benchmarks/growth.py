@@ -1,13 +1,18 @@
-"""What an item costs where there are ten times as many: ``python -m benchmarks.growth [keys] [locks] [members] ...``.
+"""Checks that the cost of an operation stays nearly constant as bursts or the log grow.
 
-Each thing of ``benchmarks.crowds`` is measured at its usual size and at ten times that, in turns, so that a noisy machine is noisy for both.
-An item may cost half as much again, and a client that has nothing to do with it waits less than 100 ms (on a quiet machine).
+By default, ``python -m benchmarks.growth`` runs the burst workloads of ``benchmarks.crowds``. Each workload runs at its
+base size and at ten times that size. The sizes alternate, so that noise affects both. At the larger size, an item may
+cost at most 1.5 times as much, and an unrelated client may wait at most 100 ms. The exit code is 1 if either limit is
+exceeded. The limit on waiting is meaningful only on a quiet machine.
 
-With ``--entries 1000000 [--keys 100000]`` it measures instead what so many log entries cost later writes, and a restart. Two lone durable
-members, each a process: one has written ``--entries`` log entries over ``--keys`` keys, one a thousandth of each. While it fills, a member
-puts one command into an entry, so that the entries are as many as was said. Then turns are taken: a few hundred puts on the one, a few
-hundred on the other; the ratio of their medians counts. Last, the large one is killed with SIGKILL and started again: from process start
-until it acknowledges a write.
+With ``--entries 1000000``, the benchmark instead measures how a long log affects writes and restarts. It starts two
+durable single-member clusters. The large cluster writes ``--entries`` log entries to ``--keys`` keys. The small cluster
+writes a thousandth of the entries to a hundredth of the keys. Batching is off during this phase, so each put is one
+entry.
+
+The two clusters then alternate ``--turns`` times, with 300 puts each time, and the benchmark compares their median
+latencies. Finally, it kills the large cluster with SIGKILL, and measures the time from the restart to the first
+acknowledged write.
 """
 
 from __future__ import annotations
@@ -39,7 +44,7 @@ MAX_WAIT_MS = 100.0
 
 
 async def serve(data_dir: str) -> None:
-    """The member's process: orders on stdin, an object a line on stdout."""
+    """Run a member. Read one JSON request per line from stdin, and print one JSON reply per line."""
     loop = asyncio.get_running_loop()
     async with tauraft.AsyncCluster(
         NAMESPACE, data_dir=data_dir, preset="local", bootstrap_timeout=0.1, timeout=60

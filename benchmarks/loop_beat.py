@@ -1,11 +1,13 @@
-"""How late the engine's loop runs while large things happen beside it: a snapshot, an installation, SQL.
+"""Measures the lag of the engine's event loop during heavy work: snapshots, snapshot installation and SQL queries.
 
-    python benchmarks/loop_beat.py [--rows 1000000] [--rounds 1]
+Run it with ``python benchmarks/loop_beat.py``. A member holds ``--rows`` keys and handles a steady load of puts during
+five phases. It (1) does nothing else, (2) takes a snapshot, (3) sends the snapshot to a second process that joins, (4)
+fills DuckDB for the first query, and (5) answers a query every half second while history is flushed.
 
-A member with ``rows`` keys, under a load of puts, (1) does nothing else, (2) takes a snapshot, (3) serves it to a second process
-that joins and installs it, (4) fills DuckDB for the first query, (5) answers a query every half second while history is flushed.
-In each process a task of the engine sleeps a millisecond, over and over, and notes how much later it woke.
-The bound: 50 ms at the 99.9th percentile, and no election. Exit code 1 where it does not hold.
+In each process, a task on the engine's loop repeatedly sleeps for a millisecond and records how late it wakes up. The
+exit code is 1 if the 99.9th percentile of that lag reaches 50 ms, or if there is an election.
+
+``--join`` is for internal use: it runs the second process.
 """
 
 from __future__ import annotations
@@ -33,11 +35,11 @@ NAMESPACE = "/raft/beat"
 
 
 class Beat:
-    """The lateness of an engine's loop, in ms."""
+    """Samples the lag of the engine's event loop, in milliseconds."""
 
     def __init__(self) -> None:
         self.late_ms: list[float] = []
-        self.engine = acquire(self)  # the process's one, also before a cluster has started it
+        self.engine = acquire(self)  # returns the process's shared engine, and starts it if no cluster has
         self.engine.post(lambda _: self.engine.spawn(self._probe, lambda *_: None), None)
 
     def close_at_exit(self) -> None:
@@ -63,7 +65,7 @@ class Beat:
 
 
 def peak_mb() -> int:
-    """Of this process alone: getrusage also counts what it was before exec."""
+    """Return this process's peak resident memory. ``getrusage`` would also count the memory used before ``exec``."""
     for line in Path("/proc/self/status").read_text().splitlines():
         if line.startswith("VmHWM:"):
             return int(line.split()[1]) // 1024
@@ -83,7 +85,7 @@ def fill(cluster: tauraft.Cluster, rows: int) -> None:
 
 
 class Load:
-    """One thread that puts, as fast as it is answered."""
+    """A thread that writes one put after another, as fast as the cluster answers."""
 
     def __init__(self, cluster: tauraft.Cluster, rows: int) -> None:
         self.puts = 0
@@ -105,8 +107,8 @@ class Load:
 
 
 def join(directory: str) -> None:
-    """The second process: joins, and tells how its loop ran until it had the state."""
-    importlib.import_module("tauraft.transport.libp2p.transport")  # a second of imports is not what is measured here
+    """Join the cluster as the second process, and print the loop's lag during and after the snapshot installation."""
+    importlib.import_module("tauraft.transport.libp2p.transport")  # keeps the import time out of the measurement
     beat = Beat()
     cluster = tauraft.Cluster(NAMESPACE, data_dir=directory, preset="local", timeout=60)
 
@@ -161,7 +163,7 @@ def main() -> int:
         options: dict[str, Any] = {"preset": "local", "bootstrap_timeout": 0.1, "timeout": 60}
         with tauraft.Cluster(NAMESPACE, data_dir=Path(root) / "one", **options) as cluster:
             replica = replica_of(cluster)
-            replica.compaction.snapshot_commands = 1 << 40  # taken when this says so
+            replica.compaction.snapshot_commands = 1 << 40  # disables automatic snapshots
             began = time.perf_counter()
             fill(cluster, chosen.rows)
             print(f"filled {chosen.rows} rows in {time.perf_counter() - began:.0f} s", flush=True)
@@ -182,7 +184,8 @@ def main() -> int:
                 print(f"{name}: {json.dumps(found)}", flush=True)
 
             def snapshot() -> None:
-                replica.compaction.snapshot_commands = 40  # what is left of the log below it: less than who joins lacks
+                # Keep so few log entries that the joining process cannot catch up without the snapshot.
+                replica.compaction.snapshot_commands = 40
                 cluster.snapshot()
                 replica.compaction.snapshot_commands = 1 << 40
 

@@ -1,7 +1,10 @@
-"""What many namespaces on one node cost: ``python -m benchmarks.many_namespaces [--count 1000] [--seconds 10]``.
+"""Measures the resources that many namespaces use on one node.
 
-Opens them one after another on one ``tauraft.Node``, writes and reads one key in each, then leaves them alone and measures what the idle process
-uses: processor, memory, descriptors, disk, threads.  Says how many locks and sockets it holds (one of each), and how long closing takes.
+Run it with ``python -m benchmarks.many_namespaces``. The benchmark opens ``--count`` namespaces on one
+``tauraft.Node``, and writes and reads one key in each. It then leaves the node idle for ``--seconds``.
+
+It prints the idle processor use, memory, file descriptors and disk space, and how long opening and closing take. It
+also prints the number of open lock files of the data directory, which should be 1.
 """
 
 from __future__ import annotations

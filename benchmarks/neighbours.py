@@ -1,10 +1,12 @@
-"""What one client that asks for much costs another: quiet and busy stretches take turns in one run, and what counts is the ratio.
+"""Measures how much one demanding client slows down another client.
 
     python -m benchmarks.neighbours [--workload large_puts] [--tasks 8] [--seconds 3] [--rounds 4]
 
-Three durable members on loopback.  One client puts 100 bytes, over and over; in every second stretch another one does what
-``--workload`` says, with so many tasks at once.  The bounds: the median put takes at most twice as long, and no member more than 50 MB more.
-Exit code 1 where they do not hold.
+Three durable members run on loopback, and one client continuously puts 100-byte values. Each round has a quiet phase
+and a busy phase. In the busy phase, a second client runs ``--workload`` with ``--tasks`` concurrent tasks.
+
+The exit code is 1 if the first client's median put takes more than twice as long in the busy phases, or if a member's
+memory grows by more than 50 MB.
 """
 
 from __future__ import annotations

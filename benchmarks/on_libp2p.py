@@ -1,7 +1,9 @@
-"""What a py-libp2p host costs: ``python -m benchmarks.on_libp2p``. It needs ``tauraft[libp2p]``.
+"""Measures the overhead of a py-libp2p host: ``python -m benchmarks.on_libp2p``. It needs ``tauraft[libp2p]``.
 
-For each kind of connection, three members run in three processes on loopback. The leader writes 100-byte values, first
-one at a time and then 64 at once. The processor time is that of all three processes, and the memory that of the leader.
+The benchmark compares the default transport with the options ``libp2p=`` and ``host=``. For each of them, three members
+run in three processes on loopback. The leader writes 100-byte values, first one at a time and then 64 at once.
+
+Processor time is the total of all three processes. Memory is measured in the leader's process.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ IDLE_S = 10.0
 
 
 async def member(kind: str, data_dir: str) -> None:
-    """Run a member, and answer each line of the input, which names a load, with whether this member leads."""
+    """Run a member. For each line of input, run the load that it describes, and print whether this member leads."""
     options: dict[str, Any] = {"data_dir": data_dir, "expect": 3, "discovery": ["local"]}
     async with AsyncExitStack() as stack:
         if kind == "libp2p":

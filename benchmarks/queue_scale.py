@@ -1,8 +1,15 @@
-"""What a queue costs at a million items: ``python -m benchmarks.queue_scale [--items 1000000]``.
+"""Checks that queue operations stay fast when the queue is very long.
 
-One state machine, driven by hand: no log, no network, so what is measured is the work each replica does for a command.
-Prints one JSON object: microseconds for a put, a claim with its ack and the same within groups, at 1,000 items and at ITEMS,
-their ratio, and resident bytes an item.  Exits 1 when an operation takes more than twice as long with ITEMS items.
+    python -m benchmarks.queue_scale [--items 1000000]
+
+The benchmark calls one state machine directly, without a log or a network. It therefore measures only the work that
+each replica does to apply a command.
+
+It times four operations: a put, a claim with its ack, a claim from a given group, and reading the statistics. Each is
+timed with 1,000 items in the queue and with ITEMS items. The output is a JSON object with the times in microseconds,
+their ratios, and the resident bytes per item.
+
+The exit code is 1 if an operation takes more than twice as long with ITEMS items.
 """
 
 from __future__ import annotations
@@ -30,12 +37,12 @@ ROUNDS = {
     "put": 400,
     "claim_and_ack": 400,
     "stats": 400,
-}  # 80: the groups of a thousand have 100
+}  # a queue of 1,000 items has only 100 items in groups, so group claims get fewer rounds
 BODY = b"x" * 100
 
 
 class Measured:
-    """A queue with ``count`` items in it, a tenth of them in groups, in five priorities."""
+    """A queue of ``count`` items with five different priorities. A tenth of the items belong to groups."""
 
     def __init__(self, count: int) -> None:
         self.replica = Harness(Queues)
@@ -45,7 +52,8 @@ class Measured:
         for start in range(0, count, BATCH):
             parts = tuple(self._encoded(number) for number in range(start, min(start + BATCH, count)))
             self._run(Transaction(parts))
-            self.replica.machine.tables.digest()  # a node does this when idle, and lets go of the rows it noted for it
+            # A node updates the digest when it is idle, which frees the changed rows that were kept for that purpose.
+            self.replica.machine.tables.digest()
         gc.collect()
         self.bytes_per_item = (psutil.Process().memory_info().rss - before) / count
 
@@ -58,7 +66,7 @@ class Measured:
         self._used = 0
 
     def _run(self, command: Any) -> Any:
-        # The harness acknowledges nothing, so its answers pile up; a new session begins with none.
+        # The harness never acknowledges answers, so they pile up in the session. Switch to a new session regularly.
         self._used += 1
         if self._used > 500 and not isinstance(command, Ack):
             self._open()
@@ -81,7 +89,7 @@ class Measured:
 
 
 def microseconds(operation: Callable[[int], None], rounds: int) -> float:
-    """The median of single calls: what others do to this machine meanwhile is no matter."""
+    """Return the median duration of one call. Unlike the mean, the median is barely affected by other processes."""
     taken = []
     for number in range(rounds):
         started = time.perf_counter_ns()

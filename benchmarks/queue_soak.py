@@ -1,10 +1,15 @@
-"""Consumers killed at random lose nothing: ``python -m benchmarks.queue_soak [--items 100000] [--consumers 16]``.
+"""Checks that a queue loses no items while its consumers are killed at random.
 
-One node in this process; each consumer is a process of its own that claims items and ends each in one transaction with a mark
-of it in the key-value store, which is refused if the mark is there.  One item in a hundred is unreadable, and is buried; now and then a
-consumer gives one back, or lets its claim run out.  Meanwhile consumers are killed with SIGKILL, one after another, and started again.
+    python -m benchmarks.queue_soak [--items 100000] [--consumers 16] [--kill-every 1]
 
-At the end every item must have ended once: marked or dead, not both, none left.  Prints one JSON object; exits 1 otherwise.
+One node runs in this process, and each consumer is a separate process. A consumer acknowledges an item and writes a
+marker key for it in one transaction. That transaction fails if the marker already exists.
+
+One item in a hundred is unreadable, and the consumers dead-letter it. Occasionally a consumer also returns an item with
+``nack``, or lets its claim expire. Meanwhile, the benchmark repeatedly kills a consumer with SIGKILL and replaces it.
+
+At the end, every item must have a marker or be dead-lettered, but not both. The benchmark prints a JSON object, and
+exits with 1 if that check fails.
 """
 
 from __future__ import annotations
@@ -44,7 +49,7 @@ def end(client: tauraft.Client, job: tauraft.Claim, chance: float) -> None:
     elif chance < 0.01:
         job.nack(delay=chance * 10)
     elif chance < 0.015:
-        pass  # forgotten: its visibility runs out
+        pass  # abandon the item, so that its visibility timeout expires
     else:
         client.transaction(Ack(job.token), PutIf(f"done/{job.id}", b"", if_absent=True))
 

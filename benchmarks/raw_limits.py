@@ -1,4 +1,4 @@
-"""What this machine gives without tauraft: a small durable append, and round trips in each way that two processes can talk."""
+"""Measures this machine's baselines: a small durable write, round trips between processes, and Python's speed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from benchmarks import round_trips
 
 
 def fdatasync_us(count: int = 1_000) -> float:
-    """Median of a 200-byte write and its fdatasync, in a file filled with zeros beforehand, as the log's segments are."""
+    """Return the median time to write and sync 200 bytes. The file is prefilled with zeros, like a log segment."""
     with tempfile.TemporaryFile() as file:
         descriptor = file.fileno()
         os.pwrite(descriptor, bytes(count * 256), 0)
@@ -32,7 +32,7 @@ def fdatasync_us(count: int = 1_000) -> float:
 
 
 def round_trip_us(kind: str, count: int = 2_000) -> float:
-    """Median round trip of 200 bytes: ``tcp``, ``libp2p`` (the bare library), ``carrier`` (our channel), ``unix``."""
+    """Return the median round trip time of 200 bytes. ``benchmarks.round_trips`` describes the values of ``kind``."""
     with tempfile.TemporaryDirectory() as directory:
         command = [sys.executable, str(Path(round_trips.__file__)), "serve", kind, os.path.join(directory, "socket")]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
@@ -46,12 +46,15 @@ def round_trip_us(kind: str, count: int = 2_000) -> float:
 
 
 def python_us(turns: int = 1_000) -> float:
-    """Median CPU time of a fixed piece of Python: machines differ, and so do builds of the interpreter."""
+    """Return the median processor time of a fixed piece of Python code, to compare machines and interpreter builds."""
     return statistics.median(_work_us() for _ in range(turns))
 
 
 def cold_factor(pause_s: float = 0.1, turns: int = 30) -> float:
-    """How much longer it takes after a pause of an idle node: caches, and what a hypervisor gave to others."""
+    """Return how many times slower the same code runs right after a sleep, as it does in an idle node.
+
+    After a sleep, the processor's caches are cold, and a hypervisor may have given the core to another guest.
+    """
     cold = []
     for _ in range(turns):
         time.sleep(pause_s)

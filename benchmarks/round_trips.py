@@ -1,9 +1,13 @@
-"""Round trips of 200 bytes: plain trio TCP, a stream of the bare library, our channel on the carrier, a Unix socket.
+"""Measures the round trip time of 200 bytes between two processes, over four kinds of connection.
 
-    python benchmarks/round_trips.py [round trips a run]
+    python benchmarks/round_trips.py [ROUND_TRIPS_PER_RUN]
 
-Both ends in processes of their own, three interleaved runs, medians. What to look at is the ratio to plain TCP: the carrier
-should be near 1.4, the library 6 to 7, the Unix socket below 1.
+- ``tcp`` is a plain trio TCP stream, and the baseline.
+- ``libp2p`` is a py-libp2p stream. It should take 6 to 7 times as long as ``tcp``.
+- ``carrier`` is a channel of tauraft's own transport. It should take about 1.4 times as long as ``tcp``.
+- ``unix`` is tauraft's local Unix socket. It should be faster than ``tcp``.
+
+The kinds take turns for three runs, and the benchmark prints the medians.
 """
 
 from __future__ import annotations
@@ -40,7 +44,7 @@ RUNS = 3
 
 
 class Sink:
-    """Answers at once in the echoing process; in the asking one, wakes whoever waits."""
+    """Receives frames. In the server it echoes them, and in the client it wakes the task that waits for the echo."""
 
     def __init__(self, echoes: bool) -> None:
         self.channel: Channel
@@ -72,14 +76,14 @@ def node(name: str) -> Libp2pTransport:
 
 
 def bare_host(name: str) -> Any:
-    """The library as it is: TCP, Noise, Yamux."""
+    """Return a plain py-libp2p host, which uses TCP, Noise and Yamux."""
     keys = create_new_key_pair(sha256(name.encode()).digest())
     noise = NoiseTransport(keys, noise_privkey=x25519_key_pair().private_key)
     return new_host(key_pair=keys, sec_opt={TProtocol(NOISE_PROTOCOL): noise})
 
 
 async def serve(kind: str, where: str) -> None:
-    """The echoing process: prints where it is, and runs until its input ends."""
+    """Run the echo server. Print its address, and serve until standard input is closed."""
     if kind == "tcp":
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
 
@@ -133,7 +137,7 @@ async def until_input_ends(nursery: trio.Nursery) -> None:
 
 @asynccontextmanager
 async def asking(kind: str, where: str) -> AsyncIterator[Callable[[], Awaitable[None]]]:
-    """One round trip, as a function."""
+    """Connect to the echo server, and yield a function that makes one round trip."""
     if kind == "tcp":
         stream = await trio.open_tcp_stream("127.0.0.1", int(where))
 
@@ -182,7 +186,7 @@ async def asking(kind: str, where: str) -> AsyncIterator[Callable[[], Awaitable[
 
 
 async def measure(kind: str, where: str, count: int) -> tuple[float, float]:
-    """Median and 99th percentile in microseconds."""
+    """Return the median and the 99th percentile of the round trip time, in microseconds."""
     times = []
     async with asking(kind, where) as round_trip:
         for _ in range(200):

@@ -1,10 +1,12 @@
-"""``make bench``: what three durable members on loopback give, beside the raw limits of this machine in the same run.
+"""Runs ``make bench``, which compares three durable members on loopback with this machine's raw disk and network.
 
     python -m benchmarks.run [--seconds 2] [--rounds 3] [--idle 60] [--failovers 20] [--json FILE]
 
-Machines are noisy: raw limits and measurements alternate, medians over the rounds are quoted, and what counts is the ratio.
-Each line with a bound says whether it is kept; the exit code does not depend on it, because a busy machine proves nothing.
-The raw disk is where TMPDIR is; put it on the disk that the data will be on.
+Machines are noisy, so the baselines and the cluster are measured alternately, and each figure is a median over the
+rounds. The ratios between them are more reliable than the absolute figures.
+
+The output shows whether each target is met. A missed target does not change the exit code, because the cause may be
+other load on the machine.
 """
 
 from __future__ import annotations
@@ -28,12 +30,12 @@ from benchmarks.bench_cluster import BenchCluster, bench_cluster
 from benchmarks.raw_limits import cold_factor, fdatasync_us, python_us, round_trip_us
 
 IDLE_S = 60.0
-SETTLE_S = 10.0  # what forming a cluster leaves to do
+SETTLE_S = 10.0  # lets the background work that follows cluster formation finish
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One figure. ``bound``: what it is to be, and ``is_kept`` whether it is."""
+    """One row of the report. ``bound`` is the target for the value, and ``is_kept`` says whether the target is met."""
 
     name: str
     value: float
@@ -43,7 +45,7 @@ class Line:
 
 
 class Samples:
-    """Figures by name, over the rounds."""
+    """Collects each named figure over the rounds. Indexing by a name returns the median."""
 
     def __init__(self) -> None:
         self._values: defaultdict[str, list[float]] = defaultdict(list)
@@ -85,7 +87,7 @@ def measure_speed(cluster: BenchCluster, seconds: float, samples: Samples) -> No
 
 
 def measure_idle(cluster: BenchCluster, seconds: float) -> tuple[float, float]:
-    """(mean CPU share of a member, largest resident memory in MB). The members are connected, and nobody asks for anything."""
+    """Leave the cluster idle. Return the members' mean processor share, and their largest resident memory in MB."""
     before = [member.ask(ask="state") for member in cluster.members]
     began = time.monotonic()
     time.sleep(seconds)
@@ -129,7 +131,7 @@ def speed_lines(samples: Samples) -> list[Line]:
 
 
 def run_apart(module: str, *arguments: str) -> dict[str, Any]:
-    """A benchmark that is a program of its own and says what it found in JSON."""
+    """Run a benchmark module in its own process, and return the JSON object that it prints."""
     done = subprocess.run([sys.executable, "-m", module, *arguments], check=True, stdout=subprocess.PIPE, text=True)
     found: dict[str, Any] = json.loads(done.stdout)
     return found
@@ -144,6 +146,13 @@ def run_apart(module: str, *arguments: str) -> dict[str, Any]:
     "--json", "path", type=click.Path(dir_okay=False), default="benchmarks/results/bench.json", show_default=True
 )
 def main(seconds: float, rounds: int, idle: float, failovers: int, path: str) -> None:
+    """Compare three durable members on loopback with this machine's raw disk and network.
+
+    Each of the --rounds runs every workload for --seconds. Pass --idle 0 to skip the idle measurement, and --failovers
+    0 to skip killing leaders. A missed target is reported, but does not change the exit code.
+
+    All data is written under TMPDIR, so set TMPDIR to a directory on the disk that you want to measure.
+    """
     console = Console()
     samples = Samples()
     lines: list[Line] = []

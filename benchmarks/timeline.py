@@ -1,8 +1,13 @@
-"""Where the time of one call goes: ``python -m benchmarks.timeline [--calls 300]``.
+"""Shows where the time of a single call is spent.
 
-Three members and a client in processes of their own; the client makes one call at a time. Each process notes when certain functions begin or end.
-Printed is, for a put, a get and a `with` block, when each of them was first reached: the median, in microseconds after the call began. A
-hand-over lasts from one holder's release until the next of 16 clients has the lock.
+    python -m benchmarks.timeline [--calls 300]
+
+Three members and a client run in separate processes, and the client makes one call at a time. Each process records when
+it enters or leaves selected functions. For each of these points, the benchmark prints the median time at which a call
+first reaches it, in microseconds from the start of the call.
+
+The benchmark measures ``--calls`` calls of each kind: a put, a get, a ``with lock`` block, and a lock handover. A
+handover lasts from one holder's release until the next of 16 competing clients has the lock.
 """
 
 from __future__ import annotations
@@ -25,7 +30,7 @@ from typing import Any, Final
 
 from benchmarks.bench_cluster import bench_cluster
 
-# What is noted: the function, and what its beginning and its end mean.
+# The functions to trace: the module, the function, the label for entering it, and the label for leaving it (if any).
 POINTS: Final = (
     ("tauraft.client.session", "Session.submit", "the engine takes the command", ""),
     ("tauraft.client.session", "Session.ask", "the engine takes the query", ""),
@@ -44,7 +49,7 @@ marks: list[tuple[int, str]] = []
 
 
 def note() -> None:
-    """Note the points in this process."""
+    """Patch the functions in ``POINTS``, so that this process appends a timestamp to ``marks`` at each point."""
     for module, path, begins, ends in POINTS:
         *owners, name = path.split(".")
         owner = functools.reduce(getattr, owners, importlib.import_module(module))
@@ -52,7 +57,7 @@ def note() -> None:
 
 
 def note_until_exit(directory: str) -> None:
-    """And write them to a file there when this process ends."""
+    """Start tracing, and write the timestamps to a file in ``directory`` when this process exits."""
     note()
     atexit.register(lambda: Path(directory, f"marks-{os.getpid()}").write_text(json.dumps(marks)))
 
@@ -69,7 +74,7 @@ def _noting(function: Callable[..., Any], begins: str, ends: str) -> Callable[..
 
 
 def _points(calls: list[tuple[int, int]], processes: dict[str, list[tuple[int, str]]]) -> dict[str, float]:
-    """For each point the median time at which it was first reached, in microseconds; only those that most calls reach."""
+    """Return the median microseconds until a call first reaches each point. Omit points that most calls never reach."""
     found = defaultdict[str, list[int]](list)
     for process, noted in processes.items():
         position = 0

@@ -1,15 +1,20 @@
-"""Two holders never, with real processes: workers write under a lock, and are stopped past their session's ttl, cut off, or killed.
+"""Checks with real processes that fencing rejects the writes of a lock holder that has been replaced.
 
     python -m benchmarks.two_holders [--rounds 200] [--workers 4]
 
-One node, and workers that are its clients.  Each takes the lock, and writes with its token, again and again, to a resource
-in this process, which looks at the tokens; a worker never looks whether it still holds the lock.  In each round the present
-holder is stopped (SIGSTOP) until another one writes, and writes the moment it goes on; or it is cut off from the node, not from
-the resource, and writes on until it is refused; or it is killed with -9.
+The workers are clients of one node. Each worker acquires the lock, and repeatedly writes with its fencing token to a
+resource in this process. The resource checks the tokens. A worker never checks whether it still holds the lock.
 
-To be cut off, each worker has a network namespace of its own, which needs root and ``ip``; without them nobody is cut off.
+Each round does one of three things to the current holder:
 
-Prints one JSON object; exits with 1 if a stale write was taken, or if none was ever tried.
+- It pauses the holder with SIGSTOP until another worker writes. The old holder writes again as soon as it resumes.
+- It partitions the holder from the node, but not from the resource. The holder keeps writing until it is rejected.
+- It kills the holder with SIGKILL.
+
+Partitions need root and the ``ip`` command, because each worker runs in its own network namespace. Without them, the
+benchmark only pauses and kills.
+
+The benchmark prints a JSON object. It exits with 1 if a stale write was accepted, or if no stale write was attempted.
 """
 
 from __future__ import annotations
@@ -42,7 +47,7 @@ KEY = bytes(range(32))
 
 
 def work(resource: str, addresses: list[str]) -> None:
-    """One worker, until it is killed."""
+    """Run a worker, which acquires the lock and writes to the resource until it is killed."""
     with tauraft.Client(NAMESPACE, addresses, session_ttl=SESSION_TTL_S, encryption_key=KEY) as client:
         while True:
             hold = client.lock("resource").acquire()
@@ -61,7 +66,7 @@ def work(resource: str, addresses: list[str]) -> None:
 
 
 class Network:
-    """A network namespace for each worker, and a bridge that the node listens on. All named after this process."""
+    """A network namespace for each worker, and a bridge that the node listens on. Their names include our pid."""
 
     def __init__(self, workers: int) -> None:
         self.workers = workers
@@ -105,13 +110,13 @@ class Network:
 
 
 class Resource:
-    """Takes writes on a Unix socket. ``writes`` is told of each: (pid, token, whether it was taken)."""
+    """Receives writes on a Unix socket, and puts (pid, token, whether it was accepted) in ``writes`` for each."""
 
     def __init__(self, path: str) -> None:
         self.guard = FencedResource()
         self.taken: list[int] = []
         self.refused = 0
-        self.goes_on: int | None = None  # the worker that is to write until it is refused
+        self.goes_on: int | None = None  # the pid of the worker that must keep writing until it is rejected
         self.writes: queue.Queue[tuple[int, int, bool]] = queue.Queue()
         self._lock = threading.Lock()
         self._server = socket.socket(socket.AF_UNIX)
@@ -125,7 +130,7 @@ class Resource:
             threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
 
     def _serve(self, connection: socket.socket) -> None:
-        with connection, contextlib.suppress(ConnectionError):  # it was killed
+        with connection, contextlib.suppress(ConnectionError):  # the worker was killed
             for line in connection.makefile("r"):
                 pid, token = map(int, line.split())
                 with self._lock:
@@ -155,12 +160,12 @@ def main() -> int:
         os.environ["TAURAFT_STATE_DIR"] = directory
         path = str(Path(directory) / "resource")
         resource = Resource(path)
-        workers: dict[int, tuple[int, subprocess.Popen[bytes]]] = {}  # by their pid, as they tell it: place and process
+        workers: dict[int, tuple[int, subprocess.Popen[bytes]]] = {}  # maps a pid to the worker's slot and process
 
         def start(place: int) -> None:
             command = [sys.executable, "-m", "benchmarks.two_holders", "--work", path, *addresses]
             process = subprocess.Popen(network.inside(place, command), stderr=subprocess.DEVNULL)
-            workers[process.pid] = (place, process)  # `ip netns exec` becomes the command
+            workers[process.pid] = (place, process)  # `ip netns exec` execs the worker, so the pid stays the same
 
         def end(pid: int) -> int:
             place, process = workers.pop(pid)
@@ -169,7 +174,7 @@ def main() -> int:
             return place
 
         def next_write(of: int | None = None, not_of: int | None = None, within: float = 30.0) -> tuple[int, bool]:
-            """(pid, whether it was taken) of the next write of that worker, or of another one."""
+            """Wait for the next write by worker ``of``, or by any but ``not_of``. Return (pid, is accepted)."""
             give_up = time.monotonic() + within
             while True:
                 pid, _, is_taken = resource.writes.get(timeout=max(0.01, give_up - time.monotonic()))
@@ -177,7 +182,10 @@ def main() -> int:
                     return pid, is_taken
 
         def was_refused(pid: int, refused_before: int) -> bool:
-            """It writes and is refused, or learns at its next call that its session is lost, and ends."""
+            """Wait until a write is rejected or the worker exits, and return whether a write was rejected.
+
+            The worker exits if its next call to the cluster finds that its session is lost.
+            """
             give_up = time.monotonic() + 30
             while resource.refused == refused_before and time.monotonic() < give_up:
                 if workers[pid][1].poll() is not None:

@@ -1,10 +1,12 @@
-"""A process of the benchmark: a member with a data directory of its own, or a remote client. Obeys lines of JSON.
+"""A benchmark process that runs a member or a remote client, and is controlled through lines of JSON.
 
     python -m benchmarks.worker member DIRECTORY [--blocking]
     python -m benchmarks.worker client ADDRESS...
 
-It says ``{"event": "ready", ...}``, then answers each line ``{"run": workload, "tasks": n, "seconds": s}`` or
-``{"ask": "state"}`` with one line, until its input ends. ``--blocking``: it is written with ``Cluster``, and runs ``puts`` of one task.
+The process first prints ``{"event": "ready", ...}``. It then prints one line in reply to each request, until its input
+is closed. A request is ``{"run": workload, "tasks": n, "seconds": s}`` or ``{"ask": "state"}``.
+
+With ``--blocking``, the member uses the blocking ``Cluster`` class, and every workload is sequential puts.
 """
 
 from __future__ import annotations
@@ -82,7 +84,7 @@ def main() -> None:
 
 
 def _profile_engine() -> None:
-    """cProfile over the engine's thread; the table goes to standard error when it stops."""
+    """Profile the engine's thread with cProfile, and print the result to standard error when the engine stops."""
     import cProfile
     import pstats
 
@@ -91,7 +93,7 @@ def _profile_engine() -> None:
     plain = trio.run
 
     def profiled(*arguments: Any, **options: Any) -> Any:
-        profile = cProfile.Profile(time.thread_time)  # waiting costs nothing
+        profile = cProfile.Profile(time.thread_time)  # processor time, so that waiting is not counted
         try:
             return profile.runcall(plain, *arguments, **options)
         finally:

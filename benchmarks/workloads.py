@@ -1,4 +1,4 @@
-"""What the benchmark has its processes do: puts, gets and locks, by a number of tasks at once, for some seconds."""
+"""The workloads of ``benchmarks.worker``. Each repeats an operation for some seconds, usually in concurrent tasks."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ Step = Callable[[int, int], Awaitable[object]]
 
 
 async def puts(cluster: AsyncPrimitives, tasks: int, seconds: float) -> dict[str, Any]:
-    """Each task awaits one put of 100 bytes after the other; keys are distinct."""
+    """Put 100-byte values. Each task has its own keys, and one put in flight at a time."""
     return await _drive(tasks, seconds, lambda task, turn: cluster.kv.put(f"bench/{task}/{turn % 1_000}", VALUE))
 
 
 def puts_blocking(cluster: Cluster, seconds: float) -> dict[str, Any]:
-    """One thread, one put after the other."""
+    """Put 100-byte values one at a time, through the blocking API."""
     times = []
     end = time.perf_counter() + seconds
     while time.perf_counter() < end:
@@ -35,13 +35,13 @@ def puts_blocking(cluster: Cluster, seconds: float) -> dict[str, Any]:
 
 
 async def large_puts(cluster: AsyncPrimitives, tasks: int, seconds: float) -> dict[str, Any]:
-    """Of 1 MiB that does not compress."""
+    """Put incompressible values of 1 MiB."""
     value = os.urandom(1 << 20)
     return await _drive(tasks, seconds, lambda task, turn: cluster.kv.put(f"bench/large/{task}", value, timeout=60))
 
 
 async def waits(cluster: AsyncPrimitives, tasks: int, seconds: float) -> dict[str, Any]:
-    """Each task waits for a lock that is held, gives up after a second, and waits again."""
+    """Let each task repeatedly wait for a held lock, and time out after a second."""
 
     async def wait(task: int, turn: int) -> None:
         with contextlib.suppress(WaitTimeout):
@@ -52,13 +52,13 @@ async def waits(cluster: AsyncPrimitives, tasks: int, seconds: float) -> dict[st
 
 
 async def gets(cluster: AsyncPrimitives, tasks: int, seconds: float) -> dict[str, Any]:
-    """Linearizable."""
+    """Read one key with linearizable gets."""
     await cluster.kv.put("bench/read", VALUE)
     return await _drive(tasks, seconds, lambda task, turn: cluster.kv.get("bench/read"))
 
 
 async def lock_pairs(cluster: AsyncPrimitives, tasks: int, seconds: float) -> dict[str, Any]:
-    """Acquire and release of a free lock; each task has its own."""
+    """Acquire and release uncontended locks, one for each task."""
 
     async def pair(task: int, turn: int) -> None:
         async with cluster.lock(f"bench/{task}"):
@@ -68,7 +68,7 @@ async def lock_pairs(cluster: AsyncPrimitives, tasks: int, seconds: float) -> di
 
 
 async def contend(cluster: AsyncPrimitives, tasks: int, seconds: float) -> dict[str, Any]:
-    """All tasks want one lock: what is counted is hand-overs."""
+    """Let all tasks compete for one lock, so that each completed operation is a handover."""
 
     async def turn(task: int, turn: int) -> None:
         async with cluster.lock("bench/contended"):
@@ -100,7 +100,7 @@ async def _drive(tasks: int, seconds: float, step: Step) -> dict[str, Any]:
             times.append(time.perf_counter_ns() - began)
             turn += 1
 
-    # A quarter of the time to warm up, uncounted.
+    # The first pass is a warm-up that lasts a quarter as long. Its results are discarded.
     for share in (0.25, 1.0):
         times.clear()
         began, cpu_began = time.perf_counter(), time.process_time()

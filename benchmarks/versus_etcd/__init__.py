@@ -5,6 +5,10 @@
     python -m benchmarks.versus_etcd large
     python -m benchmarks.versus_etcd http
 
-``servers`` has what the workloads need of a system, and ``of_tauraft`` and ``of_etcd`` provide it. ``small``, ``large``
-and ``over_http`` are the workloads. All traffic stays on the loopback interface, and all data is in a temporary directory.
+``small`` measures throughput, startup, failover and memory with few keys. ``large`` measures memory, restarts and a new
+member's catch-up with many keys. ``http`` measures puts over HTTP. All traffic stays on the loopback interface, and all
+data is in a temporary directory.
+
+The workloads are in the modules ``small``, ``large`` and ``over_http``. They use the interface in ``servers``, which
+``of_tauraft`` and ``of_etcd`` implement.
 """

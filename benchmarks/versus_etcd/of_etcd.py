@@ -22,7 +22,8 @@ from benchmarks.versus_etcd.servers import (
     Servers,
 )
 
-# By default, gRPC waits a second or more before it dials a port again that has refused it.
+# By default, gRPC waits a second or more before it redials a port that refused a connection. A subchannel pool for each
+# client keeps a new client from inheriting that backoff.
 _OPTIONS = {"grpc.use_local_subchannel_pool": 1, "grpc.enable_http_proxy": 0}
 
 
@@ -80,7 +81,7 @@ def _client(port: int, timeout_s: float) -> aetcd.Client:
 
 
 class EtcdServersWithSnapshot(EtcdServers):
-    """By default etcd takes a snapshot every 100,000 entries, so it restarts from the log of the whole benchmark."""
+    """etcd with frequent snapshots. With the default of one per 100,000 entries, a restart replays the whole log."""
 
     name = "etcd with a snapshot"
 

@@ -16,7 +16,7 @@ from benchmarks.versus_etcd.servers import FOUNDERS, VALUE, Connection, Servers,
 KEYS: Final = 1_000
 IN_FLIGHT: Final = 64
 CONTENDERS: Final = 16
-WARM_UP: Final = 0.2  # the share of each measurement that is run beforehand and not counted
+WARM_UP: Final = 0.2  # the length of the uncounted warm-up, as a fraction of each measurement
 
 
 async def measure_small(servers: Servers, seconds: float, puts: int) -> dict[str, float]:
@@ -62,7 +62,7 @@ async def _start(servers: Servers) -> float:
     acknowledged: list[float] = []
     began = time.monotonic()
     servers.start(*FOUNDERS)
-    for node in FOUNDERS:  # A client that is refused backs off, and that delay would be counted as the servers'.
+    for node in FOUNDERS:  # a refused client backs off, which would be counted as the servers' startup time
         await servers.until(partial(servers.is_listening, node))
     await servers.until(write)
     return acknowledged[0] - began
@@ -94,7 +94,7 @@ async def _throughput(connection: Connection, seconds: float) -> dict[str, float
 
 
 async def _handovers(servers: Servers, leader: int, seconds: float) -> float:
-    """Return how often per second a contended lock passes to another client than its last holder."""
+    """Return how many times per second a contended lock passes from one client to a different one."""
     holders: list[tuple[float, Connection]] = []
 
     async def hold(connection: Connection) -> None:
