@@ -1,7 +1,7 @@
-"""Packs the released code that ``tauraft migrate`` runs: python -m tools.first_release
+"""Builds the archive of the first release's code, which ``tauraft migrate`` runs: ``python -m tools.first_release``.
 
-The sources are taken out of git as they are: all modules that the public names of ``tauraft``, the bundled plugins and the log need.
-tests/node/test_first_release.py compares the archive with git.
+The sources are copied unchanged from git. The archive has every module that is needed by the public names of
+``tauraft``, by the bundled plugins or by the log. tests/released/test_archive.py compares the archive with git.
 """
 
 from __future__ import annotations

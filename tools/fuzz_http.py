@@ -25,7 +25,8 @@ CHECKS: Final = (
     "not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,"
     "response_schema_conformance,ignored_auth,unsupported_method"
 )
-# Random names rarely meet, so most requests get one of these, and reach the routes' successful paths too.
+# Random names rarely match anything that exists. These hooks give many requests a known name, namespace or session, so
+# that the routes' success paths are tested too. They also shorten waits.
 HOOKS: Final = """
 import os, zlib
 import schemathesis

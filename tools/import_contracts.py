@@ -1,13 +1,14 @@
-"""The two kinds of import contract that pyproject.toml states, for import-linter.
+"""Defines two types of contract for import-linter, which pyproject.toml uses.
 
-``only``:  what ``sources`` import directly is ``allowed``, or the standard library; anything else breaks the contract.
-           A new module is covered without being listed.
-``never``: no chain of imports, however long, leads from ``sources`` to ``forbidden``.
+- ``only``: the ``sources`` may directly import only the ``allowed`` modules and the standard library. Any other import
+  breaks the contract, so a new module is forbidden without being listed.
+- ``never``: no chain of imports, however long, may lead from ``sources`` to ``forbidden``.
 
-A pattern means a module with all that is under it; with a ``$`` at its end, that module alone.
+Modules are given as patterns, such as ``tauraft_primitives.*.messages``, where ``*`` matches one name. A pattern
+matches a module and all its submodules. If the pattern ends with ``$``, it matches only that module.
 
-Import-linter's own ``forbidden`` contract wants every forbidden module named and existing; these take patterns
-(``tauraft_primitives.*.messages``; ``*`` is one name), and are content when nothing matches yet, so that a contract may be stated before the package it protects is built.
+Import-linter's own ``forbidden`` contract requires every forbidden module to be named and to exist. These contracts
+accept a pattern that matches nothing, so a contract can be written before the package that it protects.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from importlinter import Contract, ContractCheck, fields, output
 
 
 def _matcher(patterns: set[str]) -> re.Pattern[str]:
-    """Matches a module that one of ``patterns`` names, or that lies under it."""
+    """Compile ``patterns`` into one regular expression that matches the names of the modules that they cover."""
     named = (
         re.escape(pattern.removesuffix("$")).replace(r"\*", r"[^.]+") + ("" if pattern.endswith("$") else r"(?:\..+)?")
         for pattern in sorted(patterns)
@@ -30,7 +31,7 @@ def _matcher(patterns: set[str]) -> re.Pattern[str]:
 
 
 class OnlyContract(Contract):
-    """Of all modules, ``sources`` import directly those ``allowed``; the standard library is free."""
+    """The ``sources`` may directly import only the ``allowed`` modules and the standard library."""
 
     type_name = "only"
     sources: Any = fields.SetField(subfield=fields.StringField())
@@ -63,7 +64,7 @@ class NeverContract(Contract):
         source, forbidden = _matcher(self.sources), _matcher(self.forbidden)
         chains: list[Any] = []
         for importer in sorted(filter(source.fullmatch, graph.modules)):
-            # Only what it reaches at all is worth the search for the way there.
+            # Searching for a chain is slow, so first find out which forbidden modules are reachable at all.
             reached = sorted(filter(forbidden.fullmatch, graph.find_upstream_modules(importer)))
             chains += [graph.find_shortest_chain(importer, module) for module in reached[:1]]
         return ContractCheck(kept=not chains, metadata={"chains": chains})

@@ -1,14 +1,14 @@
 #!/bin/sh
-# What the system must bring before `python -m venv` and pip can do the rest: a Python 3.11 to 3.13 that works and has
-# venv, a C compiler, and the headers of Python and GMP (the tests use py-libp2p, which needs fastecdsa built from source).
+# Checks the system requirements of a development environment: Python 3.11 to 3.13 with venv, a C compiler, and the
+# headers of Python and GMP. The tests use py-libp2p, whose dependency fastecdsa is built from source.
 #
-# Prints on stdout the Python to use, and nothing else. What is missing is installed by root on Debian and its kin;
-# anyone else is told in one sentence what is missing and the command that installs it, exit code 1.
+# On success, the script prints only the path of the Python to use on stdout. When run as root on a system with apt-get,
+# it installs missing packages. Otherwise it prints what is missing and how to install it, and exits with 1.
 set -eu
 
 say() { printf '%s\n' "$*" >&2; }
 
-# A name in PATH proves nothing: pyenv puts one there for every version it has, chosen or not.
+# Run the interpreter to check it. Being on the PATH is not enough, because pyenv has shims for inactive versions too.
 version_of() { "$1" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null || true; }
 has_venv() { "$1" -c 'import ensurepip, venv' >/dev/null 2>&1; }
 
@@ -21,16 +21,16 @@ compiler() {
     done
 }
 
-# Does it compile? Asked of the compiler itself, because headers have no one place.
+# Check for a header by compiling a file that includes it, because headers have no standard location.
 compiles() { # compiler, include directory, header
     printf '#include <stddef.h>\n#include <stdio.h>\n#include <%s>\nint main(void) { return 0; }\n' "$3" |
         "$1" ${CPPFLAGS:-} ${CFLAGS:-} -I"$2" -fsyntax-only -x c - >/dev/null 2>&1
 }
 
-# Says in $python, $version, $missing (words) and $packages (Debian's names) how things stand.
+# Inspect the system, and set $python, $version, $missing (a description) and $packages (Debian package names).
 look() {
     python='' version='' missing='' packages=''
-    # A complete one is better than a newer one that lacks its venv.
+    # Prefer an older Python that has venv to a newer one that lacks it.
     for complete in yes no; do
         for name in ${PYTHON:-python3.13 python3.12 python3.11 python3}; do
             found=$(version_of "$name")
@@ -48,7 +48,7 @@ look() {
     fi
     cc=$(compiler)
     if [ -z "$cc" ] || ! compiles "$cc" . stdlib.h; then
-        # Headers cannot be looked for without a compiler; asking for those too does no harm.
+        # The headers cannot be checked without a compiler. Installing them as well does no harm.
         missing="${missing:+$missing, }a C compiler, the headers of Python and GMP"
         packages="${packages:+$packages }gcc libc6-dev libgmp-dev ${version:+python$version-dev}"
         return
@@ -69,7 +69,7 @@ look() {
 look
 if [ -n "$missing" ] && command -v apt-get >/dev/null 2>&1 && [ "$(id -u)" = 0 ]; then
     say "Installing $missing: apt-get install $packages"
-    # A package list may be old, or absent as on a new machine; the words are apt's own if it fails.
+    # Update the package lists, which may be stale or absent. If apt fails, it prints its own error.
     { apt-get -qq update && DEBIAN_FRONTEND=noninteractive apt-get -qq -y install --no-install-recommends $packages; } >&2 || true
     look
 fi

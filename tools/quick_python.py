@@ -1,11 +1,16 @@
-"""Starts Python processes for tests by forking one that has imported tauraft already: each saves half a second to a second of a processor.
+"""Starts Python processes for tests quickly, by forking a process that has already imported tauraft.
 
-``QuickPython`` is a ``subprocess.Popen``, and ``run`` is ``subprocess.run``, for commands that begin with ``sys.executable``. Such a process is
-a true child of the test's: it has a pid of its own, is waited for, stopped and killed as any other. Where that is not possible (not on Linux, or
-with options of the interpreter), an ordinary process is started. Where ``PYTHONPATH`` names another tree of tauraft, that one is imported.
+Each start saves 0.5 to 1 second of processor time. For commands that begin with ``sys.executable``, ``QuickPython``
+replaces ``subprocess.Popen``, and ``run`` replaces ``subprocess.run``. The new process is a real child of the test
+process, so it can be waited for, stopped and killed as usual. If ``PYTHONPATH`` names another source tree of tauraft,
+the child uses that tree.
 
-How: the *nest*, a process that has imported them, forks twice and ends the process in between. The kernel gives the orphan to the nearest ancestor that
-adopts such ones (``PR_SET_CHILD_SUBREAPER``), which the test process does for that moment only.
+Where forking is not possible, an ordinary process is started. Examples are systems other than Linux, and commands with
+interpreter options.
+
+The fork server, called the *nest*, forks twice, and the intermediate process exits. The kernel then reparents the
+orphan to the nearest ancestor that is a subreaper (``PR_SET_CHILD_SUBREAPER``). The test process makes itself a
+subreaper for just that moment.
 """
 
 from __future__ import annotations
@@ -39,7 +44,7 @@ PRELOADED = (
 
 
 class _Nest:
-    """The process that is forked."""
+    """The fork server: a process that has imported tauraft, and forks a child for each job."""
 
     def __init__(self, other_trees: str) -> None:
         self.lock = threading.Lock()
@@ -59,12 +64,12 @@ class _Nest:
 
     def end(self) -> None:
         if self.owner == os.getpid():
-            self._here.shutdown(socket.SHUT_RDWR)  # a forked child may have it open, too
+            self._here.shutdown(socket.SHUT_RDWR)  # close() is not enough if a forked child shares the socket
             self._here.close()
             self._process.wait()
 
     def hatch(self, job: dict[str, Any], streams: Sequence[int]) -> int:
-        """Returns the pid of the new child."""
+        """Start a child that runs ``job`` with ``streams`` as its standard streams, and return its pid."""
         prctl = ctypes.CDLL(None, use_errno=True).prctl
         with self.lock:
             prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
@@ -77,7 +82,7 @@ class _Nest:
                 prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
-_nests: dict[str, _Nest] = {}  # by the search path of another tree; "": of this one
+_nests: dict[str, _Nest] = {}  # keyed by the PYTHONPATH of another source tree, or by "" for this tree
 _nest_lock = threading.Lock()
 
 
@@ -90,7 +95,11 @@ def _nest_with(other_trees: str) -> _Nest:
 
 
 class QuickPython(subprocess.Popen[Any]):
-    """``place``: a module and arguments, for which its ``enter`` is called in the new process first."""
+    """A ``Popen`` that gets its Python process from the fork server when possible.
+
+    ``place`` is a module name followed by arguments. The new process calls that module's ``enter`` function with those
+    arguments before it runs the command.
+    """
 
     def __init__(self, arguments: Sequence[str], *, place: Sequence[str] = (), **options: Any) -> None:
         self._place = place
@@ -135,7 +144,7 @@ def _has_another_tree(search_path: str) -> bool:
 
 
 def run(arguments: Sequence[str], *, timeout: float, **options: Any) -> subprocess.CompletedProcess[Any]:
-    """As ``subprocess.run``, for a process whose output is taken."""
+    """Run a command like ``subprocess.run``, and capture its output."""
     with QuickPython(arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **options) as process:
         try:
             out, errors = process.communicate(timeout=timeout)
@@ -146,7 +155,7 @@ def run(arguments: Sequence[str], *, timeout: float, **options: Any) -> subproce
 
 
 def _wait_for_jobs(way: socket.socket) -> dict[str, Any] | None:
-    """Returns a job in the process that is to do it, and None in the nest when nobody needs it any more."""
+    """Fork a child for each job received. Return the job in the child, and None in the server once ``way`` closes."""
     while True:
         data, streams, _, _ = socket.recv_fds(way, 1 << 20, 3)
         if not data:
@@ -171,7 +180,7 @@ def _wait_for_jobs(way: socket.socket) -> dict[str, Any] | None:
 
 
 def _do(job: dict[str, Any]) -> None:
-    """As a new interpreter would."""
+    """Set up the job's environment, and run its module or script as a new interpreter would."""
     if job["is_leader"]:
         os.setsid()
     os.environ.clear()
@@ -201,9 +210,9 @@ def main() -> None:
     way = socket.socket(fileno=int(sys.argv[1]))
     sys.path.remove(os.getcwd())
     for module in PRELOADED:
-        with suppress(ModuleNotFoundError):  # another tree may lack it
+        with suppress(ModuleNotFoundError):  # another source tree may not have this module
             __import__(module)
-    with suppress(ModuleNotFoundError):  # Plugins import their state machines only when they are asked for them.
+    with suppress(ModuleNotFoundError):  # plugins import their state machines lazily, so load them now
         import_module("tauraft.plugin_finder").find_plugins()
     gc.collect()
     gc.freeze()

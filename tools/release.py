@@ -1,8 +1,12 @@
-"""Keeps what users of a release rely on, for tests/released: ``python -m tools.release COMMIT``, once for each release.
+"""Records a release for the compatibility tests. Run ``python -m tools.release COMMIT`` once for each release.
 
-``tests/released/COMMIT/programs.tar.gz`` has its pages, its examples and what runs them; ``surface.txt`` what programs can name
-(``tools/surface.py``); ``entries.gz`` a log, and what its entries mean (``tests/released/entries.py``). All come out of git; the tests need no
-history.
+It writes three files to ``tests/released/COMMIT``:
+
+- ``programs.tar.gz`` has the release's documentation and examples, and the tests that run them.
+- ``surface.txt`` lists the release's public interface (see ``tools/surface.py``).
+- ``entries.gz`` has a log, and the meaning of its entries (see ``tests/released/entries.py``).
+
+The files are generated from the commit in git, so the tests themselves do not need the git history.
 """
 
 from __future__ import annotations
@@ -20,7 +24,8 @@ from typing import Final
 
 ROOT: Final = Path(__file__).parents[1]
 RELEASED: Final = ROOT / "tests" / "released"
-# Decisions and pictures are no programs, and the tests left out look at tauraft's insides.
+# The paths that go into programs.tar.gz. LEFT_OUT excludes files that are not user programs, such as design decisions
+# and pictures, and tests that depend on tauraft's internals.
 PROGRAMS: Final = (
     "README.md", "pyproject.toml", "docs/", "examples/",
     "tests/docs/pages.py", "tests/docs/test_snippets.py", "tests/examples/", "tests/cluster/harness.py",
@@ -61,7 +66,7 @@ def keep(commit: str) -> Path:
 
 
 def declare(package: Path, where: Path) -> None:
-    """Says in ``where``, a folder of the path, that ``package`` is installed: so its entry points are found."""
+    """Write a dist-info folder for ``package``, so that its entry points are found if ``where`` is on ``sys.path``."""
     project = tomllib.loads((package / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     metadata = where / f"{project['name'].replace('-', '_')}-0.dist-info"
     metadata.mkdir()
@@ -74,7 +79,7 @@ def declare(package: Path, where: Path) -> None:
 
 
 def _packed(tree: Path) -> bytes:
-    """Without times and owners: the same commit gives the same bytes."""
+    """Return the contents of programs.tar.gz. Times and owners are omitted, so the archive is reproducible."""
     packed = io.BytesIO()
     with (
         gzip.GzipFile(fileobj=packed, mode="wb", mtime=0) as compressed,

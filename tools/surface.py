@@ -1,14 +1,18 @@
-"""What programs of users can name, one line each: ``python tools/surface.py`` prints it for the tree that is on the path.
+"""Lists tauraft's public interface (its *surface*), so that tests can detect incompatible changes.
 
-``python -m tools.release COMMIT`` keeps the lines of a release, and ``broken_by`` says which of them do not hold today.
-A line is a kind and a text. Kinds:
+``python tools/surface.py`` prints the surface of the source tree on the import path, one item per line.
+``python -m tools.release COMMIT`` records these lines for a release, and ``broken_by`` finds the recorded lines that
+the current code breaks.
 
-``call``    a function, method or class, with its parameters: ``name=`` is optional, also where it is ``name=...`` here
-``name``    an attribute, a field, a constant
-``is``      a class, and one that it is derived from: who catches the second catches the first
-``needs``   what a program must have: a method of a class that plugins write, a required option of a command. A later one is a break
-other kinds: ``hook``, ``option``, ``variable``, ``preset``, ``command``, ``flag``, ``route``, ``metric`` with a label, ``view`` with a column,
-``entry`` point, ``extra``, ``fixture``.
+Each line starts with its kind:
+
+- ``call`` is a function, method or class with its parameters. An optional parameter is written as ``name=...``.
+- ``name`` is an attribute, a field or a constant.
+- ``is`` is an exception class and one of its bases. Code that catches the base relies on this relation.
+- ``needs`` is something that the user must supply: a method of an interface that plugins implement, or a required
+  option of a command. Adding such a requirement to an existing interface or command breaks compatibility.
+- The other kinds are ``hook``, ``option``, ``variable``, ``preset``, ``command``, ``flag``, ``route``, ``metric`` (with
+  a label), ``view`` (with a column), ``entry`` (an entry point), ``extra`` and ``fixture``.
 """
 
 from __future__ import annotations
@@ -70,7 +74,8 @@ MODULES: Final[dict[str, tuple[str, ...]]] = {
     "tauraft_plugins.counters.fsm": ("Counters",),
     "tauraft_primitives.once.messages": ("Begin", "Begun", "Finish"),
 }
-# What plugins bring, and tauraft calls: a program of a release has what was asked for then.
+# Plugins implement these interfaces and tauraft calls them. An older plugin has only the methods that its release
+# required, so adding a method breaks it.
 WRITTEN_BY_PLUGINS: Final = frozenset({"Channel", "Discoverer", "LogStore", "MessageStream", "Transport"})
 PROTOCOLS: Final = frozenset(
     f"__{name}__" for name in ("enter", "aenter", "iter", "aiter", "next", "anext", "await", "call", "contains", "getitem", "len", "bool")
@@ -79,7 +84,11 @@ PATIENCE_S: Final = 60.0
 
 
 def surface(*, is_brief: bool = False) -> set[str]:
-    """``is_brief``: what has two names is described under the first. Enough for a release, and not for what it is compared with."""
+    """Return the lines that describe the public interface.
+
+    With ``is_brief``, an object that has several names is described only under the first. Use the brief form to record
+    a release, and the full form for the current code that the release is compared with.
+    """
     return {
         *_python(is_brief),
         *_hooks(),
@@ -112,7 +121,7 @@ def _python(is_brief: bool) -> Iterator[str]:
 
 
 def _is_there(module: str) -> bool:
-    """In the tree that is read; another one may be installed besides."""
+    """Return whether ``module`` exists in the tree being described, ignoring any other installed copy of tauraft."""
     try:
         specification = find_spec(module)
     except ModuleNotFoundError:
@@ -127,9 +136,13 @@ def _tree() -> Path:
 
 
 def _public_names(module: ModuleType, is_brief: bool) -> set[str]:
-    """What it lists or defines, and what it imports for others (``from x import y as y``). Not brief: all that can be had from it."""
+    """Return the public names of a module.
+
+    With ``is_brief``, these are the names in ``__all__``, or else those that the module defines or re-exports
+    (``from x import y as y``). Without it, every attribute that has no leading underscore is included.
+    """
     if module.__name__ == "tauraft":
-        return set(vars(module).get("_ROOM_OF") or module._MODULE_OF)  # the first release has the former
+        return set(vars(module).get("_ROOM_OF") or module._MODULE_OF)  # the first release calls it _ROOM_OF
     listed = set(getattr(module, "__all__", ()))
     if not is_brief:
         return listed | {name for name in dir(module) if not name.startswith("_")}
@@ -144,12 +157,12 @@ def _public_names(module: ModuleType, is_brief: bool) -> set[str]:
                 listed.add(name)
             case ast.ImportFrom():
                 listed |= {alias.name for alias in node.names if alias.asname == alias.name}
-    # A hook's specification is called by nobody. One letter is a type variable.
+    # Omit hook specifications, which programs never call, and one-letter names, which are type variables.
     return {name for name in listed if not name.startswith(("_", "tauraft_")) and len(name) > 1}
 
 
 def _described(name: str, value: Any) -> Iterator[str]:
-    # By its type: Django's settings would be set up if they were asked what they are.
+    # Avoid isinstance(): it reads ``__class__``, which would make Django's lazy settings object configure itself.
     if issubclass(type(value), type) and value.__module__.startswith("tauraft"):
         yield from _class(name, value)
     elif issubclass(type(value), FunctionType | BuiltinFunctionType):
@@ -161,7 +174,7 @@ def _described(name: str, value: Any) -> Iterator[str]:
 def _class(name: str, kind: type) -> Iterator[str]:
     is_handle = kind.__module__.startswith("tauraft_primitives") and not is_dataclass(kind)
     if is_handle or getattr(kind, "_is_protocol", False):
-        yield f"name {name}"  # programs are given one, and make none
+        yield f"name {name}"  # programs receive instances of these classes, and never construct them
     else:
         yield f"call {name}{_parameters(kind)}"
     for base in kind.__mro__[1:-1]:
@@ -178,7 +191,7 @@ def _class(name: str, kind: type) -> Iterator[str]:
 
 
 def _members(kind: type) -> dict[str, Any]:
-    """Its own and those of tauraft's classes that it is made of, also what only ``__init__`` sets."""
+    """Return the public members of a class and its tauraft base classes, including attributes set in ``__init__``."""
     found: dict[str, Any] = {}
     for base in reversed(kind.__mro__):
         if base.__module__.startswith("tauraft"):
@@ -197,7 +210,7 @@ def _set_by_init(kind: type) -> Iterator[str]:
 
 
 def _parameters(value: Any, *, is_bound: bool = False) -> str:
-    """``(name, /, *, ttl=...)``: without types, defaults and what is private."""
+    """Format a signature like ``(name, /, *, ttl=...)``, without types, default values or optional private names."""
     try:
         signature = inspect.signature(value)
     except (TypeError, ValueError):
@@ -266,7 +279,7 @@ def _commands() -> Iterator[str]:
                 assert below is not None, f"{name} {short} is listed, and is not there"
                 yield from walk(below, f"{name} {short}")
         else:
-            # Given by their places: the names may change.
+            # Command arguments are positional, so mark them positional-only: renaming one is not a break.
             place = next((at for at, one in enumerate(arguments) if one.startswith("*")), len(arguments))
             yield f"command {name}({', '.join([*arguments[:place], *['/'] * (place > 0), *arguments[place:]])})"
 
@@ -321,7 +334,10 @@ def _fixtures() -> Iterator[str]:
 
 
 def _measured() -> Iterator[str]:
-    """Two nodes of this process, with a little of everything that is measured. Views are there whether there are rows or not."""
+    """Run two nodes in this process, and yield the SQL view columns and the metrics that they expose.
+
+    The nodes do a little work so that the metrics appear. Views exist even when they have no rows.
+    """
     import tauraft
 
     samples: list[Any] = []
@@ -364,7 +380,7 @@ def _measured() -> Iterator[str]:
 
 
 def broken_by(today: Collection[str], release: Iterable[str]) -> list[str]:
-    """The lines of ``release`` that do not hold for ``today``, and what today asks for that the release's programs do not have."""
+    """Return the lines of ``release`` that ``today`` breaks, and the new requirements that older programs lack."""
     release = list(release)
     calls = {_name(line): line for line in today if line.startswith(("call ", "command "))}
     known = {*release, *(_name(line) for line in release)}
@@ -390,7 +406,7 @@ def _name(line: str) -> str:
 
 
 def _refuses(today: str, release: str) -> str:
-    """Why some call that ``release`` allowed fails today; empty if none does."""
+    """Return why the signature ``today`` rejects a call that ``release`` allowed, or "" if there is no such call."""
     new, old = (_signature(line).parameters for line in (today, release))
     kinds = {one.kind for one in new.values()}
     by_place = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)

@@ -24,8 +24,9 @@ from docutils import nodes
 from docutils.parsers.rst import Directive
 from sphinx.application import Sphinx
 
-WIDTH, GAP, PADDING, LINE = 306, 14, 10, 16  # of a column, between columns, inside a box, from line to line
-WORDS = 45  # characters to a line
+# In pixels: the column width, the gap between columns, the padding inside a box, and the line height.
+WIDTH, GAP, PADDING, LINE = 306, 14, 10, 16
+WORDS = 45  # the maximum number of characters in a line of a description
 
 
 @dataclass(slots=True)

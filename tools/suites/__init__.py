@@ -1,1 +1,1 @@
-"""The test suites of the libraries that tauraft_integrations serves, run against nodes of ours: ``python -m tools.suites NAME``."""
+"""Runs the test suites of third-party libraries against tauraft's integrations: ``python -m tools.suites NAME``."""

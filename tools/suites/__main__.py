@@ -1,11 +1,13 @@
-"""Runs a library's own tests on tauraft.
+"""Runs a library's own test suite against its tauraft integration, on a cluster of three nodes.
 
-    python -m tools.suites limits            the whole suite, against three nodes
-    python -m tools.suites kazoo -k Lock     what follows the name is for its test runner
+For example, ``python -m tools.suites limits`` runs a whole suite. Further arguments are passed to the library's test
+runner, as in ``python -m tools.suites kazoo -k Lock``.
 
-The library and what its tests need are installed into an environment of their own (``--work``: a folder of the temporary directory), at the
-versions of ``SUITES``. The tests come from the library's source package, or with its wheel. Tests that do not apply are skipped, and the end of
-the output says which and why: ``left_out`` has the reasons, and one that fits no test any more is an error.
+The library and its test dependencies are installed in a separate virtual environment under ``--work``, which defaults
+to a folder in the temporary directory. The tests come from the library's source distribution or wheel.
+
+``tools/suites/known.py`` pins each library's version, and lists the tests that do not apply to tauraft. Those tests are
+skipped, and the output gives the reasons. A skip pattern that matches no test is an error.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ FORMING_S = 60.0
 
 
 def install(suite: Suite, work: Path) -> Path:
-    """The folder of programs of an environment with tauraft, the library and what its tests need."""
+    """Install tauraft, the library and its test dependencies in a virtual environment. Return its ``bin`` folder."""
     programs = work / "venv" / "bin"
     if not programs.exists():
         subprocess.run([sys.executable, "-m", "venv", work / "venv"], check=True)
@@ -43,13 +45,16 @@ def install(suite: Suite, work: Path) -> Path:
 
 
 def tests_of(suite: Suite, work: Path, programs: Path) -> Path:
-    """The tests of the source package, without the library itself: the installed one is what they are to test."""
+    """Download the library's tests, and return their folder.
+
+    The library's own source is left out, so that the tests import the installed package.
+    """
     folder = work / f"{suite.library}-{suite.version}"
     if suite.folders and not folder.exists():
         with tempfile.TemporaryDirectory(dir=work) as fetched:
             source = suite.source or f"{suite.library}=={suite.version}"
             pip = [programs / "python", "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--no-deps"]
-            # Of this package alone: what builds it need not be built, too.
+            # Ask for the source of this package only, so that its build dependencies can still come as wheels.
             only_source = ["--no-binary", source.partition("==")[0], "--ignore-requires-python"]
             subprocess.run([*pip, *only_source, "--dest", fetched, source], check=True)
             (packed,) = Path(fetched).glob("*.tar.gz")
@@ -63,7 +68,7 @@ def tests_of(suite: Suite, work: Path, programs: Path) -> Path:
 
 @contextmanager
 def nodes(programs: Path, run: Path, namespace: str) -> Iterator[Path]:
-    """Three nodes that have formed a cluster; gives the data directory of the first."""
+    """Run a cluster of three nodes while the block runs, and yield the first node's data directory."""
     with ExitStack() as running:
         logs = []
         for number in range(NODES):

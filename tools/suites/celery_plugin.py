@@ -1,6 +1,6 @@
-"""For pytest: Celery's own tests of ``celery.beat.Scheduler`` get ours.
+"""A pytest plugin that runs Celery's tests of ``celery.beat.Scheduler`` against ``TauraftScheduler``.
 
-They make many schedulers and close none, so the leadership is given back after each test.
+Those tests create many schedulers and never close them, so this plugin resigns their leadership after each test.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ class Scheduler(TauraftScheduler):
 
 
 celery.beat.Scheduler = Scheduler
-cluster_at(os.environ["SUITE_URI"])  # begun here: their fixtures look for threads that a test has left behind
+# Start the cluster object now. If a test started it, Celery's fixtures would report its threads as leaked.
+cluster_at(os.environ["SUITE_URI"])
 
 
 @pytest.fixture(autouse=True)

@@ -1,4 +1,4 @@
-"""Django's ``BaseCacheTests`` on our cache; ``cache`` is a package of the tests in its source."""
+"""Runs Django's ``BaseCacheTests`` against ``TauraftCache``. The package ``cache`` is part of Django's test suite."""
 
 import os
 
@@ -6,7 +6,7 @@ from cache.tests import BaseCacheTests, caches_setting_for_tests
 from django.test import TestCase, override_settings
 
 OURS = caches_setting_for_tests(
-    exclude={"cull", "zero_cull"},  # these tests are skipped then: entries go by their time, not by their number
+    exclude={"cull", "zero_cull"},  # skips the culling tests: entries expire by time, and their number is not limited
     BACKEND="tauraft_integrations.django.cache.TauraftCache",
     LOCATION=os.environ["SUITE_URI"],
 )
@@ -17,5 +17,5 @@ class TauraftCacheTests(BaseCacheTests, TestCase):
     pass
 
 
-# The runner would take them for tests of this module.
+# Delete the imported names, or the test runner would collect them as tests of this module.
 del BaseCacheTests, caches_setting_for_tests

@@ -1,9 +1,9 @@
-"""Django's tests of its task backends, on ours; ``tasks`` is a package of the tests in its source.
+"""Runs Django's task backend tests against ``TauraftBackend``. The package ``tasks`` is part of Django's test suite.
 
-They are written for ``DummyBackend``, which keeps what is enqueued, and ``ImmediateBackend``, which runs it at once. In their places come two that
-do the same with the cluster.
+The tests are written for ``DummyBackend``, which only stores tasks, and ``ImmediateBackend``, which runs them at once.
+``Keeping`` and ``Working`` replace these two backends, and do the same through the cluster.
 
-The package ``django-tasks`` has the same modules for Django 5.2. There the tests get them under Django's names.
+On Django 5.2, the package ``django-tasks`` provides the task modules. This module aliases them as ``django.tasks``.
 """
 
 import logging
@@ -53,7 +53,7 @@ class Keeping(TauraftBackend):
 
 class Working(TauraftBackend):
     def enqueue(self, task, args, kwargs):
-        self.cluster.queue(self._name(task.queue_name)).purge()  # what other tests have left there
+        self.cluster.queue(self._name(task.queue_name)).purge()  # removes tasks that earlier tests left in the queue
         result = super().enqueue(task, args, kwargs)
         self.run(self.claim(task.queue_name, timeout=0), "worker")
         result.refresh()
@@ -62,7 +62,7 @@ class Working(TauraftBackend):
 
 dummy.DummyBackend, immediate.ImmediateBackend = Keeping, Working
 
-# They take the backends from there, so they come now.
+# The test modules import the two backends, so they must be imported after the replacement above.
 from tasks.test_dummy_backend import DummyBackendTestCase, DummyBackendTransactionTestCase  # noqa: E402
 from tasks.test_immediate_backend import ImmediateBackendTestCase, ImmediateBackendTransactionTestCase  # noqa: E402
 from tasks.test_tasks import TaskTestCase  # noqa: E402

@@ -1,4 +1,4 @@
-"""For pytest: kazoo's test cases get our client, and no ZooKeeper is started."""
+"""A pytest plugin that makes kazoo's tests use tauraft's ``KazooClient`` instead of starting ZooKeeper."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ URI = os.environ["SUITE_URI"]
 
 
 class TauraftTestHarness(KazooTestHarness):
-    """``hosts``: the address with a chroot of its own for each test; ``servers``: without."""
+    """A harness that connects to tauraft. ``servers`` is the cluster's URI, and ``hosts`` adds a chroot per test."""
 
     servers = URI
 

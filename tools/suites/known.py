@@ -1,4 +1,4 @@
-"""Which suites there are, and which of their tests do not apply."""
+"""Lists the third-party test suites, and the tests in each that do not apply to tauraft."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Final
 
-# Many of these tests compare times of milliseconds, and were written for a quiet machine: one that fails is run again, twice at most.
+# Many of these tests check timings of a few milliseconds and assume a quiet machine, so a failed test is rerun up to
+# twice.
 PYTEST: Final = (
     "pytest", "-q", "-rsR", "--reruns", "2", "-p", "no:cacheprovider", "-p", "tools.suites.leaving_out", "--timeout", "60", "-c", "/dev/null",
 )  # fmt: skip
@@ -24,8 +25,12 @@ NOT_OF_DUMMIES: Final = MappingProxyType(
 
 @dataclass(frozen=True, slots=True)
 class Suite:
-    """``folders``: of the source package, with the tests; none: they come with the wheel. ``source``: that package, if it is not the library's own.
-    ``left_out``: a pattern of ids of tests, and why."""
+    """Describes how to install and run one library's tests.
+
+    - ``folders`` are the test folders in the source distribution. If it is empty, the tests are part of the wheel.
+    - ``source`` names the distribution that has the tests, if that is not the library itself.
+    - ``left_out`` maps a regular expression for test ids to the reason for skipping those tests.
+    """
 
     library: str
     version: str
@@ -57,7 +62,7 @@ SUITES: Final[Mapping[str, Suite]] = MappingProxyType(
             folders=("t",),
             left_out={r"test_Service\.test_start$|test_Service::test_start$": "it asks for Celery's own scheduler"},
         ),
-        # Django has tasks since 6.0, which needs Python 3.12.
+        # Django has built-in tasks from version 6.0, which needs Python 3.12.
         "django": Suite("django", "5.2.20", (*DJANGO_TEST, "tools.suites.django_suite"), folders=("tests/cache",))
         if sys.version_info < (3, 12)
         else Suite(
@@ -67,7 +72,7 @@ SUITES: Final[Mapping[str, Suite]] = MappingProxyType(
             folders=("tests/cache", "tests/tasks"),
             left_out=NOT_OF_DUMMIES,
         ),
-        # For Django 5.2. Its source package has no tests; Django's are those that it was tested with.
+        # This package provides tasks for Django 5.2. Its source distribution has no tests, so Django's are used.
         "django-tasks": Suite(
             "django-tasks",
             "0.12.0",

@@ -1,4 +1,4 @@
-"""For pytest: skips the tests of the suite ``SUITE`` that do not apply, and says why."""
+"""A pytest plugin that skips the tests listed in ``left_out`` for the suite that the variable ``SUITE`` names."""
 
 from __future__ import annotations
 

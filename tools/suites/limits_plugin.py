@@ -1,6 +1,6 @@
-"""For pytest: every storage with which limits' own tests are parametrised is ours instead.
+"""A pytest plugin that runs the tests of ``limits`` with ``TauraftStorage`` in place of their own storage backends.
 
-It is emptied before each test, as their fixtures flush Redis.
+The storage is emptied before each test, just as the library's fixtures flush Redis.
 """
 
 from __future__ import annotations
