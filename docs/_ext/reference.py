@@ -93,7 +93,9 @@ def _public(module: Any) -> Iterator[tuple[str, Any]]:
         names = [
             name
             for name, value in vars(module).items()
-            if not name.startswith("_") and getattr(value, "__module__", "") == module.__name__ and callable(value)
+            if not name.startswith("_")
+            and (inspect.isclass(value) or inspect.isfunction(value))
+            and value.__module__ == module.__name__
         ]
     for name in sorted(names):
         is_async_twin = name.startswith("Async") and name.removeprefix("Async") in names
