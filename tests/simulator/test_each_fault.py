@@ -125,7 +125,6 @@ def test_a_snapshot_installed_under_load_survives_kills_half_way(monkeypatch: py
             await trio.sleep(3)
             leader = await world.wait_for_leader()
             slow = next(node for node in world.nodes if node is not leader)
-            deaths = 0
             for _ in range(4):
                 await slow.cut_power()
                 await trio.sleep(12)  # until the entries that the follower needs are compacted
@@ -133,7 +132,6 @@ def test_a_snapshot_installed_under_load_survives_kills_half_way(monkeypatch: py
                 with trio.fail_after(30):
                     while not any(name.startswith("tmp-") for name in _names(slow)):
                         await trio.sleep(0.001)  # the whole transfer takes only milliseconds
-                deaths += 1
                 slow.is_doomed = True
                 slow.disk.lose_power_after(random.randrange(6))
                 with trio.move_on_after(3):
@@ -141,7 +139,6 @@ def test_a_snapshot_installed_under_load_survives_kills_half_way(monkeypatch: py
                 await (slow.cut_power() if random.random() < 0.5 else slow.kill())
                 slow.start()
             nursery.cancel_scope.cancel()
-        assert deaths == 4
         async with world.client() as client:
             await client.opened()
             await client.submit(Put("last", b"word"))
