@@ -333,6 +333,12 @@ def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
                 "that only its owner can read, and set key_file to that path",
                 option=name,
             )
+        if name == "plugins" and name in names and value:
+            raise InvalidOption(
+                "tauraft.toml: plugins cannot be listed in this file; install the plugin's package, or pass the plugin "
+                "with plugins= or `--plugin`",
+                option=name,
+            )
         if name in names:
             of_file[name] = (f"tauraft.toml: {name}", _Text(value) if isinstance(value, str) else value)
     of_environment: dict[str, tuple[str, Any]] = {}

@@ -55,6 +55,7 @@ def snapshot_of(directory: Path) -> dict[str, bytes]:
     [
         ("listen = [", "is not valid TOML"),
         ('colour = "red"', "no option 'colour'"),
+        ('plugins = ["acme"]', "plugins cannot be listed in this file"),
         ("expect = 0", "expected a value between 1 and 99, got 0"),
     ],
 )
