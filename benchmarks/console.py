@@ -100,7 +100,7 @@ def measure_idle(seconds: float) -> None:
 @click.command()
 @click.option("--locks", default=100_000)
 @click.option("--items", default=1_000_000)
-@click.option("--idle", default=60.0, help="Seconds.")
+@click.option("--idle", default=60.0, help="Seconds for which the idle console is measured.")
 def main(locks: int, items: int, idle: float) -> None:
     """Measure how fast the console's pages appear, and what an unused console costs an idle node.
 

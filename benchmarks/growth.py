@@ -157,8 +157,8 @@ def measure_crowd(name: str, count: int) -> dict[str, float]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("crowds", nargs="*", help=f"of {', '.join(CROWDS)}; all by default")
-    parser.add_argument("--repeat", type=int, default=1, help="how often each is measured; the least cost counts")
+    parser.add_argument("crowds", nargs="*", help=f"the bursts to measure (all by default): {', '.join(CROWDS)}")
+    parser.add_argument("--repeat", type=int, default=1, help="how often each burst is measured; the best run counts")
     parser.add_argument("--entries", type=int, default=None)
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--turns", type=int, default=10)
@@ -195,6 +195,7 @@ def main() -> int:
                 member.kill()
     medians = {name: statistics.median(found) for name, found in times.items()}
     ratio = medians["large"] / medians["small"]
+    is_kept = ratio <= MAX_RATIO and restart_s < MAX_RESTART_S
     say(
         {
             "filled": filled,
@@ -202,10 +203,10 @@ def main() -> int:
             "put_p99_us": {name: round(statistics.quantiles(found, n=100)[98]) for name, found in times.items()},
             "ratio": round(ratio, 2),
             "restart_s": round(restart_s, 2),
-            "is_kept": ratio <= MAX_RATIO and restart_s < MAX_RESTART_S,
+            "is_kept": is_kept,
         }
     )
-    return 0
+    return 0 if is_kept else 1
 
 
 if __name__ == "__main__":

@@ -138,10 +138,12 @@ def run_apart(module: str, *arguments: str) -> dict[str, Any]:
 
 
 @click.command()
-@click.option("--seconds", default=2.0, show_default=True, help="Of each workload in each round.")
+@click.option("--seconds", default=2.0, show_default=True, help="The duration of each workload in each round.")
 @click.option("--rounds", default=3, show_default=True)
-@click.option("--idle", default=IDLE_S, show_default=True, help="Seconds over which idle CPU is averaged; 0: not.")
-@click.option("--failovers", default=20, show_default=True, help="Leaders killed; 0: none.")
+@click.option(
+    "--idle", default=IDLE_S, show_default=True, help="Seconds over which idle CPU use is averaged; 0 skips it."
+)
+@click.option("--failovers", default=20, show_default=True, help="How many times to kill the leader.")
 @click.option(
     "--json", "path", type=click.Path(dir_okay=False), default="benchmarks/results/bench.json", show_default=True
 )

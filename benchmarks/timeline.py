@@ -114,7 +114,7 @@ async def _hand_overs(addresses: list[str], count: int) -> list[tuple[int, int]]
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--calls", type=int, default=300, help="of each kind")
+    parser.add_argument("--calls", type=int, default=300, help="the number of calls of each kind")
     options = parser.parse_args()
     calls: dict[str, list[tuple[int, int]]] = {}
     with bench_cluster("--marks") as cluster:
