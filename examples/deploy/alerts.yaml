@@ -11,30 +11,30 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.namespace }} has no leader: nothing can be written"
-          description: "Start the voters that are missing. `tauraft doctor` says which they are."
+          summary: "{{ $labels.namespace }} has no leader, so writes fail"
+          description: "Start the missing voters, which `tauraft doctor` lists."
       - alert: TauraftNextFailureStops
         expr: >-
           max by (namespace) (tauraft_failures_tolerated) == 0 and max by (namespace) (tauraft_voters) > 2
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The loss of one more voter stops {{ $labels.namespace }}"
-          description: "Stop no other voter. `tauraft members` shows which ones are not healthy."
+          summary: "{{ $labels.namespace }} loses its quorum if one more voter fails"
+          description: "Do not stop any other voter. `tauraft members` shows which ones are not healthy."
       - alert: TauraftSuspended
         expr: tauraft_is_suspended == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} takes no commands for {{ $labels.namespace }}"
-          description: "Its disk is full, or it lacks a plugin: `tauraft status` there says which."
+          summary: "{{ $labels.instance }} accepts no commands for {{ $labels.namespace }}"
+          description: "Its disk is full, or it lacks a plugin. Run `tauraft status` on that node to see which."
       - alert: TauraftBehind
         expr: tauraft_is_ready == 0 and tauraft_has_leader == 1 and tauraft_is_suspended == 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is behind the leader of {{ $labels.namespace }}"
-          description: "`tauraft status` there shows the cause, and the lag in bytes and seconds."
+          description: "Run `tauraft status` on that node to see the cause and the lag."
       # The leader reports this metric, so the alert also fires for a member that cannot be scraped. The aggregation
       # keeps it firing when the leader changes.
       - alert: TauraftMemberUnhealthy
@@ -48,8 +48,8 @@ groups:
         expr: max by (namespace) (increase(tauraft_leader_changes_total[15m])) > 3
         labels: {severity: warning}
         annotations:
-          summary: "The leader of {{ $labels.namespace }} changes again and again"
-          description: "Look at the disks and the network between the members: `tauraft doctor`."
+          summary: "The leader of {{ $labels.namespace }} changes frequently"
+          description: "Run `tauraft doctor`, and check the disks and the network between the members."
       - alert: TauraftSlowDisk
         expr: >-
           histogram_quantile(0.99, sum by (namespace, instance, le) (rate(tauraft_log_fsync_seconds_bucket[5m]))) > 0.1
@@ -62,14 +62,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Commands to {{ $labels.namespace }} are refused or lost, and sent again"
+          summary: "Commands to {{ $labels.namespace }} are being refused or dropped, and clients have to retry them"
       - alert: TauraftEngineLate
         expr: tauraft_loop_lag_seconds > 0.5
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not get to work in time"
-          description: "Its process, or its host, is busy with something else: run `tauraft up` beside the application."
+          summary: "tauraft's event loop on {{ $labels.instance }} is lagging"
+          description: "The process or its host is overloaded. Consider running the node in its own process, with `tauraft up`."
       - alert: TauraftQuotaNearlyUsed
         expr: max by (namespace) (tauraft_quota_used_bytes / tauraft_quota_limit_bytes) > 0.8
         for: 5m
@@ -92,14 +92,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The state of {{ $labels.namespace }} is becoming too large for the memory of {{ $labels.instance }}"
-          description: "No quota protects this member: give it more memory, or run `tauraft set-quota`."
+          description: "No quota protects this member. Give it more memory, or run `tauraft set-quota`."
       - alert: TauraftDeadItems
         expr: max by (namespace, queue) (tauraft_queue_items{state="dead"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} items of the queue {{ $labels.queue }} are dead"
-          description: "`tauraft queue dead` lists them with the reason, and `tauraft queue redrive` puts them back."
+          summary: "{{ $value }} items of the queue {{ $labels.queue }} are dead-lettered"
+          description: "`tauraft queue dead` lists them with the reason, and `tauraft queue redrive` requeues them."
       - alert: TauraftQueueWaits
         expr: max by (namespace, queue) (tauraft_queue_oldest_seconds) > 3600
         for: 5m

@@ -22,15 +22,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, namespace: /raft/a}
             exp_annotations:
-              summary: "/raft/a has no leader: nothing can be written"
-              description: "Start the voters that are missing. `tauraft doctor` says which they are."
+              summary: "/raft/a has no leader, so writes fail"
+              description: "Start the missing voters, which `tauraft doctor` lists."
       - eval_time: 10m
         alertname: TauraftNextFailureStops
         exp_alerts:
           - exp_labels: {severity: warning, namespace: /raft/a}
             exp_annotations:
-              summary: "The loss of one more voter stops /raft/a"
-              description: "Stop no other voter. `tauraft members` shows which ones are not healthy."
+              summary: "/raft/a loses its quorum if one more voter fails"
+              description: "Do not stop any other voter. `tauraft members` shows which ones are not healthy."
       - eval_time: 16m
         alertname: TauraftSlowDisk
         exp_alerts:
@@ -60,4 +60,4 @@ tests:
           - exp_labels: {severity: warning, namespace: /raft/a, instance: "3"}
             exp_annotations:
               summary: "3 is behind the leader of /raft/a"
-              description: "`tauraft status` there shows the cause, and the lag in bytes and seconds."
+              description: "Run `tauraft status` on that node to see the cause and the lag."
