@@ -102,7 +102,7 @@ def test_every_other_variable_is_described() -> None:
 
 def test_every_error_is_described_with_what_it_is_below_and_its_outcome() -> None:
     described = [
-        [code(name), code(below), "unknown" if what.startswith("The outcome is `unknown`") else "not-applied"]
+        [code(name), code(below), "unknown" if "may have taken effect" in what else "not-applied"]
         for name, below, what in table(section(ERRORS, "All errors"))
     ]
     public = [
