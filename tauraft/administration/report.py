@@ -185,7 +185,7 @@ def _out_of_reach(replica: Replica) -> list[str]:
     if not are_elsewhere or not at.addresses or not all(map(is_loopback, at.addresses)):
         return []
     return [
-        f"process {os.getpid()} runs this node and listens on loopback alone, so the members on other hosts cannot reach it: start it "
+        f"process {os.getpid()} runs this node and listens only on loopback, so the members on other hosts cannot reach it: start it "
         "again with `listen` and the cluster's key"
     ]
 

@@ -95,5 +95,5 @@ def _line(member: MemberHealth) -> str:
         return f"{member.name}  {member.role}  no answer"
     told = [member.role, f"tauraft {member.release}", f"Python {member.python}"]
     if member.sync_ms is not None and member.free_bytes is not None:
-        told.append(f"disk: {member.sync_ms:.1f} ms a write, {member.free_bytes >> 30} GiB free")
+        told.append(f"disk: {member.sync_ms:.1f} ms per write, {member.free_bytes >> 30} GiB free")
     return f"{member.name}  {'  '.join(told)}"

@@ -44,7 +44,7 @@ COMMANDS = {
     "backup": ("tauraft.cli.recovery:backup", "Write the whole state to a file."),
     "restore": ("tauraft.cli.recovery:restore", "Start a new cluster from a backup."),
     "recover": ("tauraft.cli.recovery:recover", "Start a new cluster from this disk after losing the quorum."),
-    "migrate": ("tauraft.cli.recovery:migrate", "Convert a data directory of the first release."),
+    "migrate": ("tauraft.cli.recovery:migrate", "Convert a data directory of tauraft 0.1.0."),
     "set-aside": ("tauraft.cli.recovery:set_aside", "Move this node's data aside, to rejoin as a new member."),
     "adopt": ("tauraft.cli.recovery:adopt", "Run a node whose disk was moved to this machine."),
     "heal": ("tauraft.cli.heal:heal", "Resolve a split brain by keeping one of two clusters."),

@@ -203,7 +203,7 @@ def migrate(target: Target, dry_run: bool, yes: bool, plugins: tuple[str, ...], 
     async def work(node: Any, options: ClusterOptions) -> dict[str, Any]:
         old = new_cluster.read_first_release(node, options, snapshot_dir, plugins)
         if old is None:
-            text = f"{node.data_dir} has no data of the first release for {namespace}, and nothing was done: start the node"
+            text = f"{node.data_dir} has no data of tauraft 0.1.0 for {namespace}, and nothing was done: start the node"
             return {"found": {"namespace": namespace, "old_data": ""}, "text": text}
         advice = "Migrate only one member: the one with the highest term, and among those the highest entry."
         is_clear = len(old.members) == 1 and not old.is_tail_suspect

@@ -49,7 +49,7 @@ _HTTP_OPTIONS = {
     "--libp2p",
     multiple=True,
     metavar="ADDRESS",
-    help="Run a stock libp2p host on this IP:PORT or multiaddr, in place of --listen. Needs tauraft[libp2p].",
+    help="Run a py-libp2p host on this IP:PORT or multiaddr, in place of --listen. Needs tauraft[libp2p].",
 )
 @click.option("--peer", "peers", multiple=True, help="HOST:PORT of another node; may be repeated.")
 @click.option(

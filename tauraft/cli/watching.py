@@ -28,7 +28,7 @@ R = TypeVar("R")
 
 # One line of output: the object for --json, and the text for people.
 Line: TypeAlias = tuple[dict[str, Any], str]
-RESYNC: Final = " (resync: what changed before is gone)"
+RESYNC: Final = " (resync: earlier changes are no longer available)"
 CHECK_EVERY_S: Final = 0.5  # How often a quiet watch is checked for being cut off.
 
 since_option = click.option(

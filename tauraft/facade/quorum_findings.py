@@ -28,10 +28,10 @@ def of_the_quorum(told: Sequence[Facts]) -> Iterator[Finding]:
         yield _without_leader(voters)
     elif away and spare <= 0:
         verb = "answer" if away == [one for one in voters if "error" in one] else "keep up with the writes"
-        state = "the loss of one more voter stops the cluster" if spare == 0 else "writes are stalled"
+        state = "the cluster stops if one more voter fails" if spare == 0 else "writes are stalled"
         yield Finding(
             True,
-            f"{state}: {len(voters) - len(away)} of {len(voters)} {verb}",
+            f"{state}: {len(voters) - len(away)} of {len(voters)} voters {verb}",
             f"do not stop or remove another voter before {', '.join(one['name'] for one in away)} has recovered or has "
             "been replaced",
             "wait",
@@ -45,7 +45,7 @@ def of_the_quorum(told: Sequence[Facts]) -> Iterator[Finding]:
 
 def _without_leader(voters: Sequence[Facts]) -> Finding:
     answering = sum("error" not in one for one in voters)
-    text = f"no member leads, so nothing can be written: {answering} of {len(voters)} voters answer"
+    text = f"there is no leader, so nothing can be written: {answering} of {len(voters)} voters answer"
     if answering > len(voters) // 2:
         return Finding(
             True, text, "a majority is running: fix the other findings, and they will elect a leader", "wait"

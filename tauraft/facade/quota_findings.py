@@ -32,7 +32,7 @@ def quota_findings(told: Sequence[Mapping[str, Any]]) -> dict[str, Finding]:
     if quota_bytes is not None and 100 * used_bytes >= QUOTA_URGENT_PERCENT * quota_bytes:
         found["quota"] = Finding(
             True,
-            f"the state has all but used up its memory quota of {format_size(quota_bytes)}, so writes that add data fail",
+            f"the state has almost used up its memory quota of {format_size(quota_bytes)}, so writes that add data fail",
             "`tauraft quota` shows which tables use the space: delete data, or give the members more memory and raise "
             "the quota with `tauraft set-quota`",
         )

@@ -234,7 +234,7 @@ class WatchService:
                 watcher.state_revision = log.revision
             case WatchStart.REVISION if message.since > log.revision:
                 future = errors.InvalidArgument(
-                    f"since_revision is {message.since}, and the newest revision is {log.revision}",
+                    f"since_revision {message.since} is in the future; the latest revision is {log.revision}",
                     option="since_revision",
                 )
                 self._end(watcher, future)

@@ -48,11 +48,11 @@ def has_written(files: FileSystem, folder: str) -> bool:
 
 
 def refuse(files: FileSystem, folder: str, namespace: str, data_dir: str) -> None:
-    """Raise ``DataDirectoryError`` if ``folder`` was written by the first release of tauraft and must be migrated."""
+    """Raise ``DataDirectoryError`` if ``folder`` was written by tauraft 0.1.0 and must be migrated."""
     if has_written(files, folder):
         target = f"-n {shlex.quote(namespace)} --data-dir {shlex.quote(data_dir)}"
         raise DataDirectoryError(
-            f"{folder} was written by the first release of tauraft and must be converted; nothing in it was touched. "
+            f"{folder} was written by tauraft 0.1.0 and must be converted; nothing in it was touched. "
             f"Run `tauraft {target} migrate`, and start again. If the cluster has several members, that command says "
             "which one to migrate first",
             path=folder,

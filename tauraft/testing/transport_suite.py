@@ -185,7 +185,7 @@ async def a_full_queue_says_false_and_tears_nothing(harness: TransportHarness) -
             assert len(accepted) * len(frame) < 4 * MAX_QUEUED_BYTES, (
                 "the send queue accepted frames without limit; it must be bounded"
             )
-        await pair.sink_b.until(lambda: len(pair.sink_b.frames) == len(accepted), "what was accepted arrives")
+        await pair.sink_b.until(lambda: len(pair.sink_b.frames) == len(accepted), "every accepted frame arrives")
         assert pair.sink_b.of(pair.a.peer_id) == accepted
         assert pair.channel_a.send(pair.b.peer_id, b"again")
         await pair.sink_b.until(lambda: pair.sink_b.frames[-1][1] == b"again", "the queue works again")
@@ -205,11 +205,11 @@ async def a_peer_that_wrote_can_be_answered(harness: TransportHarness) -> None:
         b = await stack.enter_async_context(harness.start("b"))
         pair = Pair(a, b)
         pair.channel_a.set_members({b.peer_id: b.addresses})
-        await wait_until(lambda: pair.channel_a.is_connected(b.peer_id), "a connects")
+        await wait_until(lambda: pair.channel_a.is_connected(b.peer_id), "node a connects")
         assert pair.channel_a.send(b.peer_id, b"append")
-        await pair.sink_b.until(lambda: bool(pair.sink_b.frames), "b hears a")
+        await pair.sink_b.until(lambda: bool(pair.sink_b.frames), "node b receives a frame from node a")
         assert pair.channel_b.send(a.peer_id, b"reply")
-        await pair.sink_a.until(lambda: pair.sink_a.of(b.peer_id) == [b"reply"], "a hears b")
+        await pair.sink_a.until(lambda: pair.sink_a.of(b.peer_id) == [b"reply"], "node a receives a frame from node b")
 
 
 async def a_peer_that_stops_is_noticed(harness: TransportHarness) -> None:
@@ -218,9 +218,9 @@ async def a_peer_that_stops_is_noticed(harness: TransportHarness) -> None:
         async with harness.start("b") as b:
             pair = await Pair(a, b).connect()
             assert pair.channel_b.send(a.peer_id, b"alive")
-            await pair.sink_a.until(lambda: bool(pair.sink_a.frames), "b is heard")
-        await pair.sink_a.until(lambda: pair.sink_a.closed == [b.peer_id], "a is told that b closed")
-        await wait_until(lambda: not pair.channel_a.is_connected(b.peer_id), "a notices")
+            await pair.sink_a.until(lambda: bool(pair.sink_a.frames), "node a receives a frame from node b")
+        await pair.sink_a.until(lambda: pair.sink_a.closed == [b.peer_id], "node a is notified that node b has closed")
+        await wait_until(lambda: not pair.channel_a.is_connected(b.peer_id), "node a sees node b as disconnected")
 
 
 async def a_peer_that_comes_back_elsewhere_is_found(harness: TransportHarness) -> None:
@@ -229,16 +229,16 @@ async def a_peer_that_comes_back_elsewhere_is_found(harness: TransportHarness) -
         async with harness.start("b") as b:
             pair = await Pair(a, b).connect()
             before = b.addresses
-        await wait_until(lambda: not pair.channel_a.is_connected(b.peer_id), "a notices")
+        await wait_until(lambda: not pair.channel_a.is_connected(b.peer_id), "node a sees node b as disconnected")
         async with harness.start("b") as b:
             assert b.peer_id == pair.b.peer_id
             assert b.addresses != before
             sink = RecordingSink()
             b.open_channel(NAMESPACE, sink)
             a.learn(b.peer_id, b.addresses)
-            await wait_until(lambda: pair.channel_a.is_connected(b.peer_id), "a finds b again")
+            await wait_until(lambda: pair.channel_a.is_connected(b.peer_id), "node a reconnects to node b")
             assert pair.channel_a.send(b.peer_id, b"welcome back")
-            await sink.until(lambda: sink.of(a.peer_id) == [b"welcome back"], "b hears a")
+            await sink.until(lambda: sink.of(a.peer_id) == [b"welcome back"], "node b receives a frame from node a")
 
 
 async def peers_that_dial_at_once_hear_each_frame_once(harness: TransportHarness) -> None:
@@ -249,8 +249,8 @@ async def peers_that_dial_at_once_hear_each_frame_once(harness: TransportHarness
         for number in range(100):
             assert pair.channel_a.send(b.peer_id, b"a%d" % number)
             assert pair.channel_b.send(a.peer_id, b"b%d" % number)
-        await pair.sink_a.until(lambda: len(pair.sink_a.frames) >= 100, "a hears all")
-        await pair.sink_b.until(lambda: len(pair.sink_b.frames) >= 100, "b hears all")
+        await pair.sink_a.until(lambda: len(pair.sink_a.frames) >= 100, "node a receives all frames")
+        await pair.sink_b.until(lambda: len(pair.sink_b.frames) >= 100, "node b receives all frames")
         assert pair.sink_a.of(b.peer_id) == [b"b%d" % number for number in range(100)]
         assert pair.sink_b.of(a.peer_id) == [b"a%d" % number for number in range(100)]
 
@@ -264,17 +264,19 @@ async def namespaces_do_not_mix(harness: TransportHarness) -> None:
         for namespace, sink in sinks.items():
             b.open_channel(namespace, sink)
             channels[namespace].set_members({b.peer_id: b.addresses})
-        await wait_until(lambda: all(one.is_connected(b.peer_id) for one in channels.values()), "all connect")
+        await wait_until(
+            lambda: all(one.is_connected(b.peer_id) for one in channels.values()), "every channel connects"
+        )
         for namespace, channel in channels.items():
             assert channel.send(b.peer_id, namespace.encode())
-        await wait_until(lambda: all(sink.frames for sink in sinks.values()), "each hears its frame")
+        await wait_until(lambda: all(sink.frames for sink in sinks.values()), "each channel receives its own frame")
         for namespace, sink in sinks.items():
             assert sink.frames == [(a.peer_id, namespace.encode())]
         first, second, *_ = sinks
         await channels[first].aclose()
         assert not channels[first].send(b.peer_id, b"closed")
         assert channels[second].send(b.peer_id, b"open")
-        await sinks[second].until(lambda: len(sinks[second].frames) == 2, "the others go on")
+        await sinks[second].until(lambda: len(sinks[second].frames) == 2, "the other channels keep working")
 
 
 # Message streams.

@@ -406,7 +406,7 @@ def test_a_queue_is_watched_and_gone_on_with_from_a_revision(shell: Shell) -> No
         revision, told = again.stdout.readline().split(maxsplit=1)
         assert int(revision) > first["revision"] and told == "seen: 1 purged\n"
         beyond = shell.run("queue", "watch", "seen", "--since", str(int(revision) + 1_000))
-        assert beyond.returncode == 2 and "the newest revision is" in beyond.stderr
+        assert beyond.returncode == 2 and "the latest revision is" in beyond.stderr
     finally:
         again.kill()
         again.communicate()

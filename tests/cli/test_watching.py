@@ -169,7 +169,9 @@ def test_a_queues_watch_begins_with_what_is_there_and_says_so_again_where_change
     ((resync,),) = watched(cluster, ItemLines("x"), first)
     assert resync[0]["event"] == "resync" and resync[0]["revision"] >= last
     assert [(item["id"], item["state"]) for item in resync[0]["items"]] == [("29", "ready")], "not what has ended"
-    assert resync[1].endswith(" x (resync: what changed before is gone): 1 ready, 0 delayed, 0 claimed, 0 dead")
+    assert resync[1].endswith(
+        " x (resync: earlier changes are no longer available): 1 ready, 0 delayed, 0 claimed, 0 dead"
+    )
 
 
 # ---- groups ----
@@ -224,7 +226,7 @@ def test_a_groups_watch_begins_with_who_is_there_and_says_so_again_where_changes
         a.update(f"{number}" * 50)
     ((resync,),) = watched(cluster, MemberLines("x"), a.token)
     assert resync[0]["event"] == "resync" and resync[0]["members"][0]["metadata"] == "29" * 50
-    assert resync[1].endswith(" x (resync: what changed before is gone): a")
+    assert resync[1].endswith(" x (resync: earlier changes are no longer available): a")
 
 
 # ---- invalid arguments ----

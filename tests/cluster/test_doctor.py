@@ -30,7 +30,9 @@ def test_members_are_asked_how_they_are_whether_they_answer_or_not(processes: Pr
     code, found = doctor(processes, "d0")
     assert code == 1
     assert [one["error"] != "" for one in found["members"]].count(True) == 1
-    assert "the loss of one more voter stops the cluster: 2 of 3 answer" in [one["text"] for one in found["findings"]]
+    assert "the cluster stops if one more voter fails: 2 of 3 voters answer" in [
+        one["text"] for one in found["findings"]
+    ]
 
     nodes[1].kill()
 
@@ -39,4 +41,4 @@ def test_members_are_asked_how_they_are_whether_they_answer_or_not(processes: Pr
         assert code == 1
         return str(found["findings"][0]["text"])
 
-    eventually(lambda: first().startswith("no member leads"), "who led notices that he is alone")
+    eventually(lambda: first().startswith("there is no leader"), "who led notices that he is alone")

@@ -38,9 +38,9 @@ def test_of_a_cluster_that_is_well_nothing_is_found() -> None:
 @pytest.mark.parametrize(
     ("told", "said", "is_urgent"),
     [
-        ([member("a"), member("b"), silent("c")], "the loss of one more voter stops the cluster: 2 of 3 answer", True),
+        ([member("a"), member("b"), silent("c")], "the cluster stops if one more voter fails: 2 of 3 voters answer", True),
         ([member("a"), member("b"), silent("c")], "c does not answer: no answer within 5 s", True),
-        ([member("a", leader=None), silent("b"), silent("c")], "no member leads, so nothing can be written: 1 of 3 voters answer", True),
+        ([member("a", leader=None), silent("b"), silent("c")], "there is no leader, so nothing can be written: 1 of 3 voters answer", True),
         ([member("a"), member("b", connected=["a"]), member("c")], "b and c are not connected", True),
         (
             [member("a"), member("b", out_of_reach=["/ip4/10.0.0.99/tcp/4001"]), member("c")],
@@ -114,12 +114,12 @@ def test_removal_is_not_advised_for_a_silent_member_that_may_be_alive(
 
 def test_a_voter_that_answers_but_does_not_keep_up_does_not_count() -> None:
     first, *_ = examination([member("a"), member("b"), member("c", health=health("disk-full"))]).findings
-    assert first.text == "the loss of one more voter stops the cluster: 2 of 3 keep up with the writes"
+    assert first.text == "the cluster stops if one more voter fails: 2 of 3 voters keep up with the writes"
 
 
 def test_recovery_is_not_mentioned_while_a_majority_answers() -> None:
     findings = examination([member("a", leader=None), member("b", leader=None), silent("c")]).findings
-    assert "no member leads" in findings[0].text and not any("recover" in one.advice for one in findings)
+    assert "there is no leader" in findings[0].text and not any("recover" in one.advice for one in findings)
 
 
 @pytest.mark.parametrize(("others", "action"), [("healthy", "transfer-leadership"), ("slow", "wait")])
@@ -155,12 +155,12 @@ LACKS = warns("c lacks acme", "missing-plugin c")
     ("told", "said"),
     [
         ([member("a"), member("b", connected=["a"]), member("c", connected=["a"])], "b and c are not connected"),
-        ([member(name, leader=None, **warns("waiting", "no-leader")) for name in "abc"], "no member leads"),
+        ([member(name, leader=None, **warns("waiting", "no-leader")) for name in "abc"], "there is no leader"),
         ([member("a"), member("b"), member("c", leader=None, **warns("waiting", "no-leader"))], "c: waiting"),
         ([member("a"), member("b"), member("c", **FULL, **warns("no space", "disk-full c"))], "c is disk-full"),
         ([member("a", **LACKS), member("b", **LACKS), member("c", health=health("missing-plugin", works=True), **LACKS)], "c lacks acme"),
         ([member("a", **used(86)), member("b", **used(85)), member("c", **used(85))], "the state uses 86 %"),
-        ([member(name, **used(100)) for name in "abc"], "the state has all but used up"),
+        ([member(name, **used(100)) for name in "abc"], "the state has almost used up"),
         ([member("a", warnings=["x"]), member("b", warnings=["x (last seen 2 min ago)"]), member("c")], "a, b: x"),
     ],
 )  # fmt: skip

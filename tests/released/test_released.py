@@ -101,7 +101,7 @@ def test_three_members_of_816798e_go_on_after_the_command_that_the_error_names(p
     unpack("816798e", processes.directory)
     folder = processes.directory / "d0" / "raft-kept"
     before = content_of(folder)
-    with pytest.raises(WorkerError, match=r"written by the first release.*nothing in it was touched") as refused:
+    with pytest.raises(WorkerError, match=r"written by tauraft 0.1.0.*nothing in it was touched") as refused:
         begin(processes, 0).answer(60)
     command = shlex.split(refused.value.message.split("`")[1])
     assert command == ["tauraft", "-n", KEPT, "--data-dir", str(folder.parent), "migrate"]

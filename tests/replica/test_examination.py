@@ -67,7 +67,7 @@ def test_a_voter_that_has_just_frozen_is_an_urgent_finding(asked: int) -> None:
 
         told = await Administration(running[asked].replica, Surroundings(ask=ask)).call("examine_all", {})
         first = examination(told).findings[0]
-        assert first.is_urgent and first.text.endswith("2 of 3 answer")
+        assert first.is_urgent and first.text.endswith("2 of 3 voters answer")
 
     run_world(1, story)
 

@@ -51,6 +51,6 @@ def test_a_node_that_members_on_other_hosts_cannot_reach_says_so(machine: str, i
     said = [
         letter
         for letter in "abc"
-        if any("listens on loopback alone" in line for line in report.warnings(cluster[letter]))
+        if any("listens only on loopback" in line for line in report.warnings(cluster[letter]))
     ]
     assert said == ["a"] * is_said

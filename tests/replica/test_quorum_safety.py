@@ -346,6 +346,6 @@ def test_doctor_does_not_repeat_the_warning_about_a_missing_leader() -> None:
         told = await survivor.administration.call("examine_all", {})
         assert any("1 of 3" in text for one in told for text in one.get("warnings", ()))
         [text] = [one.text for one in examination(told).findings if "1 of 3" in one.text]
-        assert text.startswith("no member leads")
+        assert text.startswith("there is no leader")
 
     run_world(1, story)

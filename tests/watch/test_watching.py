@@ -143,7 +143,7 @@ def test_since_revision_is_exclusive_and_the_past_is_told(cluster: Primitives) -
 
 def test_a_revision_of_the_future_is_refused(cluster: Primitives) -> None:
     now = cluster.submit(Pin("a", "x"))
-    with pytest.raises(errors.InvalidArgument, match="newest revision"), cluster.watch(NOTES, since_revision=now + 100):
+    with pytest.raises(errors.InvalidArgument, match="latest revision"), cluster.watch(NOTES, since_revision=now + 100):
         pass
 
 

@@ -152,7 +152,7 @@ async def _history(view: View) -> Sequence[Block]:
         Grid(
             ("holder", "token", "from", "until", "reason"),
             [(span.label, int(token), span.start, span.end or "now", span.text) for token, span in spans],
-            empty="This node's history has no holder of this lock.",
+            empty="This node's history records no holder of this lock.",
         ),
     ]
 

@@ -108,7 +108,7 @@ def registry_of(given: Sequence[str], failed: list[str]) -> Any:
                 registry.add(fsm)
         except Exception as error:
             failed.append(
-                f"{name} does not run with the first release ({type(error).__name__}: {error}): "
+                f"{name} does not run with tauraft 0.1.0 ({type(error).__name__}: {error}): "
                 "install the version that the cluster ran, migrate, and then upgrade it"
             )
     return registry
