@@ -39,7 +39,7 @@ def test_a_file_without_a_key_is_named_and_not_shown(tmp_path: Path, wrong: str)
     file = tmp_path / "members.key"
     file.write_text(wrong)
     done = run("derive", file, "-")
-    assert done.exit_code == 2 and f"{file}: a key must be" in done.stderr
+    assert done.exit_code == 2 and f"{file} is not a valid key file: a key must be" in done.stderr
 
 
 def test_a_clients_key_is_not_changed_by_itself(tmp_path: Path) -> None:
