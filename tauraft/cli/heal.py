@@ -9,6 +9,7 @@ import click
 
 from tauraft.cli import Target, pass_target
 from tauraft.cli.recovery import keep_ids_option
+from tauraft.cli.target import data_directory_of
 
 LOOK_AGAIN_S = 0.2
 PAGE = 500
@@ -54,12 +55,12 @@ def _import_missing_keys(target: Target, kept: str) -> int:
     """
     from tauraft.errors import CompareFailed, Refused
     from tauraft.node.new_cluster import read_archive
-    from tauraft.storage.data_dir import default_data_directory, newest_archive
+    from tauraft.storage.data_dir import newest_archive
     from tauraft_primitives.kv.messages import Items
 
     namespace = target.required_namespace()
     _wait_until_joined(target, kept)
-    directory = target.data_dir or default_data_directory(namespace)
+    directory = data_directory_of(target)
     path = newest_archive(directory, namespace)
     if path is None:
         raise Refused(

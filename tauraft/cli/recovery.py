@@ -14,6 +14,7 @@ from tauraft.cli import Target, pass_target
 from tauraft.cli.files import on_this_host, written
 from tauraft.cli.output import progress_shown
 from tauraft.cli.plugins import loaded, plugin_option
+from tauraft.cli.target import data_directory_of
 from tauraft.config import ClusterOptions
 from tauraft.errors import DataDirectoryError
 from tauraft.types import instant
@@ -321,9 +322,9 @@ def adopt(target: Target) -> None:
     Use this only for a disk that has moved here permanently. If the old machine or another copy also runs the node, the
     cluster takes both out of service.
     """
-    from tauraft.storage.data_dir import DataDirectory, default_data_directory, read_machine_id
+    from tauraft.storage.data_dir import DataDirectory, read_machine_id
 
-    path = target.data_dir or default_data_directory(target.required_namespace())
+    path = data_directory_of(target)
     with closing(DataDirectory.prepare(path, machine_id="")) as directory:  # "" skips the check of the machine id
         identity = directory.read_identity()
         if identity is None:

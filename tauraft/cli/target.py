@@ -93,10 +93,11 @@ class Target:
         from tauraft.types import as_seconds
 
         timeout = max(self.timeout, DEFAULT_TIMEOUT_S) if waits else self.timeout
+        # An option that is left out, unlike an empty one, is read from ``tauraft.toml``.
+        node: dict[str, Any] = {"addresses": self.addresses, "data_dir": self.data_dir}
         client = tauraft.Client(
             self.required_namespace(),
-            self.addresses,
-            data_dir=self.data_dir,
+            **{name: value for name, value in node.items() if value},
             **self.keys(),
             stale=stale or self.stale,
             timeout=min(timeout, 60.0),
@@ -116,6 +117,17 @@ class Target:
         ``text``.
         """
         click.echo(json.dumps(to_json(value)) if self.as_json else text)
+
+
+def data_directory_of(target: Target) -> str:
+    """Return the directory of this host's node: from ``--data-dir``, from ``tauraft.toml``, or the default one."""
+    from tauraft.config import client_options
+    from tauraft.storage.data_dir import default_data_directory
+
+    if target.data_dir:
+        return target.data_dir
+    namespace = target.required_namespace()
+    return client_options(namespace, {}).data_dir or default_data_directory(namespace)
 
 
 def _must_have_node(data_dir: str | None, namespace: str) -> None:
