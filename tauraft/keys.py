@@ -211,8 +211,7 @@ def _parse_text(text: str) -> Key:
         )
     if (rank is Rank.GUEST) != bool(invitation) or len(invitation) > MAX_INVITATION_BYTES:
         raise ValueError(
-            f"the key has the wrong length: a join token must end with 1 to {MAX_INVITATION_BYTES} bytes that encode "
-            "its terms, such as its expiry, and no other key may have such extra bytes"
+            "the key or join token has the wrong length; check that it was copied completely, with nothing added"
         )
     if rank is Rank.GUEST:
         Invitation.decode(invitation)

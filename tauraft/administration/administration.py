@@ -270,7 +270,9 @@ class Administration:
         if machine.level < levels.HAS_QUOTA:
             why = report.held_back(self._replica) or "try again shortly"
             raise Refused(
-                "older-members", f"a quota needs cluster level {levels.HAS_QUOTA}, and nothing was done: {why}"
+                "older-members",
+                f"no quota was set, because a quota needs cluster level {levels.HAS_QUOTA}, which requires a newer "
+                f"tauraft version on all members: {why}",
             )
         command, before = quota.command_for(self._replica, arguments.get("size", "")), machine.system.quota
         self._replica.propose_system(command)

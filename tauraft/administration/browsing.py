@@ -79,7 +79,8 @@ def browse(
             last = key
     except TypeError as error:
         raise InvalidArgument(
-            f"under= or prefix= has the wrong type for the keys of the table {table.name}", option="under"
+            f"the value of under= or prefix= cannot be compared with the keys of the table {table.name} ({error})",
+            option="under",
         ) from error
     except CodecError as error:
         raise InvalidArgument(f"the cursor does not belong to {table.name}: {error}", option="cursor") from error

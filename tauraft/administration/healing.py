@@ -89,8 +89,8 @@ class Healing:
         cluster_id, number, floor = arguments.get("cluster_id"), arguments.get("number"), arguments.get("floor")
         if type(number) is not int or type(floor) is not int or not 1 <= number < GREATEST or not 0 <= floor < GREATEST:
             raise InvalidArgument(
-                "another node sent a malformed heal request: expected ints with 1 <= number < 2**62 and 0 <= floor < "
-                f"2**62, got number={number!r:.50} and floor={floor!r:.50}",
+                f"another node sent a malformed heal request: its decision number ({number!r:.50}) or its lowest "
+                f"revision ({floor!r:.50}) is not an int in the valid range",
                 option="number",
             )
         if cluster_id != self._replica.cluster_id.hex():

@@ -83,7 +83,7 @@ class RollCall:
                 await poll_until(replica, is_decided, max(0.0, deadline_s - trio.current_time()))
                 tasks.cancel_scope.cancel()
         if not self._is_same_term() or raft.leader is None:
-            raise NotLeader("the leader changed while it checked the members; nothing was changed, try again")
+            raise NotLeader("the leader changed during the check of the members; nothing was changed, try again")
         return judge(self._standings())
 
     def _is_same_term(self) -> bool:

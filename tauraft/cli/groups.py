@@ -144,5 +144,8 @@ def _collect(tauraft_cli: Callable[..., Any]) -> dict[str, click.Command | LazyC
     commands: dict[str, click.Command | LazyCommand] = {**group.commands, **group.lazy_commands}
     for name in commands:
         if not isinstance(name, str) or len(name.removeprefix(f"{EXPLAIN} ").split(" ")) != 1:
-            raise ValueError(f"a command's name must be one word, or have the form '{EXPLAIN} WORD', got {name!r}")
+            raise ValueError(
+                f"a command's name must be one word, or '{EXPLAIN} WORD' for a subcommand of `tauraft {EXPLAIN}`; got "
+                f"{name!r}"
+            )
     return commands

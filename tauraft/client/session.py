@@ -519,7 +519,7 @@ class Session:
             self._expire()
         if self.state is State.LOST:
             raise errors.SessionLost(
-                f"the session is lost and its holds are released{self._cause()}; nothing was sent",
+                f"the session is lost, and its locks and claims are released{self._cause()}; nothing was sent",
                 outcome="not-applied",
             )
         if self.state in (State.CLOSING, State.CLOSED):

@@ -375,8 +375,8 @@ class CallerCore(OfThisProcess):
         try:
             if reply.blocks and any(tenure.binds(self) for tenure in reply.blocks):
                 raise errors.LockLost(
-                    "this `with` block has lost its lock or other hold, because the session was lost; nothing was "
-                    "sent. Exit the block, and acquire the hold again"
+                    "the session was lost, so this `with` block has lost its lock (or its lease, permit or claim); "
+                    "nothing was sent. Exit the block, and acquire it again"
                 )
             reply.held = reply.ask(session, reply)
         except errors.TauraftError as error:

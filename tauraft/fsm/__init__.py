@@ -595,9 +595,9 @@ def _check_ancestors(cls: type[FSM], name: str, version: int) -> None:
             continue
         if ancestor.fsm_name != name:
             raise TypeError(
-                f"{cls.__name__}: its name is {name!r}, but its base class {ancestor.__name__} is named "
-                f"{ancestor.fsm_name!r}, and a command belongs to only one state machine. Use the same name, or move "
-                "the shared code into a mixin that is not an FSM"
+                f"{cls.__name__} is named {name!r}, but its base class {ancestor.__name__} is named "
+                f"{ancestor.fsm_name!r}. It would inherit that class's handlers, and a command belongs to only one "
+                "state machine. Use the same name, or move the shared code into a mixin that is not an FSM"
             )
         if "upgrade" in vars(ancestor) and "upgrade" not in vars(cls) and ancestor.version != version:
             raise TypeError(

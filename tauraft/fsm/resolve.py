@@ -93,7 +93,10 @@ def register_type(
         stored = _part(stored_as, f"stored_as of {cls.__name__}")
         _REGISTERED[cls] = Custom(cls, name, stored, encode, decode)
     else:
-        raise TypeError(f"{cls.__name__} is supported without registration; use it as it is")
+        raise TypeError(
+            f"{cls.__name__} cannot be registered, because it is supported without registration; remove the call of "
+            "register_type()"
+        )
 
 
 def registered(cls: type) -> Custom | None:

@@ -48,9 +48,9 @@ class NameFunction:
                 wanted.bind(*example.args, **example.kwargs)
             except TypeError:
                 raise TypeError(
-                    f"the function that computes the name takes ({', '.join(wanted.parameters)}), which does not "
-                    f"match {self.called}({', '.join(given.parameters)}); use only parameter names of {self.called}, "
-                    "or accept all of its arguments by position"
+                    f"the function that computes the lock's name takes ({', '.join(wanted.parameters)}), which does "
+                    f"not match the decorated function {self.called}({', '.join(given.parameters)}); give it some or "
+                    "all of the same parameters"
                 ) from None
 
     def __call__(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> object:

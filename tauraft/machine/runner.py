@@ -341,7 +341,9 @@ class Runner:
         before returning it, the caller need not wait.
         """
         if (ticket.session, ticket.sequence) != (session_id, sequence):
-            raise TypeError("a handler returned another caller's ticket")
+            raise TypeError(
+                "a handler returned another caller's ticket; return the Ticket from this call's own context.wait()"
+            )
         for place in range(started_with, len(self._effects)):
             answered, _, kind, data = self._effects[place]
             if answered.session == session_id and answered.sequence == sequence:

@@ -59,8 +59,8 @@ def token_of(host: Any) -> TrioToken:
     token = _loop_of_task(nursery_of(host).parent_task) or _callers_loops.get(host)
     if token is None:
         raise InvalidOption(
-            "the event loop of the libp2p host cannot be found with this version of trio; create the cluster or client "
-            "in a task of that loop",
+            "with this version of trio, tauraft cannot find the libp2p host's event loop from outside; create the "
+            "cluster or client inside `async with host.run(...)`",
             option="host",
         )
     return token

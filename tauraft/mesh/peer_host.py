@@ -213,7 +213,9 @@ async def _runs(carrier: Carrier, route: str) -> bool:
             await propose(stream, PROTOCOL + route)
             return await is_accepted(stream, PROTOCOL + route)
     except (trio.TooSlowError, TransportError, NoAgreement) as error:
-        raise PeerUnreachable(f"{carrier.peer_id} did not say whether it runs {route} ({error!r})") from error
+        raise PeerUnreachable(
+            f"{carrier.peer_id} did not answer when asked whether it serves {route} ({error!r})"
+        ) from error
     finally:
         stream.end_now()
 

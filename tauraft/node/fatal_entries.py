@@ -183,8 +183,8 @@ class OfflineReplay:
             self._marker.acknowledge()
             text = death.describe("an earlier process died", *self._where)
             raise Shutdown(
-                f"{text}. Nothing was done. This warning appears only once: if you repeat this command, it runs that "
-                "handler again."
+                f"{text}. Nothing was done, to avoid another crash. If you have fixed the cause, repeat this command, "
+                "which then runs that handler again."
             )
 
     def check_all_matched(self) -> None:

@@ -269,8 +269,8 @@ class AsyncCron(AsyncBackgroundWork):
         name = check_name(name)
         if spec is None and (policy != Policy() or timezone != "UTC"):
             raise errors.InvalidArgument(
-                f"job {name!r} was given options together with spec=None; either pass a spec, or remove the options so "
-                "that those from schedules.put() apply",
+                f"job {name!r} is declared without a schedule (spec=None), so it cannot have options such as retries "
+                "or timezone; pass them to schedules.put() instead, or declare a schedule here",
                 option="spec",
             )
         declare = None if spec is None else Declare(name, read_spec(spec, timezone), policy)

@@ -135,8 +135,7 @@ class Calendar:
                 raise InvalidSpec("a weekday must be from 0 (Sunday) to 6", option="spec", field="day-of-week")
         if not self.weekdays or len(self.weekdays) > 49:
             raise InvalidSpec(
-                "the day-of-week field of a cron schedule is empty or has too many entries; list each entry, such as "
-                "MON or FRI#2, only once",
+                f"the day-of-week field of a cron schedule must have 1 to 49 entries, got {len(self.weekdays)}",
                 option="spec",
                 field="day-of-week",
             )

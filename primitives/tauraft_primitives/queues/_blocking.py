@@ -666,8 +666,8 @@ def _needs_level(action: str) -> Iterator[None]:
         yield
     except errors.InvalidCommand as error:
         raise errors.InvalidCommand(
-            f"{action} needs cluster level {ITEMS_BY_ID}, and this cluster refused it ({error}). The level rises when "
-            "all members have been upgraded; `tauraft status` shows it"
+            f"{action} is not available until all members have been upgraded and `tauraft status` shows cluster level "
+            f"{ITEMS_BY_ID} ({error})"
         ) from None
 
 

@@ -67,7 +67,8 @@ class Commands:
             raise errors.Refused(
                 "not-supported",
                 f"{name} is not supported: this is a tauraft cluster, and a Taubyte node cannot join or merge with it "
-                "because their Raft protocols differ; use it as a client, or give the Taubyte nodes another namespace",
+                "because their Raft protocols differ; connect as a client instead, or give the Taubyte nodes another "
+                "namespace",
             )
         if name not in handlers:
             raise errors.InvalidCommand(f"the command {name!r:.50} is not registered; use one of {', '.join(handlers)}")

@@ -128,8 +128,8 @@ def replay(log: str, snapshots: str, founders: Iterable[Sequence[Any]], registry
     index = machine.applied_index
     if index < recovered.first_index - 1:
         raise import_module("tauraft.storage.log_store").StorageError(
-            f"its log starts at entry {recovered.first_index}, and {snapshots} has no intact snapshot of the earlier "
-            "entries (if the cluster ran with snapshot_dir, pass --snapshot-dir)"
+            f"the old log starts at entry {recovered.first_index}, and {snapshots} has no intact snapshot of the "
+            "earlier entries (if the cluster ran with snapshot_dir, pass --snapshot-dir)"
         )
     # If the log disagrees with the snapshot, the snapshot came from the leader and is newer, so the log is ignored.
     if index <= recovered.last_index and store.term(index) == machine.applied_term:
