@@ -271,8 +271,8 @@ class Administration:
             why = report.held_back(self._replica) or "try again shortly"
             raise Refused(
                 "older-members",
-                f"no quota was set, because a quota needs cluster level {levels.HAS_QUOTA}, which requires a newer "
-                f"tauraft version on all members: {why}",
+                f"no quota was set, because a quota needs cluster level {levels.HAS_QUOTA}, which the cluster has not "
+                f"reached yet: {why}",
             )
         command, before = quota.command_for(self._replica, arguments.get("size", "")), machine.system.quota
         self._replica.propose_system(command)

@@ -48,9 +48,9 @@ class NameFunction:
                 wanted.bind(*example.args, **example.kwargs)
             except TypeError:
                 raise TypeError(
-                    f"the function that computes the lock's name takes ({', '.join(wanted.parameters)}), which does "
-                    f"not match the decorated function {self.called}({', '.join(given.parameters)}); give it some or "
-                    "all of the same parameters"
+                    f"the function that computes the name of the lock or semaphore takes "
+                    f"({', '.join(wanted.parameters)}), which does not match the decorated function "
+                    f"{self.called}({', '.join(given.parameters)}); give it some or all of the same parameters"
                 ) from None
 
     def __call__(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> object:

@@ -666,8 +666,8 @@ def _needs_level(action: str) -> Iterator[None]:
         yield
     except errors.InvalidCommand as error:
         raise errors.InvalidCommand(
-            f"{action} is not available until all members have been upgraded and `tauraft status` shows cluster level "
-            f"{ITEMS_BY_ID} ({error})"
+            f"{action} needs cluster level {ITEMS_BY_ID}; upgrade tauraft on all members, and wait until "
+            f"`tauraft status` shows that level ({error})"
         ) from None
 
 
