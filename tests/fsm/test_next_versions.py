@@ -119,7 +119,7 @@ def test_what_cannot_be_inherited_is_refused_with_the_reason() -> None:
         class Tally3(Tally2, version=3):
             pass
 
-    with pytest.raises(TypeError, match=r"name is 'test\.other', but its base class Tally is named 'test\.tally'"):
+    with pytest.raises(TypeError, match=r"is named 'test\.other', but its base class Tally is named 'test\.tally'"):
 
         class Other(Tally, name="test.other"):
             pass
