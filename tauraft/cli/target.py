@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
@@ -93,11 +94,9 @@ class Target:
         from tauraft.types import as_seconds
 
         timeout = max(self.timeout, DEFAULT_TIMEOUT_S) if waits else self.timeout
-        # An option that is left out, unlike an empty one, is read from ``tauraft.toml``.
-        node: dict[str, Any] = {"addresses": self.addresses, "data_dir": self.data_dir}
         client = tauraft.Client(
             self.required_namespace(),
-            **{name: value for name, value in node.items() if value},
+            **_node_options(self),
             **self.keys(),
             stale=stale or self.stale,
             timeout=min(timeout, 60.0),
@@ -128,6 +127,18 @@ def data_directory_of(target: Target) -> str:
         return target.data_dir
     namespace = target.required_namespace()
     return client_options(namespace, {}).data_dir or default_data_directory(namespace)
+
+
+def _node_options(target: Target) -> dict[str, Any]:
+    """Return the arguments that select a client's node. The client reads those left out from ``tauraft.toml``.
+
+    The file's ``addresses`` apply only on a host without a data directory. On a member's host, commands such as
+    ``can-stop`` are about the local node, even if the file lists addresses for the application's clients.
+    """
+    options: dict[str, Any] = {"data_dir": target.data_dir} if target.data_dir else {}
+    if target.addresses or os.path.isdir(data_directory_of(target)):
+        options["addresses"] = target.addresses
+    return options
 
 
 def _must_have_node(data_dir: str | None, namespace: str) -> None:

@@ -50,6 +50,12 @@ def test_a_flag_overrides_the_file(node, flag, wrong):
     assert run(flag, value, "kv", "get", "greeting").stdout.strip() == "hello"
 
 
+def test_the_local_node_comes_before_the_addresses_in_the_file(node):
+    configure(data_dir="node", addresses=["127.0.0.1:1"])
+    assert run("kv", "get", "greeting").stdout.strip() == "hello"
+    assert "only voter" in run("can-stop").output
+
+
 def test_adopt_uses_the_directory_that_the_file_names(node):
     node.close()
     configure(data_dir="node")
