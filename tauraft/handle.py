@@ -217,7 +217,10 @@ class Tenure(Protocol):
 
     @property
     def state(self) -> bridge.SignalState:
-        """The thread-safe flag from which ``hold.lost`` is built. A loss sets it, but a normal release does not."""
+        """A thread-safe flag that is set when the hold is lost, for example when a lock expires.
+
+        Releasing the hold normally does not set the flag. The signal ``hold.lost`` is a wrapper around this flag.
+        """
 
     def restart(self, *, ttl: float | timedelta, started: float) -> None:
         """Give the hold a new TTL, counted from ``started``, after the cluster has extended it.
@@ -297,12 +300,13 @@ class RaftStanding:
 
 @dataclass(frozen=True, slots=True)
 class Recall:
-    """Describes how a client learns that one of its holds is being revoked, and how it responds (SAFETY 46).
+    """Describes how a client learns that a hold, such as a lock, is being revoked, and how it responds (SAFETY 46).
 
-    - The client sends the long-polling command that ``listen(known)`` builds. ``known`` lists the fencing tokens of the
-      revocations that the client has already heard of.
-    - When the cluster revokes another hold of this session, the command returns the tokens of all holds being revoked.
-    - The client marks those holds as lost and sends ``give_back``, which lets the next waiters acquire them.
+    - ``token`` is the hold's fencing token.
+    - ``listen(known)`` builds a long-polling command, which returns the tokens of all the session's holds that are
+      being revoked. The command waits until one of those tokens is not in ``known``.
+    - ``give_back`` is the command that lets the next waiter acquire the hold. When the long poll returns ``token``, the
+      client marks the hold as lost and sends ``give_back``.
 
     All holds with the same ``listen`` function share one long-polling command, which keeps waiting even after the holds
     are released.
@@ -469,13 +473,13 @@ class AsyncBackgroundWork(_BackgroundWork):
 class BackgroundWork(_BackgroundWork):
     """Runs threads that start and stop with the cluster object. This is the sync version of ``AsyncBackgroundWork``.
 
-    Override ``on_start``, and run long work with ``self.tasks.start(function)``. Threads cannot be cancelled, so the
-    function must return when ``tasks.is_closed`` becomes true.
+    Override ``on_start``, and call ``self.tasks.start(function)`` there to run a function in a thread. Threads cannot
+    be cancelled, so the function must return when ``self.tasks.is_closed`` becomes true.
 
-    Send commands through ``self.holder``. To make a graceful close wait for a job, call
-    ``job = self.holder.begin_work()`` when the job begins, and ``job.ended()`` when it is done.
+    ``self.holder`` sends your commands to the cluster. It can also make a graceful close wait while a thread is busy:
+    call ``work = self.holder.begin_work()`` first, and ``work.ended()`` when the thread is done.
 
-    Closing the cluster object calls ``on_closing``, tells the tasks to stop, calls ``on_stop``, ends the session, and
+    Closing the cluster object calls ``on_closing``, tells the threads to stop, calls ``on_stop``, ends the session, and
     finally calls ``wait_stopped``. If one of your methods raises during the close, the exception is logged.
     """
 

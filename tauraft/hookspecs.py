@@ -244,7 +244,8 @@ def tauraft_leadership_changed(namespace: str, leader: str | None, term: int) ->
 def tauraft_node_started(node: NodeInfo) -> None:
     """Report that a node of this process has started.
 
-    Called on the hook thread. A standby is reported only when it takes over.
+    Called on the hook thread. If several processes share a data directory, only one of them runs the node. In each of
+    the others, this hook is called only when that process takes over the node.
     """
 
 

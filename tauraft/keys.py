@@ -152,7 +152,8 @@ class Invitation:
 def parse_keys(*parts: bytes) -> tuple[Key, ...]:
     """Parse the keys of one node or client. The first key is used to encrypt, and all of them to decrypt.
 
-    Raises ``ValueError`` if there are no keys or too many, if their ranks differ, or if a part is not a key.
+    Raises ``ValueError`` if an argument cannot be parsed, or if there are no keys or too many. It is also an error to
+    mix keys of different ranks (member, operator or client).
     """
     keys = tuple(key for part in parts for key in _parse(part))
     if not 1 <= len(keys) <= MAX_KEYS:

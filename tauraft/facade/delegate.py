@@ -185,8 +185,9 @@ class Delegate:
         To make this call safe to retry, pass an unguessable ``retry_key``. A retry with the same key returns the same
         session with a new credential. Without a key, a retry opens another session.
 
-        Two callers must never share a session by accident. So once one credential has been used, the session's other
-        credentials become invalid, and its ``retry_key`` is refused until the session ends.
+        Two callers that pass the same ``retry_key`` by accident must not share a session. So the first credential to be
+        used wins: any others that were issued for the session become invalid, and the ``retry_key`` is refused until
+        the session ends.
         """
         if not MIN_SESSION_TTL_S <= ttl <= MAX_SESSION_TTL_S:
             raise errors.InvalidArgument(

@@ -245,7 +245,10 @@ class EngineTenure(SignalState):
         return not self.has_ended and not self.is_set and now_ns < self._deadline_ns
 
     def lose_unless_kept(self, now_ns: int) -> bool:
-        """Return whether the hold has ended. If it ended without being released, mark it as lost."""
+        """Return True if the hold has been released, has been lost, or has passed its deadline.
+
+        A hold that has passed its deadline without being released is marked as lost.
+        """
         if self.is_kept(now_ns):
             return False
         self._lose()

@@ -214,13 +214,14 @@ class withdraws(Generic[C]):
     The handler is called when the caller times out, is cancelled or loses its session. Usually the command is still
     waiting, and the handler removes it from the queue.
 
-    The handler is also called if the command has been answered, but the client has not acknowledged the answer yet. The
-    handler must then release whatever the answer granted. This time window is short: a client acknowledges an answer
-    with its next command, when it closes, or after a quarter of a second at the latest.
+    The handler is also called if the command has been answered, but the client has not acknowledged the answer yet. If
+    the caller timed out or was cancelled, it will never see the answer, so the handler must release whatever was
+    granted. This time window is short: a client acknowledges an answer with its next command, when it closes, or after
+    a quarter of a second at the latest.
 
-    If the session was lost, ``context.session`` is None. Do not assume then that an unacknowledged answer went unused:
-    the client may have acted on it. This case is rare, because the client must be killed, cut off or closed while the
-    answer is on its way.
+    If the session was lost, ``context.session`` is None. The client may already have acted on the answer, so usually
+    undo only what is useless without the session, such as a lock. This case is rare: the client must be killed, cut off
+    or closed while the answer is on its way.
     """
 
     def __init__(self, kind: type[C]) -> None:
@@ -635,7 +636,8 @@ def _tables_of(cls: type[FSM]) -> dict[str, tuple[Any, Any]]:
 def _checked(schema: Schema) -> Schema:
     """Return ``schema``, or raise ``TypeError`` if the default value of a field does not have the field's type.
 
-    Only schemas that use a type introduced in cluster level 3 are checked.
+    Only schemas that use a type added after tauraft 0.3.0, such as ``UUID``, are checked. With the older types, a
+    default of the wrong type has always been accepted, and just makes the field required.
     """
     if schema.traits & SINCE_LEVEL_3:
         codec_of(schema)

@@ -28,7 +28,9 @@ Column: TypeAlias = Sequence[Any]
 
 
 def encode_plain(schema: Schema, values: Column) -> Iterator[bytes] | None:
-    """Return an iterator over the encoded ``values``, or None if any of them is not a plain value of ``schema``.
+    """Return an iterator over the encoded ``values``, or None if any value is not plain.
+
+    A value is *plain* if it matches ``schema`` and needs no conversion, like an int in an int field.
 
     Values are encoded lazily, because they may be large. The iterator raises ``UnicodeEncodeError`` for a string with a
     lone surrogate.

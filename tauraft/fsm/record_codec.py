@@ -68,7 +68,8 @@ def packed_default(field: Field, codec: ValueCodec, level: int = 2) -> Any:
 def array_codec(schema: Record, codecs: Sequence[ValueCodec], *, restores: bool) -> ValueCodec:
     """Return the codec that stores a dataclass as an array of its fields.
 
-    With ``restores``, any change that the class's ``__post_init__`` makes during decoding is undone.
+    Decoding calls the class's ``__post_init__``, which may change fields. If ``restores`` is true, those fields are set
+    back to their stored values.
     """
     name, count = schema.cls.__name__, len(codecs)
     defaults = list(map(packed_default, schema.fields, codecs))

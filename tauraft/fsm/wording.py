@@ -13,7 +13,11 @@ from tauraft.fsm.legacy import BELOW_LEVEL_3
 
 
 def worded(template: str, /, **values: object) -> str:
-    """Format an error message. While the cluster is below level 3, use the wording of tauraft 0.3.0 instead."""
+    """Format an error message, in the wording of tauraft 0.3.0 if the cluster may still have members that run 0.3.0.
+
+    All members must store the same text. The current wording is therefore used only from cluster level 3 on. The level
+    rises once all members have been upgraded (see ``machine.levels``).
+    """
     if BELOW_LEVEL_3.get():
         from tauraft.fsm.earlier_wording import EARLIER
 

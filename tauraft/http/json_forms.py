@@ -62,7 +62,10 @@ class Form:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A field of a dataclass, or a parameter of a route. A field that is left out gets its default from its class."""
+    """Describes one field of a dataclass, or one parameter of a route.
+
+    If a request omits an optional field, the field gets the default that the dataclass declares.
+    """
 
     name: str
     schema: Schema

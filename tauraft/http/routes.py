@@ -62,7 +62,10 @@ class Call(AsyncSubmitter, Protocol):
 
     @property
     def number(self) -> int:
-        """A 62-bit number that differs between requests, but is the same in all retries of one request."""
+        """A 62-bit number that identifies this request. Use it where a command needs a unique id.
+
+        Retries that carry the same request id get the same number. If the request has no id, the number is random.
+        """
 
     @property
     def wait(self) -> float:

@@ -1,4 +1,7 @@
-"""The routes of sessions. They belong to no plugin, because every plugin's holds depend on them."""
+"""The HTTP routes that open a session, keep it alive and close it.
+
+These routes belong to no plugin, because all plugins use the same sessions.
+"""
 
 from __future__ import annotations
 

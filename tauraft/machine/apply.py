@@ -145,10 +145,10 @@ class Machine(DelegationRunner):
 
     @property
     def is_pristine(self) -> bool:
-        """Whether this cluster may automatically dissolve into another one with the same name.
+        """Whether this cluster is unused, so that its nodes may automatically leave it for another with the same name.
 
-        This is allowed only if nothing was ever written to this cluster, and no operator has decided which of the two
-        clusters to keep (docs/internals/forming.md).
+        A cluster is unused until something is written to it, or until it records an operator's choice of which cluster
+        to keep (``tauraft heal``). See docs/internals/forming.md.
         """
         return not self.has_data and self.system.decisions.get(0) is None
 
@@ -503,8 +503,8 @@ class Machine(DelegationRunner):
     def _set_quota(self, size_bytes: int, is_automatic: bool) -> None:
         """Store the quota.
 
-        The *reserve*, which is extra space for locks, normally starts at the quota. If the state is already larger than
-        the quota, the reserve starts at the state's current size instead.
+        Locks may use some extra space, the *reserve*, on top of the quota. If the state is already larger than the new
+        quota, the reserve is added to the state's current size instead.
         """
         row = QuotaRow(size_bytes, is_automatic, size_bytes and max(size_bytes, self.tables.size_bytes()))
         self._in_own_scope(lambda: self.system.quotas.__setitem__(0, row))
@@ -536,9 +536,10 @@ class Machine(DelegationRunner):
     def begin_anew(self, floor: int, *, raises_ids: bool) -> None:
         """Prepare a restored state to start a new cluster, whose revisions continue at ``floor``.
 
-        The new cluster does not inherit the old one's ``Ending`` and ``Decision`` rows. Plugins that are not installed
-        in this process are suspended. For each installed plugin, the digest of its declarations is recomputed, because
-        the first tauraft version used another format.
+        - If the old cluster was dissolved into another, or an operator chose between the two, that record is deleted.
+        - Plugins that are not installed in this process are suspended.
+        - Each installed plugin's digest (the hash of its declarations) is recomputed, because the restored state may
+          come from the first tauraft version, which used another format.
         """
         self.revision = floor
 

@@ -244,11 +244,11 @@ class DelegationRunner(SessionRunner):
         return kind, data
 
     def _run_without_holding(self, message: Message[Any], session_id: int | None, sequence: int) -> Result:
-        """Run a command, and raise ``Refused`` if it waits or acquires anything that needs a session.
+        """Run a command for a caller without a session. Raise ``Refused`` if it waits or takes a hold, such as a lock.
 
-        To find out whether the command has acquired something, the plugins' ``@session_ended`` handlers are run and
-        rolled back. If one of them changes anything, the caller holds something. Only the plugins that have read
-        ``context.session`` are asked, so a plain ``put`` needs no check.
+        Holds are detected by a dry run of the plugins' ``@session_ended`` handlers: if they find something to release,
+        the command has acquired a hold. The dry run covers only plugins that have read ``context.session``, so a plain
+        ``put`` skips it.
         """
         assert session_id is not None
         result = self._run_command(message, session_id, sequence)
@@ -260,7 +260,10 @@ class DelegationRunner(SessionRunner):
     # Attempts.
 
     def _join(self, session: Session, own_sequence: int, gateway: Session, sequence: int, hash_: bytes) -> None:
-        """Make a retry wait for the answer to the original command, which is still waiting in ``session``."""
+        """Attach a retry to the original command, so that the retry receives that command's answer.
+
+        The original command has not been answered yet. It has the number ``own_sequence`` in ``session``.
+        """
         assert session.shared_waits is not None
         attempts = session.shared_waits[own_sequence].attempts
         if len(attempts) >= MAX_ATTEMPTS:
@@ -301,8 +304,8 @@ class DelegationRunner(SessionRunner):
     def _reply(self, gateway: Session, sequence: int, hash_: bytes, answer: _Answer, undo: bytes | None = None) -> None:
         """Send ``answer`` to a gateway, such as an HTTP server, by storing it in the gateway's session.
 
-        Use this for copies of an answer: it leaves the checksums that replicas compare unchanged. An answer enters
-        those checksums only once, when its command runs.
+        Replicas compare checksums of their answers. This method does not update those checksums, because an answer is
+        counted once, when its command runs, however many retries receive it.
         """
         gateway.answer(sequence, StoredAnswer(*answer, hash_, self.revision, undo))
         self._outcomes.append(Outcome(gateway.id, sequence, *answer))

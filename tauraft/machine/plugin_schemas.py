@@ -1,15 +1,16 @@
 """Stores each active plugin's schema in the cluster, to detect incompatible code. Requires cluster level 3.
 
 A plugin's author may add defaults, enum members and command fields without raising the plugin's ``version``. Two
-members can therefore run the same ``version`` from different releases of the plugin's Python package. The digest that
-members compare does not notice this, because it leaves those details out.
+members can therefore run the same ``version`` from different releases of the plugin's Python package. Members compare a
+digest (a hash) of each plugin's declarations, but that digest leaves those details out.
 
 The stored schema covers what the digest leaves out. It collects everything that any of those releases has declared. If
 the release installed in a process contradicts the stored schema, that process stops before it applies or serves
 anything.
 
 The leader writes a plugin's first schema to the log (``Describe``) before it accepts commands. A cluster that an older
-tauraft version created has no stored schemas. When it reaches level 3, it stores those of its leader's plugins.
+tauraft version created has no stored schemas until it reaches level 3. It then stores the schemas of the plugins as
+they are installed on its leader.
 
 A stored schema is a msgpack map from "table NAME", "key of table NAME" and "command TAG" to the descriptions that
 ``tauraft.fsm.compatibility`` defines.

@@ -4,8 +4,12 @@ The runner checks the quota after the command's handler has run, and rolls the c
 decision depends only on the replicated rows, so it is the same on every replica. Changing the rules, or the text of a
 refusal, therefore needs a new cluster level.
 
-The flag ``uses_reserve`` is declared on a command's handler, because handlers may change with each version of a plugin.
-For a third-party plugin, the flag is part of the digest by which members check that they run the same plugin.
+Some commands, such as acquiring a lock, may use a *reserve* of extra space above the quota. Their handlers are marked
+with ``uses_reserve=True``. The flag is on the handler, not on the command's class, so that each version of a plugin can
+set it differently.
+
+Members compare a digest to check that they run the same plugin. For a third-party plugin, that digest includes the
+``uses_reserve`` flags.
 """
 
 from __future__ import annotations
@@ -30,11 +34,13 @@ def reserve_bytes(quota: QuotaRow) -> int:
 
 
 def refusal(quota: QuotaRow, tables: TableSet, *, uses_reserve: bool, has_answered: bool) -> QuotaExceeded | None:
-    """Return ``QuotaExceeded`` if the current command's uncommitted changes exceed the quota, and None otherwise.
+    """Return ``QuotaExceeded`` if there is no space for the current command's uncommitted changes, and None otherwise.
 
     The *reserve* is extra space above the quota, which keeps locks working when the state is full. A command with
-    ``uses_reserve`` may add rows until half of the reserve is used. It may use the other half too if ``has_answered``
-    is true, which means that it answered a waiting caller, for example by passing a lock to the next waiter.
+    ``uses_reserve`` may add rows until half of the reserve is used.
+
+    ``has_answered`` is true if the command answered a waiting caller, for example by passing a lock to the next waiter.
+    A command with both flags may use the whole reserve.
     """
     growth = tables.growth()
     used_bytes = tables.size_bytes()

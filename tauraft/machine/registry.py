@@ -231,7 +231,7 @@ class Registry:
             ) from None
 
     def addition_to(self, name: str, version: int, stored: StoredSchema | None) -> Describe | None:
-        """Return a command that adds what the locally installed plugin ``name`` declares to its ``stored`` schema.
+        """Return a command that extends the ``stored`` schema of plugin ``name`` to cover the locally installed code.
 
         Return None if the command would change nothing, or if ``version`` of the plugin is not installed.
         """

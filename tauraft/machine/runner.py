@@ -271,7 +271,10 @@ class Runner:
         return result
 
     def _check_quota(self, mark: _Mark) -> Raised | None:
-        """Roll back the command that began at ``mark`` and return its error, if the quota refuses it."""
+        """Check the current command against the quota, and return None if the command fits.
+
+        Otherwise roll back to ``mark``, the savepoint from before the command, and return the ``QuotaExceeded`` error.
+        """
         row, has_answered = self.system.quotas[0], len(self._effects) > mark[1]
         refused = quota.refusal(row, self.tables, uses_reserve=self._uses_reserve, has_answered=has_answered)
         if refused is None:

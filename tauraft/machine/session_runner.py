@@ -65,10 +65,12 @@ class SessionRunner(Runner):
         return StoredState.ACKNOWLEDGED if sequence in session.acknowledged else StoredState.UNKNOWN
 
     def has_grants(self, session_id: int, below: int, kept: Collection[int]) -> bool:
-        """Return whether an acknowledgement from a client covers a new grant, such as an acquired lock.
+        """Return whether a client's acknowledgement covers a grant, such as a lock, that could still be undone.
 
-        The client acknowledges the answers with sequence numbers less than ``below``, except those in ``kept``. A grant
-        is new if no earlier acknowledgement of it was applied, so that ending the session would still undo it.
+        When a session ends, the grants that its client has not acknowledged are undone, because the client may never
+        have received them.
+
+        The acknowledgement covers the answers with sequence numbers less than ``below``, except those in ``kept``.
         """
         session, unfinished = self.sessions.get(session_id), frozenset(kept)
         return session is not None and any(
@@ -132,9 +134,9 @@ class SessionRunner(Runner):
 
         ``fsm`` names the plugin that produced the answer.
 
-        A grant, such as a lock, may have to be undone if the caller cancels before it gets the answer. This holds
-        whether or not the command had to wait. For a grant, ``undo`` is the encoded command, and ``ticket_revision`` is
-        the revision at which the command first ran.
+        A grant, such as a lock, may have to be undone if the caller cancels before it gets the answer, even if the
+        command never had to wait. For a grant, pass the original encoded command as ``undo``, and the revision at which
+        it first ran as ``ticket_revision``. The plugin's ``@withdraws`` handler needs both.
         """
         revision = ticket_revision if undo is not None and self.level >= levels.KEEPS_TICKETS else self.revision
         answer = StoredAnswer(kind, data, hash_, revision, undo)
@@ -146,7 +148,11 @@ class SessionRunner(Runner):
             self._hand_over(session, sequence, answer)
 
     def _hand_over(self, session: Session, sequence: int, stored: StoredAnswer) -> None:
-        """Deliver a detached session's answer to every gateway request that waits for it. See ``DelegationRunner``."""
+        """Deliver the answer to a command that a gateway, such as an HTTP server, sent on behalf of a caller.
+
+        ``session`` is the caller's session. If the caller has retried, several requests may be waiting, and each of
+        them gets the answer. See ``DelegationRunner``.
+        """
         raise NotImplementedError
 
     def _limit_wait(self, session_id: int, sequence: int, wait_ns: int) -> None:
@@ -461,9 +467,10 @@ class SessionRunner(Runner):
         return returned
 
     def _end_waits(self, fsm: str, tags: Collection[str], why: str) -> None:
-        """Fail the waiting commands that the plugin ``fsm`` has no handler for after an upgrade or its retirement.
+        """Fail the waiting commands that a plugin can no longer handle, because the plugin was upgraded or retired.
 
-        ``tags`` lists the command types that the plugin still handles. Commands of those types keep waiting.
+        ``fsm`` is the plugin's name. ``tags`` lists the command types that it still handles, and commands of those
+        types keep waiting.
         """
         for session in list(self.sessions):
             for sequence, ticket in sorted(session.tickets.items()):

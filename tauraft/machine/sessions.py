@@ -277,7 +277,8 @@ class Sessions:
     def resting(self, now_ns: int) -> list[tuple[Session, str, int]]:
         """List the resting sessions, whose keepalives a member answers without writing to the log.
 
-        Each session is listed with that member's peer id and the serial number of the keepalive that began the rest.
+        Each item is (session, that member's peer id, serial number of the keepalive with which the session began
+        resting).
         """
         return [(one, *one.rest) for one in self._by_id.values() if one.rest is not None and one.is_resting(now_ns)]
 

@@ -95,7 +95,10 @@ class Trial:
     failure: str = ""
 
     def with_result(self, told: VersionTried) -> Trial:
-        """Return a copy of the trial with this result added, replacing any earlier result from the same replica."""
+        """Return a copy of this ``Trial`` that records how one replica's test of the plugin upgrade went.
+
+        The new result, ``told``, replaces any earlier result from the same replica.
+        """
         others = [one for one in self.results if (one.peer_id, one.incarnation) != (told.peer_id, told.incarnation)]
         return replace(self, results=(*others, TrialResult(told.peer_id, told.incarnation, told.state, told.error)))
 
@@ -165,11 +168,12 @@ class TokenRow:
 
 @dataclass(frozen=True, slots=True)
 class QuotaRow:
-    """The size limit of the state (``machine.quota``). ``size_bytes`` is 0 if an operator has turned it off.
+    """The quota on the size of the state (see ``machine.quota``).
+
+    ``size_bytes`` is the quota, or 0 if an operator has turned the quota off.
 
     Locks keep working when the quota is reached: they may grow the state up to ``base_bytes`` plus a reserve.
-    ``base_bytes`` normally equals the quota. If the state was already larger than the quota when the quota was set,
-    ``base_bytes`` is the state's size at that time.
+    ``base_bytes`` is the quota, or the state's size when the quota was set, whichever is larger.
     """
 
     size_bytes: int

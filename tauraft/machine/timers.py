@@ -6,8 +6,8 @@ rolled back, the timer therefore does not fire again (SAFETY 21).
 
 A log entry first fires all timers that are due at its timestamp, and then runs its commands. Thousands of due timers
 would delay those commands, and keepalives too. The leader therefore spreads such a backlog over several entries, by
-giving each entry a timestamp at which only some of the timers are due (see ``hold_back`` and ``AT_ONCE``). Entries take
-a few times more timers if the backlog persists.
+giving each entry a timestamp at which only some of the timers are due (see ``hold_back``). An entry normally fires up
+to ``AT_ONCE`` timers. If commits are slow, the leader raises that limit to keep up.
 
 Timers with the same deadline cannot be spread in this way. At most ``AT_ONCE`` timers may therefore share a deadline,
 and further timers are moved a few nanoseconds later. This limit applies from cluster level 2 on
@@ -31,7 +31,7 @@ END = (1 << 63) - 1
 
 
 class Timers:
-    """Reads and writes the timers in the ``System`` tables, within the scope of the current command."""
+    """Reads and writes the timers in the ``System`` tables. Changes are part of the current command's transaction."""
 
     def __init__(self, system: System) -> None:
         self._system = system
@@ -118,9 +118,9 @@ class Timers:
     def whose_never_end(self, order: int, now_ns: int, wall_ns: int) -> str | None:
         """Return the name of the plugin whose timers seem to keep scheduling new ones, or None.
 
-        Timers are numbered in the order in which they are scheduled. ``order`` is the latest number at the moment when
-        due timers began to pile up. If the timers that are due now are all newer than that, the old ones are
-        being replaced as they fire. The result is then the plugin with the most due timers.
+        The caller passes as ``order`` the value that ``self.order`` had when due timers began to pile up. While timers
+        from before that moment are still due, the backlog may yet drain, and the result is None. Once only newer timers
+        are due, the result is the plugin with the most due timers.
         """
         for table, clock in ((self._system.timers, now_ns), (self._system.wall_timers, wall_ns)):
             first = table.first()

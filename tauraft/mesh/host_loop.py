@@ -46,7 +46,10 @@ def nursery_of(host: Any) -> trio.Nursery:
 
 
 def remember_loop(host: Any) -> None:
-    """Record the calling thread's trio loop, if it has one, as the fallback for ``token_of``."""
+    """Remember the calling thread's trio loop, if it has one, as the loop that probably runs the libp2p ``host``.
+
+    ``token_of`` uses the remembered loop if the installed version of trio does not reveal which loop runs the host.
+    """
     with suppress(RuntimeError):
         _callers_loops[host] = trio.lowlevel.current_trio_token()
 

@@ -152,7 +152,10 @@ class TunnelHost(PeerHost):
         ]
 
     def forget_route(self, peer_id: str, route: str) -> None:
-        """Forget which of the peer's nodes runs the namespace ``route``, so that the next dial asks again."""
+        """Forget which tunnels to ``peer_id`` lead to the namespace ``route``, so that the next dial asks again.
+
+        Several nodes can share one libp2p host and its peer id, and the namespace may have moved to another of them.
+        """
         for carrier in self.muxer.to(peer_id):
             self._routes.get(carrier, set()).discard(route)
 

@@ -171,7 +171,10 @@ class NodeHost:
 
     @property
     def is_holder(self) -> bool:
-        """Whether this process runs the replicas, or is about to."""
+        """Whether this process holds the lock on the data directory, and so runs the node's replicas or is about to.
+
+        Always true with in-memory storage, which has no data directory.
+        """
         return self._directory is None or self._directory.is_locked
 
     @property

@@ -545,9 +545,12 @@ class Namespace:
     ) -> None:
         """Ask to rejoin the cluster, in case this member was removed while it was down.
 
-        A removed member returns as a learner. The requests stop once this process has confirmed that it is a member. A
-        member that is removed later, while it is running, therefore stays removed. A message from a leader is not
-        enough confirmation, because the leader may be about to commit a removal that was proposed before the restart.
+        A removed member returns as a learner. This method stops asking once the membership is confirmed, so a member
+        that is removed later, while it is running, stays removed.
+
+        The membership is confirmed if this replica has caught up and is still listed as a member, or if it knows a
+        leader and its request is accepted. Merely hearing from a leader is not enough: the leader may be about to
+        commit a removal that was proposed before the restart.
         """
         pause_s = 2 * self.options.timing.election_s
         while True:

@@ -2,11 +2,12 @@
 
 A sender's rank (member, operator or client) depends on which of the cluster's keys decrypts its request.
 
-A sealed body is ``{"data": nonce + ciphertext}``: a random nonce of 12 bytes, and the body's CBOR encrypted with
-AES-256-GCM and no associated data.
+An encrypted request or answer is called a *sealed body*. It has the form ``{"data": nonce + ciphertext}``: a random
+nonce of 12 bytes, and the body's CBOR encrypted with AES-256-GCM and no associated data.
 
-Taubyte's protocol uses the secret of a cluster key directly for AES. tauraft's own connections use only keys that are
-derived from that secret. The two protocols therefore never encrypt with the same AES key and nonce.
+AES-GCM is insecure if a nonce is used twice with the same key. Taubyte's nonces cannot clash with those of tauraft's
+own connections, because the AES keys differ: Taubyte uses a cluster key's secret directly, and tauraft derives keys
+from it.
 
 Nothing in a sealed body identifies its sender, receiver, namespace, command or time, so it could be replayed.
 ``Sealing`` therefore remembers recent nonces and refuses a body that it has opened before. Each process keeps its own
