@@ -118,13 +118,13 @@ class Refused(TauraftError):
     error's class, it gets the nearest base class that it has imported, with the same code, message and attributes.
     Likewise, an unknown enum arrives as its value, and an unknown dataclass as a dict.
 
-    ``wire_attributes`` exists for compatibility with tauraft 0.3.0 and earlier. An attribute that a class lists there
-    reaches callers of every version, but always in a simplified form: a dataclass becomes a dict, and a list becomes a
-    tuple.
+    Two limits apply while the client or any member runs tauraft 0.3.0 or earlier:
 
-    While the client or any member runs tauraft 0.3.0 or earlier, only the attributes in ``wire_attributes`` arrive. The
-    error then keeps its class only if its code is the class name in kebab-case, such as ``out-of-stock`` for
-    ``OutOfStock``.
+    - An attribute arrives only if the error's class lists its name in the class variable ``wire_attributes``.
+    - The error keeps its class only if its code is the class name in kebab-case: ``out-of-stock`` for ``OutOfStock``.
+
+    In every version, an attribute that is listed in ``wire_attributes`` arrives simplified: a dataclass becomes a dict,
+    and a list becomes a tuple.
     """
 
     def __init__(self, code: str, message: str = "", **attributes: Any) -> None:

@@ -61,7 +61,10 @@ class TauraftScheduler(Scheduler):
         return cluster_at(address)
 
     def tick(self, *arguments: Any, **options: Any) -> float:
-        """Send the tasks that are due, and return the seconds until the next call. Blocks while another beat leads."""
+        """Send the tasks that are due, and return the seconds until the next call.
+
+        This blocks while another ``celery beat`` process is the leader.
+        """
         try:
             try:
                 if not self._leads():
@@ -244,7 +247,10 @@ class TauraftScheduler(Scheduler):
 
 
 def _record(entry: ScheduleEntry, to_send: str | None = None) -> str:
-    """Return an entry's state as JSON. ``to_send`` is the id of its latest task, if that may not have been sent yet."""
+    """Return the state of a Celery schedule entry as JSON.
+
+    ``to_send`` is the id of the entry's latest task. Pass it while it is not certain that the task has been sent.
+    """
     last = {
         "last_run_at": entry.last_run_at.isoformat(),
         "total_run_count": entry.total_run_count,

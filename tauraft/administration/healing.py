@@ -54,7 +54,8 @@ class Healing:
 
         - ``keep`` is the id of the cluster to keep, or a prefix of that id.
         - ``contacts`` lists the members of the kept cluster. It is set only when that cluster forwards the request.
-        - ``keep_ids`` stops the kept cluster from advancing its id generators (``cluster.ids``).
+        - ``keep_ids`` makes ``cluster.ids`` continue where it was. By default, the kept cluster's ids jump ahead, so
+          that they do not repeat those of a dissolved cluster.
 
         Raises ``SplitBrain`` if there are several clusters and ``keep`` is empty. Other failures raise ``Refused`` or
         ``Unavailable``.
@@ -82,9 +83,9 @@ class Healing:
         return {"kept": keep.hex(), "dissolved": dissolved} | ({"warnings": warnings} if warnings else {})
 
     async def keep(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Commit the decision that this cluster survives a split brain, and return the decision's number.
+        """Commit the decision to keep this cluster and discard another one, and return the decision's number.
 
-        A member of the discarded cluster sends this request.
+        When a split brain is healed, a member of the cluster that is to be discarded sends this request.
         """
         cluster_id, number, floor = arguments.get("cluster_id"), arguments.get("number"), arguments.get("floor")
         if type(number) is not int or type(floor) is not int or not 1 <= number < GREATEST or not 0 <= floor < GREATEST:

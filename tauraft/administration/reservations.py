@@ -15,10 +15,10 @@ RESERVATION_NS: Final = 60 * SECOND_NS  # a reservation expires if the operator 
 
 
 class Reservations:
-    """The stop reservations of this replica.
+    """Remembers that an operator was cleared to stop this member.
 
-    A reservation means that an operator was told that this member can be stopped, and may still stop it. Each
-    reservation has the id of the request that made it, so that only that request can release it.
+    Such a clearance is a *reservation*. Until it expires or is released, other ``can-stop`` checks count the member as
+    stopped. Only the request that made a reservation can release it.
     """
 
     def __init__(self, clock_ns: Callable[[], int]) -> None:

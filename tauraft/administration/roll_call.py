@@ -30,8 +30,8 @@ ASK_AGAIN_S: Final = 0.2
 def own_answer(replica: Replica, reservations: Reservations) -> dict[str, Any]:
     """Return this member's reply to a quorum check.
 
-    ``reserved_s`` is for how much longer an operator has permission to stop this member. ``cut_off_from`` lists the
-    peer ids of the members that it cannot reach.
+    ``reserved_s`` is the number of seconds until an operator's permission to stop this member expires. ``cut_off_from``
+    lists the peer ids of the members that this member cannot reach.
     """
     others = sorted(replica.raft.membership.all_members() - {replica.me})
     return {
@@ -53,7 +53,7 @@ class RollCall:
         self._cut_off_from: dict[Member, frozenset[str]] = {}
 
     async def objection(self, judge: Callable[[Standings], Objection | None]) -> Objection | None:
-        """Check on the members, and return the objection of ``judge`` to their state, or None if it has none.
+        """Check the members' health, pass the findings to the callback ``judge``, and return its objection or None.
 
         The check lasts until the verdict is clear or the time is up. No other task runs between the last call of
         ``judge`` and the return, so the verdict is still valid when the caller gets it. Raises ``NotLeader`` if the
@@ -115,7 +115,11 @@ class RollCall:
                 await self._replica.members_changed.wait()
 
     async def _newest_index(self) -> Index:
-        """Return the log index that a member must store to count as working. A leader appends a new entry for this."""
+        """Return the log index that a member must reach to count as working.
+
+        On the leader, this appends a no-op entry and returns its index. Any other member catches up with the leader,
+        and returns its own applied index.
+        """
         replica = self._replica
         if not self._is_leader:
             await confirm_read(replica)

@@ -271,8 +271,9 @@ class _Attempt:
 class Connector:
     """Keeps ``session`` attached to a replica and runs the session's timers, for as long as ``run`` runs.
 
-    A new client fails at once if its replica lacks a plugin. That failure also closes a node that was opened with the
-    client. With ``waits_for_plugins``, the connector keeps retrying instead, so the node stays up and votes.
+    If the replica reports ``PluginMissing`` while the client is starting, the start normally fails at once. With
+    ``waits_for_plugins``, the connector keeps retrying instead. `tauraft up` needs this, because a failed start would
+    also close its node, whose vote the cluster may need.
 
     While the client is starting, ``start_error()`` is called after each dial. If it returns an error, the start fails
     with that error.

@@ -46,10 +46,13 @@ class Declared:
 
 
 def unanswered(outstanding: Iterable[Submission]) -> list[Submission]:
-    """Sort out the commands of a session whose cluster was dissolved, and return those to resend to the new cluster.
+    """Return the commands to resend to the new cluster after a session's cluster was dissolved.
 
-    A command that was sent but not answered is reset to unsent and returned. A command that was being cancelled fails
-    with a timeout. Any other command is marked as done.
+    ``outstanding`` has the commands that were sent to the old cluster:
+
+    - A command that has no answer yet is reset to unsent and returned.
+    - A command that was being cancelled fails with a timeout.
+    - A command that already has its answer is marked as done.
     """
     again: list[Submission] = []
     for submission in outstanding:

@@ -750,11 +750,10 @@ class Session:
         submission.finish(None, error)
 
     def _refuse_held_back(self, refusal: bytes) -> None:
-        """Fail the commands that are held back until a ``Withdraw``, which cancels an earlier command, is confirmed.
+        """Fail the commands that are queued behind an unconfirmed cancellation (``Withdraw``).
 
-        This is called when the replica has refused the ``Withdraw`` with ``Suspended``, meaning that it applies no
-        commands for now. It would refuse these commands too, so their callers get the error now instead of a timeout
-        later.
+        This is called when the replica refuses the ``Withdraw`` with ``Suspended``. A suspended replica would refuse
+        the queued commands too, so their callers get the error now instead of a timeout later.
         """
         for submission in list(self._unsent):
             if submission.step is Step.UNSENT and submission.after and not submission.is_unwatched:

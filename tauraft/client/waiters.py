@@ -87,9 +87,9 @@ class Request:
     The cluster does not deduplicate requests, so a request is resent after a reconnection only if it is ``repeatable``
     (idempotent).
 
-    An ``in_order`` request must see the effects of earlier cancellations, and of earlier commands that nobody waits
-    for. It is therefore held back until the cluster has answered them. These are numbered in order, and ``after`` is
-    the number of the last one to wait for.
+    An ``in_order`` request must see the effects of earlier cancellations and fire-and-forget commands, so it is held
+    back until those operations are answered. Each such operation gets a number, and ``after`` is the number of the last
+    one before this request.
     """
 
     __slots__ = ("after", "deadline_ns", "done", "in_order", "make", "number", "repeatable", "step")

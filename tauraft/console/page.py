@@ -116,7 +116,9 @@ class View:
         longest: int | None = LONGEST,
         from_start: bool = False,
     ) -> Listing:
-        """Return one page of a table's rows at the view's moment, in the same form as ``cluster.browse``.
+        """Return one page of a table's rows, in the same form as ``cluster.browse``.
+
+        If the view shows a past moment (``self.at``), the rows are as they were then.
 
         The rows start at the request's pagination cursor. Pass ``from_start=True`` to ignore the cursor, for example
         for a second listing on the same page.
@@ -159,7 +161,9 @@ class View:
         return found[0] if found else None
 
     async def sql(self, query: str, parameters: Sequence[Any] = ()) -> Rows:
-        """Run an SQL query at the view's moment, like ``cluster.sql``. The visitor must have signed in.
+        """Run an SQL query, like ``cluster.sql``. The visitor must have signed in.
+
+        If the view shows a past moment (``self.at``), the query sees the data as it was then.
 
         The query reads this node's local state, so it also works without a leader.
         """

@@ -136,9 +136,10 @@ class DnsDiscoverer:
         services: Services = services,
         headless_service: Callable[[], str] = headless_service,
     ) -> None:
-        """Create a discoverer for ``place``, which is NAME:PORT, NAME or empty.
+        """Create a discoverer. ``place`` is the text after ``dns:``, in one of the forms that the module describes.
 
-        ``services`` and ``headless_service`` are blocking functions, so they are called in a worker thread.
+        ``services`` looks up SRV records, and ``headless_service`` finds the name of this pod's Kubernetes service.
+        Both functions block, so they are called in a worker thread.
         """
         self._name, _, port = place.partition(":")
         self._services, self._headless_service = services, headless_service

@@ -84,7 +84,10 @@ class Topic:
         return f"{_letters(self._digest(b'peer', peer_id.encode()), 26)}.{self.service}"
 
     def seal(self, peer_id: str, addresses: Sequence[str]) -> bytes:
-        """Encrypt a peer's id and addresses into TXT record data that decrypts only under that peer's record name."""
+        """Encrypt a peer's id and addresses, and return them as the data of a DNS TXT record.
+
+        The record's DNS name is authenticated too, so decryption fails if the data is copied to another peer's record.
+        """
         places = list(dict.fromkeys(split_address(address)[0] for address in addresses))[:MAX_TOLD_ADDRESSES]
         while len("\n".join(places)) > _MOST_ADDRESSES_BYTES:
             places.pop()

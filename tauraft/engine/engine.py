@@ -179,11 +179,11 @@ class Engine:
         """Queue ``call(argument)`` from a caller's event loop, so that all tasks of that loop share one engine wakeup.
 
         The engine is normally woken at the end of the caller's loop iteration, when the other tasks have queued their
-        calls too. If the latest results resumed only one task, no other call is likely, so the engine is woken
-        immediately.
+        calls too. But if the engine last resumed only one task of this loop, no other call is likely, so the engine is
+        woken immediately.
 
-        The caller's loop may be stopped before that iteration ends. Other threads therefore never rely on its pending
-        wakeup, and wake the engine themselves.
+        The caller's loop may be stopped before it gets to wake the engine. Other threads therefore do not count on that
+        loop, and wake the engine themselves.
         """
         self._inbox.append((call, argument))
         is_alone, mailbox.has_woken_one = mailbox.has_woken_one, False

@@ -42,9 +42,10 @@ class Acquisitions(Generic[T]):
 
     @staticmethod
     def caller(scope: int) -> int:
-        """Return the task that made the current call, given the number of the running task (``scope``).
+        """Return the id of the task on whose behalf the task with id ``scope`` is running.
 
-        The two are usually the same. They differ when, for example, ``asyncio.gather`` runs the call in a new task.
+        This is usually ``scope`` itself. But in ``asyncio.gather(lock.acquire())``, for example, a helper task runs the
+        coroutine. The result is then the task that called ``lock.acquire()``.
         """
         return _callers.get(scope, scope)
 
@@ -61,12 +62,10 @@ class Acquisitions(Generic[T]):
         return next((one for one, owners in reversed(list(self._scopes.items())) if caller in owners), None)
 
     def orphan(self) -> T | None:
-        """Return the oldest acquisition that was left behind by tasks or threads that have finished, or None.
+        """Return the oldest acquisition whose owning tasks or threads have all finished, or None.
 
-        Any caller may release such an acquisition.
-
-        Suppose that a lock was acquired, lost, and acquired again. A late ``release`` for the first acquisition must
-        not release the second, so the oldest is returned.
+        Any caller may release such an acquisition. There can be several, if a lock was lost and then acquired again.
+        The oldest comes first, so that a late ``release`` of the lost lock does not release the new acquisition.
         """
         return next((one for one, owners in list(self._scopes.items()) if all(map(has_ended, owners))), None)
 

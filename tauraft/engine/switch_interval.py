@@ -22,7 +22,10 @@ _ours: float | None = None  # the value that this module set last, or None while
 
 
 def lower(user: object, seconds: float) -> None:
-    """Keep the switch interval at or below ``seconds`` until ``restore(user)``."""
+    """Keep the GIL switch interval (``sys.setswitchinterval``) at or below ``seconds``.
+
+    ``user`` is any object that identifies the caller. Pass the same object to ``restore`` to lift the limit.
+    """
     global _theirs
     with _guard:
         if sys.getswitchinterval() != _ours:

@@ -83,7 +83,7 @@ class AsyncBackground:
             self._stop(work)
 
     async def wait(self, timeout: float) -> None:
-        """Wait up to ``timeout`` seconds for each piece of stopped work to end."""
+        """Wait for the background work to finish after ``stop``, for up to ``timeout`` seconds per piece of work."""
         for work in self._started():
             try:
                 with AsException():

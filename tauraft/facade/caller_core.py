@@ -261,7 +261,7 @@ class CallerCore(OfThisProcess):
         return now
 
     def now(self) -> float:
-        """Return the time in seconds on the clock that hold deadlines use.
+        """Return the current time in seconds, for comparison with the deadlines of locks and other holds.
 
         Like a command, this raises ``Shutdown`` or a subclass if the object is closed or the process was forked.
         """

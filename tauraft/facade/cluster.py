@@ -306,11 +306,12 @@ class AsyncAdministration(AsyncPrimitives):
             offset += len(piece)
 
     async def _begin_backup(self) -> Mapping[str, Any]:
-        """Ask the node to begin a backup, and return its answer.
+        """Send the first ``begin_backup`` request, and return the node's answer.
 
-        A client with ``stale=True`` can take a backup without a leader. In that case, this method only returns
-        ``{"index": ...}`` with the node's applied index. The next request names that index, and the node can serve it
-        without a leader.
+        Until an answer has the backup's ``id``, ``backup`` sends that answer back as the next request.
+
+        If the client has ``stale=True`` and there is no leader, the first request is skipped. The result is then
+        ``{"index": <the node's applied index>}``, which is a request that the node can serve without a leader.
         """
         try:
             if not await self._is_stale_and_leaderless():
@@ -396,8 +397,8 @@ class AsyncCluster(AsyncAdministration):
     - ``max_level`` keeps the cluster from enabling the features of newer tauraft versions, which are numbered in
       *levels*. Set it so that a downgrade stays possible.
     - ``bootstrap_timeout`` is how long a new node looks for others before it forms a cluster alone.
-    - ``bootstrap_threshold`` keeps a late node from founding the cluster. Late means starting after the others by more
-      than this fraction of ``bootstrap_timeout``.
+    - ``bootstrap_threshold`` is a fraction of ``bootstrap_timeout``, 0.8 by default. A node that starts more than that
+      long after the first node is not chosen to found the cluster.
     - ``force_bootstrap=True`` forms a cluster alone, immediately. It cannot be combined with ``expect``.
     - ``lease_reads`` accepts only False, and exists only for backward compatibility.
     """
@@ -665,7 +666,9 @@ class AsyncNode:
         session_ttl: float | timedelta = UNSET,
         timeout: float | timedelta = UNSET,
     ) -> AsyncCluster:
-        """Return a member of the cluster ``namespace`` on this node. Start it with ``with`` or ``start()``.
+        """Create a cluster object that makes this node a member of the cluster ``namespace``.
+
+        The object is not started yet. Use it as a context manager, or call ``start()``.
 
         ``expect``, ``force_bootstrap``, ``session_ttl`` and ``timeout`` are as for ``AsyncCluster``.
         """

@@ -336,8 +336,9 @@ class TauraftBackend(BaseTaskBackend):
     def _write(self, claim: tauraft.Claim, record: Record, ttl: float | None = None) -> None:
         """Store the task's record, retrying while the claim is valid, so that an election does not lose a result.
 
-        The write is also retried while the cluster's memory quota is exceeded. The record is first written before the
-        task runs, so giving up would use up the task's attempts without ever running it.
+        The write is also retried while the cluster's memory quota is exceeded. A task starts only after its record is
+        written. Giving up on that write would return the task to the queue and cost one delivery attempt, although the
+        task never ran.
         """
         while True:
             try:

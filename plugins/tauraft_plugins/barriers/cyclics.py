@@ -64,7 +64,10 @@ class Arrival:
 
 @dataclass(frozen=True, slots=True)
 class Expected:
-    """A session that took part in the barrier's last round. ``count`` is how many of the waiters were its own."""
+    """A session that took part in the barrier's last round.
+
+    Several tasks or threads of one session can wait at the barrier. ``count`` is how many did.
+    """
 
     count: int
     owner: Owner

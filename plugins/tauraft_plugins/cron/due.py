@@ -96,13 +96,12 @@ def set_back(stand: Stand, wall_us: int) -> Stand:
 
 
 def advanced(stand: Stand, due: list[int], folded: tuple[int, int] | None, chosen: list[int]) -> Stand:
-    """Return a job's progress (``Stand``), moved past the scheduled times that have just become due.
+    """Return a job's progress (``stand``), moved past the scheduled times that have just become due.
 
-    - ``due``: The scheduled times that were considered one by one.
-    - ``folded``: The range of further times that were all skipped after a long outage, or None.
-    - ``chosen``: The times in ``due`` that were picked to run. The others were too late.
+    The arguments ``due`` and ``folded`` are those times, as ``what_is_due`` returns them. ``chosen`` lists the ones
+    that were picked to run.
 
-    If the clock is later set back, the chosen times do not run again, but the skipped times get another chance.
+    If the clock is later set back, the chosen times do not run again. All the other times get another chance.
     """
     if not due:
         return stand

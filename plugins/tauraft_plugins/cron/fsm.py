@@ -237,12 +237,12 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
     def _add_jobs(self, session: int, jobs: tuple[str, ...], who: Owner, context: Context) -> None:
         """Add ``jobs`` to the jobs that a process (a *runner*) has registered to run.
 
-        Rewriting the runner's whole job list on every call would take quadratic time. The runner therefore has several
-        lists, which merge like the digits of a binary counter: adding jobs one by one gives lists of sizes [1], [2],
-        [2, 1], [4] and so on. With n jobs, the runner has O(log n) lists, and each job is copied O(log n) times.
+        Rewriting one long job list on every call would take quadratic time, so a runner has several lists. The new jobs
+        form a new list. Whenever the newest list is at least as long as the one before it, the two are merged. Adding
+        jobs one by one gives lists of sizes [1], [2], [2, 1], [4] and so on. Each job is thus copied only O(log n)
+        times.
 
-        The merging is deterministic, so runners that add the same jobs in the same order get the same lists. Each list
-        is stored once, and the runners that share it are called a *crew*.
+        Runners that add the same jobs in the same order get the same lists, and share one stored copy of each.
         """
         runner = self.runners.get(session)
         if runner is None:
@@ -595,7 +595,7 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             self._settle(job, context)
 
     def _settle_one(self, session: int, runner: Runner, context: Context) -> None:
-        """Give a process that has just become idle a job that is due and still needs a process.
+        """Find work for a process that has just become idle, among the due jobs that no process has taken yet.
 
         The search starts at a different job each time, so that no job starves.
         """
@@ -845,12 +845,11 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
             del self.members[crew, place, session]
 
     def _unregister(self, session: int, runner: Runner, kept: Collection[int] = ()) -> Ticket[Assigned] | None:
-        """Remove a process from the tables of processes that can run jobs.
+        """Remove a process's registration to run jobs.
 
-        Processes with the same jobs share one stored job list (a *crew*). Delete each list that no process uses any
-        more, unless its id is in ``kept``.
+        Its job lists are deleted too, except those that another process uses and those whose id is in ``kept``.
 
-        If the process was waiting for work, return the ticket with which the caller can answer that wait.
+        If the process was waiting for work, return the ticket of that unanswered request.
         """
         ticket = self._no_longer_idle(session) if session in self.waiting else None
         self._leave_places(session, runner)
@@ -921,13 +920,16 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
 
 
 def _places(runner: Runner) -> Iterator[tuple[int, str, int]]:
-    """Yield the ``(crew, key, rank)`` index entries under which the scheduler looks up ``runner``.
+    """Yield the ``(crew, place, rank)`` index keys by which the scheduler finds ``runner``, a process that runs jobs.
 
-    - ``crew`` is the id of a job list that the runner has registered.
-    - ``key`` says where the runner is, for a job's ``run_on``: ``ANYWHERE``, ``peer/<node id>`` or ``group/<runner's
-      label>``.
-    - ``rank`` is 1 in the ``peer/`` entry of a runner whose node runs in another process, and otherwise 0. The
-      scheduler prefers rank 0.
+    ``crew`` is the id of one of the runner's job lists. Each list is indexed under up to three places:
+
+    - ``ANYWHERE`` is for jobs that any process may run.
+    - ``group/<label>`` is for jobs whose ``run_on`` is the runner's label.
+    - ``peer/<node id>`` is for jobs with ``run_on="leader"``, which look for a runner on the leader's node.
+
+    ``rank`` makes ``run_on="leader"`` prefer the process in which the node itself runs (0) to the other processes that
+    use the node (1). In the other two places, it is always 0.
     """
     for crew in runner.crews:
         yield crew, ANYWHERE, 0

@@ -18,7 +18,8 @@ from tauraft_primitives.cron.messages import Policy, Schedule
 class JobRow:
     """A job's schedule and policy. Declaring the job again with the same values does not rewrite this row.
 
-    ``who`` is the process that declared this version, and is recorded from cluster level 2 on.
+    ``who`` is the process that declared this version. It is ``NOBODY`` if the cluster's feature level
+    (``Context.level``) was below 2 at the time.
     """
 
     schedule: Schedule
@@ -33,12 +34,12 @@ class Stand:
 
     The job continues with the first scheduled time after ``mark_us``.
 
-    If the clock is set back, ``mark_us`` moves back too, and some scheduled times come round again. The job therefore
-    remembers the periods that must not run twice. The current period is (``since_us``, ``mark_us``], and ``islands``
-    lists the others.
+    If the clock is set back, ``mark_us`` moves back too, and some scheduled times come round again. So that they do not
+    run twice, the job remembers the time ranges that it has already handled. The current range is (``since_us``,
+    ``mark_us``], and ``islands`` lists the others.
 
-    When a time is skipped for being too late, a new period starts after it. The skipped time can thus still run if the
-    clock is set back.
+    A time that was skipped for being too late is left out of these ranges, so it can still run if the clock is set
+    back.
     """
 
     mark_us: int
@@ -54,11 +55,9 @@ class Runner:
 
     ``replica`` is the node that the process uses, and ``is_own`` says whether that node runs inside the process.
 
-    Runners with the same list of jobs share one stored copy of it, and are called a *crew*. The field ``crew`` is the
-    id of this runner's newest list.
-
-    Jobs that are added later can go into a separate list, which avoids rewriting a long one. ``earlier`` has the ids of
-    the runner's older lists, longest first.
+    The runner's jobs are stored in one or more lists, so that adding a job need not rewrite one long list. ``crew`` is
+    the id of the newest list, and ``earlier`` has the ids of the older ones, longest first. Runners with an identical
+    list share one stored copy.
     """
 
     owner: Owner

@@ -139,10 +139,11 @@ class _Yearly:
         return self._at(utc_s, year, 0)
 
     def _at(self, moment_s: int, year: int, offset_s: int) -> int:
-        """Return the UTC offset at ``moment_s``.
+        """Return the zone's UTC offset at ``moment_s``, which is either the standard or the daylight saving offset.
 
-        ``offset_s`` says how to interpret ``moment_s``. It is 0 if ``moment_s`` is in UTC. If ``moment_s`` is a local
-        time, ``offset_s`` is how many seconds that time is assumed to be ahead of UTC.
+        The year's two transitions are computed in UTC, and ``offset_s`` is added to make them comparable with
+        ``moment_s``. ``offset_s`` is 0 if ``moment_s`` is in UTC too, and is chosen by ``at_wall`` if ``moment_s`` is a
+        local time.
         """
         if self._begin is None:
             return self._standard_s

@@ -323,7 +323,7 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
         return lease
 
     def _hand_over(self, lease_id: int, lease: Lease, context: Context) -> None:
-        """Store ``lease`` under this id, and restart its TTL."""
+        """Store a new or changed ``lease`` under ``lease_id``, and start its TTL from now."""
         self.leases[lease_id] = lease
         self.tokens[lease.token] = lease_id
         self.session_leases[lease.session, lease_id] = None

@@ -303,8 +303,8 @@ class AsyncCyclicBarrier:
     async def wait(self, timeout: float | timedelta | None = None) -> int:
         """Wait until all parties have arrived, and return this party's arrival index, starting at 0.
 
-        A timeout or a cancellation breaks the barrier for all parties. The exception is ``timeout=0``: if that call
-        would have to wait, it fails and leaves the barrier intact.
+        A timeout or a cancellation breaks the barrier for all parties. However, a call with ``timeout=0`` that would
+        have to wait fails without breaking the barrier.
 
         Raises ``BrokenBarrier`` if the barrier is broken. The error's ``who`` is the party that was lost or gave up.
         Raises ``Mismatch`` if the barrier is in use with different options.

@@ -2,7 +2,7 @@
 
 Several messages share these fields:
 
-- ``who`` identifies the caller to other users. The state machine fills in the session.
+- ``who`` identifies the caller to other users. The state machine sets ``who.session`` to the caller's session id.
 - ``attempt`` is a number that identifies one wait, so that the wait can be undone if the caller is interrupted.
 - ``patience`` is the caller's timeout in seconds, or None to wait forever. With 0, the command raises ``WouldWait``
   instead of waiting.

@@ -24,7 +24,8 @@ MAX_BLOCK = 100_000
 class Counter:
     """A named 64-bit counter that starts at 0. Creating the handle does no I/O, and tasks and threads may share it.
 
-    From cluster level 3 on, a counter whose value is 0 takes no space.
+    A counter whose value is 0 takes no space. For this, every member must run a tauraft version newer than 0.3.0
+    (cluster level 3).
     """
 
     def __init__(self, cluster: Submitter, name: str) -> None:

@@ -63,10 +63,13 @@ class TickRow:
     the fencing token of the latest attempt, or 0 if there was none. One SKIPPED row can cover many consecutive runs,
     and ``until`` is then the time of the last one.
 
-    A run is LOST if a later run replaced it, or if ten of its attempts were interrupted by the death of a process. With
-    ``at_most_once``, one such attempt is enough. If a process dies before it starts the function, another process gets
-    the run, and no attempt is counted. A run that has begun also ends as LOST if its job is deleted before a further
-    attempt.
+    A run is LOST in these cases:
+
+    - A later run replaced it.
+    - Ten of its attempts were interrupted by the death of a process. With ``at_most_once``, one is enough.
+    - It needed another attempt, but its job had been deleted.
+
+    If a process dies before it starts the job's function, another process gets the run, and no attempt is counted.
 
     The ``reason`` of a SKIPPED run is ``misfire``, ``overlap``, ``paused`` or ``deleted``. ``error`` describes the
     exception of the last attempt.

@@ -367,8 +367,8 @@ class RaftLeadership(Leading):
     """An election that follows the Raft leader. Use it as ``with cluster.raft_leadership() as term``.
 
     The winner is always a process that uses the Raft leader's node. Its ``with`` block is cancelled when the process
-    learns that another node leads Raft, or when its session is lost. Any process can find the current leader with
-    ``leader`` and ``observe``.
+    learns that another node leads Raft, or when its session is lost. Any process can call ``leader()`` or ``observe()``
+    to find out who the winner is.
     """
 
     def __init__(self, holder: Holder) -> None:
@@ -386,10 +386,10 @@ class RaftLeadership(Leading):
         return _under(self, main)
 
     def leader(self) -> Leader | None:
-        """Return the process that is currently the leader through ``raft_leadership()``, or None.
+        """Return the process that has won this election, or None if there is currently no winner.
 
-        That process is elected from among those that use the Raft leader's node. The result's ``owner.peer_id``
-        identifies the node.
+        Only processes that use the Raft leader's node are candidates. The result's ``owner.peer_id`` identifies the
+        winner's node.
         """
         return self._election.leader()
 
@@ -420,8 +420,8 @@ class RaftLeadership(Leading):
     def _following(self, term: Term, standing: RaftStanding) -> Term:
         """Arrange to cancel the caller's ``raft_leadership()`` block when another node becomes the Raft leader.
 
-        Raft leadership can move at any moment, but the right to run the block is a separate election. This process
-        resigns from that election only after its block has exited, so the next process's block cannot overlap with it.
+        This process resigns only after its block has exited. The next process must win the election before it enters
+        its own block, so a change of Raft leader does not make the two blocks overlap.
         """
 
         def cut() -> None:

@@ -1,1 +1,1 @@
-"""Fencing, which makes writes conditional on a valid token: message and handle."""
+"""The message and the handle for fenced writes, which succeed only while a fencing token is valid."""

@@ -135,11 +135,12 @@ class Renew(Command[None], fsm=LOCKS):
 
 @dataclass(frozen=True, slots=True)
 class Break(Checked, Command[int | None], fsm=LOCKS, by_operator=True):
-    """Take a lock away from its holder, and record which operator did so and why.
+    """Revoke the fencing token of a lock's holder, and record which operator did so and why.
 
-    Returns the holder's token, or None if the lock is not held. The token becomes invalid at once, and the holder is
-    notified through ``AwaitRecall``. The lock is free only when the holder releases it, or when its ttl or session
-    expires (SAFETY 46).
+    Returns the revoked token, or None if the lock is not held.
+
+    The token becomes invalid at once, and the holder is notified through ``AwaitRecall``. The holder may still be
+    working, so nobody else gets the lock until the holder releases it, or its ttl or session expires (SAFETY 46).
 
     If ``token`` is set, only that hold is broken, and ``NotHolder`` is raised if the lock has changed hands.
     """

@@ -385,7 +385,8 @@ class Purge(Checked, Command[Swept], fsm=QUEUES):
 class Stats(Checked, Command[QueueStats], fsm=QUEUES):
     """Return a queue's statistics.
 
-    This only reads, but it is a command and not a query. The age of items is measured at its log entry's timestamp.
+    Although it only reads, ``Stats`` is a command, so it goes through the log. The age of the oldest item is measured
+    at the command's timestamp.
     """
 
     queue: Name
