@@ -199,8 +199,11 @@ class StopVerdict:
     If the member cannot be stopped, ``reason`` explains why, and ``away`` has the peer ids of the members that must be
     available first. ``is_final`` means that waiting will not help, because the cluster has too few members.
 
-    ``is_reserved`` says whether later checks count this member as stopped. ``namespaces`` lists the namespaces that
-    were checked. If one of them cannot spare the member, only that namespace is listed.
+    ``is_reserved`` is true if you announced the stop with ``reserve=True`` and the reservation succeeded. Other checks
+    then count the member as already stopped, so that two operators cannot stop too many members at once.
+
+    ``namespaces`` lists the namespaces that were checked. If one of them cannot spare the member, only that namespace
+    is listed.
     """
 
     can_stop: bool

@@ -46,13 +46,13 @@ class RunFor(Command[bytes], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class OpenFor(Command[int], fsm=SYSTEM):
-    """Opens a session for a gateway's caller, and returns its id.
+    """Opens a session for a gateway's caller, and returns its id. Repeating the command renews the session.
 
-    ``secret_hash`` is normally the hash of the session's secret. Repeating the command renews the session.
+    ``secret_hash`` is normally the hash of the session's secret.
 
-    If a caller retries its request, each attempt has a different secret with the same first ``SECRET_PREFIX_BYTES``
-    bytes. To allow such retries, ``secret_hash`` can be the hash of that prefix alone. The first full secret that is
-    used with the session then becomes its secret. After that, repeating the command is refused.
+    If the caller passed a ``retry_key``, the gateway makes a new secret for each retry, and all of these secrets begin
+    with the same ``SECRET_PREFIX_BYTES`` bytes. ``secret_hash`` is then the hash of that prefix. Once the caller uses
+    one of the secrets, the others become invalid, and further retries are refused.
     """
 
     peer_id: str
@@ -110,15 +110,14 @@ class AuthorizeFor(Query[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Attempt(Command[None], fsm=SYSTEM):
-    """The information needed to cancel a ``RunFor`` command, which a gateway sends on behalf of a caller.
+    """A record of how to cancel a ``RunFor`` command. It is stored in the gateway's session, and is never sent.
 
-    The record is stored in the gateway's session, and is never sent as a message. ``session`` and ``sequence`` identify
-    the caller's command in the caller's own session.
+    ``session`` is the caller's own session, and ``sequence`` is the number of the caller's command in that session.
 
     The other fields are set once the caller's command has acquired something, such as a lock:
 
-    - ``granted`` is the encoded command to undo.
-    - ``revision`` is the revision at which the caller's command first ran, which is the revision of its ticket.
+    - ``granted`` is that command, encoded.
+    - ``revision`` is the revision at which that command first ran.
     - ``request`` is the key under which the caller's request id is stored, or empty if there is no id.
     """
 

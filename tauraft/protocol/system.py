@@ -262,9 +262,9 @@ class UseToken(Command[None], fsm=SYSTEM):
 
     An empty ``peer_id`` revokes the token.
 
-    Older tauraft versions cannot read this command, so it must stay out of the log until all members are upgraded. The
-    leader already enforces that rule for a command that sets a new field with a default (docs/internals/releases.md).
-    Every field here has a default so that the same check covers this command.
+    Every field has a default to protect older tauraft versions, which cannot read this command. The leader treats a
+    field with a default as new, and refuses a command that sets such a field until all members know the field
+    (docs/internals/releases.md).
     """
 
     number: str = ""

@@ -255,15 +255,15 @@ class Applying:
         self._raft.never_lead()  # until the rows are replaced
 
     def take_renewed(self, meta: SnapshotMeta) -> bool:
-        """Handle a snapshot from the leader that may repair this replica's diverged state.
+        """Use a snapshot from the leader to repair this replica's diverged state.
 
-        Return whether the caller must pass the snapshot on to the Raft core:
+        Return True if the caller must pass the snapshot on to the Raft core. If no repair is under way, the snapshot is
+        ignored. Otherwise, the outcome depends on where the snapshot ends:
 
-        - True: the snapshot is needed but is ahead of this replica's log, so only the core can install it.
-        - False: this method has loaded the snapshot, or has ignored it.
-
-        A snapshot is ignored if no repair is under way, if it is older than the applied state, or if it ends at an
-        entry that this replica has stored but not yet committed.
+        - Before the last applied entry: the snapshot is too old, and is ignored.
+        - From there up to the last committed entry: this method loads the snapshot.
+        - At an uncommitted entry: the snapshot is ignored, because some entries would be applied twice.
+        - Beyond the end of the log: only the Raft core can install the snapshot, so the result is True.
         """
         if not self.is_renewing or meta.index < self._machine.applied_index:
             return False
@@ -285,11 +285,11 @@ class Applying:
         return False
 
     def stop_renewing(self) -> None:
-        """Stop waiting to replace this replica's diverged rows, because there is no leader to copy them from.
+        """Give up the repair of this replica's diverged rows, because there is no leader to copy correct rows from.
 
-        A waiting replica does not stand for election. It may be the only one whose log is long enough to win, so
-        waiting could leave the cluster without a leader forever. The replica therefore continues with its own rows, and
-        the next leader detects the divergence again.
+        A replica that waits for a repair (``is_renewing``) does not stand for election. It may be the only one whose
+        log is long enough to win, so waiting could leave the cluster without a leader forever. The replica therefore
+        continues with its own rows, and the next leader detects the divergence again.
         """
         _log.warning(
             "there is no leader to copy the majority's rows from; this replica keeps its own rows until there is one"

@@ -107,14 +107,15 @@ class ClusterClock:
         walls_of_other_voters_ns: Iterable[int],
         voters: int | None = None,
     ) -> None:
-        """Update the cluster's clocks after a quorum has answered a round of heartbeats.
+        """Record the voters' clock readings, which limit the timestamps that this leader gives to new entries.
+
+        Call this after a quorum has answered a round of heartbeats.
 
         ``leads_of_other_voters_ns`` has one number for each other voter: how much its clock has gained on the leader's
         since the election. A delayed reply makes a number too low, but only until the next round replaces it.
 
-        ``walls_of_other_voters_ns`` are the wall clocks of the other voters, as far as they are known. ``voters`` is
-        the total number of voters, including this one. If it is omitted, every voter's wall clock is assumed to be
-        known.
+        ``walls_of_other_voters_ns`` has the other voters' wall clock times, and may lack some voters. ``voters`` is the
+        total number of voters, including the leader. It defaults to the number of those times plus one.
         """
         reading = self._clock.monotonic_ns()
         now = self._now_at(reading)

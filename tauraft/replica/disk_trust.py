@@ -195,10 +195,12 @@ class DiskTrust:
         return self._incarnations.get(sender.peer_id, 0)
 
     def hear_mismatch(self, peer_id: str, theirs: int, known: int) -> None:
-        """Record a warning after a peer has reported that an incarnation does not match the membership.
+        """Record a warning if the peer or this replica runs on a different disk than the other one expects.
 
-        ``theirs`` is the peer's own incarnation, and ``known`` is the incarnation that the peer has on record for this
-        replica.
+        A disk is identified by a number, its *incarnation*. The peer has sent two of them:
+
+        - ``theirs`` is the incarnation of the peer's disk.
+        - ``known`` is the incarnation that the peer expects this replica's disk to have.
         """
         if self._incarnations.get(peer_id, 0) not in (0, theirs):
             self.warnings[peer_id] = (

@@ -49,7 +49,8 @@ class Voter:
     Attributes:
         sync_ns: The recent duration of its log writes, or 0 if that is unknown.
         is_ready: It has stored and applied the log, and has every active plugin.
-        was_slow_leader: It led with a much slower disk within the last ``QUARANTINE_NS``.
+        was_slow_leader: Within the last ``QUARANTINE_NS``, it was the leader while its disk was much slower than
+            another voter's.
     """
 
     member: Member

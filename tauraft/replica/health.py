@@ -111,7 +111,7 @@ def spare_voters(membership: Membership, health: Mapping[Member, ObservedHealth]
     Writes need a majority of the voters to store entries promptly, and at least one voter that is ready to lead. A
     member that is not in ``health`` counts as failed.
 
-    A voter that lacks a plugin does not raise the result. It helps to commit entries, but it can block an election: it
+    A voter that lacks a plugin counts toward the majority, but never as a spare. Such a voter can block an election: it
     never leads, and it refuses its vote to any candidate with a shorter log.
     """
 

@@ -50,15 +50,13 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The health of all members, as the leader sends it to a follower.
+    """The health of all members, which the leader sends in reply to a follower's ``Report``.
 
-    Within a term, ``version`` increases whenever a member's health state changes. A change in lag or timing alone does
-    not increase it.
-
-    A view answers one ``Report`` from the follower. ``boot`` identifies the process that sent that report, and
-    ``answers_ns`` is the time at which the report was sent.
-
-    If ``wants_report`` is set, the leader resends the view until the follower confirms it with a new report.
+    Attributes:
+        version: Increases within a term whenever a member's health state changes, but not for lag or timing alone.
+        boot: A copy of the report's ``boot``, which identifies the follower's process.
+        answers_ns: A copy of the report's ``sent_ns``.
+        wants_report: If true, the leader resends this view until the follower sends a new report.
     """
 
     term: Term

@@ -156,9 +156,9 @@ class HealthMonitor:
     def _doubted(self, doubt: ObservedHealth, own: ObservedHealth, now_ns: int) -> ObservedHealth:
         """Return the health to report for a follower that has lost contact with its leader.
 
-        The result has the state of ``doubt``, such as ``NO_LEADER``. Its lag and disk timing come from ``own``, the
-        follower's assessment of itself. Its ``lag_s`` is never less than the time since the last contact with the
-        leader.
+        The argument ``doubt`` supplies the health state, such as ``NO_LEADER``. The lag and disk timing come from
+        ``own``, the follower's assessment of itself. The resulting ``lag_s`` is at least the time since the last
+        contact with the leader.
         """
         since_s = self._out_of_touch_ns(now_ns) / SECOND_NS
         return replace(

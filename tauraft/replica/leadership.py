@@ -102,10 +102,11 @@ class Leadership:
             self._proposer.look_at_timers()
 
     def lapsed_rests(self) -> list[EndRest]:
-        """Return an ``EndRest`` command for idle sessions that a silent or removed member was keeping alive.
+        """Return an ``EndRest`` command for the resting sessions whose member is silent or was removed.
 
-        An idle session's keepalives are not logged. One member answers them, and proposes ``EndRest`` when they stop,
-        so that the session can expire. If that member is gone, the leader must propose the command instead.
+        An idle session can *rest*: its deadline is extended, and one member answers its keepalives without logging
+        them. If the client disappears, that member proposes ``EndRest``, so that the session can expire. If the member
+        itself is gone, the leader must propose the command instead.
         """
         now_ns = self._cluster_clock.greatest_now_ns
         if now_ns < self._check_rests_ns:
@@ -120,7 +121,10 @@ class Leadership:
 
     @property
     def is_comparing_states(self) -> bool:
-        """Whether a member's state hash has differed, and the leader is collecting detailed hashes from all members."""
+        """Whether the leader is collecting detailed state hashes from all members.
+
+        The leader starts doing so when a member's state hash differs from the leader's own.
+        """
         return bool(self._jury.asked)
 
     @property

@@ -33,9 +33,9 @@ class LostTail:
     def _is_read(self, index: Index | None) -> None:
         """Allow voting again if the replica has caught up with the leader. Called when a linearizable read completes.
 
-        The replica stopped voting because its disk may have lost entries that it had acknowledged. The read shows that
-        it has regained all committed entries, but a lost entry may not be committed yet. ``is_tail_back`` therefore
-        also checks that the replica's commit index has reached the end of the leader's log.
+        The replica stopped voting because its disk may have lost entries that it had acknowledged. The read proves only
+        that the committed entries are back, and the lost entries may include uncommitted ones. So the replica also
+        waits until its commit index has reached the end of the leader's log.
         """
         self._is_reading = False
         if index is None or not self._trust.is_tail_back(self._raft.term, self._raft.commit):

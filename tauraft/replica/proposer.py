@@ -278,7 +278,10 @@ class Proposer:
         self._decoded.clear()
 
     def see_stamp(self, entries: Sequence[Entry]) -> None:
-        """Pass the last timestamp in ``entries``, committed or not, to the cluster's clock (SAFETY 15)."""
+        """Record the last timestamp in ``entries``, whether or not its entry is committed.
+
+        If this replica becomes leader, it continues from that timestamp, so cluster time never goes back (SAFETY 15).
+        """
         for entry in reversed(entries):
             if entry.kind is EntryKind.BATCH:
                 term, _ = self._decoded.get(entry.index, (0, None))

@@ -73,10 +73,10 @@ class Quiescence:
     def leader_ticked(self, leadership: Leadership, now_ns: int) -> None:
         """Switch an idle leader to combined heartbeats, if possible.
 
-        The node then sends each peer one heartbeat message for all idle namespaces.
+        A combined heartbeat is one message to a peer that covers all idle namespaces of this node.
 
-        Call this right after each tick of the leader. The tick has just sent the commit index to the followers, and
-        they refuse combined heartbeats until they know that the whole log is committed.
+        A follower accepts combined heartbeats only once it knows that the whole log is committed. Call this right after
+        each tick of the leader, because the tick has just sent the commit index to the followers.
         """
         raft, coalescer = self._raft, self.coalescer
         if not coalescer.is_worthwhile or now_ns < self._not_before_ns or not self._is_leader_idle(leadership):

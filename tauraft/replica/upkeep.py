@@ -143,7 +143,10 @@ class Upkeep:
 
     @property
     def needs_ticks(self) -> bool:
-        """Whether periodic calls are needed, because a command may become due even in an idle cluster."""
+        """Whether the replica must keep polling ``commands`` even while the cluster is idle.
+
+        That is so while maintenance work is unfinished, such as the activation of a plugin.
+        """
         system = self._machine.system
         row = system.replicas.rows.get(self._me.peer_id)
         is_busy = self._awaits_plugins or bool(system.trials.rows) or self._quota_keeper.needs_ticks
@@ -304,8 +307,8 @@ class Upkeep:
     def _due_resumptions(self) -> list[Resume]:
         """Return a ``Resume`` command for each plugin that was suspended when a backup was restored.
 
-        A backup can be restored by a process that lacks some of its plugins. The restore keeps their data but suspends
-        them. A replica can load that data only with those plugins installed, so by now they can run again.
+        If a plugin is not installed in the process that restores a backup, the plugin's data is kept and the plugin is
+        suspended. This replica could not have loaded that data without the plugin, so the plugin is installed here.
         """
         return [Resume(name) for name, active in self._machine.system.manifest.items() if active.suspended == AWAITED]
 

@@ -181,8 +181,10 @@ class StreamConnection:
     def postpone(self, serve: Callable[[], object], size: int) -> bool:
         """Call ``serve`` to answer a query, either now or once the connection has capacity.
 
-        The call is queued if the client has not read its earlier answers, or if other tasks should run first because a
-        lot was just sent. Return False if too many queries are queued already.
+        The call is queued if the client has not read its earlier answers. It is also queued once this connection has
+        sent ``BYTES_A_SLICE`` bytes without letting other tasks run.
+
+        Return False if too many queries are queued already.
         """
         if not self._held and not self._postponed and self._stream.has_room and self._sent_bytes < BYTES_A_SLICE:
             serve()

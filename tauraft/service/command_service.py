@@ -951,8 +951,9 @@ class CommandService:
 def _is_served(message: ToReplica, suspension: Suspension) -> bool:
     """Return whether a suspended replica still handles this message from a client on another host.
 
-    For any message that is not handled, the client must switch to another replica. ``Hello`` is always handled, because
-    the reply to it lists the other replicas.
+    A replica is *suspended* while it cannot accept commands, for example because its disk is full. For any message that
+    is not handled, the client must switch to another replica. ``Hello`` is always handled, because the reply to it
+    lists the other replicas.
     """
     match message:
         case Hello():

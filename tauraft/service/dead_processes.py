@@ -73,8 +73,8 @@ class DeadProcesses:
     def suspect_all(self) -> None:
         """Schedule a check of every session of this host, to find those whose process has exited.
 
-        Call this when this member stops forwarding its clients' requests to another member. A check normally starts
-        when a session's connection closes, but this member may never have had a connection for a forwarded session.
+        Call this when this member stops forwarding its clients' requests to another member. Sessions that were attached
+        to the other member in the meantime may not have been reported to ``lost_link``, which normally starts a check.
         """
         if self._has_ended is not None:
             self._suspects.update(self._replica.presences())

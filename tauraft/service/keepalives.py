@@ -57,7 +57,7 @@ class KeepAlives:
             self._reschedule()
 
     def add(self, message: KeepAlive) -> None:
-        """Add a keepalive to the next batch, and send the batch at once if it covers all attached sessions."""
+        """Add a keepalive to the next batch. Send the batch at once if every attached session is now in it."""
         self._serials[message.session] = max(message.serial, self._serials.get(message.session, 0))
         if len(self._serials) == len(self._attached):
             self.send()

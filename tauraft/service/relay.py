@@ -142,9 +142,9 @@ class Relay:
         self._open_sessions()
 
     def answer(self, end: ClientConnection, call: Call, close: Callable[[int], object]) -> Response | Failed:
-        """Answer one of ``RELAY_CALLS`` from a member that uses this one as its relay target.
+        """Answer a call in ``RELAY_CALLS``. The caller is another member, which forwards its clients' requests here.
 
-        ``call`` may ask to close sessions. The callback ``close`` is then called with the id of each one.
+        ``call`` may ask to close sessions. The callback ``close`` is then called with the id of each session.
         """
         return answer_relay_call(end, call, self._replica.machine.sessions.presences, close)
 
@@ -234,14 +234,16 @@ class Relay:
     # New sessions.
 
     def _may_open(self, end: ClientConnection) -> bool:
-        """Return whether the client on ``end`` may open a session now, while its requests go to another member.
+        """Return whether a client whose requests are being forwarded to another member may open a session now.
 
         Every client must wait until the sessions left by this host's exited processes have been closed (SAFETY 44).
 
-        A client in this process must also wait while the local replica is catching up after startup. Programs expect
-        that replica to be up to date when ``start()`` returns. ``start()`` must also report a missing plugin, which the
-        replica discovers only by applying the log. If the replica cannot catch up, for example because it has no
-        leader, the session is opened through the other member.
+        A client in this process must also wait while the local replica is catching up after startup, for two reasons:
+
+        - Programs expect the local replica to be up to date when ``start()`` returns.
+        - ``start()`` must report a missing plugin, which the replica discovers only by applying the log.
+
+        The client does not wait for a replica that cannot catch up, such as one that has no leader.
         """
         replica = self._replica
         can_catch_up = replica.leader is not None and replica.suspension is None and replica.missing_plugin is None

@@ -1,16 +1,16 @@
-"""Implements both sides of the calls from a relaying member to its *relay target*, the member that serves its clients.
+"""Lets a member close the sessions of its exited clients while it forwards their requests to another member.
 
-A relay is an ordinary client connection, so a member of any tauraft version can be the target. However, only the
-relaying member can tell that one of its clients has exited. Each client process holds a file lock while it lives, and a
-*presence id* names that lock (``storage.presence``). Two extra calls let the relaying member find the sessions of
-exited processes and close them (SAFETY 44):
+The member that forwards the requests is the *relaying member*, and the member that receives them is the *target*. The
+relaying member connects like an ordinary client, so the target can run any tauraft version.
+
+Only the relaying member can tell that a client has exited. Each client process holds a file lock while it lives, and a
+*presence id* names that lock (``storage.presence``). This module implements both sides of two calls to the target
+(SAFETY 44):
 
 - ``SET_PRESENCE`` sends the presence id of the client's process. The target stores it with the client's new sessions.
-- ``HOST_SESSIONS`` closes the listed sessions of the caller's host, and returns the host's open sessions with their
-  presence ids.
+- ``HOST_SESSIONS`` closes the listed sessions, and returns the open sessions with their presence ids.
 
-``SET_PRESENCE`` and ``HOST_SESSIONS`` both need a member key, and concern only sessions that the calling peer has
-opened itself.
+Both calls need a member key, and concern only sessions that the relaying member has opened for its own host.
 
 A target that runs tauraft 0.3.0 or earlier refuses both calls as unknown. With such a target, the sessions of an exited
 process last until their TTL expires.

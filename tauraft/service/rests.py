@@ -1,8 +1,8 @@
-"""Answers the keepalives of idle sessions that hold nothing, without log entries (SAFETY 48, docs/internals/idle.md).
+"""Avoids writing each keepalive of an unused session to the Raft log (SAFETY 48, docs/internals/idle.md).
 
-A session is *idle* if nothing has happened in the cluster between two of its keepalives. If an idle session also holds
-nothing, its replica renews it with a ``Rest`` command instead of ``KeepAlive``. The session then *rests*: the cluster
-extends its deadline by ``REST_NS``, and this replica answers its keepalives without writing to the log.
+A session can *rest* if it holds nothing, and nothing has happened in the cluster between two of its keepalives. Its
+replica then proposes one ``Rest`` command, which extends the session's deadline by ``REST_NS``. While the session
+rests, the replica answers its keepalives without writing to the log.
 
 If the keepalives of a resting session stop, its replica proposes ``EndRest``, which restores the normal deadline. If
 the replica itself falls silent, the leader proposes ``EndRest`` instead (``Leadership.lapsed_rests``).
@@ -93,11 +93,13 @@ class Rests:
         return False
 
     def command_refused(self, session_id: int, link: int) -> None:
-        """Record that this replica refused a command that the session sent on the connection ``link``.
+        """From now on, require a log entry for each keepalive that the session sends on the connection ``link``.
 
-        The command may still be applied, because the client may also have sent it on an earlier connection. The session
-        could then acquire something, such as a lock. Only a session that holds nothing may keep its keepalives out of
-        the Raft log, so from now on all keepalives from ``link`` are written to the log.
+        Call this when this replica has refused a command that the session sent on ``link``.
+
+        Skipping the log is safe only for a session that holds no lock or other resource. After a refusal, that is
+        uncertain: the client may have sent the same command on an earlier connection, and that copy may still be
+        applied.
         """
         self._refused[session_id] = link
 
@@ -130,7 +132,10 @@ class Rests:
                 await self._has_news.wait()
 
     def _end_lapsed(self) -> float:
-        """Resume the normal expiry of idle sessions whose keepalives have stopped, and return when to check next."""
+        """Propose ``EndRest`` for resting sessions whose keepalives have stopped, and return when to check next.
+
+        A resting session has an extended deadline. ``EndRest`` restores the normal deadline, so the session can expire.
+        """
         machine, now_ns = self._machine, self._clock()
         lapsed, due_ns = [], math.inf
         silent_ns = {}

@@ -42,7 +42,11 @@ class WorldTime(trio.abc.Clock):
         return self.now_s
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
-        """Jump to the next alarm or to ``deadline``. The scheduler calls this when no task can run."""
+        """Advance simulated time to the next alarm or to ``deadline``, whichever comes first.
+
+        The scheduler calls this when no task can run. Return how long it must really sleep: 0, or infinity if there is
+        neither an alarm nor a finite deadline.
+        """
         while self._set and self._set[0][0] <= deadline:
             time_s, _, alarm = heappop(self._set)
             if time_s == alarm.time_s and alarm.ring():

@@ -16,9 +16,11 @@ After a gap, the next query reloads DuckDB. The ``history`` view still lists the
 cannot reconstruct a state from before it.
 
 Upgrading or retiring a plugin also limits ``as_of``, because that plugin's older rows no longer fit its tables. The
-history file marks that point with a ``RESHAPED`` line. Below cluster level 3, some members may be unable to read such a
-line, so the recorder leaves a gap instead, which affects all plugins. A history that is kept only in memory is dropped
-for all plugins at any level.
+history file marks that point with a ``RESHAPED`` line, and other plugins are not affected. There are two exceptions:
+
+- Until the cluster reaches the compatibility level ``levels.KEEPS_OTHERS_HISTORY``, some members may be unable to read
+  such a line. The recorder leaves a gap instead, which affects all plugins.
+- A replica without history files keeps its history in memory. The upgrade or retirement drops all of that history.
 
 No failure here may stop the replica (SAFETY 24), because the entry that caused it would be replayed at each start. If
 writing the history fails, the node logs a warning and tries again later, leaving a gap. If loading DuckDB fails, the

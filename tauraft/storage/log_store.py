@@ -114,7 +114,9 @@ class Recovered:
     """The state of the log that ``LogStore.open`` found on disk.
 
     The entries are ``first_index`` to ``last_index``. In an empty log, ``first_index`` is ``last_index + 1``.
-    ``snapshot`` is the snapshot at which the log was last reset, or None if the log has been compacted since.
+
+    ``snapshot`` is the snapshot that was last passed to ``reset_at``, as long as the log still starts right after it.
+    Once ``compact_prefix`` has discarded further entries, ``snapshot`` is None.
 
     ``is_tail_suspect`` means that the log's last record was lost, and may have been acknowledged (SAFETY 23). The
     replica must not vote until a leader has sent that record again. The replica then calls ``confirm_tail`` to clear

@@ -75,7 +75,10 @@ class Tail(Enum):
 
 
 class LaterFrameClaims(Exception):
-    """The segment is corrupt: a frame is invalid, although the later frame at ``offset`` says that it was synced."""
+    """The segment is corrupt: a frame is invalid even though it had been synced to disk.
+
+    The evidence for the sync is in a later frame, which starts at ``offset``.
+    """
 
     def __init__(self, offset: int) -> None:
         super().__init__(offset)

@@ -202,7 +202,8 @@ class Generator:
     def _borrow(self, kind: Any, name: str) -> Recipe | None:
         """Return a ``Recipe`` that reuses a value of type ``kind`` from an earlier step, or None to use a fresh value.
 
-        It prefers a value from a field of the same name, and then an answer, which is often a new id.
+        Values from a field called ``name`` are preferred. Values that the state machine returned are also more likely
+        to be chosen, because they are often new ids.
         """
         random = self.random
         is_faithful = self.focus is not None and random.random() < self.fidelity

@@ -189,10 +189,10 @@ class SteppedEngine(Engine):
     # Called in the engine's thread.
 
     def _take_call(self, call: Call, reply: Reply) -> None:
-        """Mark a call as pending and run it.
+        """Record a call in ``_under_way``, and start it.
 
-        A call is first posted to the engine, and starts here later. It is marked only now because the simulated clock
-        may advance while a call is pending, and must not jump ahead before the call has started.
+        The simulated clock may jump ahead while ``_under_way`` has an entry. Recording the call earlier, when it is
+        posted to the engine, would let the clock jump before the call has started.
         """
         # A reply is posted once to start the call, and a second time if its caller stops waiting.
         if not reply.is_done and self._under_way.pop(id(reply), None) is None:

@@ -73,9 +73,10 @@ class BrokenRecord(Exception):
 
 
 class KeyRing:
-    """A list of shared keys of the same rank. The first key is used to encrypt, and all of them to decrypt.
+    """A list of shared keys. The first key is used to encrypt, and all of them to decrypt.
 
-    Raises ``ValueError`` if ``parse_keys`` rejects the keys.
+    All keys must have the same *rank* (privilege level), such as member or client. Raises ``ValueError`` if
+    ``parse_keys`` rejects the keys.
     """
 
     def __init__(self, keys: Sequence[bytes]) -> None:
@@ -99,13 +100,13 @@ class KeyRing:
         return self._made.get(rank, ())
 
     def proofs(self, keys: Sequence[Key], transcript: bytes) -> list[bytes]:
-        """Return one proof for each of ``keys``, which shows the initiator that this side has that key.
+        """Return a proof of possession for each of ``keys``, to send to the initiator.
 
-        ``keys`` must come from ``of_rank``. For member keys, a proof is just an HMAC.
+        ``keys`` must be a result of ``self.of_rank()``. For member keys, a proof is just an HMAC.
 
-        Keys of a lower rank are also known to non-members, who could use them to pose as a member. Proofs for those
-        keys therefore include a signature that only a member can create. If this side is not a member, it returns no
-        proofs for those keys.
+        Less privileged keys, such as client keys, are also known to non-members, who could use them to pose as a
+        member. Proofs for those keys therefore include a signature that only a member can create. If this side is not a
+        member, it returns no proofs for those keys.
         """
         tags = [_tag(key.secret, b"responder", transcript) for key in keys]
         if not keys or keys[0].rank is Rank.MEMBER:
@@ -228,7 +229,8 @@ class Responder:
     def check_mode(self) -> None:
         """Raise ``WrongKey`` if only one side has a shared key.
 
-        Send the result of ``answer`` to the initiator first, so that the initiator can detect the mismatch too.
+        Call this only after sending the reply from ``self.answer()``, so that the initiator can detect the mismatch
+        too.
         """
         if (self._hello[0] == _PLAIN) != (self._ring is None):
             raise _one_side_only(self._context.initiator, peer_has_key=self._ring is None)

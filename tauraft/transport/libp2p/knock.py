@@ -40,7 +40,10 @@ _CONFIRMATION_BYTES: Final = 1 + TAG_BYTES
 
 
 async def knock(stream: GuardedStream, ring: KeyRing) -> bool:
-    """Prove the shared key as the dialler, and return whether the listener also has one of the keys in ``ring``."""
+    """Prove to the listener that this side has one of the keys in ``ring``. The dialler calls this.
+
+    Return whether the two sides have a key in common.
+    """
     initiator = Initiator(ring, _CONTEXT, os.urandom(NONCE_BYTES))
     await stream.write(KNOCK + initiator.hello())
     size = int.from_bytes(await stream.read_exactly(2), "big")
