@@ -8,9 +8,9 @@ code with its own names. ``__eq__`` and ``__hash__`` are created on first use.
 It suits classes that applications never inspect, such as messages and rows. For a class that users see, prefer the
 standard decorator, because tools such as ``pprint`` and ``typing.get_type_hints`` rely on details of its methods.
 
-The fast path covers the classes with ``frozen=True, slots=True``, no ``field(...)`` defaults,
-and no custom versions of the generated methods. Other classes are passed to the standard library.
-``dataclasses.fields``, ``replace``, ``pickle`` and ``match`` work either way. Plugins may use this module, but need not.
+The fast path covers the classes with ``frozen=True, slots=True``, no ``field(...)`` defaults, and no custom versions of
+the generated methods. Other classes are passed to the standard library. ``dataclasses.fields``, ``replace``, ``pickle``
+and ``match`` work either way. Plugins may use this module, but need not.
 """
 
 from __future__ import annotations
@@ -203,7 +203,10 @@ def _set_state(self: Any, state: list[Any]) -> None:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Standard:
-    """A standard dataclass, from which this module copies the internal metadata of a class and of a field."""
+    """A template, built by the standard ``dataclass`` decorator.
+
+    This module copies the template's internal attributes into its own classes, so that ``dataclasses`` accepts them.
+    """
 
     field: int
 

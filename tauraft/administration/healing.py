@@ -90,8 +90,8 @@ class Healing:
         cluster_id, number, floor = arguments.get("cluster_id"), arguments.get("number"), arguments.get("floor")
         if type(number) is not int or type(floor) is not int or not 1 <= number < GREATEST or not 0 <= floor < GREATEST:
             raise InvalidArgument(
-                f"another node sent a malformed heal request: its decision number ({number!r:.50}) or its lowest "
-                f"revision ({floor!r:.50}) is not an int in the valid range",
+                "`tauraft heal` received a malformed request from another node: expected 'number' (at least 1) and "
+                f"'floor' (at least 0) to be ints below 2**62, got {number!r:.50} and {floor!r:.50}; nothing was done",
                 option="number",
             )
         if cluster_id != self._replica.cluster_id.hex():

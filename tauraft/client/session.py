@@ -14,9 +14,12 @@ A submitted command is in one of these states (``Step``):
 - *Answered*: its value has arrived, but its caller has not taken it yet.
 - *Done*: its caller has the value or an error.
 
-An answer is acknowledged only after its caller has taken it, so that a grant can still be undone if the caller was
-cancelled just as it arrived (SAFETY 4). The next command carries the acknowledgement (``acknowledging.py``). A session
-that is idle or closing sends a separate acknowledgement instead.
+The cluster can undo a command until the client acknowledges its answer. The client therefore acknowledges an answer
+only after the caller has taken it. If a caller is cancelled just as it is granted a lock, the cluster can still release
+that lock (SAFETY 4 in docs/internals/safety.md).
+
+The next command carries the acknowledgement (``acknowledging.py``). A session that is idle or closing sends a separate
+acknowledgement instead.
 
 A ``Withdraw`` can enter the log after a command that was sent later. Suppose that a caller cancels its wait at a
 barrier and at once waits there again. The barrier could then count that caller twice. So if a caller does not wait for
@@ -308,7 +311,7 @@ class Session:
             submission.step = Step.DONE
 
     def abandon(self, submission: Submission) -> None:
-        """Give up a command whose caller was cancelled or interrupted, and undo any grant, such as a lock."""
+        """Give up a command whose caller was cancelled or interrupted. If it has acquired a lock, release the lock."""
         submission.done = None
         match submission.step:
             case Step.UNSENT:
@@ -409,7 +412,7 @@ class Session:
         self._close_done = None
 
     def count_reminded(self) -> int:
-        """Count the commands that are waiting in the cluster and that were submitted with ``remind``."""
+        """Count the commands that are waiting in the cluster and that log a reminder if the wait takes long."""
         return sum(one.is_reminded and one.step is Step.SENT for one in self._outstanding.values())
 
     @property

@@ -29,7 +29,7 @@ UPDATE_BYTES: Final = 8
 
 
 def reserve_bytes(quota: QuotaRow) -> int:
-    """Return the size of the reserve, the space above the quota that locks and similar commands may use."""
+    """Return how many bytes above the quota are set aside for essential commands, such as acquiring a lock."""
     return max(quota.size_bytes // 4, MIN_RESERVE_BYTES)
 
 
@@ -40,7 +40,7 @@ def refusal(quota: QuotaRow, tables: TableSet, *, uses_reserve: bool, has_answer
     ``uses_reserve`` may add rows until half of the reserve is used.
 
     ``has_answered`` is true if the command answered a waiting caller, for example by passing a lock to the next waiter.
-    A command with both flags may use the whole reserve.
+    If such a command also has ``uses_reserve``, it may use the whole reserve.
     """
     growth = tables.growth()
     used_bytes = tables.size_bytes()

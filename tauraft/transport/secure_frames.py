@@ -73,7 +73,7 @@ class BrokenRecord(Exception):
 
 
 class KeyRing:
-    """A list of shared keys. The first key is used to encrypt, and all of them to decrypt.
+    """The shared keys that a process accepts. It prefers the first one.
 
     All keys must have the same *rank* (privilege level), such as member or client. Raises ``ValueError`` if
     ``parse_keys`` rejects the keys.
@@ -332,7 +332,8 @@ class RecordOpener:
 def mix(given: bytes, shared: bytes) -> bytes:
     """Derive the encryption key for one direction of a connection.
 
-    It combines the secret that the sender transmitted inside the Noise session with the shared key, if there is one.
+    The result depends on two secrets. One was sent by the sender during the Noise session. The other is the cluster's
+    shared key, if there is one.
     """
     return hkdf(given + shared, b"tauraft carrier key 1")
 
@@ -344,7 +345,7 @@ def _split(proofs: bytes, size: int) -> list[bytes]:
 
 
 def _check_member(peer: str, key: Key, signature: bytes, transcript: bytes) -> None:
-    """Verify the signature that proves that ``peer`` has a member key. Raises ``WrongKey`` if it is invalid."""
+    """Verify ``peer``'s signature, which only a member can create. Raises ``WrongKey`` if it is invalid."""
     try:
         Ed25519PublicKey.from_public_bytes(key.members).verify(signature, _SIGNED + transcript)
     except InvalidSignature:

@@ -88,7 +88,7 @@ def _latest(row: JobRow, high_us: int, known_us: int) -> int:
 def set_back(stand: Stand, wall_us: int) -> Stand:
     """Adjust a job's progress if the wall clock was set back, so that the job continues from the current time.
 
-    The job remembers which times it has already run or skipped, so that none of them runs twice.
+    The job remembers which scheduled times it has already handled, so that none of them runs twice.
     """
     if wall_us >= stand.mark_us:
         return stand

@@ -78,7 +78,10 @@ def read_state(
             facts = next(values)
             if "why" in facts:
                 if facts["package"]:
-                    raise PluginMissing(f"nothing was changed: {facts['why']}", package=facts["package"])
+                    raise PluginMissing(
+                        f"the migration cannot use a plugin, so nothing was changed: {facts['why']}",
+                        package=facts["package"],
+                    )
                 raise _refused(folder, facts["why"])
             return _machine(registry, facts, values), record, facts["is_tail_suspect"]
 
