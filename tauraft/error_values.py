@@ -51,7 +51,10 @@ def pack_value(value: Any) -> Any:
         nonlocal items
         items += 1
         if depth > MAX_DEPTH or items > MAX_ITEMS:
-            raise ValueError("the value is too large to be sent with an error")
+            raise ValueError(
+                f"an attribute of an exception must have at most {MAX_ITEMS} items, nested at most {MAX_DEPTH} levels "
+                "deep, to be sent to another process"
+            )
         return _pack(value, lambda inner: pack(inner, depth + 1))
 
     return pack(value, 0)

@@ -125,8 +125,10 @@ def _named(found: Sequence[Member], name: str, shortest: int = SHORT_ID_LENGTH) 
     """Return the member that the user calls ``name``. Raises ``Refused`` unless exactly one matches."""
     peer_id = peer_id_named(name, {member.peer_id: (member.label, member.host) for member in found}, shortest)
     if peer_id is None:
-        why = f"no member has {name!r} as its id, label or host; nothing was done: see `tauraft members`"
-        raise Refused("no-such-member", why)
+        raise Refused(
+            "no-such-member",
+            f"no member has {name!r} as its id, label or host; nothing was done: see `tauraft members`",
+        )
     return next(member for member in found if member.peer_id == peer_id)
 
 

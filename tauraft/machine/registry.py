@@ -225,8 +225,9 @@ class Registry:
         except Incompatible as difference:
             raise PluginMissing(
                 f"a row or command class of {name} version {stored.version} was edited, so this process would misread "
-                f"the cluster's data: {difference}. Undo the edit and start again. To change a row, add a class with "
-                f"version={stored.version + 1} that converts it in upgrade(); to change a command, add a new command",
+                f"the cluster's data: {difference}. Undo the edit and start again. To change a row's fields, add a "
+                f"state machine class with version={stored.version + 1} whose upgrade() converts the rows. To change a "
+                "command's fields, add a new command",
                 package=self.package_of(name, stored.version),
             ) from None
 

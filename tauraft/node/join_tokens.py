@@ -1,7 +1,7 @@
 """Validates join tokens, and stores the keys that a node receives by joining (SAFETY 35,
 docs/internals/connections.md).
 
-The leader uses this module to check the terms inside a token: its cluster, its expiry and the peers that may use it.
+The leader uses this module to check the contents of a token: its cluster, its expiry and the peers that may use it.
 The token's use count and any revocation are stored in the replicated state (``protocol.system.UseToken``).
 """
 
@@ -17,9 +17,10 @@ from tauraft.storage.file_system import RealFileSystem, write_atomically
 
 
 def invitation_of(request: JoinRequest, keys: Sequence[Key]) -> Invitation | None:
-    """Verify the join token in ``request``, and return its terms.
+    """Verify the join token in ``request``, and return its contents, such as its cluster and expiry time.
 
-    Return None if the token was not derived from one of ``keys``, or if its proof was made for another peer.
+    The request must prove that its sender knows the token's secret, which is derived from one of ``keys``. Return None
+    if that proof is wrong, or was copied from another node's request.
     """
     for key in keys:
         if hmac.compare_digest(key.invite(request.token).proof_for(request.peer_id), request.proof):
@@ -28,7 +29,7 @@ def invitation_of(request: JoinRequest, keys: Sequence[Key]) -> Invitation | Non
 
 
 def why_not(invitation: Invitation | None, peer_id: str, cluster_id: bytes, now_s: float) -> str:
-    """Return the reason why the invitation is not valid for this peer, or an empty string if it is valid."""
+    """Return why this peer may not join with the token whose contents are ``invitation``, or "" if it may."""
     if invitation is None:
         return "it was made with another key: make a new one"
     if invitation.cluster_id != cluster_id:

@@ -57,7 +57,7 @@ logger = get_logger("tauraft.cluster")
 
 
 def _given(local: dict[str, Any]) -> dict[str, Any]:
-    """Pick the options that were passed to a method from its ``locals()``."""
+    """Given a constructor's ``locals()``, return the options that its caller has passed."""
     others = ("self", "namespace", "on_session", "signals", "_open_host", "__class__")
     return {name: value for name, value in local.items() if value is not UNSET and name not in others}
 
@@ -307,12 +307,13 @@ class Administration(Primitives):
             offset += len(piece)
 
     def _begin_backup(self) -> Mapping[str, Any]:
-        """Send the first ``begin_backup`` request, and return the node's answer.
+        """Start a backup, and return a dict that says how far the node has got with it.
 
-        Until an answer has the backup's ``id``, ``backup`` sends that answer back as the next request.
+        The dict has an ``id`` once the backup can be read. Until then, the caller polls by passing the dict to the
+        node's ``begin_backup`` method.
 
-        If the client has ``stale=True`` and there is no leader, the first request is skipped. The result is then
-        ``{"index": <the node's applied index>}``, which is a request that the node can serve without a leader.
+        If the client has ``stale=True`` and there is no leader, the dict just names the node's applied log index. The
+        node can back up that index without a leader.
         """
         try:
             if not self._is_stale_and_leaderless():
@@ -398,8 +399,8 @@ class Cluster(Administration):
     - ``max_level`` keeps the cluster from enabling the features of newer tauraft versions, which are numbered in
       *levels*. Set it so that a downgrade stays possible.
     - ``bootstrap_timeout`` is how long a new node looks for others before it forms a cluster alone.
-    - ``bootstrap_threshold`` is a fraction of ``bootstrap_timeout``, 0.8 by default. A node that starts more than that
-      long after the first node is not chosen to found the cluster.
+    - ``bootstrap_threshold`` is a fraction of ``bootstrap_timeout``, 0.8 by default. A node that starts more than this
+      part of the timeout after the first node is not chosen to create the cluster.
     - ``force_bootstrap=True`` forms a cluster alone, immediately. It cannot be combined with ``expect``.
     - ``lease_reads`` accepts only False, and exists only for backward compatibility.
     """
@@ -469,7 +470,7 @@ class Cluster(Administration):
 
     @property
     def is_leader(self) -> bool:
-        """Whether the node that is the Raft leader runs in this process."""
+        """Whether this process runs a node, and that node is the Raft leader."""
         return self.state == "leader"
 
     @property
