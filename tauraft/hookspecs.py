@@ -71,9 +71,9 @@ class _Marker:
         return function
 
     def flush(self) -> None:
-        """Apply pluggy's real decorator to the functions that were decorated before pluggy was imported.
+        """Import pluggy, and apply its decorator to each function that this object has so far only remembered.
 
-        This is idempotent, so several threads may call it at once.
+        Decorating a function twice does no harm, so this needs no lock.
         """
         for function, options in self._pending:
             self._mark(function, options)

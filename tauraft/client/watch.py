@@ -289,7 +289,10 @@ class Subscription:
 
 
 class Subscriptions:
-    """The watches of one session, by number. ``clock`` and ``reschedule`` are those of the session."""
+    """The open watches of one session, indexed by the number that identifies a watch in messages.
+
+    ``clock`` returns the current time. ``reschedule`` is called when the session must wake up at a different time.
+    """
 
     def __init__(self, clock: Callable[[], int], reschedule: Callable[[], object]) -> None:
         self.contact = LeaderContact(clock, reschedule, self._contact_changed)
@@ -305,7 +308,7 @@ class Subscriptions:
             subscription.link_up(self._link)
 
     def take_over(self, others: Subscriptions) -> None:
-        """Adopt the watches of a lost session. Their numbers must not be in use here."""
+        """Continue the watches of a lost session in this one. No open watch may have the same number as one of them."""
         others.link_down()
         self._by_number |= others._by_number
         others._by_number = {}

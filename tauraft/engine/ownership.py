@@ -54,7 +54,7 @@ class Acquisitions(Generic[T]):
         self._scopes[acquired] = owners
 
     def discard(self, acquired: T) -> None:
-        """Forget ``acquired``, if it is recorded."""
+        """Remove the record that ``add`` made for an acquisition, if there is one. This does not release anything."""
         self._scopes.pop(acquired, None)
 
     def own(self, caller: int) -> T | None:

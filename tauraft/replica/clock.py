@@ -185,9 +185,9 @@ class ClusterClock:
     def until_now_ns(self, deadline_ns: int) -> int | None:
         """Return the local time remaining until the cluster time reaches ``deadline_ns``.
 
-        Return None if the deadline cannot be reached without another heartbeat round. The cluster time stops one
-        election timeout after the last round that a quorum answered. A caller that slept until a later deadline could
-        therefore wake too early again and again.
+        The cluster time may advance by only one election timeout after a quorum last answered a heartbeat. If the
+        deadline lies beyond that point, return None, because sleeping cannot reach it. The caller must then wait for
+        the next round of heartbeats.
         """
         if deadline_ns <= self._greatest_now:
             return 0

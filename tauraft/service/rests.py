@@ -4,8 +4,18 @@ A session can *rest* if it holds nothing, and nothing has happened in the cluste
 replica then proposes one ``Rest`` command, which extends the session's deadline by ``REST_NS``. While the session
 rests, the replica answers its keepalives without writing to the log.
 
+The replica repeats ``Rest`` every five minutes. It logs the keepalives again as soon as it receives a command, or any
+command runs. It also does so if its own state may be outdated, for example after it misses two of the leader's
+heartbeats, installs a snapshot, or learns that its data is wrong.
+
+Only the plugins know whether a session holds or waits for a resource. To find out, the replica runs their
+``@session_ended`` handlers and rolls back. If the handlers changed nothing, the session holds nothing. A waiting
+command that is marked ``only_listens=True`` does not count. The other replicas read the result from the log, because a
+faulty plugin could give each replica a different answer, and their session tables would then diverge (SAFETY 40).
+
 If the keepalives of a resting session stop, its replica proposes ``EndRest``, which restores the normal deadline. If
-the replica itself falls silent, the leader proposes ``EndRest`` instead (``Leadership.lapsed_rests``).
+the replica itself falls silent, the leader proposes ``EndRest`` instead (``Leadership.lapsed_rests``). If the whole
+cluster stops, the replica proposes it after it has restarted and caught up.
 
 A client does not notice that its session is resting, so this works for clients of every tauraft version.
 ``command_service`` receives the keepalives and sends the answers.

@@ -365,9 +365,9 @@ class AsyncElection:
 class AsyncRaftLeadership(AsyncLeading):
     """An election that follows the Raft leader. Use it as ``async with cluster.raft_leadership() as term``.
 
-    The winner is always a process that uses the Raft leader's node. Its ``with`` block is cancelled when the process
-    learns that another node leads Raft, or when its session is lost. Any process can call ``leader()`` or ``observe()``
-    to find out who the winner is.
+    The winner is a process that shares the Raft leader's data directory. Its ``with`` block is cancelled when the
+    process learns that another node leads Raft, or when its session is lost. Any process can call ``leader()`` or
+    ``observe()`` to find out who the winner is.
     """
 
     def __init__(self, holder: AsyncHolder) -> None:
@@ -385,10 +385,9 @@ class AsyncRaftLeadership(AsyncLeading):
         return await _under(self, main)
 
     async def leader(self) -> Leader | None:
-        """Return the process that has won this election, or None if there is currently no winner.
+        """Return the process that currently leads through ``raft_leadership()``, or None if there is none.
 
-        Only processes that use the Raft leader's node are candidates. The result's ``owner.peer_id`` identifies the
-        winner's node.
+        The result's ``owner.peer_id`` identifies the node to which that process belongs.
         """
         return await self._election.leader()
 
