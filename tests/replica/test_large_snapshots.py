@@ -247,6 +247,26 @@ def test_the_session_of_a_lock_holder_does_not_rest_because_its_member_has_no_ro
     run_world(12, story)
 
 
+def test_no_session_rests_on_the_word_of_rows_that_are_known_to_be_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The diverged rows claim that the lock's holder holds nothing. Covers: SAFETY 48."""
+
+    async def story(world: World) -> None:
+        async with scene(world) as it, world.client(home=it.node, ttl_s=60) as holder:
+            leader = await world.wait_for_leader()
+            await holder.submit(Acquire("lock"))
+            await trio.sleep(1)  # the client acknowledges the grant
+            it.replica.applying.renew("tauraft.locks")
+            with monkeypatch.context() as diverged:
+                diverged.setattr(it.replica.machine, "holds_nothing", lambda session: True)
+                for _ in range(2):  # the start of the load restarts the count of keepalives
+                    await renew_twice(holder)
+            assert it.replica.applying.is_in_doubt
+            assert not rests(leader, holder)
+            await it.finish()
+
+    run_world(12, story)
+
+
 def test_a_rest_that_diverged_rows_allowed_ends_when_they_are_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     """Covers: SAFETY 48."""
 

@@ -6,6 +6,7 @@ import pytest
 
 from tauraft.core.membership import MembershipChange, Step, StepKind
 from tauraft.core.messages import Member
+from tauraft.replica.health_of_cluster import ELECTIONS_AFTER_RELAPSE
 from tauraft.replica.replacement import DEAD_AFTER_NS, DeadVoters, Replacement
 from tauraft.replica.replica import Replica
 from tauraft.replica.upkeep import Whereabouts
@@ -84,6 +85,18 @@ def test_a_learner_that_is_away_or_behind_takes_nobodys_place() -> None:
     without(cluster, "c", "d")
     cluster.tick(2 * DEAD_AFTER)
     assert leader.raft.membership.voters == {A, B, C}
+
+
+def test_a_learner_that_has_just_returned_replaces_a_voter_only_after_staying_healthy() -> None:
+    cluster, leader = with_learners(D)
+    without(cluster, "c", "d")
+    cluster.tick(2 * DEAD_AFTER)
+    without(cluster, "c")
+    probation = round(ELECTIONS_AFTER_RELAPSE * TIMING.election_s / TIMING.heartbeat_s)
+    cluster.tick(probation // 2)
+    assert leader.raft.membership.voters == {A, B, C}
+    cluster.tick(probation)
+    assert leader.raft.membership.voters == {A, B, D}
 
 
 def test_of_two_dead_voters_the_second_is_replaced_half_a_minute_after_the_first() -> None:
