@@ -27,10 +27,11 @@ def quota(client: Client) -> Output:
 @click.argument("size")
 @pass_target
 def set_quota(target: Target, size: str) -> None:
-    """Set the quota on the state.
+    """Limit how much data the cluster may store.
 
-    SIZE is a size such as 512MiB, `auto` to follow the memory of the smallest member, or `none` for no quota. If the
-    quota is below the current size, nothing is deleted, but commands that add data are refused.
+    SIZE is a size such as 512MiB, `none` for no limit, or `auto`. The automatic quota is up to a quarter of the memory
+    of the member that has the least. If the quota is below the current size, nothing is deleted, but commands that add
+    data are refused.
     """
     wanted = _parsed(size)
     with target.client() as client:

@@ -85,11 +85,11 @@ class Checkpoints:
         return False
 
     def restart(self, now_ns: int) -> None:
-        """Reset after a snapshot was loaded. Checkpoints resume once the cluster clock enters a new second.
+        """Compute no state digests until the cluster clock enters a new second. Call this after loading a snapshot.
 
-        All replicas must take checkpoints at the same entries. One trigger is the number of rows changed since the last
-        checkpoint, and a snapshot does not include that count. At each new second, every replica takes a checkpoint and
-        resets its count to zero, so from then on this replica's count is right again.
+        All replicas must compute their digests at the same log entries. They count changed rows to decide when, and a
+        snapshot does not include that count. Every replica resets its count at each new second, so from then on this
+        replica is in step with the others again.
         """
         self._taken.clear()
         self._second, self._rows, self._is_aligned = now_ns // SECOND_NS, 0, False

@@ -1,1 +1,4 @@
-"""Runs a node: a data directory with its namespaces, one identity and one libp2p host, in one process at a time."""
+"""Starts and stops a node, which has one data directory, one identity and any number of namespaces.
+
+Only one process at a time runs the node of a data directory.
+"""
