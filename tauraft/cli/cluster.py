@@ -36,7 +36,7 @@ def _ask_local_node(target: Target, method: str, on_waiting: Callable[[str], obj
     from tauraft.storage.data_dir import default_data_directory
 
     namespace = target.required_namespace()
-    options = client_options(namespace, {"data_dir": target.data_dir} if target.data_dir else {})
+    options = client_options(namespace, target.keys() | ({"data_dir": target.data_dir} if target.data_dir else {}))
     if target.addresses or options.addresses:
         return None
     directory = options.data_dir or default_data_directory(namespace)

@@ -126,7 +126,7 @@ def data_directory_of(target: Target) -> str:
     if target.data_dir:
         return target.data_dir
     namespace = target.required_namespace()
-    return client_options(namespace, {}).data_dir or default_data_directory(namespace)
+    return client_options(namespace, target.keys()).data_dir or default_data_directory(namespace)
 
 
 def _node_options(target: Target) -> dict[str, Any]:

@@ -56,6 +56,13 @@ def test_the_local_node_comes_before_the_addresses_in_the_file(node):
     assert "only voter" in run("can-stop").output
 
 
+@pytest.mark.parametrize("command", [("status",), ("kv", "get", "greeting")])
+def test_the_key_file_flag_overrides_a_key_file_that_cannot_be_read(node, command):
+    run("key", "new", "own.key")
+    configure(data_dir="node", key_file="missing.key")
+    assert run("--key-file", "own.key", *command).exit_code == 0
+
+
 def test_adopt_uses_the_directory_that_the_file_names(node):
     node.close()
     configure(data_dir="node")
