@@ -25,12 +25,14 @@ from tauraft.storage.processes import states_of_group
 FORWARDED: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 LOOK_AGAIN_S: Final = 0.02  # processes that are not our children cannot be waited for, so they are polled
 
-# The guard is a separate process, because a thread would die together with this process.
+# The guard is a separate process, because a thread would die together with this process. It reads the command's process
+# id, which is followed by the word "done" unless this process was killed.
 _GUARD: Final = """
 import os, signal, sys
-if not sys.stdin.buffer.read():
+words = sys.stdin.buffer.read().split()
+if len(words) == 1 and words[0].isdigit():
     try:
-        os.killpg(int(sys.argv[1]), signal.SIGKILL)
+        os.killpg(int(words[0]), signal.SIGKILL)
     except ProcessLookupError:
         pass
 """
@@ -61,13 +63,10 @@ class CommandUnderLock:
         # command running without its lock.
         before = {number: signal.signal(number, self._forward) for number in FORWARDED}
         try:
-            environment = {**os.environ, "TAURAFT_TOKEN": str(self._token)}
-            process = subprocess.Popen(self._command, env=environment, start_new_session=True)
             guard = subprocess.Popen(
-                [sys.executable, "-I", "-S", "-c", _GUARD, str(process.pid)],
-                stdin=subprocess.PIPE,
-                start_new_session=True,
+                [sys.executable, "-I", "-S", "-c", _GUARD], stdin=subprocess.PIPE, start_new_session=True
             )
+            process = self._start(guard)
             with self._lock:
                 self._process = process
                 if self.is_lost:
@@ -84,6 +83,26 @@ class CommandUnderLock:
             for number, handler in before.items():
                 signal.signal(number, handler)
         return code if code >= 0 else 128 - code
+
+    def _start(self, guard: subprocess.Popen[bytes]) -> subprocess.Popen[bytes]:
+        """Start the command, which the ``guard`` then kills if this process dies.
+
+        The child sends its own process id to the guard before it runs the command. If this process sent the id, it
+        could be killed before doing so, and the command would keep running without the lock.
+        """
+        assert guard.stdin is not None
+        pipe = guard.stdin.fileno()
+        try:
+            return subprocess.Popen(
+                self._command,
+                env={**os.environ, "TAURAFT_TOKEN": str(self._token)},
+                start_new_session=True,
+                # This takes no lock, so it cannot deadlock on one that another thread held at the fork.
+                preexec_fn=lambda: os.write(pipe, b"%d " % os.getpid()),
+            )
+        except OSError:
+            guard.communicate(b"done")
+            raise
 
     def _wait_for_group(self) -> None:
         """Wait for the rest of the command's process group, such as a worker that outlives its shell."""

@@ -172,6 +172,28 @@ def test_the_lock_is_held_while_anything_that_the_command_started_works(
     assert first.ended()[0] == 0
 
 
+KILLED_AT_ONCE = """
+import os, signal, subprocess
+from tauraft.cli.under_lock import CommandUnderLock
+
+class Popen(subprocess.Popen):
+    def __init__(self, command, **options):
+        super().__init__(command, **options, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        if command[0] == "sleep":
+            print(self.pid, flush=True)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+subprocess.Popen = Popen
+CommandUnderLock(["sleep", "60"], 1, 5).run()
+"""
+
+
+def test_a_command_does_not_outlive_a_holder_that_is_killed_just_after_starting_it() -> None:
+    holder = subprocess.run([sys.executable, "-c", KILLED_AT_ONCE], capture_output=True, text=True, timeout=60)
+    assert holder.returncode == -signal.SIGKILL, holder.stderr
+    wait_until("the command is gone", lambda: not is_alive(int(holder.stdout)))
+
+
 def test_when_the_one_that_holds_the_lock_is_killed_its_command_goes_too(
     shell: Shell, start: Callable[..., UnderLock]
 ) -> None:
