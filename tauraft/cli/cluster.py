@@ -11,7 +11,7 @@ import click
 
 from tauraft.cli import Output, Target, format_table, pass_client, pass_target, to_json
 from tauraft.cli.output import print_notice
-from tauraft.cli.target import Seconds
+from tauraft.cli.target import Seconds, connection_options
 from tauraft.errors import NoLeader, Refused
 from tauraft.facade.status import status_of
 from tauraft.names import SHORT_ID_LENGTH, peer_id_named
@@ -36,8 +36,8 @@ def _ask_local_node(target: Target, method: str, on_waiting: Callable[[str], obj
     from tauraft.storage.data_dir import default_data_directory
 
     namespace = target.required_namespace()
-    options = client_options(namespace, target.keys() | ({"data_dir": target.data_dir} if target.data_dir else {}))
-    if target.addresses or options.addresses:
+    options = client_options(namespace, connection_options(target))
+    if options.addresses:
         return None
     directory = options.data_dir or default_data_directory(namespace)
     return ask_node(directory, namespace, method, "tauraft cli", target.timeout, on_waiting)

@@ -96,8 +96,7 @@ class Target:
         timeout = max(self.timeout, DEFAULT_TIMEOUT_S) if waits else self.timeout
         client = tauraft.Client(
             self.required_namespace(),
-            **_node_options(self),
-            **self.keys(),
+            **connection_options(self),
             stale=stale or self.stale,
             timeout=min(timeout, 60.0),
             label="tauraft cli",
@@ -129,13 +128,15 @@ def data_directory_of(target: Target) -> str:
     return client_options(namespace, target.keys()).data_dir or default_data_directory(namespace)
 
 
-def _node_options(target: Target) -> dict[str, Any]:
-    """Return the arguments that select a client's node. The client reads those left out from ``tauraft.toml``.
+def connection_options(target: Target) -> dict[str, Any]:
+    """Return the arguments that select a client's node and key. Those left out are read from ``tauraft.toml``.
 
     The file's ``addresses`` apply only on a host without a data directory. On a member's host, commands such as
     ``can-stop`` are about the local node, even if the file lists addresses for the application's clients.
     """
-    options: dict[str, Any] = {"data_dir": target.data_dir} if target.data_dir else {}
+    options = target.keys()
+    if target.data_dir:
+        options["data_dir"] = target.data_dir
     if target.addresses or os.path.isdir(data_directory_of(target)):
         options["addresses"] = target.addresses
     return options
