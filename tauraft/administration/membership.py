@@ -150,11 +150,9 @@ class MembershipChanges:
             index = self._replica.propose_change(change)
         except MembershipChangeRefused as refused:
             if refused.reason == "invalid":
-                raise Refused(
-                    "change-refused", f"the membership change is invalid: {refused}; nothing changed"
-                ) from refused
+                raise Refused("change-refused", f"{refused}; nothing changed") from refused
             raise Refused(
-                "change-refused", f"the membership cannot change now, so nothing changed: {refused}", retry_after=0.5
+                "change-refused", f"{refused}; nothing changed, try again shortly", retry_after=0.5
             ) from refused
         term = self._replica.raft.term
         await wait_or_raise(
