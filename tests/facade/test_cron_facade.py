@@ -167,7 +167,7 @@ def test_what_cannot_be_run_is_refused_where_it_is_written(memory: MemoryCluster
         memory.cron("@daily", name="")
     with pytest.raises(errors.InvalidArgument, match="at_most_once"):
         memory.cron("@daily", name="job", delivery="at_most_once", retries=1)
-    with pytest.raises(errors.InvalidArgument, match="cannot have options"):
+    with pytest.raises(errors.InvalidArgument, match=r"without a schedule \(spec=None\), so it cannot have options"):
         memory.cron(None, name="job", retries=1)
     memory.cron("@daily", name="job")(plain)
     with pytest.raises(errors.InvalidArgument, match="already"):

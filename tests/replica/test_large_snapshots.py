@@ -247,7 +247,7 @@ def test_the_session_of_a_lock_holder_does_not_rest_because_its_member_has_no_ro
     run_world(12, story)
 
 
-def test_no_session_rests_on_the_word_of_rows_that_are_known_to_be_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_session_rests_while_the_replicas_rows_are_known_to_be_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
     """The diverged rows claim that the lock's holder holds nothing. Covers: SAFETY 48."""
 
     async def story(world: World) -> None:
