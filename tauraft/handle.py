@@ -310,9 +310,6 @@ class Recall:
 
     All holds with the same ``listen`` function share one long-polling command, which keeps waiting even after the holds
     are released.
-
-    Declare that command's class with ``only_listens=True``. Otherwise the session never counts as idle, and its
-    keepalives keep being written to the log.
     """
 
     token: int

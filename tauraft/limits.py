@@ -141,9 +141,8 @@ MAX_DEPTH: Final = 32
 # The range of a session's TTL, which is how long the cluster keeps a session after it last heard from the client.
 MIN_SESSION_TTL_S: Final = 1.0
 MAX_SESSION_TTL_S: Final = 3_600.0
-# How far the deadline of a *resting* session is extended beyond its TTL. Such a session is idle and holds nothing, so
-# its replica answers the keepalives without logging them (docs/internals/idle.md). The replica repeats the extension
-# after half of this time, and cancels it if the client falls silent. Changing this needs a new cluster level.
+# How far the deadline of a *resting* session is extended beyond its TTL (docs/internals/idle.md). The logs of
+# tauraft 0.4.0 depend on this value.
 REST_NS: Final = 600 * SECOND_NS
 # When a new cluster starts from an old cluster's state, its revisions and fencing tokens start this far above the old
 # ones (SAFETY 1). The gap covers all the commands that the old cluster can have run after the state was saved.

@@ -77,8 +77,8 @@ class Message(Generic[R_co]):
       same name.
     - ``takes_work``: The command fetches a work item. A cluster object that is closing takes no new work, so it does
       not send the command.
-    - ``only_listens``: The command only waits for a notification, and acquires nothing. Its session therefore still
-      counts as idle, and the session's keepalives are not written to the log.
+    - ``only_listens``: The command only waits for a notification, and acquires nothing. Only members that run
+      tauraft 0.4.0 make use of this.
 
     A command can carry other encoded commands, which its handler runs with ``context.run``. List the fields that
     contain them in the class attribute ``encoded_parts``, so that ``tauraft_authorize`` is called for each nested
@@ -395,6 +395,10 @@ class QueryContext(Protocol):
 
         All timers that are due by this time have already fired, so a query never sees a row that a timer should have
         expired.
+
+        A linearizable query sees the time of a committed log entry, which is at most 0.1 s behind the leader's clock.
+        No later query or command sees an earlier time. If the log has no such entry, the cluster writes one and runs the
+        query again, so read this attribute and ``wall_ns`` only if the answer needs them.
         """
 
     @property

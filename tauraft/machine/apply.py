@@ -183,9 +183,9 @@ class Machine(DelegationRunner):
         return decode_batch(entry.data)
 
     def keep_batch(self, data: bytes, batch: Batch) -> None:
-        """Cache the decoded form of an entry that was just proposed or written, so that ``apply`` need not decode it.
+        """Cache the decoded form of an entry that was just proposed, so that ``apply`` need not decode it.
 
-        The last two entries are cached, because a follower usually writes the next entry before it applies this one.
+        The last two entries are cached, because a busy leader often proposes the next entry before it applies this one.
         """
         self._kept_batches = (data, batch), self._kept_batches[0]
 

@@ -162,13 +162,23 @@ def needs_session(command: Message[Any] | type[Message[Any]]) -> Refused:
 class AnswerContext:
     """Implements ``tauraft.fsm.QueryContext`` for one query."""
 
-    __slots__ = ("_fsm", "_machine", "now_ns", "wall_ns")
+    __slots__ = ("_fsm", "_machine", "_now_ns", "_wall_ns")
 
     def __init__(self, machine: Runner, fsm: str, now_ns: int, wall_ns: int) -> None:
         self._machine = machine
         self._fsm = fsm
-        self.now_ns = now_ns
-        self.wall_ns = wall_ns
+        self._now_ns = now_ns
+        self._wall_ns = wall_ns
+
+    @property
+    def now_ns(self) -> int:
+        self._machine.time_reads += 1
+        return self._now_ns
+
+    @property
+    def wall_ns(self) -> int:
+        self._machine.time_reads += 1
+        return self._wall_ns
 
     @property
     def revision(self) -> int:

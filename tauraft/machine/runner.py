@@ -78,6 +78,7 @@ class Runner:
         self._quota_bytes = NO_QUOTA  # a cached copy of the size in ``system.quota``, because every command checks it
         self._uses_reserve = False  # whether the running command and all its parts may use the quota's reserve
         self.quota_refusals = 0  # counted by this process, for the metrics
+        self.time_reads = 0  # how often query handlers have read the time in this process (SAFETY 52)
         self.change_log = ChangeLog(self.tables)
         self._parts = self._depth = self._part_bytes = 0
         # The nested commands of the current entry that are already decoded.

@@ -78,29 +78,6 @@ class SessionRunner(Runner):
             for sequence, answer in session.answers.items()
         )
 
-    def holds_nothing(self, session: Session) -> bool:
-        """Return whether the end of ``session`` would change nothing for any plugin. Call this between entries.
-
-        Only the plugins know what a session holds, so this method runs their ``@session_ended`` handlers and rolls the
-        changes back.
-
-        Never let the result decide what a log entry does. The result depends on the rows of all plugins, so one plugin
-        whose rows had diverged could make the rest of the replicated state diverge too.
-        """
-        if self.is_discarded:
-            return False  # there are no plugins to ask
-        waits = (self._kept(ticket.payload) for ticket in session.tickets.values())
-        if not all(wait is not None and wait.only_listens for wait in waits):
-            return False
-        if any(answer.undo is not None for answer in session.answers.values()):
-            return False
-        try:
-            return not self._would_release(self._fsms.values(), session.id)
-        except MemoryError:
-            raise
-        except BaseException:  # the error is reported when the session really ends
-            return False
-
     def _would_release(self, fsms: Iterable[FSM], session_id: int) -> bool:
         """Run these plugins' ``@session_ended`` handlers, roll them back, and return whether they changed anything."""
         mark, before = self._begin(), (len(self.tables.journal), len(self._effects))

@@ -78,7 +78,6 @@ from tauraft.replica import (
 from tauraft.service.client_ends import not_served
 from tauraft.service.command_service import CommandService
 from tauraft.service.relay import Relay
-from tauraft.service.rests import Rests
 from tauraft.storage.data_dir import ARCHIVE_FILE, NamespacePaths
 from tauraft.storage.file_system import FileSystem, is_transient
 from tauraft.storage.log_store import StorageFailed, StorageFull
@@ -440,7 +439,6 @@ class Namespace:
             has_ended=has_ended,
             relay=Relay(replica, transport, authority=parts.authority, has_ended=has_ended),
             before=[(one.cluster_id, one.had_data) for one in before],
-            rests=Rests(replica),
         )
         leadership = node.hook_calls.leadership_listener(replica)
         if leadership is not None:

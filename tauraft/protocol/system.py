@@ -49,10 +49,10 @@ class KeepAlive(Command[None], fsm=SYSTEM):
 class Rest(Command[None], fsm=SYSTEM):
     """Renews idle sessions, and lets the member ``peer_id`` answer their later keepalives without writing to the log.
 
-    This is allowed only for sessions that hold no locks or other resources. Each session is given as (session id,
-    keepalive serial number, revision at which it held nothing). If the cluster's revision has changed since then, the
-    session may have acquired something. It is then renewed as usual, and its keepalives still go through the log
-    (docs/internals/idle.md).
+    Only tauraft 0.4.0 proposes this command, for sessions that hold no locks or other resources. Each session is given
+    as (session id, keepalive serial number, revision at which it held nothing). If the cluster's revision has changed
+    since then, the session may have acquired something. It is then renewed as usual, and its keepalives still go
+    through the log (docs/internals/idle.md).
     """
 
     peer_id: str
@@ -104,7 +104,7 @@ class Withdraw(Command[None], fsm=SYSTEM):
 
 @dataclass(frozen=True, slots=True)
 class Tick(Command[None], fsm=SYSTEM):
-    """A no-op that the leader proposes so that the entry's timestamp fires the timers that are due."""
+    """A no-op that a member proposes when a query needs an entry with a recent timestamp (SAFETY 52)."""
 
 
 @dataclass(frozen=True, slots=True)

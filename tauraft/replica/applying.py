@@ -23,7 +23,7 @@ from tauraft.errors import PluginMissing
 from tauraft.logs import get_logger
 from tauraft.machine import Machine, Outcome, SessionEvent, Verdict, unpack_parts
 from tauraft.names import SYSTEM
-from tauraft.replica.clock import Clock, ClusterClock
+from tauraft.replica.clock import Clock
 from tauraft.replica.disk_trust import MOVE_AWAY
 from tauraft.replica.long_apply import LongApply
 from tauraft.replica.progress import Progress
@@ -63,7 +63,6 @@ class Applying:
         snapshots: SnapshotMover,
         proposer: Proposer,
         clock: Clock,
-        cluster_clock: ClusterClock,
     ) -> None:
         self.missing_plugin: PluginMissing | None = None  # if set, nothing is applied any more
         self.is_renewing = False  # this replica's state differs from the majority's and is being replaced
@@ -73,7 +72,7 @@ class Applying:
         self.news_ns = clock.monotonic_ns()  # when ``has_news`` last became True
         self._listener, self._raft, self._machine, self._log = listener, raft, machine, log
         self._snapshots, self._proposer = snapshots, proposer
-        self._clock, self._cluster_clock = clock, cluster_clock
+        self._clock = clock
         self._committed: Index = machine.applied_index  # the last committed entry that the Raft core handed over
         self._waiting: list[tuple[Index, int, Callable[[], object]]] = []
         self._order = 0
@@ -201,7 +200,6 @@ class Applying:
             self._begin_loading(meta)
             return
         self._has_renewed()
-        self._cluster_clock.saw_in_log(self._machine.now_ns, self._machine.wall_ns)
         self._state_was_replaced(meta.index)
 
     def _begin_loading(self, meta: SnapshotMeta) -> None:
@@ -214,7 +212,6 @@ class Applying:
         if self.missing_plugin is not None:
             return  # a later snapshot needed a missing plugin, and the log was reset to start after that snapshot
         if missing is None:
-            self._cluster_clock.saw_in_log(self._machine.now_ns, self._machine.wall_ns)
             self._resume()
         else:
             self.stop(missing)

@@ -9,8 +9,9 @@ voters' clocks showed in their heartbeat replies.
 
 `now` decides when locks and sessions expire. It may make them expire late, but never early:
 
-- `now` never goes back. A new leader starts from the greatest timestamp in its log or in a heartbeat. A deadline may
-  therefore come late by the time spent without a leader.
+- A new leader starts from the last timestamp in its log. It uses a later time from a heartbeat only if that heartbeat
+  has the same term as the log's last entry (SAFETY 15 has the argument). A deadline may therefore come late by the time
+  spent without a leader.
 - Between two heartbeat rounds that a quorum confirmed, `now` advances by at most one election timeout, and by at most
   1.01 times the voters' median elapsed time. One fast clock, or a machine that resumes from suspension, therefore
   cannot expire other clients' locks.
@@ -31,7 +32,7 @@ voters' clocks showed in their heartbeat replies.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from tauraft.limits import SECOND_NS
 
@@ -52,6 +53,14 @@ class Clock(Protocol):
     def wall_ns(self) -> int: ...
 
 
+class LogEnd(NamedTuple):
+    """The end of the log that a new leader inherits: the term of its last entry, and its last timestamps."""
+
+    term: int
+    now_ns: int
+    wall_ns: int
+
+
 def median(values: Iterable[int]) -> int:
     """Return the median.
 
@@ -68,11 +77,13 @@ def _clamp(value: int, low: int, high: int) -> int:
 
 
 class ClusterClock:
-    """Computes the timestamps of a leader's log entries. On a follower, it only tracks the greatest timestamp seen."""
+    """Computes the timestamps of a leader's log entries. On a follower, it only remembers the leader's time."""
 
     def __init__(self, clock: Clock, election_timeout_ns: int) -> None:
         self._clock = clock
         self._election_timeout_ns = election_timeout_ns
+        self._heard = 0, 0  # the newest term from whose leader a time was received, and that time
+        self._term = 0  # the last term in which this replica led; all attributes below belong to that term
         self._greatest_now = 0
         self._greatest_wall = 0
         self._lead_now = self._anchor_now = 0
@@ -83,21 +94,17 @@ class ClusterClock:
         self.is_held_back = False  # whether due timers limited the last timestamp
         self.hold_back: Callable[[int, int], tuple[int, int]] = lambda now_ns, wall_ns: (now_ns, wall_ns)
 
-    def saw(self, now_ns: int) -> None:
-        """Record a cluster time received from the leader, so that this replica's clock never falls below it."""
-        if now_ns > self._greatest_now:
-            self._greatest_now = now_ns
+    def saw(self, term: int, now_ns: int) -> None:
+        """Record a cluster time that was received from the leader of ``term``."""
+        if (term, now_ns) > self._heard:
+            self._heard = term, now_ns
 
-    def saw_in_log(self, now_ns: int, wall_ns: int) -> None:
-        """Record the timestamps of the last entry in this replica's log.
-
-        ``wall_ns`` is adopted even if it is lower than before, because the cluster's wall clock may have been set back.
-        """
-        self.saw(now_ns)
-        self._greatest_wall = wall_ns
-
-    def start_leading(self) -> None:
-        self._lead_now = self._anchor_now = self._greatest_now
+    def start_leading(self, term: int, log: LogEnd) -> None:
+        """Start the clocks of a new term, from the log that this replica had when it was elected (SAFETY 15)."""
+        remembered = self._heard, (self._term, self._greatest_now)
+        now_ns = max([log.now_ns, *(now_ns for of_term, now_ns in remembered if of_term == log.term)])
+        self._term, self._greatest_wall = term, log.wall_ns
+        self._lead_now = self._anchor_now = self._greatest_now = now_ns
         self._lead_monotonic = self._anchor_monotonic = self._clock.monotonic_ns()
         self._wall_median = None
 
@@ -124,6 +131,8 @@ class ClusterClock:
         self._lead_now -= max(0, self._anchor_now + reading - self._anchor_monotonic - now)
         elapsed = reading - self._lead_monotonic + median([0, *leads_of_other_voters_ns])
         allowed = self._lead_now + elapsed * 101 // 100
+        # The unused part of the 1 % must not add up, or a clock that goes wrong after a day could gain 14 minutes.
+        self._lead_now -= max(0, allowed - now - self._election_timeout_ns)
         self._anchor_now = max(self._anchor_now, min(now, allowed))
         self._anchor_monotonic = reading
         self._walls = [self._clock.wall_ns(), *walls_of_other_voters_ns]
@@ -154,13 +163,13 @@ class ClusterClock:
         return self._greatest_now, self._greatest_wall
 
     def time_of_read_ns(self, seen_now_ns: int, *, is_leading: bool) -> int:
-        """Return the cluster time to use for a read.
+        """Return this replica's best estimate of the current cluster time. A later leader may be behind it.
 
         ``seen_now_ns`` is the latest time that the reading client has seen.
         """
         # A follower uses the last cluster time that the leader sent. After a ``read_index``, that time is at least as
         # recent as the read request.
-        now_ns = self.stamp()[0] if is_leading else self._greatest_now
+        now_ns = self.stamp()[0] if is_leading else max(self._heard, (self._term, self._greatest_now))[1]
         # A new leader's clock may be slightly behind the time that the previous leader gave to readers.
         return seen_now_ns if now_ns < seen_now_ns < now_ns + MAX_LEAD_NS else now_ns
 
@@ -210,7 +219,3 @@ class ClusterClock:
         if deadline_ns <= self._wall_median - WALL_BOUND_NS:
             return 0
         return max(0, deadline_ns - self._clock.wall_ns())
-
-    @property
-    def greatest_now_ns(self) -> int:
-        return self._greatest_now

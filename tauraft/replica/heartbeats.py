@@ -124,14 +124,6 @@ class Rounds:
         """Return the time at which heartbeat round ``number`` was sent, or None if it is too old to be remembered."""
         return self._sent_ns.get(number)
 
-    @property
-    def confirmed_ns(self) -> int | None:
-        """When the latest confirmed round of heartbeats was sent, or None if no recent round is confirmed.
-
-        A round is confirmed once a quorum has answered it.
-        """
-        return self._sent_ns.get(self._confirmed)
-
     def have_answered(self, voters: Iterable[Member], number: int) -> bool:
         """Return whether each of ``voters`` has answered round ``number`` or a later one."""
         for voter in voters:

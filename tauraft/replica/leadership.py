@@ -10,14 +10,15 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from tauraft.core import Member, Raft
+from tauraft.core import EntryKind, Member, Raft
 from tauraft.errors import InvalidCommand, Overloaded, Refused
+from tauraft.fsm.payloads import encode_message
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine import Item, Jury, Machine, Verdict
-from tauraft.protocol.system import UNATTENDED, EndRest, Suspend
+from tauraft.protocol.system import UNATTENDED, EndRest, KeepAlive, Rest, Suspend, Tick
 from tauraft.replica.admission import Admission
-from tauraft.replica.clock import ClusterClock
+from tauraft.replica.clock import ClusterClock, LogEnd
 from tauraft.replica.disk_trust import Finding, Watch
 from tauraft.replica.heartbeats import LeaderSays, MemberSays, Rounds
 from tauraft.replica.proposer import Proposer
@@ -25,9 +26,6 @@ from tauraft.replica.proposer import Proposer
 _log = get_logger("tauraft.node")
 # After a replica forwards a command, it is notified of commits immediately for this long.
 TOLD_AT_ONCE_NS: Final = SECOND_NS
-
-# How often to check that the members that answer keepalives for idle sessions are alive.
-CHECK_RESTS_NS: Final = SECOND_NS // 4
 
 
 class Leadership:
@@ -38,16 +36,27 @@ class Leadership:
         self._raft, self._machine, self._proposer, self._cluster_clock = raft, machine, proposer, cluster_clock
         self._forwarded_ns: dict[str, int] = {}  # the time at which each replica last forwarded a command
         self.round_trips_ns: dict[str, int] = {}  # the round-trip time of the last heartbeat, by peer id
-        # These are cluster times. The cluster's clock stops while this process is paused, so such a pause does not make
-        # other members look silent.
-        self._began_ns = self._check_rests_ns = cluster_clock.greatest_now_ns
-        self._heard_ns: dict[str, int] = {}
+        self._may_have_rests = True
 
     def begin(self) -> None:
         self._proposer.begin_term()
-        self._cluster_clock.start_leading()
+        self._cluster_clock.start_leading(self.term, self._inherited_log())
         self._confirm_alone()
         self._raft.withhold_from_all_but(frozenset())
+
+    def _inherited_log(self) -> LogEnd:
+        """Describe the end of the log as it was when this replica was elected, including uncommitted entries."""
+        log, machine = self._raft.log, self._machine
+        last = log.last_index
+        while log.term(last) == self.term:
+            last -= 1
+        for index in range(last, max(machine.applied_index, log.first_index - 1), -1):
+            # An entry that cannot be read just now is skipped. That can only make the time start earlier, which is safe.
+            for entry in log.entries(index, index + 1, 1):
+                if entry.kind is EntryKind.BATCH:
+                    batch = machine.batch_of(entry)
+                    return LogEnd(log.term(last), max(batch.now_ns, machine.now_ns), batch.wall_ns)
+        return LogEnd(log.term(last), machine.now_ns, machine.wall_ns)
 
     def _confirm_alone(self) -> None:
         """Let the cluster's clock advance without heartbeat replies if this replica is the only voter."""
@@ -92,7 +101,6 @@ class Leadership:
         This is separate from ``heard`` because an idle cluster uses shorter replies, which need only this step.
         """
         self._watch.answered(member, says.round)
-        self._heard_ns[member.peer_id] = self._cluster_clock.greatest_now_ns
         voters = self._raft.membership.voters
         sent_ns = self.rounds.sent_ns(says.round)
         if sent_ns is not None:
@@ -101,23 +109,18 @@ class Leadership:
             self._cluster_clock.confirmed(self.rounds.leads(voters), self.rounds.walls(voters), len(voters))
             self._proposer.look_at_timers()
 
-    def lapsed_rests(self) -> list[EndRest]:
-        """Return an ``EndRest`` command for the resting sessions whose member is silent or was removed.
+    def end_rests(self) -> list[EndRest]:
+        """Return the command that gives resting sessions their normal deadline back, if there are any (SAFETY 48).
 
-        An idle session can *rest*: its deadline is extended, and one member answers its keepalives without logging
-        them. If the client disappears, that member proposes ``EndRest``, so that the session can expire. If the member
-        itself is gone, the leader must propose the command instead.
+        Only a leader that runs tauraft 0.4.0 lets sessions rest. There can therefore be no new ones once this leader has
+        applied an entry of its own term.
         """
-        now_ns = self._cluster_clock.greatest_now_ns
-        if now_ns < self._check_rests_ns:
+        machine = self._machine
+        if not self._may_have_rests or machine.applied_term != self.term:
             return []
-        self._check_rests_ns = now_ns + CHECK_RESTS_NS
-        lapsed = []
-        for session, peer_id, serial in self._machine.sessions.resting(self._machine.now_ns):
-            silent_ns = now_ns - self._heard_ns.get(peer_id, self._began_ns)
-            if peer_id != self._raft.me.peer_id and silent_ns > session.ttl_ns // 2:
-                lapsed.append((session.id, serial, silent_ns))
-        return [EndRest(tuple(lapsed))] if lapsed else []
+        resting = tuple((session.id, serial, 0) for session, _, serial in machine.sessions.resting(machine.now_ns))
+        self._may_have_rests = bool(resting)
+        return [EndRest(resting)] if resting else []
 
     @property
     def is_comparing_states(self) -> bool:
@@ -157,13 +160,14 @@ class Leadership:
         """
         for item in items:
             try:
-                admitted = admission.admit_forwarded(sender, item)
+                admitted = _without_rest(admission.admit_forwarded(sender, item))
                 self._proposer.queue.add([admitted])
             except (InvalidCommand, Overloaded, Refused) as refused:
                 _log.warning("dropped a command that another member forwarded: %s", refused)
             else:
-                # Unattended commands are sent periodically, and no caller waits for their result.
-                if not isinstance(admitted.message, UNATTENDED):
+                # Unattended commands are sent periodically, and no caller waits for their result. The exception is
+                # a ``Tick``, for which a query is waiting.
+                if isinstance(admitted.message, Tick) or not isinstance(admitted.message, UNATTENDED):
                     self._has_forwarded(sender, now_ns)
 
     def _has_forwarded(self, sender: str, now_ns: int) -> None:
@@ -175,3 +179,14 @@ class Leadership:
         for sender in [sender for sender, at_ns in self._forwarded_ns.items() if now_ns - at_ns > TOLD_AT_ONCE_NS]:
             del self._forwarded_ns[sender]
             self._raft.withhold_from_all_but(frozenset(self._forwarded_ns))
+
+
+def _without_rest(item: Item) -> Item:
+    """Turn a ``Rest`` from a member that runs tauraft 0.4.0 into an ordinary keepalive, and leave other commands alone.
+
+    That member then finds that the sessions do not rest, and keeps sending their keepalives through the log.
+    """
+    if not isinstance(item.message, Rest):
+        return item
+    renewal = KeepAlive(tuple((session, serial) for session, serial, _ in item.message.sessions))
+    return Item(0, 0, 0, item.wait_ns, encode_message(renewal), renewal)

@@ -109,7 +109,6 @@ def open_replica(
             "To rejoin as a new member, move the namespace's folder away and start again"
         ) from lost
     cluster_clock = ClusterClock(parts.clock, int(parts.timing.election_s * 1e9))
-    cluster_clock.saw_in_log(machine.now_ns, machine.wall_ns)
     sink = _LateSink()
     replica = Replica(
         record.me,
@@ -124,7 +123,6 @@ def open_replica(
         parts,
         is_tail_suspect=recovered.is_tail_suspect,
     )
-    replica.proposer.see_last_stamp(store)
     sink.give_to(replica)
     if snapshot.membership.voters == {record.me}:
         # According to the snapshot, this member is the only voter, so it need not wait for another leader. (If the log

@@ -42,7 +42,6 @@ class Pacer:
 
     def __init__(self, timing: Timing, now_ns: int) -> None:
         self.next_tick_ns = self._last_tick_ns = self._heard_ns = now_ns
-        self.leader_heard_ns = now_ns  # when the last heartbeat arrived
         self.is_alone = False
         self.is_quiescent = False
         self.has_ticked = False  # in this turn
@@ -84,7 +83,7 @@ class Pacer:
         Call this when a ``BriefHeartbeat`` arrives. A leader sends that kind of heartbeat only while it is idle.
         """
         self.is_quiescent, self._heard_ns, self._pace = True, now_ns, IDLE_PACE * 3 // 2
-        self.leader_heard_ns, self.next_tick_ns = now_ns, now_ns + self._pace * self._heartbeat_ns
+        self.next_tick_ns = now_ns + self._pace * self._heartbeat_ns
 
     def ticks_due(self, now_ns: int, may_idle: Callable[[], bool]) -> int:
         """Return the number of ticks to perform now, and schedule the next tick.
@@ -97,8 +96,6 @@ class Pacer:
         period = self._period_ns
         has_heard_leader, self.has_heard_leader = self.has_heard_leader, False
         self.has_ticked = False
-        if has_heard_leader:
-            self.leader_heard_ns = now_ns
         if now_ns >= self.next_tick_ns or has_heard_leader:
             self.is_quiescent = False
         ticks = 1

@@ -9,21 +9,19 @@ of each entry are kept until it is applied, so that the leader does not decode t
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from operator import attrgetter
 from typing import Any, Final
 
-from tauraft.core import Entry, EntryKind, ProposalDropped, Raft
+from tauraft.core import Entry, ProposalDropped, Raft
 from tauraft.fsm import Message
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
-from tauraft.machine import AT_ONCE, MAX_FIRED_PER_ENTRY, Batch, Item, Machine, decode_batch, pack_item
+from tauraft.machine import AT_ONCE, MAX_FIRED_PER_ENTRY, Batch, Item, Machine, pack_item
 from tauraft.protocol.system import Activate, AdaptQuota, Announce, Describe, ReportMemory, Resume, SetWall, Suspend
 from tauraft.records import dataclass
 from tauraft.replica.clock import Clock, ClusterClock
 from tauraft.replica.pacer import Pacer, Timing
 from tauraft.replica.proposals import ProposalQueue
-from tauraft.storage.log_store import LogStore
 
 NEVER_NS: Final = 1 << 63
 # If a backlog of due timers lasts this long, the plugin that schedules them is throttled: its commands must wait.
@@ -276,29 +274,6 @@ class Proposer:
 
     def forget_decoded(self) -> None:
         self._decoded.clear()
-
-    def see_stamp(self, entries: Sequence[Entry]) -> None:
-        """Record the last timestamp in ``entries``, whether or not its entry is committed.
-
-        If this replica becomes leader, it continues from that timestamp, so cluster time never goes back (SAFETY 15).
-        """
-        for entry in reversed(entries):
-            if entry.kind is EntryKind.BATCH:
-                term, _ = self._decoded.get(entry.index, (0, None))
-                if term != entry.term:
-                    # Another leader stamped this entry, which may have overwritten an entry of this replica.
-                    batch = decode_batch(entry.data)
-                    self._machine.keep_batch(entry.data, batch)
-                    self._cluster_clock.saw_in_log(batch.now_ns, batch.wall_ns)
-                return
-
-    def see_last_stamp(self, store: LogStore) -> None:
-        """Pass the newest timestamp in the stored log, committed or not, to the cluster's clock. Called at startup."""
-        for index in range(store.last_index, store.first_index - 1, -1):
-            entry = store.read(index, index + 1, 1)[0]
-            if entry.kind is EntryKind.BATCH:
-                self.see_stamp([entry])
-                return
 
 
 def _brings_plugins_up(item: Item) -> bool:

@@ -184,7 +184,7 @@ class Quiescence:
             return REFUSED
         # Even a heartbeat that will be refused shows that the leader is alive, and carries the cluster time.
         raft.peer_at_work(sender)
-        self._cluster_clock.saw(heartbeat.now_ns)
+        self._cluster_clock.saw(heartbeat.term, heartbeat.now_ns)
         self._health.heard_leader(heartbeat.last_index, now_ns)
         if heartbeat.last_index != raft.log.last_index or not self._is_still_idle(now_ns):
             return REFUSED

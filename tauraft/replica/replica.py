@@ -137,7 +137,7 @@ class Replica:
         self._boot = random.getrandbits(63)
 
         self.proposer = Proposer(me.peer_id, raft, machine, clock, cluster_clock, self._pacer, parts.timing)
-        self.applying = Applying(self, raft, machine, log, snapshots, self.proposer, clock, cluster_clock)
+        self.applying = Applying(self, raft, machine, log, snapshots, self.proposer, clock)
         self.compaction = Compaction(raft, log, machine, snapshots, recorder, channel, parts.snapshot_commands)
         self.trust = DiskTrust(me, raft.membership, is_tail_suspect=is_tail_suspect)
         self._lost_tail = LostTail(raft, log, self.trust, self.read_index)
@@ -256,19 +256,6 @@ class Replica:
         return self.applying.missing_plugin
 
     @property
-    def is_up_to_date(self) -> bool:
-        """Whether this replica accepts commands, is in contact with its cluster, and has applied all known entries."""
-        raft, leadership = self.raft, self._leads()
-        if raft.leader is None or self.suspension is not None:
-            return False
-        if self.machine.applied_index < max(raft.last_index, self.trust.last_of_leader(raft.term)):
-            return False
-        if raft.membership.voters == {self.me}:
-            return True
-        heard_ns = self._pacer.leader_heard_ns if leadership is None else leadership.rounds.confirmed_ns
-        return heard_ns is not None and self.clock.monotonic_ns() - heard_ns <= 2 * self._coalescer.interval_ns
-
-    @property
     def unavailable_reason(self) -> str:
         return leaderless.unavailable_reason(self)
 
@@ -297,6 +284,14 @@ class Replica:
 
     def presences(self) -> dict[int, str]:
         return self.machine.sessions.presences(self.peer_id)
+
+    @property
+    def applied_now_ns(self) -> int:
+        return self.machine.now_ns
+
+    @property
+    def time_reads(self) -> int:
+        return self.machine.time_reads
 
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
         now_ns = self._cluster_clock.time_of_read_ns(seen_now_ns, is_leading=self._leads() is not None)
@@ -467,7 +462,7 @@ class Replica:
             self.proposer.set_wall_back(now)
         self._tick_upkeep(now)
         if leadership is not None and self.is_leader:
-            self._propose_due(leadership.lapsed_rests())
+            self._propose_due(leadership.end_rests())
             if self._may_idle():
                 self._quiescence.leader_ticked(leadership, now)
 
@@ -641,7 +636,7 @@ class Replica:
             elif isinstance(message, HeartbeatReply):
                 self._hear_reply(message)
             elif isinstance(message, ReadIndexReply) and message.term >= self.raft.term:
-                self._cluster_clock.saw(message.payload)
+                self._cluster_clock.saw(message.term, message.payload)
             elif isinstance(message, InstallSnapshot):
                 # Fetch the snapshot's files first, and call the appropriate handler when they have arrived.
                 arrived: Callable[[InstallSnapshot], object] | None = None
@@ -742,7 +737,6 @@ class Replica:
             self.raft.persisted(ready.number)
         if ready.entries:
             self.compaction.wrote(ready.entries)
-            self.proposer.see_stamp(ready.entries)
         if ready.committed:
             self.applying.apply(ready.committed)
         for read in ready.reads:
@@ -793,7 +787,7 @@ class Replica:
 
     def _send(self, messages: Sequence[RaftMessage]) -> None:
         for message in messages:
-            if isinstance(message, ReadIndexReply) and self._leads():
+            if isinstance(message, ReadIndexReply) and message.term == self.raft.term and self._leads():
                 message = replace(message, payload=self._cluster_clock.stamp()[0])
             sent = self._channel.send(message.to.peer_id, wire.encode_message(message))
             if not sent:
@@ -880,7 +874,7 @@ class Replica:
         if self._withheld.may_lag():
             self._channel.send(message.sender.peer_id, wire.pack(wire.UNATTENDED, []))
         says = heartbeats.decode(LeaderSays, message.payload)
-        self._cluster_clock.saw(says.now_ns)
+        self._cluster_clock.saw(message.term, says.now_ns)
         self._act_on_verdict(Verdict(says.verdict, says.digest) if says.verdict else None)
         self.trust.leader_has(message.term, says.last_index)
         self.health.heard_leader(says.last_index, self.clock.monotonic_ns())

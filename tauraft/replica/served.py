@@ -132,8 +132,16 @@ class ServedReplica(Protocol):
         Call this when a client is watching, waiting or reading here. The effect lasts until the next heartbeat.
         """
 
+    @property
+    def applied_now_ns(self) -> int:
+        """Return the cluster time of the last applied entry, at which linearizable queries run (SAFETY 52)."""
+
+    @property
+    def time_reads(self) -> int:
+        """Return how often query handlers have read the time. It grows during a query that depends on the time."""
+
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
-        """Return the cluster time to use for a read.
+        """Return an estimate of the current cluster time, at which stale queries run. A later leader may be behind it.
 
         ``seen_now_ns`` is the latest time that the reading client has seen.
         """

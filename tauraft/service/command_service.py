@@ -95,7 +95,6 @@ from tauraft.service.reason_teller import ReasonTeller
 from tauraft.service.relay import Relay
 from tauraft.service.relay_calls import RELAY_CALLS
 from tauraft.service.requests import Administer, Requests, plain
-from tauraft.service.rests import Rests
 from tauraft.service.shares import FairLimit, too_many
 from tauraft.service.watch_service import WatchService
 from tauraft.transport.peer_log import PeerLog
@@ -164,7 +163,6 @@ class CommandService:
             while it lives (``storage.presence``). None if there is no data directory.
         before: The dissolved clusters that this node used to belong to, as ``(cluster_id, had_data)`` pairs. Each pair
             is sent to clients as a ``Moved`` message.
-        rests: Answers the keepalives of idle sessions that hold nothing. If None, every keepalive goes to the log.
         relay: Forwards the requests of local clients to another member while this replica cannot serve them. If None,
             those clients wait.
     """
@@ -179,7 +177,6 @@ class CommandService:
         authority: Authority | None = None,
         has_ended: Callable[[str], bool] | None = None,
         before: Sequence[tuple[bytes, bool]] = (),
-        rests: Rests | None = None,
         relay: Relay | None = None,
     ) -> None:
         self.relay = relay
@@ -204,11 +201,9 @@ class CommandService:
         self._opens: dict[bytes, _Changing] = {}
         self._closes: dict[int, _Changing] = {}
         self._to_propose: list[Item] = []
-        self._rests = rests
         self._keepalives = KeepAlives(
             clock,
             self._by_session,
-            rests,
             propose=self._propose_now,
             reschedule=lambda: self._timer.set(),
             on_unanswered=self._suspect_trouble,
@@ -429,16 +424,13 @@ class CommandService:
                 end.fail("the replica is closing")
 
     async def _watch_sessions(self) -> None:
-        """Run the tasks that close the sessions of dead or silent clients.
+        """Close the sessions of dead processes.
 
-        Each task proposes a command and retries until the command has been applied. The tasks are therefore cancelled
-        if this replica stops applying entries, since they could never finish.
+        This proposes a command and retries until the command has been applied. It is therefore cancelled if this
+        replica stops applying entries, since it could never finish.
         """
         with self._watching_sessions:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._dead_processes.run)
-                if self._rests is not None:
-                    nursery.start_soon(self._rests.run)
+            await self._dead_processes.run()
 
     def _turn_now(self) -> None:
         """Process the queued messages in the calling task. An exception is passed to ``run``, which raises it."""
@@ -572,7 +564,7 @@ class CommandService:
                 is_overdue = True
         if is_overdue:
             self._suspect_trouble()
-        is_reading = self._requests.asked or self._requests.is_confirming or self._watches.is_confirming
+        is_reading = self._requests.is_waiting or self._watches.is_confirming
         busy = self._pending or self._opens or self._closes or is_reading
         self._sweep_at = now + (SWEEP_NS if len(due) <= SWEPT_AT_ONCE else SWEEP_NS // 10) if busy else NEVER
         self._to_propose += items
@@ -752,21 +744,16 @@ class CommandService:
         pending = _Pending(end, item, is_withdrawal, self._clock())
         suspension = self._replica.suspension
         if suspension is not None:
-            self._refuse_for_now(end, key, suspension.error())
+            end.deliver(failure(0, *key, error=suspension.error()))
             return
         if not self._commands.try_acquire(end, len(item.payload)):
-            self._refuse_for_now(end, key, too_many(self._commands.of(end), "commands"))
+            end.deliver(failure(0, *key, error=too_many(self._commands.of(end), "commands")))
             return
         self._pending[key] = pending
         if self._look(key, pending):
             pending.is_proposed = True
             self._to_propose.append(item)
             self._sweep_soon()
-
-    def _refuse_for_now(self, end: ClientConnection, key: Key, error: errors.TauraftError) -> None:
-        if self._rests is not None:
-            self._rests.command_refused(key[0], self._ends[end])
-        end.deliver(failure(0, *key, error=error))
 
     def _look(self, key: Key, pending: _Pending) -> bool:
         """Answer a command from the applied state if possible. Return True if it still has to be proposed."""
@@ -801,12 +788,7 @@ class CommandService:
         return pending
 
     def _keep_alive(self, end: ClientConnection, message: KeepAlive) -> None:
-        if not self._is_attached(end, message.session):
-            return
-        rests, is_busy = self._rests, bool(self._pending)
-        if rests is not None and rests.answers_here(message.session, message.serial, self._ends[end], is_busy=is_busy):
-            end.deliver(Alive(message.session, message.serial))
-        else:
+        if self._is_attached(end, message.session):
             self._keepalives.add(message)
 
     def _close(self, end: ClientConnection, message: Close) -> None:
@@ -869,6 +851,7 @@ class CommandService:
             else:
                 self._session_event(index, event)
         self._watches.applied()
+        self._requests.applied()
         if tickets or self._watches.is_any_open:
             self._replica.attend()
 
@@ -913,8 +896,6 @@ class CommandService:
         else:
             closing = self._closes.pop(event.session, None)
             self._dead_processes.session_ended(event.session)
-            if self._rests is not None:
-                self._rests.session_ended(event.session)
             if end is not None:
                 for table in (self._pending, self._tickets):
                     for key in [key for key in table if key[0] == event.session]:

@@ -2,7 +2,8 @@
 
 A query first waits for a *read index*: the log index that this replica must have applied to be up to date, as confirmed
 by a quorum. ``confirm`` requests a single read index for all queries that arrive in one turn of the event loop. The
-query then waits until its connection has capacity for the answer.
+query then waits until its connection has capacity for the answer. If it depends on the time, it may also have to wait for
+a log entry with a recent timestamp (``lagging_reads``).
 
 Each administrative call runs in its own task. Every accepted request is answered, and requests beyond a client's quota
 are refused with ``Overloaded``.
@@ -27,8 +28,9 @@ from tauraft.names import SYSTEM
 from tauraft.protocol import ASKED_BY, FORWARDED, Ask, Call, Failed, Response
 from tauraft.protocol.delegation import AskFor, DelegatedQuery
 from tauraft.records import transient
-from tauraft.replica import Authority, ServedReplica, refusal, refused_to, refused_to_delegate
+from tauraft.replica import Authority, ServedReplica, Suspension, refusal, refused_to, refused_to_delegate
 from tauraft.service.client_ends import ClientConnection, failure
+from tauraft.service.lagging_reads import LaggingReads
 from tauraft.service.shares import FairLimit, too_many
 from tauraft.service.sql_turns import SqlTurns
 
@@ -59,7 +61,7 @@ Administer: TypeAlias = Callable[[str, dict[str, Any]], Awaitable[Any]]
 class Requests:
     """Serves the queries and administrative calls of one replica's clients.
 
-    ``retry_soon`` schedules another call of ``confirm``, for requests whose read index could not be obtained.
+    ``retry_soon`` schedules another call of ``sweep`` and ``confirm``, for requests that are still waiting.
     """
 
     def __init__(
@@ -74,12 +76,14 @@ class Requests:
         self._waiting: list[_Waiting] = []
         self.asked: dict[int, int] = {}  # the value of ``_sweeps`` at each unanswered request for a read index
         self._asks = self._sweeps = 0
+        self._lagging = LaggingReads[_Waiting](replica)
         self._sql_turns = SqlTurns()
         self._plugin_errors = PluginErrors()  # limits logging, since clients could trigger an error at will
 
     @property
-    def is_confirming(self) -> bool:
-        return bool(self._waiting)
+    def is_waiting(self) -> bool:
+        """Whether any request is waiting for the cluster, so that ``sweep`` must be called."""
+        return bool(self.asked or self._waiting or self._lagging)
 
     def forget(self, end: ClientConnection) -> None:
         """Drop the requests of a connection that has closed."""
@@ -141,6 +145,8 @@ class Requests:
         Call this periodically. Each call counts as one sweep.
         """
         self._sweeps += 1
+        if self._lagging:
+            self._resume(self._lagging.sweep(lambda waiting: waiting.end.is_closed))
         return self._sweeps - next(iter(self.asked.values()), self._sweeps) >= OVERDUE_AFTER_SWEEPS
 
     def _confirmed(self, asked: list[_Waiting], number: int, index: int | None) -> None:
@@ -151,21 +157,33 @@ class Requests:
                 self._waiting.append(waiting)
                 self._retry_soon()
                 continue
-            self._shares.release(waiting.end, waiting.size)
-            if waiting.end.is_closed:
-                continue
-            if suspension is not None and waiting.refuse is not None:
-                waiting.refuse(suspension.error())
-            else:
-                waiting.do()
+            self._end_wait(waiting, suspension)
 
-    def _serve(self, end: ClientConnection, ask: Ask) -> None:
+    def _end_wait(self, waiting: _Waiting, suspension: Suspension | None) -> None:
+        self._shares.release(waiting.end, waiting.size)
+        if waiting.end.is_closed:
+            return
+        if suspension is not None and waiting.refuse is not None:
+            waiting.refuse(suspension.error())
+        else:
+            waiting.do()
+
+    def applied(self) -> None:
+        """Run the queries that were waiting for the timestamp of the entry that has just been applied."""
+        if self._lagging:
+            self._resume(self._lagging.take_due())
+
+    def _resume(self, lagging: list[_Waiting]) -> None:
+        for waiting in lagging:
+            self._end_wait(waiting, self._replica.suspension)
+
+    def _serve(self, end: ClientConnection, ask: Ask, *, has_lagged: bool = False) -> None:
         """Run a query once the connection has buffer space for its answer.
 
         A client may send queries faster than it reads the answers. If too many are already waiting, the query fails
         with ``Overloaded``.
         """
-        if not end.postpone(partial(self._serve_now, end, ask), len(ask.payload) + 100):
+        if not end.postpone(partial(self._serve_now, end, ask, has_lagged), len(ask.payload) + 100):
             self.fail(
                 end,
                 ask.request,
@@ -174,7 +192,7 @@ class Requests:
                 ),
             )
 
-    def _serve_now(self, end: ClientConnection, ask: Ask) -> None:
+    def _serve_now(self, end: ClientConnection, ask: Ask, has_lagged: bool) -> None:
         replica = self._replica
         index = replica.applied_index
         if ask.seen_index > index:
@@ -186,6 +204,9 @@ class Requests:
             )
             self.fail(end, ask.request, future)
             return
+        is_stale, time_reads = ask.consistency == "stale", replica.time_reads
+        now_ns = replica.now_of_reads_ns(ask.seen_now_ns) if is_stale else replica.applied_now_ns
+        reply: Response | Failed
         try:
             query, rank = replica.decode(ask.payload), end.rank
             if query.fsm == SYSTEM and isinstance(query, DelegatedQuery):
@@ -206,12 +227,18 @@ class Requests:
             refused = refused_to(rank, f"{query.fsm}/{query.tag}") if query.by_operator else None
             if refused is not None:
                 raise refused
-            now_ns = replica.now_of_reads_ns(ask.seen_now_ns)
-            data = encode_answer(query, replica.answer(query, now_ns))
+            reply = Response(ask.request, index, encode_answer(query, replica.answer(query, now_ns)), now_ns)
         except Exception as error:  # a plugin's error must not stop the service
-            end.deliver(Failed(ask.request, 0, 0, self._failure_of_query(error)))
+            reply = Failed(ask.request, 0, 0, self._failure_of_query(error))
+        may_lag = replica.time_reads != time_reads and not is_stale and not has_lagged
+        if not may_lag or (needed_ns := self._lagging.time_needed_ns(ask.seen_now_ns)) <= now_ns:
+            end.deliver(reply)
+        elif self._shares.try_acquire(end, len(ask.payload)):
+            again, refuse = partial(self._serve, end, ask, has_lagged=True), partial(self.fail, end, ask.request)
+            self._retry_soon()
+            self._lagging.add(needed_ns, _Waiting(end, len(ask.payload), again, refuse))
         else:
-            end.deliver(Response(ask.request, index, data, now_ns))
+            self.fail(end, ask.request, too_many(self._shares.of(end), "queries"))
 
     def _failure_of_query(self, error: BaseException) -> bytes:
         if isinstance(error, errors.TauraftError):

@@ -49,7 +49,6 @@ from tauraft.replica import (
 )
 from tauraft.service.command_service import CommandService
 from tauraft.service.relay import Relay
-from tauraft.service.rests import Rests
 from tauraft.simulator.agreement import Agreement, ElectionSafety
 from tauraft.simulator.clock import SimulatedClock, WorldTime
 from tauraft.simulator.host_socket import SOCKET, serve_socket
@@ -296,7 +295,6 @@ class SimulatedNode:
                         self.clock.monotonic_ns,
                         call=administration.call,
                         has_ended=self.has_ended,
-                        rests=Rests(replica),
                         authority=self.authority,
                         relay=Relay(replica, transport, authority=self.authority, has_ended=self.has_ended),
                     )

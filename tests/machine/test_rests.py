@@ -8,7 +8,7 @@ from tauraft.keys import Rank
 from tauraft.limits import REST_NS
 from tauraft.machine.sessions import Session
 from tauraft.protocol.system import EndRest, KeepAlive, Rest
-from tests.machine.test_apply import Desk, Leave, Note, Take
+from tests.machine.test_apply import Desk, Note, Take
 from tests.primitives.harness import SECOND_NS, Harness, SessionOf
 
 TTL_S = 10
@@ -92,32 +92,6 @@ def test_what_is_left_of_an_earlier_rest_does_not_end_a_later_one(desk: Harness)
     desk.system(EndRest(((session.id, 4, 7 * SECOND_NS),)))
     desk.system(KeepAlive(((session.id, 4),)))
     assert_ends_after(desk, session, TTL_S + REST_NS / SECOND_NS)
-
-
-def test_a_session_holds_nothing_unless_its_end_would_change_something_and_asking_changes_nothing(
-    desk: Harness,
-) -> None:
-    holder, waiter, bystander = desk.open(), desk.open(), desk.open()
-    holder.run(Take())
-    holder.learn()
-    holder.run(Note("acknowledges the grant"))
-    waiter.run(Take())
-    machine = desk.machine
-    before = machine.fingerprint()
-    found = {session.id: machine.holds_nothing(session) for session in machine.sessions}
-    assert found == {holder.id: False, waiter.id: False, bystander.id: True}
-    assert machine.fingerprint() == before
-    holder.run(Leave("good"))
-    assert [session.id for session in machine.sessions if machine.holds_nothing(session)] == [holder.id, bystander.id]
-
-
-def test_a_member_that_has_discarded_its_rows_does_not_take_a_holder_for_idle(desk: Harness) -> None:
-    holder = desk.open()
-    holder.run(Take())
-    holder.learn()
-    holder.run(Note("acknowledges the grant"))
-    desk.machine.discard_rows()
-    assert [desk.machine.holds_nothing(session) for session in desk.machine.sessions] == [False]
 
 
 @pytest.mark.parametrize("rank", [Rank.MEMBER, Rank.CLIENT])

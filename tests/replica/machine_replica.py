@@ -118,6 +118,14 @@ class MachineReplica:
     def attend(self) -> None:
         pass
 
+    @property
+    def applied_now_ns(self) -> int:
+        return self.machine.now_ns
+
+    @property
+    def time_reads(self) -> int:
+        return self.machine.time_reads
+
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
         return self.machine.now_of_reads_ns(self.clock())
 

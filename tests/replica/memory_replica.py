@@ -258,6 +258,8 @@ class MemoryReplica:
     def attend(self) -> None:
         pass
 
+    applied_now_ns = time_reads = 0  # its only query does not read the time
+
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
         return max(seen_now_ns, clock())
 

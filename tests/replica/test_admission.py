@@ -70,12 +70,21 @@ def test_the_next_leader_goes_on_from_the_last_stamp_of_its_log_also_where_it_ha
         second.propose([nothing])
         cluster.pump()
     cluster.drops = lambda sender, to, frame: to == "a" and is_heartbeat(frame)
-    stamp = second.machine.now_ns
     second.raft.forget_progress(first.me)
     cluster.pump()
+    cluster.drops = lambda sender, to, frame: to == "b" or is_heartbeat(frame)
+    cluster.clock.now_ns += 50_000_000
+    second.propose([nothing])
+    second.raft.send_withheld()
+    cluster.pump()
+    stamp = second._cluster_clock.stamp()[0]
+    assert first.machine.now_ns < stamp, "the last entry is not committed"
     assert first.raft.log.last_index == second.raft.log.last_index
     assert first._log.store.read(stop := first.raft.log.last_index, stop + 1, 1)[0].kind is EntryKind.BATCH
-    assert first._cluster_clock.greatest_now_ns >= stamp
+    cluster.drops = lambda sender, to, frame: False
+    for letter in "bc":
+        cluster[letter].raft.become_follower(second.raft.term, None)
+    assert cluster.elect("a")._cluster_clock.stamp()[0] == stamp
 
 
 def is_heartbeat(frame: bytes) -> bool:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tauraft.core.messages import Member
 from tauraft.limits import SECOND_NS
-from tauraft.replica.clock import SET_BACK_NS, WALL_BOUND_NS, ClusterClock, median
+from tauraft.replica.clock import SET_BACK_NS, WALL_BOUND_NS, ClusterClock, LogEnd, median
 from tauraft.replica.heartbeats import CLOCK_ROUNDS, MemberSays, Rounds
 
 ELECTION_NS = SECOND_NS
@@ -33,19 +35,60 @@ class HandClock:
 
 def leading(clock: HandClock) -> ClusterClock:
     cluster_clock = ClusterClock(clock, ELECTION_NS)
-    cluster_clock.start_leading()
+    cluster_clock.start_leading(1, LogEnd(0, 0, 0))
     return cluster_clock
 
 
-def test_a_new_leader_continues_from_the_latest_timestamp_it_knows() -> None:
+def test_a_new_leader_continues_from_the_last_heartbeat_of_its_last_entrys_term() -> None:
     clock = HandClock()
     cluster_clock = ClusterClock(clock, ELECTION_NS)
-    cluster_clock.saw(50 * SECOND_NS)
-    cluster_clock.saw_in_log(40 * SECOND_NS, 0)
-    cluster_clock.start_leading()
+    cluster_clock.saw(2, 90 * SECOND_NS)
+    cluster_clock.saw(3, 50 * SECOND_NS)
+    cluster_clock.saw(3, 49 * SECOND_NS)  # a delayed heartbeat
+    cluster_clock.start_leading(5, LogEnd(3, 40 * SECOND_NS, 0))
     assert cluster_clock.stamp()[0] == 50 * SECOND_NS
     clock.advance(0.3)
     assert cluster_clock.stamp()[0] == int(50.3 * SECOND_NS)
+
+
+@pytest.mark.parametrize("heard_term", [2, 4])
+def test_a_new_leader_ignores_a_time_from_another_term_than_its_last_entrys(heard_term: int) -> None:
+    cluster_clock = ClusterClock(HandClock(), ELECTION_NS)
+    cluster_clock.saw(heard_term, 50 * SECOND_NS)
+    cluster_clock.start_leading(5, LogEnd(3, 40 * SECOND_NS, 0))
+    assert cluster_clock.stamp()[0] == 40 * SECOND_NS
+
+
+@pytest.mark.parametrize(("last_term", "expected_ns"), [(1, ELECTION_NS), (2, 7)])
+def test_a_former_leader_keeps_its_own_time_only_if_no_other_leader_has_written(
+    last_term: int, expected_ns: int
+) -> None:
+    clock = HandClock()
+    cluster_clock = leading(clock)
+    clock.advance(5)
+    cluster_clock.stamp()
+    cluster_clock.start_leading(3, LogEnd(last_term, 7, 0))
+    assert cluster_clock.stamp()[0] == expected_ns
+
+
+def test_a_time_from_a_later_term_does_not_move_the_clock_of_a_leader() -> None:
+    cluster_clock = leading(HandClock())
+    cluster_clock.saw(2, 50 * SECOND_NS)
+    assert cluster_clock.stamp()[0] == 0
+
+
+def test_a_leader_clock_that_becomes_fast_after_an_hour_gains_two_election_timeouts_at_most() -> None:
+    clock = HandClock()
+    cluster_clock = leading(clock)
+    for _ in range(7_200):
+        clock.advance(0.5)
+        cluster_clock.confirmed([0, 0], [clock.wall] * 2)
+    before_ns = cluster_clock.stamp()[0]
+    for round_number in range(1, 41):  # while 20 s pass on the leader's clock, the others count 2 s
+        clock.advance(0.5)
+        cluster_clock.confirmed([-round_number * SECOND_NS * 45 // 100] * 2, [clock.wall] * 2)
+    clock.advance(5)
+    assert cluster_clock.stamp()[0] - before_ns <= 2 * SECOND_NS * 101 // 100 + 2 * ELECTION_NS + 100
 
 
 def test_without_a_confirmed_round_now_advances_one_election_timeout_at_most() -> None:
@@ -169,9 +212,8 @@ def test_the_wall_stands_still_until_a_quorum_has_answered_the_new_leader() -> N
     clock = HandClock()
     honest = clock.wall
     cluster_clock = ClusterClock(clock, ELECTION_NS)
-    cluster_clock.saw_in_log(0, honest)
     clock.wall += 10 * 365 * 24 * 3_600 * SECOND_NS
-    cluster_clock.start_leading()
+    cluster_clock.start_leading(2, LogEnd(1, 0, honest))
     assert cluster_clock.stamp()[1] == honest
     assert cluster_clock.until_wall_ns(honest + SECOND_NS) is None
     cluster_clock.confirmed([0, 0], [honest + SECOND_NS] * 2)
@@ -183,7 +225,7 @@ def test_the_wall_is_to_be_set_back_once_the_voters_clocks_are_far_behind_it() -
     cluster_clock = leading(clock)
     ahead = clock.wall + SET_BACK_NS
     assert cluster_clock.set_wall_back(ahead + 1) is None, "no quorum has answered yet"
-    cluster_clock.saw_in_log(0, ahead + 1)
+    cluster_clock.start_leading(2, LogEnd(1, 0, ahead + 1))
     cluster_clock.confirmed([0, 0], [clock.wall] * 2)
     assert cluster_clock.set_wall_back(ahead) is None, "so little is waited out"
     assert cluster_clock.stamp()[1] == ahead + 1
@@ -191,12 +233,11 @@ def test_the_wall_is_to_be_set_back_once_the_voters_clocks_are_far_behind_it() -
     assert cluster_clock.stamp()[1] == clock.wall
 
 
-def test_a_follower_goes_by_the_wall_of_its_log_also_where_that_went_back() -> None:
+def test_a_new_leader_takes_the_wall_from_its_log_even_if_that_was_set_back() -> None:
     clock = HandClock()
     cluster_clock = ClusterClock(clock, ELECTION_NS)
-    cluster_clock.saw_in_log(5, clock.wall + 3_600 * SECOND_NS)
-    cluster_clock.saw_in_log(6, clock.wall)
-    cluster_clock.start_leading()
+    cluster_clock.start_leading(2, LogEnd(1, 5, clock.wall + 3_600 * SECOND_NS))
+    cluster_clock.start_leading(4, LogEnd(3, 6, clock.wall))
     assert cluster_clock.stamp()[1] == clock.wall
 
 

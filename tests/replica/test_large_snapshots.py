@@ -16,15 +16,12 @@ from tauraft.errors import PluginMissing, Suspended
 from tauraft.fsm.loading import RowLoader
 from tauraft.handle import State
 from tauraft.machine import Machine
-from tauraft.protocol import RenewNow
 from tauraft.replica import Replica
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tauraft.storage.snapshot_store import SnapshotCorrupt
 from tauraft_primitives.kv.messages import Get, Put
-from tauraft_primitives.locks.messages import Acquire
 from tests.replica.test_full_and_failing_disks import ask_stale
 from tests.simulator.chaos.runs import play
-from tests.simulator.test_resting import rests
 from tests.watch.board import Board, Pin
 from tests.watch.roamer import Roamer
 from tests.watch.test_watching_in_the_world import caught_up, request
@@ -221,71 +218,6 @@ def test_diverged_rows_are_replaced_in_the_same_way() -> None:
             assert (value_at(it.node, "before"), value_at(it.node, "meanwhile")) == (b"skipped", b"written")
 
     run_world(7, story)
-
-
-async def renew_twice(client: SimulatedClient) -> None:
-    """Send the two keepalives after which a session that holds nothing rests."""
-    for _ in range(2):
-        client.connector.session.received(RenewNow())
-        await trio.sleep(0.3)
-
-
-def test_the_session_of_a_lock_holder_does_not_rest_because_its_member_has_no_rows() -> None:
-    """Covers: SAFETY 48."""
-
-    async def story(world: World) -> None:
-        async with scene(world) as it, world.client(home=it.node, ttl_s=60) as holder:
-            leader = await world.wait_for_leader()
-            await holder.submit(Acquire("lock"))
-            await trio.sleep(1)  # the client acknowledges the grant
-            it.replica.applying.renew("tauraft.kv")
-            await world.wait_until(lambda: it.replica.applying.is_loading)
-            await renew_twice(holder)
-            assert not rests(leader, holder)
-            await it.finish()
-
-    run_world(12, story)
-
-
-def test_no_session_rests_while_the_replicas_rows_are_known_to_be_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The diverged rows claim that the lock's holder holds nothing. Covers: SAFETY 48."""
-
-    async def story(world: World) -> None:
-        async with scene(world) as it, world.client(home=it.node, ttl_s=60) as holder:
-            leader = await world.wait_for_leader()
-            await holder.submit(Acquire("lock"))
-            await trio.sleep(1)  # the client acknowledges the grant
-            it.replica.applying.renew("tauraft.locks")
-            with monkeypatch.context() as diverged:
-                diverged.setattr(it.replica.machine, "holds_nothing", lambda session: True)
-                for _ in range(2):  # the start of the load restarts the count of keepalives
-                    await renew_twice(holder)
-            assert it.replica.applying.is_in_doubt
-            assert not rests(leader, holder)
-            await it.finish()
-
-    run_world(12, story)
-
-
-def test_a_rest_that_diverged_rows_allowed_ends_when_they_are_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Covers: SAFETY 48."""
-
-    async def story(world: World) -> None:
-        async with scene(world) as it, world.client(home=it.node, ttl_s=60) as holder:
-            leader = await world.wait_for_leader()
-            await holder.submit(Acquire("lock"))
-            await trio.sleep(1)
-            with monkeypatch.context() as diverged:
-                diverged.setattr(it.replica.machine, "holds_nothing", lambda session: True)
-                await renew_twice(holder)
-            assert rests(leader, holder)
-            it.replica.applying.renew("tauraft.locks")
-            it.go.set()
-            await world.wait_until(lambda: not it.replica.applying.is_in_doubt)
-            await renew_twice(holder)
-            assert not rests(leader, holder)
-
-    run_world(13, story)
 
 
 def test_a_loading_member_relays_the_stale_reads_that_it_cannot_answer() -> None:

@@ -224,7 +224,7 @@ def test_an_index_that_the_cluster_never_had_is_refused_and_keeps_no_place() -> 
             here.service.connect_local(Elsewhere()).send(Attach(here.session.id, here.session._secret, 1 << 62))
             await trio.sleep(1)
             assert heard == [Gone(here.session.id)]
-            assert here.service._requests._shares.free == MAX_PENDING and not here.service._requests.is_confirming
+            assert here.service._requests._shares.free == MAX_PENDING and not here.service._requests.is_waiting
 
     run(story)
 

@@ -76,7 +76,7 @@ def count_calls(monkeypatch: pytest.MonkeyPatch, counts: Counter[str], owner: ty
     monkeypatch.setattr(owner, name, counting)
 
 
-def test_idle_namespaces_cost_one_wake_up_and_one_frame_for_each_peer_and_no_sync(
+def test_idle_namespaces_without_sessions_cost_one_wake_up_and_one_frame_for_each_peer_and_no_sync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     counts: Counter[str] = Counter()
@@ -86,9 +86,9 @@ def test_idle_namespaces_cost_one_wake_up_and_one_frame_for_each_peer_and_no_syn
 
     async def story(world: World) -> None:
         await become_idle(world, namespaces - 1)
-        clients = [await connect(world, node) for node in world.nodes]
-        await clients[0].submit(Put("key", b"value"))
-        await trio.sleep(SETTLE_S)
+        async with world.client(ttl_s=1) as client:
+            await client.submit(Put("key", b"value"))
+        await trio.sleep(1 + SETTLE_S)
         counts.clear()
         for node in world.nodes:
             node.disk.slow_syncs(lambda: counts.update(["sync"]))
@@ -100,7 +100,6 @@ def test_idle_namespaces_cost_one_wake_up_and_one_frame_for_each_peer_and_no_syn
         assert 0 < counts["send"] <= 3 * 4 * beats
         # A node wakes at each beat, and once more for each peer whose heartbeat is due before the next beat.
         assert counts["_beat"] <= 3 * 3 * beats
-        assert not any(client.is_past_deadline for client in clients)
         for replica in replicas(world):
             assert {one.state for one in replica.health.members().values()} == {HealthState.HEALTHY}
 

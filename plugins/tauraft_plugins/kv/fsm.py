@@ -183,7 +183,7 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
             row = self.kv.get(query.key)
         else:
             row = context.at(self.kv, query.at_revision).get(query.key)
-        return None if row is None else row.entry(query.key, context.now_ns)
+        return None if row is None else _entry(query.key, row, context)
 
     @answers(Keys)
     def keys(self, query: Keys, context: QueryContext) -> Page[str]:
@@ -193,8 +193,7 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
     @answers(Items)
     def items(self, query: Items, context: QueryContext) -> Page[Entry]:
         rows, revision, cursor = self._page(query, context)
-        now_ns = context.now_ns
-        return Page(tuple([row.entry(key, now_ns) for key, row in rows]), revision, cursor)
+        return Page(tuple([_entry(key, row, context) for key, row in rows]), revision, cursor)
 
     @answers(Count)
     def count(self, query: Count) -> int:
@@ -376,3 +375,8 @@ def after_prefix(prefix: str) -> str | None:
     following = ord(prefix[-1]) + 1
     # Skip the surrogates, which UTF-8 cannot encode.
     return prefix[:-1] + chr(0xE000 if following == 0xD800 else following)
+
+
+def _entry(key: str, row: Row, context: QueryContext) -> Entry:
+    # Read the time only if the answer needs it, because a query that reads it may have to wait for a log entry.
+    return row.entry(key, 0 if row.expires_ns is None else context.now_ns)

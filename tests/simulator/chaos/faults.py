@@ -16,6 +16,7 @@ It has four groups of faults:
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from random import Random
 
 import trio
@@ -76,7 +77,7 @@ class Nemesis:
             self._kill_follower, self._kill_majority, self._kill_all, self._fail_all_syncs, self._fill_disk,
             self._cut_a_mesh, self._slow_follower,
             self._cut_power_of_all_while_writing, self._elect_again_and_again, self._pause_leader, self._restart_again_and_again,
-            self._stay_away, self._roll_out, self._kill_all_workers, self._slow_disk,
+            self._stay_away, self._roll_out, self._kill_all_workers, self._slow_disk, self._bring_old_leader_back,
         )  # fmt: skip
         if len(world.nodes) == 1:
             self._faults = tuple(fault for fault in self._faults if fault.__name__.strip("_") in OF_ONE)
@@ -286,6 +287,21 @@ class Nemesis:
         for _ in range(self._random.randrange(8, 20)):
             await self._transfer()
             await trio.sleep(self._random.uniform(0, 0.3))
+
+    async def _bring_old_leader_back(self) -> None:
+        """Cut the leader off until it is replaced, and let it lead again. Its own clock has run on in the meantime."""
+        old = self._leader()
+        self.world.network.partition([old.peer_id], [name for name in self._names() if name != old.peer_id])
+        with suppress(trio.TooSlowError):
+            await self.world.wait_until(lambda: self.world.leader not in (None, old), 5)
+        await trio.sleep(self._random.uniform(0, 0.3))
+        self.world.network.heal()
+        with trio.move_on_after(3):
+            while (leader := self.world.leader) is not old:
+                await trio.sleep(0.05)
+                if leader is not None and leader.replica is not None:
+                    with suppress(TauraftError):
+                        await leader.administration.call("transfer_leadership", {"to": old.peer_id})
 
     # Software versions. A machine's next process runs the installed version, however the previous process ended.
 

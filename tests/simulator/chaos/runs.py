@@ -19,10 +19,12 @@ from tauraft.records import dataclass
 from tauraft.simulator.world import SeedFailed, World, run_world
 from tauraft_primitives.kv.messages import Get, Put
 from tauraft_primitives.locks.messages import Info
+from tests.simulator.chaos.checkers.cluster_time import checking_cluster_time
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.hazards import Hazards
 from tests.simulator.chaos.scale import scaled_down
+from tests.simulator.chaos.stopwatch import Stopwatch, TimeReaders
 from tests.simulator.chaos.tally import RELEASES
 from tests.simulator.chaos.unruly import FICKLE, Fickle, Unruly
 from tests.simulator.chaos.workload import Work, Workload
@@ -73,7 +75,7 @@ def play(seed: int, *, rounds: int = 4, only: Sequence[str] = (), hazards: Seque
         chosen = [name for name in chosen if name != "go_to_the_limits"]
     replicas = 5 if seed % 5 == 4 else 1 if seed % 10 == 3 and not only else 3
     try:
-        with scaled_down(draw, has_far_member="far_member" in chosen):
+        with scaled_down(draw, has_far_member="far_member" in chosen), checking_cluster_time():
             run_world(seed, story, replicas=replicas)
     except SeedFailed as failed:
         options = [f" --rounds {rounds}" if rounds != 4 else "", *(f" --only {name}" for name in only)]
@@ -86,7 +88,7 @@ def play(seed: int, *, rounds: int = 4, only: Sequence[str] = (), hazards: Seque
 
 
 async def _story(world: World, rounds: int, only: Sequence[str], hazards: Sequence[str]) -> Outcome:
-    releases = [replace(release, plugins=(*release.plugins, Unruly, Fickle)) for release in RELEASES]
+    releases = [replace(release, plugins=(*release.plugins, Unruly, Fickle, Stopwatch)) for release in RELEASES]
     world.snapshot_commands = world.random.choice((8, 40, 200, 1_000))
     world.fickle = frozenset((FICKLE,))
     workload = Workload(world)
@@ -95,6 +97,7 @@ async def _story(world: World, rounds: int, only: Sequence[str], hazards: Sequen
     )
     registers, counts = workload.use_registers, workload.count_under_lock
     jobs: list[Work] = [registers, registers, registers, counts, counts, counts, workload.grow]
+    jobs += [TimeReaders(workload).read_the_time] * 2
     jobs += [getattr(Hazards(workload), name) for name in hazards if name != "far_member"]
     if "far_member" in hazards and len(world.nodes) > 1:
         world.nodes[0].is_far = True
