@@ -1,6 +1,6 @@
 """Runs several tauraft versions in one cluster. Each version leads, and starts from data that another wrote.
 
-Earlier code comes from git: the releases 26de0d3 and c2bb2a7, and the previous commit (HEAD if the tree has changes).
+Earlier code comes from git: each release since 0.2.0, and the previous commit (HEAD if the tree has changes).
 Without git history, this tree stands in for each of them. A later release is simulated by a copy of this tree with
 another list of protocol versions.
 
@@ -22,7 +22,7 @@ import pytest
 from tauraft.machine.levels import NEWEST
 from tauraft.protocol import PROTOCOLS
 from tests.cluster.harness import ROOT, Processes, Worker, WorkerError, eventually
-from tests.released.releases import LEVELS
+from tests.released.releases import LEVELS, RELEASES
 from tools.release import declare
 
 pytestmark = pytest.mark.middle
@@ -32,6 +32,12 @@ P = TypeVar("P", bound=Processes)
 FIRST_RELEASE = "26de0d3"
 ORDERS = "__import__('tests.released.acme_orders', fromlist=[''])"
 CONTENT = "__import__('tests.released.content', fromlist=[''])"
+
+
+def each_release(quick: str) -> pytest.MarkDecorator:
+    """Run a test with each release that can join a cluster of this tree. All but ``quick`` are marked as slow."""
+    marked = [pytest.param(release, marks=() if release == quick else pytest.mark.slow) for release in RELEASES[1:]]
+    return pytest.mark.parametrize("release", marked)
 
 
 def git(*arguments: str) -> bytes | None:
@@ -145,11 +151,14 @@ def test_members_of_this_tree_and_of_the_one_before_it_work_together(processes: 
         assert worker.ask("cluster.state") in ("leader", "follower")
 
 
-def test_can_stop_guides_an_upgrade_while_the_last_release_leads(processes: Processes, tmp_path: Path) -> None:
-    released = of_tree(processes, tree_of("c2bb2a7", tmp_path / "released"))
+@pytest.mark.parametrize("release", ["c2bb2a7", pytest.param(RELEASES[-1], marks=pytest.mark.slow)])
+def test_can_stop_guides_an_upgrade_while_an_earlier_release_leads(
+    processes: Processes, tmp_path: Path, release: str
+) -> None:
+    released = of_tree(processes, tree_of(release, tmp_path / "released"))
     leader, new, old = members = [
-        release.begin(data_dir=str(tmp_path / f"d{number}"), expect=3)
-        for number, release in enumerate((released, processes, released))
+        version.begin(data_dir=str(tmp_path / f"d{number}"), expect=3)
+        for number, version in enumerate((released, processes, released))
     ]
     for worker in members:
         worker.answer()
@@ -199,7 +208,7 @@ def collect_and_close(processes: Processes, addresses: list[str], order: str) ->
     assert client.end() == 0
 
 
-@pytest.mark.parametrize("release", [pytest.param(FIRST_RELEASE, marks=pytest.mark.slow), "c2bb2a7"])
+@each_release(quick=RELEASES[-1])
 def test_a_rolling_upgrade_keeps_a_third_party_plugin_running(
     processes: Processes, tmp_path: Path, release: str
 ) -> None:
@@ -234,7 +243,7 @@ def test_a_rolling_upgrade_keeps_a_third_party_plugin_running(
         assert "differ" not in worker.errors
 
 
-@pytest.mark.parametrize("release", [FIRST_RELEASE, pytest.param("c2bb2a7", marks=pytest.mark.slow)])
+@each_release(quick=FIRST_RELEASE)
 @pytest.mark.parametrize("commands_of", ["the release", "this tree"])
 def test_the_command_line_and_backups_of_one_release_work_with_nodes_of_the_other(
     processes: Processes, tmp_path: Path, commands_of: str, release: str

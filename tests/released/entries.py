@@ -1,6 +1,6 @@
-"""Records and replays a release's log entries, with a digest of the state after each entry.
+"""Records and replays a release's log entries, with digests of the state and of the results after each entry.
 
-The current code must produce the same states from these entries (see docs/updating.md). To record random commands into
+The current code must produce the same states and results from these entries (see docs/updating.md). To record random commands into
 FILE, put the release's tree on the path and run:
 
     python tests/released/entries.py FILE
@@ -10,6 +10,9 @@ release has.
 
 Any command may get any arguments. Names are drawn from a small set. Numbers are also drawn from earlier answers, so
 that some tokens are valid. Refused commands matter too, because their errors are stored as answers.
+
+Random commands rarely reach some of the behaviour, such as a full quota, so scripted scenes add it. When a release adds
+replicated behaviour, extend ``Story`` before you record the release.
 """
 
 from __future__ import annotations
@@ -19,28 +22,36 @@ import gzip
 import sys
 import types
 import typing
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from enum import Enum
+from hashlib import blake2b, sha256
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgpack
 
 from tauraft.core.messages import Entry, EntryKind
 from tauraft.fsm import Command
 from tauraft.fsm.payloads import decode_answer
+from tauraft.keys import Rank
 from tauraft.machine import levels
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Item, encode_batch
 from tauraft.machine.registry import load_plugins
+from tauraft.machine.sessions import Outcome
 from tauraft.names import SYSTEM
-from tauraft.protocol import AnswerKind
+from tauraft.protocol import AnswerKind, system
+from tauraft.protocol.delegation import CloseFor, KeepAliveFor, OpenFor, RunFor
 from tauraft.protocol.system import Activate, Close, KeepAlive, Open, Retire, SetWall, Tick, Transaction, Withdraw
+from tauraft_primitives.kv.messages import Delete, Put
+from tauraft_primitives.locks.messages import Acquire
+from tauraft_primitives.queues import messages as queues
 from tests.released import acme_orders
 
 SECOND_NS = 1_000_000_000
 DIGEST_BYTES = 6
+RANKS = (Rank.OPERATOR, Rank.CLIENT)
 NAMES = ("a", "b", "c/1", "c/2", "")
 
 
@@ -48,17 +59,35 @@ def new_machine() -> Machine:
     return Machine(load_plugins([acme_orders]))
 
 
-def play(machine: Machine, entries: list[bytes]) -> Iterator[bytes]:
-    """Apply the entries, and yield a digest of the state after each one."""
+class Digests(NamedTuple):
+    """The digests after one entry. The logs of 0.3.0 and earlier were recorded without ``results``.
+
+    ``results`` covers what ``state`` leaves out: the answers, and the checkpoint that replicas compare, if the entry
+    has one. Replicas must also agree on which entries have a checkpoint.
+    """
+
+    state: bytes
+    results: bytes = b""
+
+
+def digests_of(machine: Machine, outcomes: Sequence[Outcome]) -> Digests:
+    answers = [(outcome.session, outcome.sequence, outcome.kind.name, outcome.data) for outcome in outcomes]
+    results = msgpack.packb([answers, machine.checkpoints.get(machine.applied_index)])
+    return Digests(machine.fingerprint()[:DIGEST_BYTES], blake2b(results, digest_size=DIGEST_BYTES).digest())
+
+
+def play(machine: Machine, entries: list[bytes]) -> Iterator[tuple[Digests, Sequence[Outcome]]]:
+    """Apply the entries, and yield the digests and the answers after each one."""
     for index, data in enumerate(entries, 1):
-        machine.apply(Entry(index, 1, EntryKind.BATCH, data))
-        yield machine.fingerprint()[:DIGEST_BYTES]
+        outcomes, _ = machine.apply(Entry(index, 1, EntryKind.BATCH, data))
+        yield digests_of(machine, outcomes), outcomes
 
 
-def read(file: str) -> tuple[list[bytes], list[bytes]]:
+def read(file: str) -> tuple[list[bytes], list[Digests]]:
     with gzip.open(file) as packed:
-        entries, digests = msgpack.unpackb(packed.read())
-    return entries, [digests[at : at + DIGEST_BYTES] for at in range(0, len(digests), DIGEST_BYTES)]
+        entries, *columns = msgpack.unpackb(packed.read())
+    places = range(0, len(entries) * DIGEST_BYTES, DIGEST_BYTES)
+    return entries, [Digests(*(column[at : at + DIGEST_BYTES] for column in columns)) for at in places]
 
 
 class Story:
@@ -69,13 +98,15 @@ class Story:
         self.machine = new_machine()
         self.registry = self.machine.registry
         self.entries: list[bytes] = []
-        self.digests = bytearray()
+        self.digests: list[Digests] = []
         self.now_ns, self.wall_ns = SECOND_NS, 1_700_000_000 * SECOND_NS
         self.sequences: dict[int, int] = {}  # the last sequence number of each session
         self.waiting: list[tuple[int, int]] = []
         self.numbers = [0, 1, 2, 5]
+        self.detached = [(0, b"")]  # the ids and secrets of the latest detached sessions
+        self.delegated: list[RunFor] = []
         self.sent: dict[tuple[int, int], Command[Any]] = {}
-        kinds = [kind for (fsm, _), (kind, _) in sorted(self.registry._messages.items()) if fsm != "tauraft.system"]
+        kinds = [kind for (fsm, _), kind in sorted(self.registry._messages.items()) if fsm != SYSTEM]
         self.commands = [kind for kind in kinds if issubclass(kind, Command)]
         self.commands += [kind for kind in self.commands if kind.fsm == acme_orders.ORDERS] * 3
 
@@ -88,9 +119,19 @@ class Story:
             self.commit([self.system(Activate(SYSTEM, level, levels.DIGEST))])
             self.run_random(count // 2)
             self.end_a_busy_session()
+            self.rewrite_rows()
+            if level >= 3:
+                self.administer()
+                self.rest_sessions()
+                self.wait_for_callers()
+                self.finish_items()
+                self.fill_the_quota()
             self.run_random(count // 2)
         self.commit([self.system(Retire(acme_orders.ORDERS))])
         self.run_random(50)
+        self.overflow_the_ledger()
+
+    # Scripted scenes.
 
     def end_a_busy_session(self) -> None:
         """Close a session with more waits and unacknowledged grants than one entry withdraws."""
@@ -105,12 +146,135 @@ class Story:
             self.now_ns += SECOND_NS // 10
             self.commit([self.system(Tick())])
 
+    def rewrite_rows(self) -> None:
+        """Write equal rows again and again within one second, so that the count of changed rows decides checkpoints."""
+        session = self.open()
+        for _ in range(150):
+            # Each order is a new object that equals the stored one, but its priority is the very same object.
+            self.send(session, *[acme_orders.Place("again")] * 5, Put("again", b"same"))
+
+    def administer(self) -> None:
+        """Commit the commands that the leader and operators send."""
+        supported = self.registry.supported()
+        self.propose(*(self.registry.addition_to(name, version, None) for name, version, _ in supported))
+        for peer_id in ("peer-0", "peer-1"):
+            self.propose(system.Announce(peer_id, 1, ("a",), "host", "machine", "disk", supported, None, "label"))
+            self.propose(system.ReportMemory(peer_id, 2**30, 2))
+        self.propose(system.ForgetMember("peer-1"))
+        self.propose(system.AdaptQuota(2**28))
+        self.propose(system.UseToken("token", 2**31, "peer-1", 1, False))
+        self.propose(system.Keep(1, b"kept", self.machine.revision + 1_000, True))
+        self.propose(system.Suspend(acme_orders.ORDERS, 1, "it diverged"))
+        self.run_random(40)
+        self.propose(system.Resume(acme_orders.ORDERS))
+
+    def rest_sessions(self) -> None:
+        """Let sessions rest, end their rests in each possible way, and wait until all of them have expired."""
+        silent, ended, ended_late, renewed, used, outdated = sessions = [self.open() for _ in range(6)]
+        revision = self.machine.revision
+        self.propose(system.Rest("peer-0", tuple((one, 7, revision - (one == outdated)) for one in sessions)))
+        self.wait(50)
+        self.propose(system.EndRest(((ended, 7, 20 * SECOND_NS), (ended_late, 6, 0))))
+        self.propose(KeepAlive(((renewed, 8), (ended_late, 6))))
+        self.send(used, Acquire("after a rest"))
+        while silent in self.sequences:
+            self.wait(10)
+
+    def wait_for_callers(self) -> None:
+        """Let a gateway's callers wait for a lock, retry their requests, time out and lose their sessions."""
+        gateway = self.open()
+        holder, waiter, impatient = (self.open_for(gateway, Rank.CLIENT) for _ in range(3))
+        acquire = (self.registry.encode(Acquire("delegated")),)
+        for (session, secret), wait_s in ((holder, 0), (waiter, 90), (waiter, 90), (impatient, 5), (holder, 0)):
+            request = RunFor("caller", Rank.CLIENT, acquire, session, secret, f"lock {session}", wait_s * SECOND_NS)
+            self.send(gateway, request)
+        self.wait(10)
+        self.send(gateway, CloseFor("caller", Rank.CLIENT, *holder))
+        self.send(gateway, RunFor("caller", Rank.CLIENT, acquire, 0, b"", "", 0))
+
+    def finish_items(self) -> None:
+        """Finish queue items in each possible way, and put their ids again."""
+        session, names = self.open(), ("acked", "kept", "buried", "cancelled", "expired", "purged")
+        puts = [
+            queues.Enqueue(
+                "done", b"x", name, dedupe_for=5.0 * (name == "kept"), ttl=5.0 if name == "expired" else None
+            )
+            for name in names
+        ]
+        self.send(session, *puts)
+        acked, kept, buried = (claimed.token for claimed in self.send(session, queues.TakeItems("done", count=3)))
+        self.send(session, queues.Nack(kept, snooze=True))
+        (again,) = self.send(session, queues.TakeItems("done"))
+        self.send(session, queues.Ack(acked), queues.Ack(again.token), queues.Bury(buried, "why"), queues.Ack(acked))
+        self.send(session, queues.Purge("done", id="cancelled"))
+        self.wait(10)
+        self.send(session, queues.Purge("done"), queues.Purge("done", dead=True))
+        self.send(session, *puts)
+        self.send(session, queues.Purge("done", everything=True))
+
+    def fill_the_quota(self) -> None:
+        """Write until the quota refuses, and then send random commands near the limit."""
+        session, keys = self.open(), [f"filler/{number}" for number in range(30)]
+        self.propose(system.SetQuota(self.machine.tables.size_bytes() + 20_000, False))
+        self.propose(system.AdaptQuota(2**28))
+        for key in keys:
+            self.send(session, Put(key, bytes(1_000)))
+        self.send(session, Acquire("from the reserve"), Put(keys[0], bytes(1_004)), Put(keys[1], bytes(2_000)))
+        self.run_random(300)
+        self.send(self.open(), *map(Delete, keys))
+        self.run_random(50)
+        self.propose(system.SetQuota(0, False))
+
+    def overflow_the_ledger(self) -> None:
+        """Finish more queue items than the cluster remembers, and let the remembered ones fill the quota."""
+        session = self.open()
+        for _ in range(101):
+            self.send(session, queues.Enqueue("many", b"", more=(b"",) * 99), queues.Purge("many"))
+        self.propose(system.SetQuota(self.machine.tables.size_bytes() - 100_000, False))
+        self.send(session, queues.Enqueue("many", b""), Put("refused", b""), queues.Purge("many", everything=True))
+
+    # The steps of the scenes.
+
+    def propose(self, *messages: Any) -> None:
+        self.commit([self.system(message) for message in messages])
+
+    def wait(self, seconds: int) -> None:
+        self.now_ns += seconds * SECOND_NS
+        self.wall_ns += seconds * SECOND_NS
+        self.propose(Tick())
+
+    def open(self) -> int:
+        self.propose(Open(b"scene %d" % len(self.entries), b"", 200 * SECOND_NS, "peer", "scene", 1, None))
+        return max(self.sequences)
+
+    def open_for(self, gateway: int, rank: Rank) -> tuple[int, bytes]:
+        """Open a detached session, and return its id and its secret."""
+        secret = b"secret %d" % len(self.entries)
+        session = self.send(gateway, OpenFor("caller", rank, sha256(secret).digest(), 200 * SECOND_NS, None))
+        return session or 0, secret
+
+    def send(self, session: int, *commands: Command[Any]) -> Any:
+        """Commit the commands in one entry. Return the last command's answer, or None if it failed or has to wait."""
+        first = self.sequences[session] + 1
+        self.sequences[session] += len(commands)
+        encoded = enumerate(map(self.registry.encode, commands), first)
+        outcomes = self.commit([Item(session, sequence, 0, 0, payload, None) for sequence, payload in encoded])
+        for outcome in outcomes:
+            if outcome[:3] == (session, self.sequences[session], AnswerKind.VALUE):
+                return self.decode(commands[-1], outcome.data)
+        return None
+
+    # Random entries.
+
     def run_random(self, count: int) -> None:
         for _ in range(count):
             self.now_ns += self.random.choice((10**6, 10**8, 10**9, 3 * 10**10))
             self.wall_ns += self.random.choice((10**6, 10**8, 10**9, 3 * 10**10))
             items = [self.item() for _ in range(self.random.choice((1, 1, 1, 4)))]
             self.commit(items)
+            if self.machine.level >= levels.DELEGATES and self.sequences and self.random.random() < 0.1:
+                gateway = max(self.sequences)
+                self.detached = [*self.detached[-3:], self.open_for(gateway, self.random.choice(RANKS))]
 
     def system(self, message: Any) -> Item:
         return Item(0, 0, 0, 0, self.registry.encode(message), message)
@@ -133,15 +297,35 @@ class Story:
         if draw < 0.3 and self.waiting:
             return self.system(Withdraw(*random.choice(self.waiting)))
         session = random.choice(sessions)
+        if draw < 0.34 and self.machine.level >= levels.RESTS_SESSIONS:
+            rest = system.Rest("peer-0", ((session, 1, self.machine.revision),))
+            return self.system(random.choice((rest, system.EndRest(((session, 1, 10 * SECOND_NS),)))))
         self.sequences[session] += 1
         command = self.command()
         if random.random() < 0.1:
             command = Transaction(tuple(self.registry.encode(self.command()) for _ in range(random.randrange(1, 4))))
+        if random.random() < 0.25 and self.machine.level >= levels.DELEGATES:
+            command = self.for_a_caller(command)
         self.sent[session, self.sequences[session]] = command
         self.waiting = [*self.waiting[-20:], (session, self.sequences[session])]
         acked = max(0, self.sequences[session] - random.choice((0, 5, 50)))
         patience_ns = random.choice((0, 0, 10 * SECOND_NS))
         return Item(session, self.sequences[session], acked, patience_ns, self.registry.encode(command), None)
+
+    def for_a_caller(self, command: Command[Any]) -> Command[Any]:
+        """Return a gateway's command. Most of them wrap ``command``, and some are retries of earlier ones."""
+        random, rank = self.random, self.random.choice(RANKS)
+        session, secret = random.choice([*self.detached, (0, b"")])
+        draw = random.random()
+        if draw < 0.2:
+            return (KeepAliveFor if draw < 0.18 else CloseFor)("caller", rank, session, secret)
+        if draw < 0.4 and self.delegated:
+            return random.choice(self.delegated[-3:])
+        request_id = random.choice(("", "reused", f"request {len(self.delegated)}"))
+        wait_ns = random.choice((0, 10 * SECOND_NS, 100 * SECOND_NS))
+        made = RunFor("caller", rank, (self.registry.encode(command),), session, secret, request_id, wait_ns)
+        self.delegated.append(made)
+        return made
 
     def command(self) -> Command[Any]:
         while True:
@@ -201,20 +385,26 @@ class Story:
             return random.choice(known.get(name, NAMES))
         raise TypeError(f"nothing is known to give for {hint}")
 
-    def commit(self, items: list[Item]) -> None:
+    def commit(self, items: list[Item]) -> Sequence[Outcome]:
         data = encode_batch(self.now_ns, self.wall_ns, "leader", items)
         self.entries.append(data)
         outcomes, events = self.machine.apply(Entry(len(self.entries), 1, EntryKind.BATCH, data))
-        self.digests += self.machine.fingerprint()[:DIGEST_BYTES]
+        self.digests.append(digests_of(self.machine, outcomes))
         for event in events:
-            if event.kind == "opened":
+            if event.kind == "opened" and len(event.nonce) < 64:  # only a detached session has such a long nonce
                 self.sequences[event.session] = 0
             elif event.kind == "ended":
                 self.sequences.pop(event.session, None)
         for outcome in outcomes:
             command = self.sent.get((outcome.session, outcome.sequence))
             if command is not None and outcome.kind is AnswerKind.VALUE:
-                self.numbers = [*self.numbers[-30:], *_numbers(decode_answer(command, outcome.data))]
+                self.numbers = [*self.numbers[-30:], *_numbers(self.decode(command, outcome.data))]
+        return outcomes
+
+    def decode(self, command: Command[Any], answer: bytes) -> Any:
+        return decode_answer(
+            self.registry.decode(*command.commands) if isinstance(command, RunFor) else command, answer
+        )
 
 
 def _numbers(value: Any) -> list[int]:
@@ -229,8 +419,8 @@ def main(file: str) -> None:
     story = Story(1)
     story.run(4_000 // levels.NEWEST)
     with gzip.GzipFile(file, "wb", mtime=0) as packed:
-        packed.write(msgpack.packb([story.entries, bytes(story.digests)]))
-    assert b"".join(play(new_machine(), story.entries)) == story.digests
+        packed.write(msgpack.packb([story.entries, *map(b"".join, zip(*story.digests, strict=True))]))
+    assert [digests for digests, _ in play(new_machine(), story.entries)] == story.digests
     answered = len({type(command).__name__ for command in story.sent.values()})
     print(f"{len(story.entries)} entries, {story.machine.revision} revisions, {answered} kinds of commands")
 

@@ -1,4 +1,4 @@
-"""Tests that the log of each release produces the same state with the current code. Covers: SAFETY 27."""
+"""Tests that the log of each release produces the same states and results with the current code. Covers: SAFETY 27."""
 
 from __future__ import annotations
 
@@ -6,11 +6,21 @@ from pathlib import Path
 
 import pytest
 
+from tauraft import errors
 from tauraft.machine.batch import decode_batch
+from tauraft.protocol import AnswerKind
 from tests.released.entries import new_machine, play, read
 from tests.released.releases import LEVELS
 
 RELEASES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/entries.gz"))
+# The commands and error codes that a level added. The log of the release with that level must contain them.
+ADDED = {
+    3: {
+        "Rest", "EndRest", "RunFor", "OpenFor", "KeepAliveFor", "CloseFor", "SetQuota", "AdaptQuota", "ReportMemory",
+        "Describe", "ForgetMember", "quota-exceeded", "detached-session-gone", "detached-wait-timed-out",
+        "request-id-reused",
+    },
+}  # fmt: skip
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -21,9 +31,15 @@ def test_each_entry_produces_the_same_state_as_in_the_released_version(release: 
     """
     entries, digests = read(str(Path(__file__).parent / release / "entries.gz"))
     machine = new_machine()
-    for data, found, expected in zip(entries, play(machine, entries), digests, strict=True):
-        if found != expected:
-            commands = [machine.registry.decode(payload) for _, _, _, _, payload, *_ in decode_batch(data).items]
-            raise AssertionError(f"entry {machine.applied_index} makes another state than with {release}: {commands}")
+    reached: set[str] = set()
+    for data, (found, outcomes), expected in zip(entries, play(machine, entries), digests, strict=True):
+        commands = [machine.registry.decode(payload) for _, _, _, _, payload, *_ in decode_batch(data).items]
+        where = f"entry {machine.applied_index} of {release}"
+        assert found.state == expected.state, f"{where} produces another state: {commands}"
+        if expected.results:
+            assert found.results == expected.results, f"{where} produces other answers or checkpoints: {commands}"
+        reached |= {command.tag for command in commands}
+        reached |= {errors.decode(outcome.data).code for outcome in outcomes if outcome.kind is AnswerKind.ERROR}
+    assert ADDED.get(LEVELS[release], set()) - reached == set()
     assert machine.revision > len(entries)
     assert machine.level == LEVELS[release]
