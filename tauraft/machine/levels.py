@@ -37,7 +37,7 @@ HAS_QUOTA: Final = 3  # the commands ``SetQuota``, ``AdaptQuota`` and ``ReportMe
 RESTS_SESSIONS: Final = 3  # the commands ``Rest`` and ``EndRest``
 DELEGATES: Final = 3  # the commands in ``protocol.delegation``: detached sessions and request ids
 FORGETS_MEMBERS: Final = 3  # the command ``ForgetMember``
-NEWEST: Final = 3
+NEWEST: Final = 4
 
 DIGEST: Final = b""  # levels have no digest, unlike plugin versions
 

@@ -16,7 +16,7 @@ from tauraft.machine import levels
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tests.simulator.chaos.tally import RELEASES, Add
 
-BEFORE, NOW, NEXT = RELEASES
+FIRST, BEFORE, NOW, NEXT = range(len(RELEASES))
 
 
 def install(node: SimulatedNode, release: int) -> None:
@@ -48,7 +48,7 @@ def at_work(seed: int, act: Callable[[World, SimulatedClient], Awaitable[None]])
     async def story(world: World) -> None:
         world.snapshot_commands = world.random.choice((5, 1_000))
         for node in world.nodes:
-            install(node, 0)
+            install(node, FIRST)
         world.start_all()
         await world.wait_for_leader()
         sums: list[int] = []
@@ -72,7 +72,7 @@ def at_work(seed: int, act: Callable[[World, SimulatedClient], Awaitable[None]])
 @pytest.mark.parametrize("seed", range(4))
 def test_the_level_rises_with_the_last_member_and_all_write_the_same_rows(seed: int) -> None:
     async def act(world: World, client: SimulatedClient) -> None:
-        for release in (1, 2):
+        for release in (BEFORE, NOW, NEXT):
             for node in world.nodes:
                 assert levels_of(world) == {RELEASES[release - 1].newest_level}
                 await restart(world, node, release)
@@ -86,23 +86,24 @@ def test_the_level_rises_with_the_last_member_and_all_write_the_same_rows(seed: 
 def test_members_are_set_back_until_all_were_updated_and_not_afterwards(seed: int) -> None:
     async def act(world: World, client: SimulatedClient) -> None:
         first, second, third = world.nodes
-        for release in (2, 0, 2):
+        for release in (NEXT, FIRST, NEXT):
             for node in (first, second):
                 await restart(world, node, release)
         leader = await world.wait_for_leader()
         replica = leader.replica
         assert replica is not None
         await world.wait_until(lambda: f"because of {third.peer_id}:" in report.held_back(replica))
-        await restart(world, third, 2)
-        await world.wait_until(lambda: levels_of(world) == {NEXT.newest_level})
+        await restart(world, third, NEXT)
+        await world.wait_until(lambda: levels_of(world) == {RELEASES[NEXT].newest_level})
         await first.kill()
-        install(first, 1)
+        install(first, NOW)
         first.start()
         await world.wait_until(lambda: first.replica is not None and first.replica.stopped.is_set())
         assert first.replica is not None
         said = str(first.replica.missing_plugin)
-        assert f"at level {NEXT.newest_level}" in said and "install the version that the other members run" in said
-        await restart(world, first, 2)
+        assert f"at level {RELEASES[NEXT].newest_level}" in said
+        assert "install the version that the other members run" in said
+        await restart(world, first, NEXT)
 
     at_work(seed, act)
 
@@ -110,7 +111,7 @@ def test_members_are_set_back_until_all_were_updated_and_not_afterwards(seed: in
 def test_a_plugin_is_retired_while_the_cluster_works_and_members_start_without_it() -> None:
     async def story(world: World) -> None:
         for node in world.nodes:
-            install(node, 0)
+            install(node, FIRST)
         world.start_all()
 
         async def retire(name: str) -> None:
@@ -123,10 +124,10 @@ def test_a_plugin_is_retired_while_the_cluster_works_and_members_start_without_i
             await client.submit(Add("a", 1))
             with pytest.raises(Refused, match="nothing was done: the cluster stays at level 1") as refused:
                 for node in world.nodes[:2]:
-                    await restart(world, node, 1)
+                    await restart(world, node, NOW)
                 await retire("simulator.tally")
             assert refused.value.code == "older-members"
-            await restart(world, world.nodes[2], 1)
+            await restart(world, world.nodes[2], NOW)
             await world.wait_until(lambda: levels_of(world) == {levels.NEWEST})
             with pytest.raises(Refused, match="comes with tauraft"):
                 await retire("tauraft.kv")

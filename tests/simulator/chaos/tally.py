@@ -1,6 +1,6 @@
 """Provides a workload plugin that keeps sums, which reveal any command that was applied twice or not at all.
 
-The plugin comes in three releases, so that a run can do rolling upgrades. The second release adds a field to the
+The plugin comes in several releases, so that a run can do rolling upgrades. The second release adds a field to the
 command, and ships version 2 of the state machine alongside version 1. Each release supports a higher cluster level than
 the one before. A command writes a different row at each level, so members would diverge if they applied the same entry
 at different levels.
@@ -80,6 +80,7 @@ class Release:
 
 RELEASES: Final = (
     Release((Tally,), levels.OLDEST),
+    Release((TallyAsBefore, TallyWithNotes), levels.NEWEST - 1),
     Release((TallyAsBefore, TallyWithNotes), levels.NEWEST),
     Release((TallyAsBefore, TallyWithNotes), levels.NEWEST + 1),
 )
