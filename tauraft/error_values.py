@@ -80,8 +80,9 @@ def _pack(value: Any, pack: Callable[[Any], Any]) -> Any:
         return ["namedtuple", kind.__name__, origin_of(kind), [pack(item) for item in value]]
     if isinstance(value, list | tuple):
         return ["list" if isinstance(value, list) else "tuple", *map(pack, value)]
-    if isinstance(value, Set):  # sorted, because the order of a set differs between processes
-        return ["set" if isinstance(value, set) else "frozenset", *sorted(map(pack, value), key=repr)]
+    if isinstance(value, Set):
+        # The order of a set differs between processes, and ``repr`` differs between versions of Python.
+        return ["set" if isinstance(value, set) else "frozenset", *sorted(map(pack, value), key=ascii)]
     if isinstance(value, Mapping):
         return ["dict", *([pack(key), pack(item)] for key, item in value.items())]
     return None
