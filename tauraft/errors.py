@@ -22,7 +22,7 @@ from typing import Any, ClassVar, Literal, TypeAlias
 
 import msgpack
 
-from tauraft.limits import MAX_ERROR_BYTES
+from tauraft.limits import MAX_DEPTH, MAX_ERROR_BYTES
 
 Outcome: TypeAlias = Literal["not-applied", "unknown"]
 
@@ -31,7 +31,9 @@ _BY_NAME: dict[str, list[type]] = {}  # the classes that other modules define, i
 _IS_REFUSED = "is_refused"
 _DETAILS = ".details"  # not an identifier, so no attribute has this name
 _SENT_TEXT = "_sent_text"
+_HIDDEN_TEXT = "_hidden_text"
 _LONGEST_TEXT = 10_000  # when an error is too large, its code and message are cut to this many characters
+_LARGEST_DATA = MAX_ERROR_BYTES - 10 * _LONGEST_TEXT  # leaves space for a code and a message that were cut
 
 
 class TauraftError(Exception):
@@ -389,7 +391,7 @@ def from_wire(code: str, message: str, outcome: str, attributes: dict[str, Any])
     return error
 
 
-def encode(error: TauraftError, *, with_details: bool = False) -> bytes:
+def encode(error: TauraftError, *, with_details: bool = False, data_first: bool = False) -> bytes:
     """Encode an error to be sent, or to be stored as an answer.
 
     By default, only the attributes in ``wire_attributes`` are encoded, and every tauraft version produces the same
@@ -397,18 +399,21 @@ def encode(error: TauraftError, *, with_details: bool = False) -> bytes:
 
     Attributes are dropped if they cannot be encoded, or if the result would exceed ``MAX_ERROR_BYTES``. A very long
     message is then truncated too. This function fails only if the error's own ``__str__`` or one of its properties
-    raises.
+    raises. With ``data_first``, the error's text has no influence on whether its data (``data_of``) is dropped.
     """
+    _show_text(error)
     code, message, outcome, attributes = to_wire(error)
-    plain = {name: _plain(value) for name, value in attributes.items()}
+    if data_first:
+        code, plain = _cut(code), _plain_within_limits(attributes)
+    else:
+        plain = {name: _plain(value) for name, value in attributes.items()}
     try:
         packed: bytes = msgpack.packb([code, message, outcome, plain])
         if len(packed) <= MAX_ERROR_BYTES:
             return _add_details(packed, error) if with_details else packed
     except (OverflowError, TypeError, ValueError):
         pass
-    text = [str(part)[:_LONGEST_TEXT].encode(errors="replace").decode() for part in (code, message)]
-    shortened: bytes = msgpack.packb([*text, outcome, {}])
+    shortened: bytes = msgpack.packb([_cut(code), _cut(message), outcome, data_of(plain) if data_first else {}])
     return _add_details(shortened, error) if with_details else shortened
 
 
@@ -422,7 +427,7 @@ def decode(data: bytes) -> TauraftError:
 
 
 def without_details(data: bytes) -> bytes:
-    """Return the part of an encoded error that replicas compare with each other.
+    """Return the part of an encoded error that replicas compare with each other below cluster level 4.
 
     The details are left out because they can differ for harmless reasons. One member may run the plugin as
     ``__main__``, or a newer package may have moved the class to another module. Such a difference must not count as
@@ -436,13 +441,50 @@ def without_details(data: bytes) -> bytes:
     return packed
 
 
-def _plain(value: Any) -> Any:
+def data_of(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Return the attributes of an encoded error without the details and the strings, which count as its text."""
+    return {name: value for name, value in attributes.items() if name != _DETAILS and not isinstance(value, str)}
+
+
+def hide_text(error: TauraftError) -> None:
+    """Replace the message of ``error`` with its code, until the error is encoded."""
+    state = vars(error)
+    if _HIDDEN_TEXT not in state:
+        state[_HIDDEN_TEXT] = error.args, state.get(_SENT_TEXT)
+        state[_SENT_TEXT] = str(error.code)
+        _set(error, "args", (error.code,))
+
+
+def _show_text(error: TauraftError) -> None:
+    state = vars(error)
+    if _HIDDEN_TEXT in state:
+        args, state[_SENT_TEXT] = state.pop(_HIDDEN_TEXT)
+        _set(error, "args", args)
+
+
+def _cut(text: object) -> str:
+    return str(text)[:_LONGEST_TEXT].encode(errors="replace").decode()
+
+
+def _plain_within_limits(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Convert attributes to plain values. Return none of them if their data is too deep, too large or not encodable."""
+    with suppress(TypeError, ValueError, OverflowError):
+        plain = {name: _plain(value, MAX_DEPTH) for name, value in attributes.items()}
+        if len(msgpack.packb(data_of(plain))) <= _LARGEST_DATA:
+            return plain
+    return {}
+
+
+def _plain(value: Any, depth: int = -1) -> Any:
+    """Convert a value to plain types. Raises ``ValueError`` if it is nested deeper than a positive ``depth``."""
     if value is None or isinstance(value, (bool, int, float, str, bytes)):
         return value
+    if not depth:
+        raise ValueError("an attribute of the error is nested too deeply")
     if isinstance(value, (tuple, list)):
-        return [_plain(item) for item in value]
+        return [_plain(item, depth - 1) for item in value]
     fields = getattr(type(value), "__dataclass_fields__", None)
-    return None if fields is None else {name: _plain(getattr(value, name)) for name in fields}
+    return None if fields is None else {name: _plain(getattr(value, name), depth - 1) for name in fields}
 
 
 # The details of an error are a list of three items: its classes outside this module, each as [name, origin, definition

@@ -18,7 +18,8 @@ MAX_OUTSTANDING: Final = 16_384
 
 # The limit on the total size of a session's unacknowledged answers and waiting commands. Four of the largest answers
 # fit. Once a session is over this limit, its commands are rejected. The last accepted command can overshoot the limit,
-# but the session's row in a snapshot still stays below 48 MiB.
+# but the session's row in a snapshot still stays below 48 MiB. The text of errors is not counted, and can add up to
+# this limit once more (``machine.stored_errors``).
 MAX_SESSION_BYTES: Final = 32 * MIB
 
 # The most metric samples that one plugin may report (a queue has five, for example). Collecting this many blocks all

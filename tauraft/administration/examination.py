@@ -49,6 +49,7 @@ class Examination:
             "leader": None if leader is None else leader.peer_id,
             "connected": [member.peer_id for member in others if replica.is_connected(member.peer_id)],
             "warnings": [text for text in report.warnings(replica) if text not in of_health],
+            "level": replica.machine.level,
             "topics": report.topics(replica),
             "stop_reserved_s": self._reservations.remaining_s(),
             "quota": quota.facts(replica),

@@ -23,6 +23,7 @@ MAX_CLOCK_S: Final = 1.0
 SLOW_SYNC_MS: Final = 20.0
 LITTLE_SPACE_BYTES: Final = 1 << 30
 FEW_DESCRIPTORS: Final = 1_024
+IGNORES_ERROR_TEXTS: Final = 4  # the cluster level from which replicas do not compare the text of errors
 ONE_AT_A_TIME: Final = "one member at a time, each when `tauraft can-stop` agrees"
 _CHANGING_FIGURES: Final = r"\d+ %| \(last seen \d+ min ago\)"  # members measure these at different moments
 
@@ -39,6 +40,7 @@ def examination(told: Sequence[Facts]) -> Examination:
         *_of_nodes(told),
         *of_the_quota.values(),
         *_of_plugins(told),
+        *_of_interpreters(told),
         *_of_warnings(told, reported),
     ]
     return Examination(tuple(_health(one) for one in told), tuple(sorted(findings, key=lambda one: not one.is_urgent)))
@@ -188,6 +190,27 @@ def _of_plugins(told: Sequence[Facts]) -> Iterator[Finding]:
             f"the members got different results from {', '.join(diverged)}, and they run different Python versions: {which}",
             "the same code can give different results (`sum()` of floats changed in Python 3.12): run one Python version "
             f"on all members, restarting {ONE_AT_A_TIME}, and then run `tauraft resume-plugin NAME`",
+        )
+
+
+def _of_interpreters(told: Sequence[Facts]) -> Iterator[Finding]:
+    """Report differences between the members' interpreters that can make healthy members diverge (SAFETY 53)."""
+    level = max((one.get("level", 0) for one in told), default=0)
+    pythons = sorted({".".join(one["python"].split(".")[:2]) for one in told if "python" in one})
+    if 0 < level < IGNORES_ERROR_TEXTS and len(pythons) > 1:
+        yield Finding(
+            False,
+            f"the members run Python {' and '.join(pythons)} at cluster level {level}, where an error that quotes "
+            "a rare character can make a healthy member halt",
+            f"upgrade tauraft on all members, or run one Python version on all of them, restarting {ONE_AT_A_TIME}",
+        )
+    limits = {one["name"]: one["recursion_limit"] for one in told if "recursion_limit" in one}
+    if len(set(limits.values())) > 1:
+        which = ", ".join(f"{limit} on {name}" for name, limit in sorted(limits.items()))
+        yield Finding(
+            False,
+            f"the members have different recursion limits, so a deeply recursive handler may fail on only some: {which}",
+            "if a plugin of your own recurses deeply, pass the same value to `sys.setrecursionlimit` on all members",
         )
 
 

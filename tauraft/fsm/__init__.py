@@ -368,6 +368,9 @@ class Context(Protocol):
         command is refused, only its own changes are rolled back, and ``run`` raises its error. If it would have to
         wait, ``run`` raises ``InvalidCommand``.
 
+        An error's text may differ between replicas. From cluster level 4 on, ``str(error)`` is therefore only the
+        error's code while your handler runs. If the error reaches the caller, it has its whole text again.
+
         Every command gets a new revision number, and so does a nested command. After this call, ``context.revision`` is
         the number of the nested command (docs/internals/commands.md).
         """

@@ -3,7 +3,8 @@
 A plugin sees a ``Table`` as a mapping. The engine uses ``TableSet``, which holds all tables of a replica and provides:
 
 - *Scopes*, which are nested transactions: ``begin``, then ``commit`` or ``rollback``. A commit returns one (table, key,
-  old row, new row) tuple for each changed key, with ``ABSENT`` for a missing row.
+  old row, new row) tuple for each changed key, with ``ABSENT`` for a missing row. A key has changed only if the bytes
+  of its row have changed (SAFETY 53).
 - *Views*: ``freeze`` returns a copy-on-write view of all rows. Creating one copies no rows. If a row changes while the
   view is open, the view keeps the old row. A view is read in batches, so that it never blocks the event loop for long.
 - A *digest* of each table, which is the sum of its rows' hashes. The sum does not depend on row order, and a change
@@ -26,6 +27,7 @@ from contextlib import suppress
 from gc import is_tracked
 from hashlib import blake2b
 from itertools import chain, islice, repeat
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, overload
 
 from sortedcontainers import SortedDict
@@ -33,9 +35,10 @@ from sortedcontainers import SortedDict
 from tauraft.errors import TooLarge
 from tauraft.fsm.batch_encoding import encode_plain
 from tauraft.fsm.codec import ValueCodec, codec_of, pack_bytes
+from tauraft.fsm.legacy import BELOW_LEVEL_4
 from tauraft.fsm.packing import is_same
 from tauraft.fsm.resolve import schema_of
-from tauraft.fsm.schema import MAY_ALTER
+from tauraft.fsm.schema import MAY_ALTER, Record, Scalar, Schema
 from tauraft.fsm.sizes import ROW_BYTES, VALUE_BYTES, extra_size, is_flat, row_size, rows_size
 from tauraft.fsm.uncollected import untrack, untracker
 from tauraft.fsm.wording import worded
@@ -110,6 +113,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         "_may_alter",
         "_pack_key",
         "_pack_row",
+        "_plain_fields",
         "_set",
         "_untrack",
         "digest",
@@ -131,6 +135,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         self.row_codec: ValueCodec = codec_of(schema_of(row_hint), freezes=True)
         self._pack_key = self.key_codec.pack
         self._pack_row = self.row_codec.pack
+        self._plain_fields = _plain_fields_reader(self.row_codec.schema)
         self._untrack = untracker(self.row_codec.schema)
         self._may_alter = bool((self.key_codec.schema.traits | self.row_codec.schema.traits) & MAY_ALTER)
         self.is_flat = is_flat(self.key_codec.schema) and is_flat(self.row_codec.schema)
@@ -256,6 +261,11 @@ class Table(MutableMapping[K, V], Generic[K, V]):
 
     def __delitem__(self, key: K) -> None:
         old = self.rows[key]
+        try:
+            self._pack_key(key)
+        except TypeError:
+            # The key only equals the stored one, as 1.0 equals 1. The digest and a rollback need the stored key.
+            key = next(self.rows.irange(key))
         self._record(key, old)
         self.shape += 1
         try:
@@ -412,6 +422,20 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             self.size_bytes += sign * size_bytes
             self._set.count_progress(work)
 
+    def differs(self, old: Any, new: Any) -> bool:
+        """Return whether two validated rows have different bytes. Either may be ``ABSENT``.
+
+        Identity cannot decide this, because a row that was loaded from a snapshot is a new object. Equality cannot
+        either: 0.0 equals -0.0, NaN does not equal itself, and a row's class may define ``__eq__``.
+        """
+        if old is new or old is ABSENT or new is ABSENT:
+            return old is not new
+        read = self._plain_fields
+        if read is not None and read(old) != read(new):
+            return True  # the usual case, which needs no encoding
+        encode = self.row_codec.encode_accepted
+        return encode(old) != encode(new)
+
     def size_of(self, key: Any, row: Any) -> int:
         """Return the size that an already validated row counts towards the quota, or 0 for ``ABSENT``."""
         if row is ABSENT:
@@ -444,6 +468,9 @@ class TableSet:
         # An upper bound on ``size_bytes()`` that includes the changes of open scopes. Each write increases it. The
         # quota check resets it whenever it has to compute the exact size (``tauraft.machine.quota``).
         self.size_bound = 0
+        # ``is_change`` counts the rows that were written without a change, and ``Machine`` resets the counts after each
+        # log entry. ``copied_rows`` are those of them that are now another object, which differs between replicas.
+        self.rewritten_rows = self.copied_rows = 0
 
     @property
     def in_scope(self) -> bool:
@@ -503,7 +530,7 @@ class TableSet:
         changes = []
         for table, key, old in [journal] if len(journal) == 3 else _first_changes(journal):
             new = table.rows.get(key, ABSENT)
-            if new is not old:
+            if self.is_change(table, old, new):
                 stale = table.stale
                 if not stale:
                     self._unfolded[table.name] = table
@@ -515,6 +542,14 @@ class TableSet:
                 untrack(change)
                 changes.append(change)
         return changes
+
+    def is_change(self, table: Table[Any, Any], old: Any, new: Any) -> bool:
+        """Return whether replacing the row ``old`` with ``new`` is a change. Either may be ``ABSENT``."""
+        if table.differs(old, new):
+            return True
+        self.rewritten_rows += new is not ABSENT
+        self.copied_rows += new is not old
+        return False
 
     def rollback(self) -> None:
         """Roll back the innermost transaction."""
@@ -570,9 +605,10 @@ class TableSet:
     def growth(self) -> Growth:
         """Return how much the uncommitted changes would grow the state."""
         size = added = changed = 0
+        by_identity = BELOW_LEVEL_4.get()  # released versions count a row as changed if it is another object
         for table, key, old in _first_changes(self.journal):
             new = table.rows.get(key, ABSENT)
-            if new is not old:
+            if new is not old if by_identity else table.differs(old, new):
                 size += table.size_of(key, new) - table.size_of(key, old)
                 added += (old is ABSENT) - (new is ABSENT)
                 changed += 1
@@ -621,6 +657,13 @@ class LoadedRows:
     @property
     def digest(self) -> int:
         return sum(self.digests.values()) % MODULUS
+
+
+def _plain_fields_reader(schema: Schema) -> Callable[[Any], Any] | None:
+    """Return a function that reads those fields of a row in which unequal values always have different bytes."""
+    fields = schema.fields if isinstance(schema, Record) else ()
+    names = [one.name for one in fields if isinstance(one.schema, Scalar) and one.schema.cls in (int, str, bytes)]
+    return attrgetter(*names) if names else None
 
 
 def _encode_accepted(codec: ValueCodec, values: Sequence[Any]) -> Iterator[bytes]:

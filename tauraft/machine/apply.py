@@ -34,7 +34,7 @@ from tauraft.errors import (
 from tauraft.fsm import FSM, Message
 from tauraft.fsm.attributes import own_tables, use_table
 from tauraft.fsm.codec import INT_MAX, CodecError
-from tauraft.fsm.legacy import BELOW_LEVEL_3, at_level
+from tauraft.fsm.legacy import BELOW_LEVEL_3, BELOW_LEVEL_4, at_level
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_OUTSTANDING, MAX_PART_DEPTH, MAX_SESSION_BYTES
 from tauraft.machine import levels
@@ -123,7 +123,7 @@ class Machine(DelegationRunner):
         self.watched_index = 0  # When this entry has been applied, ``on_watched_index`` is called.
         self.on_watched_index: Callable[[], object] = lambda: None
         self.applied_bytes = 0  # the total size of the applied entries, which estimates the size of their changes
-        self.changed_rows = 0  # the total number of rows that the applied entries have changed
+        self.changed_rows = 0  # the total number of rows that the applied entries have written
         for message in (*MESSAGES, *delegation.MESSAGES):
             registry.add_message(message)
 
@@ -199,7 +199,7 @@ class Machine(DelegationRunner):
         If the entry needs a plugin that this process lacks, ``PluginMissing`` is raised before any part of the entry
         takes effect. The replica must then stop applying entries (SAFETY 27).
         """
-        if self.level < levels.KEEPS_SCHEMAS and not BELOW_LEVEL_3.get():
+        if self.level < levels.IGNORES_IDENTITY and not BELOW_LEVEL_4.get():
             with at_level(self.level):
                 return self.apply(entry, decoded)
         if self.system.endings.rows:
@@ -244,7 +244,11 @@ class Machine(DelegationRunner):
         elif self._changes:
             change_log.record(self._changes)
         changed_rows = sum(map(len, map(_changes_of, self._changes)))
-        self.changed_rows += changed_rows
+        tables = self.tables
+        self.changed_rows += changed_rows + tables.rewritten_rows
+        if self.level < levels.IGNORES_IDENTITY:
+            self.checkpoints.count_by_identity(tables.rewritten_rows, tables.copied_rows)
+        tables.rewritten_rows = tables.copied_rows = 0
         if self.checkpoints.is_due(self.now_ns, changed_rows):
             self.checkpoints.add(entry.index, self.digests())
         if entry.index == self.watched_index:
@@ -330,7 +334,7 @@ class Machine(DelegationRunner):
             # client that keeps sending gets no answer at all. Its session is not ended, because that would give its
             # locks to others while the client still relies on them.
             return
-        if outstanding >= MAX_OUTSTANDING or session.kept_bytes >= MAX_SESSION_BYTES:
+        if outstanding >= MAX_OUTSTANDING or self._counted_bytes(session) >= MAX_SESSION_BYTES:
             too_many = TooManyOutstanding(
                 worded(
                     "this session has reached its limit of {commands} unfinished commands or {mib} MiB of "
@@ -609,7 +613,9 @@ class Machine(DelegationRunner):
         first = self.revision
         error = self.upgrade(name, command.version)
         if error is not None:
-            self._note_failed(command, type(error).__name__)
+            # The exception's class may differ between Python versions and between releases of the plugin.
+            is_named = self.level < levels.IGNORES_ERROR_TEXTS
+            self._note_failed(command, type(error).__name__ if is_named else "upgrade() raised an exception")
             return
         self.tables.writer = SYSTEM
         self.system.manifest[name] = ActiveVersion(command.version, command.digest, command.package)
@@ -639,6 +645,7 @@ class Machine(DelegationRunner):
         row = ActiveVersion(level, levels.DIGEST, "tauraft")
         self._in_own_scope(lambda: self.system.manifest.__setitem__(SYSTEM, row))
         self.level = level
+        BELOW_LEVEL_4.set(level < levels.IGNORES_IDENTITY)  # for the rest of this entry
         if level >= levels.KEEPS_SCHEMAS:
             BELOW_LEVEL_3.set(False)  # for the rest of this entry; ``apply`` restores it
             for fsm in self._fsms.values():

@@ -10,9 +10,10 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
-from tauraft.errors import InvalidCommand, Refused
+from tauraft.errors import InvalidCommand, Refused, TauraftError, hide_text
 from tauraft.fsm import FSM, Command, Message, PastTable, Table, Ticket
 from tauraft.fsm.wording import worded
+from tauraft.machine import levels
 from tauraft.names import SYSTEM
 
 if TYPE_CHECKING:
@@ -111,6 +112,10 @@ class CommandContext:
         tables = self._machine.tables
         try:
             return self._machine.run_part(part, self.session, self.sequence)
+        except TauraftError as error:
+            if self.level >= levels.IGNORES_ERROR_TEXTS:
+                hide_text(error)  # the handler could store the text, or return it (SAFETY 53)
+            raise
         finally:
             self.fsm, self.message, self._random = kept
             tables.writer = self.fsm

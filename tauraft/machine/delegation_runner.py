@@ -37,7 +37,7 @@ from tauraft.machine.registry import Registry
 from tauraft.machine.request_ledger import Request, RequestLedger, most_ids
 from tauraft.machine.runner import Result
 from tauraft.machine.session_runner import SessionRunner
-from tauraft.machine.sessions import OpenTicket, Outcome, Session, SharedWait, StoredAnswer
+from tauraft.machine.sessions import OpenTicket, Session, SharedWait, StoredAnswer
 from tauraft.names import SYSTEM
 from tauraft.protocol import TRY_NS, AnswerKind
 from tauraft.protocol.delegation import (
@@ -189,7 +189,7 @@ class DelegationRunner(SessionRunner):
         if session is None:
             return self._run_sessionless(message, request)
         assert session.shared_waits is not None
-        is_full = len(session.tickets) >= MAX_DETACHED_WAITS or session.kept_bytes >= MAX_SESSION_BYTES
+        is_full = len(session.tickets) >= MAX_DETACHED_WAITS or self._counted_bytes(session) >= MAX_SESSION_BYTES
         if is_full and wait_ns != TRY_NS:
             raise errors.TooManyOutstanding(
                 f"this session already has {MAX_DETACHED_WAITS} waiting commands, or its waiting commands and stored "
@@ -238,9 +238,9 @@ class DelegationRunner(SessionRunner):
         finally:
             self._context = usual
         assert kind is not None
-        self.checkpoints.answered(message.fsm, errors.without_details(data) if kind is AnswerKind.ERROR else data)
+        self._add_to_checksum(message.fsm, kind, data)
         if request is not None:
-            self.requests.add(request, self.now_ns, kind, data, None, self._quota_bytes)
+            self.requests.add(request, self.now_ns, kind, data, None, self._quota_bytes, self.level)
         return kind, data
 
     def _run_without_holding(self, message: Message[Any], session_id: int | None, sequence: int) -> Result:
@@ -291,7 +291,7 @@ class DelegationRunner(SessionRunner):
             undo = self.registry.encode(Attempt(session.id, sequence, stored.undo, stored.revision, key))
             [sole_attempt] = wait.attempts
         if wait.request is not None:
-            self.requests.add(wait.request, self.now_ns, *answer, sole_attempt, self._quota_bytes)
+            self.requests.add(wait.request, self.now_ns, *answer, sole_attempt, self._quota_bytes, self.level)
         for attempt in wait.attempts:
             self._answer_attempt(attempt, answer, undo)
 
@@ -307,8 +307,7 @@ class DelegationRunner(SessionRunner):
         Replicas compare checksums of their answers. This method does not update those checksums, because an answer is
         counted once, when its command runs, however many retries receive it.
         """
-        gateway.answer(sequence, StoredAnswer(*answer, hash_, self.revision, undo))
-        self._outcomes.append(Outcome(gateway.id, sequence, *answer))
+        self._answer_in(gateway, sequence, StoredAnswer(*answer, hash_, self.revision, undo))
 
     def _undo_grant(
         self, session_id: int, sequence: int, payload: bytes | None, revision: int, *, has_ended: bool = False

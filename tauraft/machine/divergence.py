@@ -21,6 +21,10 @@ If only the system's part differs:
 - If there is no majority, no replica can be trusted, so all of them stop serving. The exception is when a plugin is
   suspended: that plugin may have caused the difference, so the leader's digest is taken to be correct.
 
+Below cluster level 4, healthy replicas can get different digests, because they count rewritten rows by object identity
+and compare the text of errors (SAFETY 53). A replica must still compute its digests as released versions do. But it
+marks a checkpoint that either cause may have affected as *doubtful*, and neither reports it unasked nor acts on it.
+
 This module does no I/O: the replica passes in reports and acts on the verdicts. Digests are sums over rows
 (``fsm.tables``), so a checkpoint only has to hash the rows that changed since the last one.
 """
@@ -56,14 +60,33 @@ class Checkpoints:
     """
 
     def __init__(self) -> None:
-        self._taken: OrderedDict[Index, tuple[bytes, bytes]] = OrderedDict()  # (one digest of all parts, the parts)
+        # Each value is (one digest of all parts, the parts, whether the checkpoint is doubtful).
+        self._taken: OrderedDict[Index, tuple[bytes, bytes, bool]] = OrderedDict()
         self._second = 0
         self._rows = 0
+        # Below level 4, another replica's count may be this much lower or higher than ``_rows``.
+        self._fewer_rows = self._more_rows = 0
+        self._may_be_misaligned = False  # whether other replicas may take this second's checkpoints at other entries
+        self._is_doubtful = False  # whether the next checkpoint is doubtful
         self._is_aligned = True
         self.answers: dict[str, int] = {}  # for each plugin, a checksum of its answers since the last checkpoint
 
     def answered(self, fsm: str, data: bytes) -> None:
         self.answers[fsm] = crc32(data, self.answers.get(fsm, 0))
+
+    def doubt(self) -> None:
+        """Mark the next checkpoint as doubtful, because a healthy replica may have given a different answer."""
+        self._is_doubtful = True
+
+    def count_by_identity(self, rewritten_rows: int, copied_rows: int) -> None:
+        """Count the rows that an entry wrote without changing them. Call this before ``is_due``, below level 4 only.
+
+        Released versions count the ``copied_rows``, which were replaced with another object. On another replica, that
+        may be true of any of the ``rewritten_rows``.
+        """
+        self._rows += copied_rows
+        self._fewer_rows += copied_rows
+        self._more_rows += rewritten_rows - copied_rows
 
     def is_due(self, now_ns: int, rows: int) -> bool:
         """Return whether to take a checkpoint (a set of state digests) after the log entry that was just applied.
@@ -74,13 +97,19 @@ class Checkpoints:
         self._rows += rows
         second = now_ns // SECOND_NS
         if second != self._second:
-            self._second, self._rows = second, 0
+            self._second = second
+            self._rows = self._fewer_rows = self._more_rows = 0
+            # This checkpoint covers the answers since the last one, which others may have taken at another entry.
+            self._is_doubtful |= self._may_be_misaligned
+            self._may_be_misaligned = False
             if not self._is_aligned:
-                self._is_aligned, self.answers = True, {}
+                self._is_aligned, self._is_doubtful, self.answers = True, False, {}
                 return False
             return True
+        if self._rows - self._fewer_rows < ROWS_BETWEEN <= self._rows + self._more_rows:
+            self._may_be_misaligned = True
         if self._rows >= ROWS_BETWEEN:
-            self._rows = 0
+            self._rows = self._fewer_rows = self._more_rows = 0
             return self._is_aligned
         return False
 
@@ -97,8 +126,8 @@ class Checkpoints:
 
     def add(self, index: Index, parts: Parts) -> None:
         packed = pack_parts(parts)
-        self._taken[index] = digest_of(packed), packed
-        self.answers = {}
+        self._taken[index] = digest_of(packed), packed, self._is_doubtful or self._may_be_misaligned
+        self._is_doubtful, self.answers = False, {}
         if len(self._taken) > MAX_CHECKPOINTS:
             self._taken.popitem(last=False)
 
@@ -107,19 +136,22 @@ class Checkpoints:
         return None if taken is None else taken[0]
 
     def parts(self, index: Index) -> Parts | None:
+        """Return the digests of the checkpoint at ``index``, or None if there is none or if it is doubtful."""
         taken = self._taken.get(index)
-        return None if taken is None else unpack_parts(taken[1])
+        return None if taken is None or taken[2] else unpack_parts(taken[1])
 
     def answer(self, asked: Index) -> tuple[Index, bytes]:
         """Return the (index, digest data) to report to the leader in a heartbeat reply.
 
         If the checkpoint at index ``asked`` is still stored, the data is its per-plugin digests. Otherwise it is the
-        combined digest of the newest checkpoint. Without any checkpoint, the result is ``(0, b"")``.
+        combined digest of the newest checkpoint that is not doubtful. Without one, the result is ``(0, b"")``.
         """
         if asked in self._taken:
             return asked, self._taken[asked][1]
-        index, (digest, _) = next(reversed(self._taken.items()), (0, (b"", b"")))
-        return index, digest
+        for index, (digest, _, is_doubtful) in reversed(self._taken.items()):
+            if not is_doubtful:
+                return index, digest
+        return 0, b""
 
 
 def pack_parts(parts: Parts) -> bytes:
@@ -191,7 +223,7 @@ class Jury:
             return  # the usual case
         mine = own.parts(index)
         if mine is None:
-            return  # this leader has not reached that checkpoint yet, or has dropped it; wait for another report
+            return  # this leader has not reached that checkpoint, has dropped it or doubts it; wait for another report
         if not self.asked:
             self.asked, self._asked_ns, self._said = index, now_ns, {self._me: mine}
         elif index == self.asked and has_parts:

@@ -37,6 +37,8 @@ HAS_QUOTA: Final = 3  # the commands ``SetQuota``, ``AdaptQuota`` and ``ReportMe
 RESTS_SESSIONS: Final = 3  # the commands ``Rest`` and ``EndRest``
 DELEGATES: Final = 3  # the commands in ``protocol.delegation``: detached sessions and request ids
 FORGETS_MEMBERS: Final = 3  # the command ``ForgetMember``
+IGNORES_ERROR_TEXTS: Final = 4  # the text of an error decides no checksum, limit or row (``stored_errors``)
+IGNORES_IDENTITY: Final = 4  # checkpoints and the quota count a row as changed only if its bytes have changed
 NEWEST: Final = 4
 
 DIGEST: Final = b""  # levels have no digest, unlike plugin versions

@@ -22,6 +22,7 @@ from tauraft.limits import (
     SMALL_ANSWER_BYTES,
     SNAPSHOT_WRITE_BYTES,
 )
+from tauraft.machine import levels, stored_errors
 from tauraft.protocol import AnswerKind
 
 KEY_BYTES: Final = 16
@@ -80,13 +81,14 @@ class RequestLedger:
     """Stores the answers to recent requests by their ids, in the order in which they expire.
 
     According to ``tracemalloc``, one request id with the answer to a put takes 360 bytes, so a ledger full of puts
-    takes 45 MiB. With the largest answers, it takes about 110 MiB.
+    takes 45 MiB. With the largest answers, it takes about 110 MiB, and the text of errors can add 32 MiB.
     """
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.records: OrderedDict[bytes, Record] = OrderedDict()
         self._counts: Counter[int] = Counter()  # the number of records of each session or rank
-        self._large_bytes = 0
+        self._large_bytes = 0  # the size of the answers that are not small
+        self._counted_bytes = 0  # the same, with errors counted regardless of their text (``stored_errors``)
         for record in records:
             self._insert(record)
 
@@ -110,12 +112,18 @@ class RequestLedger:
         data: bytes,
         sole_attempt: tuple[int, int] | None,
         quota_bytes: int,
+        level: int,
     ) -> None:
         self.remove(request.key)  # an expired record may still be here
-        size = _large_bytes(data)
+        limit_bytes, size = _scaled(MAX_KEPT_ANSWER_BYTES, quota_bytes), _large_bytes(data)
         # Always keep a small answer, even if the large answers exceed their limit, as they may after the quota was
         # lowered.
-        fits = not size or self._large_bytes + size <= _scaled(MAX_KEPT_ANSWER_BYTES, quota_bytes)
+        fits = not size or self._large_bytes + size <= limit_bytes
+        if level >= levels.IGNORES_ERROR_TEXTS:
+            if kind is AnswerKind.ERROR and not fits:
+                data = stored_errors.shortened(data)
+            size = _counted_bytes(kind, data)
+            fits = not size or self._counted_bytes + size <= limit_bytes
         self._insert(Record(*request, now_ns + REQUEST_ID_NS, kind, data if fits else None, sole_attempt))
 
     def make_final(self, record: Record) -> None:
@@ -130,6 +138,7 @@ class RequestLedger:
         record = self.records.pop(key, None)
         if record is not None:
             self._large_bytes -= _large_bytes(record.data)
+            self._counted_bytes -= _counted_bytes(record.kind, record.data)
             self._counts[record.share] -= 1
             if not self._counts[record.share]:
                 del self._counts[record.share]
@@ -146,6 +155,7 @@ class RequestLedger:
         self.records[record.key] = record
         self._counts[record.share] += 1
         self._large_bytes += _large_bytes(record.data)
+        self._counted_bytes += _counted_bytes(record.kind, record.data)
 
 
 def most_ids(quota_bytes: int) -> int:
@@ -176,3 +186,10 @@ def _scaled(limit: int, quota_bytes: int) -> int:
 
 def _large_bytes(data: bytes | None) -> int:
     return len(data) if data is not None and len(data) > SMALL_ANSWER_BYTES else 0
+
+
+def _counted_bytes(kind: AnswerKind, data: bytes | None) -> int:
+    if data is None or kind is not AnswerKind.ERROR:
+        return _large_bytes(data)
+    size = stored_errors.counted_bytes(data)
+    return size if size > SMALL_ANSWER_BYTES else 0

@@ -25,7 +25,7 @@ from tauraft.fsm.payloads import check_answer, encode_answer
 from tauraft.fsm.tables import TableSet
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_MEASUREMENTS, MAX_PART_DEPTH, MAX_PARTS
-from tauraft.machine import levels, quota
+from tauraft.machine import levels, quota, stored_errors
 from tauraft.machine.change_log import ChangeLog, RevisionChanges
 from tauraft.machine.context import AnswerContext, CommandContext
 from tauraft.machine.handler_monitor import HandlerMonitor, blame
@@ -475,7 +475,7 @@ class Runner:
         if message is None:
             return  # the command was withdrawn or its session ended; the plugin has already been notified
         if isinstance(value, Refused):
-            refusal = errors.encode(value, with_details=self.level >= levels.DETAILED_ERRORS)
+            refusal = stored_errors.encode(value, self.level)
             self._effects.append((ticket, message, AnswerKind.ERROR, refusal))
         else:
             self._effects.append((ticket, message, AnswerKind.VALUE, encode_answer(message, value)))
@@ -578,7 +578,7 @@ def _failure(message: Message[Any], error: BaseException, level: int) -> bytes:
     """
     if issubclass(type(error), (Refused, TooLarge, PluginSuspended)):
         try:
-            return errors.encode(cast(errors.TauraftError, error), with_details=level >= levels.DETAILED_ERRORS)
+            return stored_errors.encode(cast(errors.TauraftError, error), level)
         except MemoryError:
             raise
         except BaseException as worse:  # encoding the exception runs plugin code

@@ -20,8 +20,8 @@ from tauraft.fsm import FSM, Ticket
 from tauraft.fsm.codec import INT_MAX, names_of
 from tauraft.fsm.tables import Change
 from tauraft.fsm.wording import worded
-from tauraft.limits import MAX_SESSIONS, REST_NS
-from tauraft.machine import levels
+from tauraft.limits import MAX_SESSION_BYTES, MAX_SESSIONS, REST_NS
+from tauraft.machine import levels, stored_errors
 from tauraft.machine.change_log import RevisionChanges
 from tauraft.machine.divergence import Checkpoints
 from tauraft.machine.registry import Registry
@@ -117,12 +117,30 @@ class SessionRunner(Runner):
         """
         revision = ticket_revision if undo is not None and self.level >= levels.KEEPS_TICKETS else self.revision
         answer = StoredAnswer(kind, data, hash_, revision, undo)
-        self.checkpoints.answered(fsm, errors.without_details(data) if kind is AnswerKind.ERROR else data)
+        self._add_to_checksum(fsm, kind, data)
         if session.shared_waits is None:
-            session.answer(sequence, answer)
-            self._outcomes.append(Outcome(session.id, sequence, kind, data))
+            self._answer_in(session, sequence, answer)
         else:
             self._hand_over(session, sequence, answer)
+
+    def _add_to_checksum(self, fsm: str, kind: AnswerKind, data: bytes) -> None:
+        if kind is AnswerKind.ERROR:
+            if self.level < levels.IGNORES_ERROR_TEXTS and stored_errors.may_depend_on_python(data):
+                self.checkpoints.doubt()
+            data = stored_errors.compared_part(data, self.level)
+        self.checkpoints.answered(fsm, data)
+
+    def _answer_in(self, session: Session, sequence: int, answer: StoredAnswer) -> None:
+        """Queue an answer for delivery, and keep it in the session for a retry."""
+        self._outcomes.append(Outcome(session.id, sequence, answer.kind, answer.data))
+        is_uncounted = answer.kind is AnswerKind.ERROR and self.level >= levels.IGNORES_ERROR_TEXTS
+        if is_uncounted and session.kept_bytes + len(answer.data) > MAX_SESSION_BYTES:
+            answer = replace(answer, data=stored_errors.shortened(answer.data))
+        session.answer(sequence, answer)
+
+    def _counted_bytes(self, session: Session) -> int:
+        """Return how much of ``MAX_SESSION_BYTES`` the session has used."""
+        return session.kept_bytes - (session.uncounted_bytes if self.level >= levels.IGNORES_ERROR_TEXTS else 0)
 
     def _hand_over(self, session: Session, sequence: int, stored: StoredAnswer) -> None:
         """Deliver the answer to a command that a gateway, such as an HTTP server, sent on behalf of a caller.
@@ -377,7 +395,11 @@ class SessionRunner(Runner):
             for name, key, old, new in scope.changes:
                 before = joined.get((name, key))
                 joined[name, key] = (old if before is None else before[0], new)
-        changes: list[Change] = [(name, key, old, new) for (name, key), (old, new) in joined.items() if old is not new]
+        changes: list[Change] = [
+            (name, key, old, new)
+            for (name, key), (old, new) in joined.items()
+            if self.tables.is_change(self.tables[name], old, new)
+        ]
         self._changes[start:] = [RevisionChanges(self.revision, self.now_ns, self.wall_ns, changes, None, first)]
 
     def _withdraw(self, command: Withdraw) -> None:

@@ -26,6 +26,7 @@ import msgpack
 
 from tauraft.keys import Rank
 from tauraft.limits import SNAPSHOT_WRITE_BYTES
+from tauraft.machine import stored_errors
 from tauraft.machine.request_ledger import Request
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.acknowledged import Acknowledged
@@ -89,6 +90,11 @@ class StoredAnswer:
     def size_bytes(self) -> int:
         return len(self.data) if self.undo is None else len(self.data) + len(self.undo)
 
+    @property
+    def uncounted_bytes(self) -> int:
+        """How much larger the answer is than it counts from level 4 on. This is negative for a short error."""
+        return len(self.data) - stored_errors.counted_bytes(self.data) if self.kind is AnswerKind.ERROR else 0
+
 
 @dataclass(slots=True)
 class OpenTicket:
@@ -133,6 +139,7 @@ class Session:
     answers: dict[int, StoredAnswer] = field(default_factory=dict)
     tickets: dict[int, OpenTicket] = field(default_factory=dict)
     kept_bytes: int = 0  # bytes of the answers and of the tickets' payloads
+    uncounted_bytes: int = 0  # the part of ``kept_bytes`` that depends on the text of errors (``stored_errors``)
 
     def is_resting(self, now_ns: int) -> bool:
         return self.expires_ns > now_ns + self.ttl_ns
@@ -140,7 +147,14 @@ class Session:
     def answer(self, sequence: int, answer: StoredAnswer) -> None:
         before = self.answers.get(sequence)
         self.answers[sequence] = answer
-        self.kept_bytes += answer.size_bytes - (0 if before is None else before.size_bytes)
+        self.kept_bytes += answer.size_bytes
+        self.uncounted_bytes += answer.uncounted_bytes
+        if before is not None:
+            self._subtract(before)
+
+    def _subtract(self, answer: StoredAnswer) -> None:
+        self.kept_bytes -= answer.size_bytes
+        self.uncounted_bytes -= answer.uncounted_bytes
 
     def wait(self, sequence: int, ticket: OpenTicket) -> None:
         self.tickets[sequence] = ticket
@@ -172,7 +186,7 @@ class Session:
         for sequence in gone:
             answer = answers.pop(sequence, None)
             if answer is not None:
-                self.kept_bytes -= answer.size_bytes
+                self._subtract(answer)
 
     def encode(self) -> bytes:
         packed: bytes = msgpack.packb(

@@ -3,7 +3,8 @@
 How deeply Python code can recurse depends on how deep its caller already is, which differs between the engine's loop, a
 test and an application thread. A deeply recursive handler could therefore fail on one replica and succeed on another.
 Code that raises ``RecursionError`` is rolled back and run again in a new thread, which starts with an empty stack. The
-outcome of that second run is used, and it is the same everywhere.
+outcome of that second run is used. It is the same in all processes that have the same Python version and recursion
+limit.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import threading  # noqa: TID251 - a stack of its own is all that is wanted of i
 from collections.abc import Callable
 from typing import Final, TypeVar
 
-from tauraft.fsm.legacy import BELOW_LEVEL_3
+from tauraft.fsm.legacy import BELOW_LEVEL_3, BELOW_LEVEL_4
 
 T = TypeVar("T")
 
@@ -24,10 +25,11 @@ def run_with_whole_stack(run: Callable[[], T]) -> T:
     """Call ``run`` in a new thread, which has an empty stack, and return its result or raise its exception."""
     results: list[T] = []
     errors: list[BaseException] = []
-    is_below_level_3 = BELOW_LEVEL_3.get()
+    is_below_level_3, is_below_level_4 = BELOW_LEVEL_3.get(), BELOW_LEVEL_4.get()
 
     def body() -> None:
         BELOW_LEVEL_3.set(is_below_level_3)  # a new thread does not inherit context variables
+        BELOW_LEVEL_4.set(is_below_level_4)
         try:
             results.append(run())
         except BaseException as error:  # raised again below

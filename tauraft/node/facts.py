@@ -10,6 +10,7 @@ import os
 import platform
 import resource
 import shutil
+import sys
 import tempfile
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -49,6 +50,7 @@ class NodeFacts:
         facts: dict[str, Any] = {
             "release": tauraft.__version__,
             "python": platform.python_version(),
+            "recursion_limit": sys.getrecursionlimit(),
             "wall_ns": node.clock.wall_ns(),
             "descriptors": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
             "is_open": not node.keys and not all(map(is_loopback, node.addresses)),

@@ -99,9 +99,12 @@ class Harness:
         self._waiting: dict[tuple[int, int], Reply[Any]] = {}
         self._opened = 0
         if level > levels.OLDEST:
-            self.system(Activate(SYSTEM, level, levels.DIGEST, "tauraft"))
+            self.raise_level(level)
         for name, version, digest in self.registry.supported() if activate else ():
             self.system(Activate(name, version, digest))
+
+    def raise_level(self, level: int) -> None:
+        self.system(Activate(SYSTEM, level, levels.DIGEST, "tauraft"))
 
     def open(self, ttl_s: float = 1e6) -> SessionOf:
         self._opened += 1

@@ -128,7 +128,7 @@ def test_an_upgrade_that_fails_when_it_is_activated_is_undone_and_on_record(next
     assert alice.run(Add("b")).value == 2
     of_twin.run(Add("b"))
     assert replica.machine.system.manifest[NAME].version == 1
-    assert replica.machine.system.trials[NAME].failure in ("TypeError", "KeyError")
+    assert replica.machine.system.trials[NAME].failure == "upgrade() raised an exception"
     for table in Tally.table_hints:
         assert dict(getattr(replica.fsm(Tally), table)) == dict(getattr(twin.fsm(Tally), table))
     assert {fsm for fsm, _ in replica.machine.system.timer_places} == {SYSTEM}, "its timer is undone too"

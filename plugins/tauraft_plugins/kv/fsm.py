@@ -64,6 +64,8 @@ from tauraft_primitives.kv.messages import (
 MAX_PAGE = 10_000
 # The most keys that one command may delete. Deleting this many blocks each replica for half a second.
 MAX_DELETED = 50_000
+# From this cluster level on, a cursor must have ASCII digits. Which other digits exist depends on the Python version.
+ASCII_CURSORS = 4
 LAST = "\U0010ffff"
 
 
@@ -345,7 +347,8 @@ class KeyValue(IssuesTokens, FSM, name=KV, version=1):
             revision, rows = context.revision, self.kv.range(query.prefix, high)
         else:
             number, _, low = query.cursor.partition(":")
-            if not number.isdigit() or len(number) > 18 or not low.startswith(query.prefix):
+            is_number = number.isdigit() and (number.isascii() or context.level < ASCII_CURSORS)
+            if not is_number or len(number) > 18 or not low.startswith(query.prefix):
                 raise InvalidCommand("the cursor does not belong to this listing; start again without it")
             revision = int(number)
             rows = context.at(self.kv, revision).range(low, high)
