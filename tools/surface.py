@@ -48,6 +48,7 @@ MODULES: Final[dict[str, tuple[str, ...]]] = {
     "tauraft.fencing": (),
     "tauraft.fsm": (),
     "tauraft.fsm.checks": (),
+    "tauraft.fsm.history": (),
     "tauraft.fsm.holds": (),
     "tauraft.fsm.turns": (),
     "tauraft.fsm.wording": ("worded",),

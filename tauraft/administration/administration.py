@@ -29,13 +29,22 @@ from tauraft.errors import InvalidCommand, NoLeader, Refused, TauraftError
 from tauraft.limits import SQL_TIMEOUT_S
 from tauraft.machine import levels
 from tauraft.protocol import FORWARDED
-from tauraft.protocol.system import Resume, Retire, UseToken
+from tauraft.protocol.system import EvictHistory, Resume, Retire, UseToken
 from tauraft.replica import LeaderInfo, Replica, confirm_read
 from tauraft.sql.recorder import as_of_from_wire
 from tauraft.sql.values import from_wire
 
 FOR_THE_LEADER: Final = frozenset(
-    {"add_voter", "remove_server", "transfer_leadership", "resume_plugin", "retire_plugin", "revoke_token", "set_quota"}
+    {
+        "add_voter",
+        "remove_server",
+        "transfer_leadership",
+        "resume_plugin",
+        "retire_plugin",
+        "revoke_token",
+        "set_quota",
+        "evict_history",
+    }
 )
 ANSWER_TIMEOUT_S: Final = 5.0
 ALONE: Final = Surroundings()
@@ -91,6 +100,7 @@ class Administration:
             "revoke_token": self._revoke_token,
             "quota": self._quota,
             "set_quota": self._set_quota,
+            "evict_history": self._evict_history,
             "sql": self._sql,
             "tables": self._tables,
             "browse": self._browse,
@@ -285,6 +295,26 @@ class Administration:
 
         await wait_or_raise(self._replica, is_set, 10.0, "the new quota was proposed, and is not committed yet")
         return quota.usage(self._replica)
+
+    async def _evict_history(self, arguments: dict[str, Any]) -> Any:
+        """Evict one batch of history, and return whether there may be more."""
+        must_lead(self._replica)
+        machine = self._replica.machine
+        if machine.level < levels.EVICTS_HISTORY:
+            raise Refused(
+                "older-members", f"evicting history needs cluster level {levels.EVICTS_HISTORY}; nothing was done"
+            )
+        planned, before = machine.plan_evictions(machine.tables.size_bytes(), 0), machine.evicted_records
+        if not planned:
+            return False
+        for command in planned:
+            self._replica.propose_system(EvictHistory(command.fsm_name, 0, 0))
+
+        def is_evicted() -> bool:
+            return machine.evicted_records > before or not machine.plan_evictions(1, 0)
+
+        await wait_or_raise(self._replica, is_evicted, 10.0, "the eviction was proposed, and is not committed yet")
+        return True
 
     async def _resume_plugin(self, arguments: dict[str, Any]) -> Any:
         """Resume a plugin, and return its previous status: "suspended", "retired" or "running"."""

@@ -245,6 +245,17 @@ class AsyncAdministration(AsyncPrimitives):
             )
         return quota_of(await self._caller.call("set_quota", {"size": size}, None))
 
+    async def evict_history(self) -> Quota:
+        """Delete the records that plugins keep only for convenience, such as finished queue items, and return the ``Quota``.
+
+        This needs an operator's key. It stops when no record is left, or after a million records. Raises ``Refused``
+        below cluster level 4.
+        """
+        for _ in range(2_000):  # a busy cluster may never run out of new records
+            if not await self._caller.call("evict_history", {}, None):
+                break
+        return await self.quota()
+
     async def heal(self, keep: str = "", *, keep_ids: bool = False) -> Mapping[str, Any]:
         """Resolve a split brain, in which two clusters have the same namespace and both have data.
 

@@ -42,6 +42,7 @@ from tauraft.machine.batch import Batch, decode_batch
 from tauraft.machine.change_log import RevisionChanges
 from tauraft.machine.delegation_runner import DelegationRunner
 from tauraft.machine.divergence import Parts, digest_of, pack_parts
+from tauraft.machine.eviction import MAX_EVICTED, Wanted, largest_first
 from tauraft.machine.image import MachineView, PreparedState, read_image
 from tauraft.machine.plugin_schemas import after_describing
 from tauraft.machine.registry import Registry
@@ -79,6 +80,7 @@ from tauraft.protocol.system import (
     Describe,
     Dissolve,
     EndRest,
+    EvictHistory,
     ExpireSession,
     ForgetMember,
     Keep,
@@ -489,6 +491,8 @@ class Machine(DelegationRunner):
                 quota = self.system.quota
                 is_automatic = quota is None or quota.is_automatic
                 self._set_quota(message.size_bytes if quota is None or is_automatic else quota.size_bytes, is_automatic)
+            case EvictHistory():
+                self._evict_history(message)
             case ReportMemory():
                 memory = MemoryRow(message.limit_bytes, max(1, message.namespaces))
                 self._in_own_scope(lambda: self.system.memory.__setitem__(message.peer_id, memory))
@@ -513,6 +517,25 @@ class Machine(DelegationRunner):
         row = QuotaRow(size_bytes, is_automatic, size_bytes and max(size_bytes, self.tables.size_bytes()))
         self._in_own_scope(lambda: self.system.quotas.__setitem__(0, row))
         self._quota_bytes = size_bytes or NO_QUOTA
+
+    def plan_evictions(self, size_bytes: int, spared: int) -> list[EvictHistory]:
+        """Return the commands that evict the next batch of history, up to ``size_bytes``. Call this between entries."""
+        planned = []
+        for name, used_bytes in largest_first(self.tables, self._fsms.values()).items():
+            chosen = self._evictable(name, Wanted(size_bytes, MAX_EVICTED, spared))
+            if chosen.records:
+                planned.append(EvictHistory(name, used_bytes - chosen.size_bytes, spared))
+            size_bytes -= chosen.size_bytes
+            if size_bytes <= 0 or chosen.records == MAX_EVICTED:
+                break
+        return planned
+
+    def _evict_history(self, command: EvictHistory) -> None:
+        self.revision += 1
+        excess_bytes = largest_first(self.tables, self._fsms.values()).get(command.fsm_name, 0) - command.target_bytes
+        if excess_bytes > 0:
+            chosen = self._evictable(command.fsm_name, Wanted(excess_bytes, MAX_EVICTED, command.spared))
+            self._in_own_scope(lambda: self._evict(chosen))
 
     def _keep(self, command: Keep) -> None:
         decision, known = Decision(command.number, command.cluster_id), self.system.decisions.get(0)

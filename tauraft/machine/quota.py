@@ -1,8 +1,8 @@
 """Decides whether a command fits within the quota on the size of the state (docs/internals/quota.md).
 
-The runner checks the quota after the command's handler has run, and rolls the command back if it is refused. The
-decision depends only on the replicated rows, so it is the same on every replica. Changing the rules, or the text of a
-refusal, therefore needs a new cluster level.
+The runner checks the quota after the command's handler has run. If the command does not fit, the runner evicts history
+(``eviction.py``), or else rolls the command back. The decision depends only on the replicated rows, so it is the same
+on every replica. Changing the rules therefore needs a new cluster level.
 
 Some commands, such as acquiring a lock, may use a *reserve* of extra space above the quota. Their handlers are marked
 with ``uses_reserve=True``. The flag is on the handler, not on the command's class, so that each version of a plugin can
@@ -19,7 +19,9 @@ from typing import Final
 from tauraft.errors import QuotaExceeded
 from tauraft.fsm.tables import TableSet
 from tauraft.limits import MIB
+from tauraft.machine import levels
 from tauraft.machine.tables import QuotaRow
+from tauraft.records import dataclass
 from tauraft.user_input import format_size
 
 MIN_RESERVE_BYTES: Final = 8 * MIB
@@ -33,8 +35,21 @@ def reserve_bytes(quota: QuotaRow) -> int:
     return max(quota.size_bytes // 4, MIN_RESERVE_BYTES)
 
 
-def refusal(quota: QuotaRow, tables: TableSet, *, uses_reserve: bool, has_answered: bool) -> QuotaExceeded | None:
-    """Return ``QuotaExceeded`` if there is no space for the current command's uncommitted changes, and None otherwise.
+@dataclass(frozen=True, slots=True)
+class Shortfall:
+    """Says how many more bytes a command would have to free in order to fit, and which error it gets otherwise.
+
+    ``size_bytes`` is never more than the command has added, because a command may always add as much as it frees.
+    """
+
+    size_bytes: int
+    error: QuotaExceeded
+
+
+def shortfall(
+    quota: QuotaRow, tables: TableSet, level: int, *, uses_reserve: bool, has_answered: bool
+) -> Shortfall | None:
+    """Return how much space the current command's uncommitted changes lack, or None if they fit.
 
     The *reserve* is extra space above the quota, which keeps locks working when the state is full. A command with
     ``uses_reserve`` may add rows until half of the reserve is used.
@@ -50,14 +65,22 @@ def refusal(quota: QuotaRow, tables: TableSet, *, uses_reserve: bool, has_answer
     if growth.size_bytes <= 0 or tables.size_bound <= quota.size_bytes:
         return None
     adds_rows = growth.added_rows > 0
-    if not uses_reserve and (adds_rows or growth.size_bytes > UPDATE_BYTES * growth.changed_rows):
-        return _error(quota, "and this command would add to it")
-    # New holds and waits may use only half of the reserve. The other half lets existing holds be renewed, or passed to
-    # the next waiter.
-    is_continuation = uses_reserve and (has_answered or not adds_rows)
-    if tables.size_bound <= quota.base_bytes + reserve_bytes(quota) // (1 if is_continuation else 2):
+    why = "and the reserve for locks and claims is used up too"
+    if uses_reserve:
+        # New holds and waits may use only half of the reserve. The other half lets existing holds be renewed, or passed
+        # to the next waiter.
+        limit_bytes = quota.base_bytes + reserve_bytes(quota) // (1 if has_answered or not adds_rows else 2)
+    elif adds_rows or growth.size_bytes > UPDATE_BYTES * growth.changed_rows:
+        limit_bytes, why = quota.size_bytes, "and this command would add to it"
+    elif level >= levels.LIMITS_UPDATES:
+        # Small updates add up, for example if a program keeps appending to a value. They must stop before they have
+        # used the space that new locks need.
+        limit_bytes, why = quota.base_bytes + reserve_bytes(quota) // 4, "and this command would add to it"
+    else:
+        limit_bytes = quota.base_bytes + reserve_bytes(quota) // 2
+    if tables.size_bound <= limit_bytes:
         return None
-    return _error(quota, "and the reserve for locks and claims is used up too")
+    return Shortfall(min(growth.size_bytes, tables.size_bound - limit_bytes), _error(quota, why))
 
 
 def _error(quota: QuotaRow, why: str) -> QuotaExceeded:

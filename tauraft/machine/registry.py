@@ -18,6 +18,7 @@ from tauraft.fsm.codec import CodecError, limit_elements, message_codec, message
 from tauraft.fsm.compatibility import Incompatible
 from tauraft.fsm.flaws import flaws_of
 from tauraft.fsm.hints import BUNDLED_MODULES
+from tauraft.fsm.history import KeepsHistory
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.fsm.payloads import encode_message
 from tauraft.fsm.shapes import shape, view_name
@@ -351,5 +352,6 @@ def _decides_results(fsm: type[FSM]) -> bytes:
         story += ["issues tokens"]  # for bundled plugins, the cluster's level determines this
     if not fsm.fsm_name.startswith("tauraft."):
         story += sorted(f"{kind.tag} uses the reserve" for kind in reserve_commands(fsm))
+        story += ["keeps history"] if issubclass(fsm, KeepsHistory) else []
     story += [str(item) for item in getattr(fsm, "decided_by", ())]
     return sha256(repr(story).encode()).digest()[:16]

@@ -20,12 +20,13 @@ from tauraft import errors
 from tauraft.errors import InvalidCommand, PluginSuspended, Refused, Suspended, TooLarge
 from tauraft.fsm import FSM, Message, Query, Ticket, reserve_commands
 from tauraft.fsm.codec import INT_MAX, compile_codec, names_of
+from tauraft.fsm.history import KeepsHistory
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.fsm.payloads import check_answer, encode_answer
 from tauraft.fsm.tables import TableSet
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_MEASUREMENTS, MAX_PART_DEPTH, MAX_PARTS
-from tauraft.machine import levels, quota, stored_errors
+from tauraft.machine import eviction, levels, quota, stored_errors
 from tauraft.machine.change_log import ChangeLog, RevisionChanges
 from tauraft.machine.context import AnswerContext, CommandContext
 from tauraft.machine.handler_monitor import HandlerMonitor, blame
@@ -79,6 +80,7 @@ class Runner:
         self._uses_reserve = False  # whether the running command and all its parts may use the quota's reserve
         self.quota_refusals = 0  # counted by this process, for the metrics
         self.time_reads = 0  # how often query handlers have read the time in this process (SAFETY 52)
+        self.evicted_records = 0  # counted by this process
         self.change_log = ChangeLog(self.tables)
         self._parts = self._depth = self._part_bytes = 0
         # The nested commands of the current entry that are already decoded.
@@ -272,17 +274,50 @@ class Runner:
         return result
 
     def _check_quota(self, mark: _Mark) -> Raised | None:
-        """Check the current command against the quota, and return None if the command fits.
+        """Check the current command against the quota, and return None if it fits, if need be by evicting history.
 
         Otherwise roll back to ``mark``, the savepoint from before the command, and return the ``QuotaExceeded`` error.
         """
         row, has_answered = self.system.quotas[0], len(self._effects) > mark[1]
-        refused = quota.refusal(row, self.tables, uses_reserve=self._uses_reserve, has_answered=has_answered)
-        if refused is None:
+        lacking = quota.shortfall(
+            row, self.tables, self.level, uses_reserve=self._uses_reserve, has_answered=has_answered
+        )
+        if lacking is None or self._make_room(lacking.size_bytes):
             return None
         self._undo(mark)
         self.quota_refusals += 1
-        return Raised(refused)
+        return Raised(lacking.error)
+
+    def _make_room(self, size_bytes: int) -> bool:
+        """Evict ``size_bytes`` of history and return True, or evict nothing if there is too little (SAFETY 53)."""
+        written, chosen = eviction.written_rows(self.tables), []
+        for name in eviction.largest_first(self.tables, self._fsms.values()):
+            chosen.append(self._evictable(name, eviction.Wanted(size_bytes, written=written)))
+            size_bytes -= chosen[-1].size_bytes
+            if size_bytes <= 0:
+                for one in chosen:
+                    self._evict(one)
+                return True
+        return False
+
+    def _evictable(self, name: str, wanted: eviction.Wanted) -> eviction.Eviction:
+        """Choose records of a plugin's history, without changing anything. A plugin whose code fails offers none."""
+        fsm = self._fsms.get(name)
+        if self.level < levels.EVICTS_HISTORY or not isinstance(fsm, KeepsHistory) or self._why_suspended(name):
+            return eviction.Eviction()
+        context = AnswerContext(self, name, self.now_ns, self.wall_ns)
+        writer, self.tables.writer = self.tables.writer, SYSTEM  # so that the plugin cannot write
+        found = self._attempt(self.monitor.call, name, "evictable", eviction.choose, fsm, context, wanted)
+        self.tables.writer = writer
+        if isinstance(found, Raised):
+            found.release()
+            return eviction.Eviction()
+        self.tables.rollback()
+        return found
+
+    def _evict(self, chosen: eviction.Eviction) -> None:
+        eviction.delete(self.tables, chosen)
+        self.evicted_records += chosen.records
 
     def _run_command(self, message: Message[Any], session_id: int | None, sequence: int) -> Result:
         self._parts = self._depth = self._part_bytes = 0

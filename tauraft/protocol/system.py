@@ -299,6 +299,15 @@ class AdaptQuota(Command[None], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
+class EvictHistory(Command[None], fsm=SYSTEM):
+    """Evicts one batch of a plugin's oldest history, until its rows take ``target_bytes``. Requires cluster level 4."""
+
+    fsm_name: str
+    target_bytes: int
+    spared: int  # how many of the newest records are kept in any case
+
+
+@dataclass(frozen=True, slots=True)
 class ReportMemory(Command[None], fsm=SYSTEM):
     """Records a member's memory limit and how many namespaces share it. Requires cluster level 3."""
 
@@ -345,6 +354,7 @@ UNATTENDED = (
     UseToken,
     SetQuota,
     AdaptQuota,
+    EvictHistory,
     ReportMemory,
 )
 MESSAGES = (*UNATTENDED, Barrier, Transaction)

@@ -1,4 +1,4 @@
-"""Adapts the cluster's quota to the members' memory, and logs a warning when the state approaches the quota.
+"""Adapts the cluster's quota to the members' memory. Evicts history and logs a warning when the state nears the quota.
 
 Every replica reports how much memory it has, and the leader derives the quota from those reports. ``Upkeep`` proposes
 the commands that this module returns, and ``tauraft.machine.quota`` enforces the quota. See docs/internals/quota.md.
@@ -14,7 +14,7 @@ from tauraft.fsm import Message
 from tauraft.limits import MIB, QUOTA_URGENT_PERCENT, QUOTA_WARN_PERCENT, SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine import Machine, MemoryRow, levels, reserve_bytes
-from tauraft.protocol.system import AdaptQuota, ReportMemory
+from tauraft.protocol.system import AdaptQuota, EvictHistory, ReportMemory
 from tauraft.replica.clock import Clock
 from tauraft.user_input import format_size
 
@@ -31,6 +31,11 @@ MAX_AUTOMATIC_BYTES: Final = 2048 * MIB
 CALM_PERCENT: Final = 70  # the warning is repeated only after the usage has dropped below this percentage
 # A node opens and closes its namespaces one after another, so a lower count is reported only after this long.
 FEWER_NAMESPACES_NS: Final = 60 * SECOND_NS
+# The leader evicts history while the state uses more of the quota than this. The figure is below the first warning, so
+# that history alone never causes a warning, and writes rarely have to evict anything themselves.
+EVICT_PERCENT: Final = 75
+# The leader leaves each plugin this many of its newest records, which a client may be just about to read.
+SPARED_RECORDS: Final = 100
 
 _log = get_logger("tauraft.node")
 
@@ -71,7 +76,7 @@ class QuotaKeeper:
         due: list[Message[Any]] = []
         if machine.level >= levels.HAS_QUOTA:
             due += self._due_report(memory)
-            due += self._due_adaptation() if raft.is_leader else []
+            due += self._due_adaptation() + self._due_eviction() if raft.is_leader else []
         self._seen_memory, self._is_pending = memory, bool(due) or self._fewer_since_ns is not None
         self._none_due_at = None if self._is_pending else looked_at
         return due
@@ -143,6 +148,14 @@ class QuotaKeeper:
             if used_bytes <= max(quota.size_bytes, quota.base_bytes - reserve_bytes(quota)):
                 return [AdaptQuota(wanted)]
         return []
+
+    def _due_eviction(self) -> list[EvictHistory]:
+        machine, quota = self._machine, self._machine.system.quota
+        if quota is None or not quota.size_bytes:
+            return []
+        allowed_bytes = quota.size_bytes * EVICT_PERCENT // 100
+        excess_bytes = machine.tables.size_unless_below(allowed_bytes) - allowed_bytes
+        return machine.plan_evictions(excess_bytes, SPARED_RECORDS) if excess_bytes > 0 else []
 
     def automatic_bytes(self) -> int:
         """Return the quota that fits the member with the least memory, or 0 if no member's memory is known.

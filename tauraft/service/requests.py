@@ -40,7 +40,7 @@ FOR_OPERATORS: Final = frozenset(
     {
         "add_voter", "remove_server", "transfer_leadership", "resume_plugin", "retire_plugin", "snapshot", "begin_backup", "read_backup",
         "keys", "revoke_token", "examine", "examine_all", "heal", "keep", "can_stop", "judge_stop", "stop_reservation",
-        "set_quota",
+        "set_quota", "evict_history",
     }
 )  # fmt: skip
 

@@ -190,9 +190,9 @@ def test_at_the_quota_items_can_be_snoozed_and_cancelled_but_not_given_a_new_tim
     job = claim(session)
     replica.system(SetQuota(1, False))
     assert session.run(Nack(job.token, 5, "a long reason " * 30, snooze=True)).value is None
-    assert session.run(Purge("q", id="b")).value.count == 1
     with pytest.raises(tauraft.QuotaExceeded):
         _ = session.run(Redrive("q", 1, id="c", delay=5)).value
+    assert session.run(Purge("q", id="b")).value.count == 1
     assert [state_of(replica, id_) for id_ in "abc"] == ["delayed", "purged", "ready"]
 
 

@@ -60,6 +60,7 @@ def test_deleting_a_queue_removes_items_in_every_state_and_its_settings(cluster)
     with pytest.raises(StaleClaim):
         claimed.ack()
     assert neighbour.pop().body == b"kept"
+    assert cluster.sql("SELECT key_0 FROM tauraft_queues_items").rows == (("q2",),)
     assert set(rows_of(cluster, "tauraft_queues")) == {"tauraft_queues_items", "tauraft_queues_ledger"}
     assert not queue.put("again", id="once").duplicate
     assert queue.pop().body == b"again"

@@ -173,6 +173,17 @@ def test_the_reserve_follows_a_state_that_shrinks_to_a_lowered_quota() -> None:
         assert replica.machine.system.quotas[0].base_bytes == MIB
 
 
+def test_the_leader_evicts_history_before_it_causes_a_warning_and_an_operator_can_evict_the_rest() -> None:
+    with MemoryCluster() as cluster:
+        queue = cluster.queue("q")
+        queue.put_many([b""] * 800)
+        queue.purge()
+        cluster.set_quota(cluster.quota().used_bytes)
+        cluster.advance(2)
+        assert not of_quota(cluster) and "tauraft.queues" in {table.fsm for table in cluster.quota().tables}
+        assert "tauraft.queues" not in {table.fsm for table in cluster.evict_history().tables}
+
+
 def test_members_agree_on_every_refusal_across_restarts_and_snapshots() -> None:
     with SimulatedCluster(seed=3) as cluster:
         client, refused = cluster.client(), 0

@@ -140,10 +140,11 @@ def resume(client: Client, name: str) -> Output:
 
 @cron.command()
 @click.argument("name")
+@click.option("--with-history", is_flag=True, help="Also delete the records of the job's finished runs.")
 @pass_client
-def delete(client: Client, name: str) -> Output:
-    """Delete the job NAME, and keep its history. Exits with 1 if it does not exist."""
-    was_there = client.schedules.delete(name)
+def delete(client: Client, name: str, with_history: bool) -> Output:
+    """Delete the job NAME. Exits with 1 if it does not exist."""
+    was_there = client.schedules.delete(name, with_history=with_history)
     return (
         {"name": name, "deleted": was_there},
         f"{name} is deleted" if was_there else f"there is no job {name}",

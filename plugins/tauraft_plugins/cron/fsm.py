@@ -39,6 +39,7 @@ from typing import Any, ClassVar, Final, Literal
 
 from tauraft.errors import InvalidCommand, NotHolder, Refused
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
+from tauraft.fsm.history import HistoryRecord, KeepsHistory
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.fsm.wording import worded
 from tauraft.types import NOBODY, Owner, Sample
@@ -96,7 +97,7 @@ _ENDS_RUNS_WITHOUT_THEIR_TIMEOUT: Final = 2
 Key = tuple[str, datetime]
 
 
-class Cron(IssuesTokens, FSM, name=CRON, version=1):
+class Cron(IssuesTokens, KeepsHistory, FSM, name=CRON, version=1):
     teardown: ClassVar[int] = 20  # when a session ends, its runs are cleaned up at the same stage as its queue claims
     sql_views: ClassVar[Mapping[str, str]] = {
         "cron_ticks": "SELECT key_0 AS job, key_1 AS scheduled_at, state FROM tauraft_cron_ticks"
@@ -125,6 +126,11 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
     def is_held(self, token: int) -> bool:
         """Return whether this fencing token belongs to a current run."""
         return token in self.runs
+
+    def evictable(self, context: QueryContext) -> Iterator[HistoryRecord]:
+        """Yield the finished ticks. They are not needed to keep a tick from firing twice, which ``stands`` does."""
+        for order, key in self.ledger.range():
+            yield (self.ledger, order), (self.ended, (key[0], order)), (self.ticks, key)
 
     # ---- jobs ----
 
@@ -187,8 +193,15 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
     @applies(Delete, uses_reserve=True)
     def delete(self, command: Delete, context: Context) -> bool:
         job = command.job
-        if job not in self.jobs:
-            return False
+        existed = job in self.jobs
+        if existed:
+            self._delete_job(job, context)
+        if command.with_history:
+            for (_, order), at in list(self.ended.under(job)):  # at most ``MAX_JOB_LEDGER``
+                self._forget((job, at), order)
+        return existed
+
+    def _delete_job(self, job: str, context: Context) -> None:
         self._skip_pending(job, "deleted", context)
         for (_, _), at in list(self.live.under(job)):
             if not self.ticks[job, at].open_runs:
@@ -197,7 +210,6 @@ class Cron(IssuesTokens, FSM, name=CRON, version=1):
         del self.stands[job]
         self.stuck.pop(job, None)
         context.cancel(f"due/{job}")
-        return True
 
     # ---- registering and waiting for ticks ----
 

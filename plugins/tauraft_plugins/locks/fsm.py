@@ -33,6 +33,7 @@ from typing import ClassVar
 
 from tauraft.errors import Deadlock, NotHolder
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
+from tauraft.fsm.history import HistoryRecord, KeepsHistory
 from tauraft.fsm.holds import MAX_PRIORITY, Grant, IssuesTokens, QueuePosition, WouldWait, portion
 from tauraft.fsm.wording import worded
 from tauraft.types import Sample, instant
@@ -68,7 +69,7 @@ MAX_OTHER_WAITS = 16
 MAX_BREAKS = 1_000  # how many recent breaks are kept here; older ones are in the history
 
 
-class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
+class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
     teardown: ClassVar[int] = 10
     holds: Table[str, Hold]
     requests: Table[int, Request]  # the waiting requests, by the revision of their command
@@ -219,6 +220,15 @@ class Locks(IssuesTokens, FSM, name=LOCKS, version=1):
         return has_more
 
     # ---- queries ----
+
+    def evictable(self, context: QueryContext) -> Iterator[HistoryRecord]:
+        """Yield the records of breaks, except while the broken hold lasts, because a caller may be waiting for its end."""
+        latest = {name: revision for revision, name in self.broken.range()}  # at most ``MAX_BREAKS``
+        for revision, name in self.broken.range():
+            if revision != latest[name]:
+                yield ((self.broken, revision),)
+            elif self.breaks[name].token not in self.tokens:
+                yield (self.broken, revision), (self.breaks, name)
 
     def is_held(self, token: int) -> bool:
         """Return whether this fencing token belongs to a current hold that has not been broken."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -259,6 +259,8 @@ class ItemLines:
             return
         for change in frame.changes:
             id_, row = change.key[1], change.new
+            if row is None and change.old is not None and change.old.state in PRESENT:
+                row = replace(change.old, state="purged", token=None)  # deleting a queue leaves no record of its items
             for event in what_became(change.old, row):
                 assert row is not None
                 line = {"event": event, "name": self._name, "revision": frame.revision}

@@ -2,7 +2,7 @@
 
 An item is *ready*, *delayed*, *claimed* or *dead* (dead-lettered), or it has finished as *acked*, *expired* or
 *purged*. Finished items are recorded in a bounded *ledger*. Each item is one row of ``items``, keyed by queue and id.
-The row stays until the ledger evicts it (docs/internals/queues-and-cron.md).
+The row stays until the ledger is full, or until the quota needs its space (docs/internals/queues-and-cron.md).
 
 A producer can put items in a *group*, whose items are delivered one at a time and in order. The main indexes are:
 
@@ -36,6 +36,7 @@ from typing import Any, ClassVar, Final
 
 from tauraft.errors import InvalidCommand, StaleClaim
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
+from tauraft.fsm.history import HistoryRecord, KeepsHistory
 from tauraft.fsm.holds import IssuesTokens, portion
 from tauraft.fsm.wording import worded
 from tauraft.limits import PAGE_BYTES
@@ -94,12 +95,15 @@ DEFAULT_ATTEMPTS: Final = 20  # the default ``max_attempts``, from the cluster l
 LIMITS_ATTEMPTS: Final = 2
 # From this cluster level on, item headers count towards the size limit of the answer to a claim request.
 COUNTS_HEADERS: Final = 3
+DELETES_HISTORY: Final = (
+    4  # from this cluster level on, deleting a queue also deletes the records of its finished items
+)
 COUNTED: Final = ("ready", "delayed", "claimed", "dead")
 NOTHING: Final = QueueRow()
 END: Final = (1 << 63) - 1
 
 
-class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
+class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
     teardown: ClassVar[int] = 20
     sql_views: ClassVar[Mapping[str, str]] = {
         "queue_items": "SELECT key_0 AS queue, key_1 AS id, state FROM tauraft_queues_items "
@@ -121,6 +125,11 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
     def is_held(self, token: int) -> bool:
         """Return whether this fencing token belongs to a current claim."""
         return token in self.claims
+
+    def evictable(self, context: QueryContext) -> Iterator[HistoryRecord]:
+        """Yield the finished items. Dead letters and items within their ``dedupe_for`` period are not in the ledger."""
+        for place, key in self.ledger.range():
+            yield (self.ledger, place), (self.items, key)
 
     # ---- putting ----
 
@@ -382,12 +391,21 @@ class Queues(IssuesTokens, FSM, name=QUEUES, version=1):
             else:
                 freed += self._finish(key, row, "purged", context)
                 count += 1
+        if context.level >= DELETES_HISTORY:
+            self._delete_finished(keys, up_to)
         if len(keys) == MAX_SWEPT:
             self._offer(queue, freed, context)
             return Swept(count, None, up_to, after_id=keys[-1][1])
         self._set_queue(queue, replace(self.queues.get(queue, NOTHING), max_attempts=None, is_paused=False))
         self._serve_all(queue, context)
         return Swept(count, None, up_to)
+
+    def _delete_finished(self, keys: Iterable[Key], up_to: int) -> None:
+        for key in keys:
+            row = self.items.get(key)
+            if row is not None and row.ended is not None and row.order <= up_to:
+                del self.ledger[row.ended, row.order]
+                del self.items[key]
 
     @applies(Stats)
     def stats(self, command: Stats, context: Context) -> QueueStats:

@@ -13,13 +13,14 @@ kept, because the change would otherwise be lost.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
 from typing import ClassVar
 
 from tauraft.errors import Mismatch
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, withdraws
+from tauraft.fsm.history import HistoryRecord, KeepsHistory
 from tauraft.fsm.holds import WouldWait
 from tauraft.fsm.wording import worded
 from tauraft.records import dataclass
@@ -56,13 +57,19 @@ class Waiter:
     n: int
 
 
-class Rates(FSM, name=RATES, version=1):
+class Rates(KeepsHistory, FSM, name=RATES, version=1):
     sql_views: ClassVar[Mapping[str, str]] = {
         "rate_limits": "SELECT key AS name, rate, burst, full_ns FROM tauraft_rates_buckets"
     }
     buckets: Table[str, Bucket]
     full: Table[tuple[int, str], None]  # (full_ns, name): the order in which buckets are deleted
     waiters: Table[tuple[str, int], Waiter]  # (name, revision)
+
+    def evictable(self, context: QueryContext) -> Iterator[HistoryRecord]:
+        """Yield the buckets that are full and have no waiters, because such a bucket is the same as a new one."""
+        for key, _ in self.full.range(None, (context.now_ns + 1, "")):
+            if self._first(key[1]) is None:
+                yield (self.full, key), (self.buckets, key[1])
 
     @applies(TakeTokens)
     def take(self, command: TakeTokens, context: Context) -> Ticket[None] | None:

@@ -8,16 +8,19 @@ starve. Permits return to the pool when they are released, when their holder's s
 before it learned of the grant.
 
 A pool that nobody uses is kept, so that its size is remembered. If there are more than ``MAX_IDLE`` such pools, the
-least recently used one is deleted.
+least recently used one is deleted. Unused pools are also evicted when the quota needs their space, unless they were
+resized.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import ClassVar
 
 from tauraft.errors import Mismatch, NotHolder
-from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, withdraws
+from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, withdraws
+from tauraft.fsm.history import HistoryRecord, KeepsHistory
 from tauraft.fsm.holds import Grant, QueuePosition
 from tauraft.fsm.turns import GivenInTurn
 from tauraft.fsm.wording import worded
@@ -68,7 +71,7 @@ class PermitHold:
     asked: Asked
 
 
-class Semaphores(GivenInTurn[Asked, PermitHold], FSM, name=SEMAPHORES, version=1):
+class Semaphores(GivenInTurn[Asked, PermitHold], KeepsHistory, FSM, name=SEMAPHORES, version=1):
     teardown: ClassVar[int] = 10
     not_free: ClassVar[str] = "the permits are not free"
     pools: Table[str, Pool]
@@ -77,6 +80,16 @@ class Semaphores(GivenInTurn[Asked, PermitHold], FSM, name=SEMAPHORES, version=1
     tokens: Table[int, str]
     by_session: Table[tuple[int, int], str]  # (session, token) -> name
     idle: Table[int, str]  # ``idle_since`` -> name
+
+    def evictable(self, context: QueryContext) -> Iterator[HistoryRecord]:
+        """Yield the unused pools that the next caller would create again with the same size.
+
+        Forgetting a resized pool would undo the resizing, and could admit too many holders. Only its row in ``idle`` is
+        evicted, so that later evictions need not skip the pool again.
+        """
+        for since, name in self.idle.range():
+            pool = self.pools[name]
+            yield ((self.idle, since), (self.pools, name)) if pool.permits == pool.made_with else ((self.idle, since),)
 
     @applies(AcquirePermits, uses_reserve=True)
     def acquire(self, command: AcquirePermits, context: Context) -> Grant | Ticket[Grant]:
@@ -134,6 +147,8 @@ class Semaphores(GivenInTurn[Asked, PermitHold], FSM, name=SEMAPHORES, version=1
         if pool is None:
             self._rest(command.name, Pool(command.permits, command.permits), context)
             return
+        if pool.idle_since and pool.idle_since not in self.idle:
+            pool = replace(pool, idle_since=0)  # its row in ``idle`` was evicted, so let ``_advance`` add a new one
         self.pools[command.name] = replace(pool, permits=command.permits)
         for key, asked in list(self.waiters.under(command.name)):
             if asked.count > command.permits:
@@ -181,7 +196,7 @@ class Semaphores(GivenInTurn[Asked, PermitHold], FSM, name=SEMAPHORES, version=1
         token = context.new_revision()
         pool = self.pools[name]
         if pool.idle_since:
-            del self.idle[pool.idle_since]
+            self.idle.pop(pool.idle_since, None)  # the row may have been evicted
         self.pools[name] = replace(pool, used=pool.used + asked.count, idle_since=0)
         self._keep(name, PermitHold(token, asked.ticket.session, context.wall_ns, asked))
         return Grant((token,), waited)

@@ -203,12 +203,13 @@ class AsyncSchedules:
         """
         return await self._do(Trigger(name))
 
-    async def delete(self, name: str) -> bool:
+    async def delete(self, name: str, *, with_history: bool = False) -> bool:
         """Delete the job called ``name``, and return whether it existed.
 
-        A run in progress continues, and the job's history is kept.
+        A run in progress continues. The job's history is kept, unless you pass ``with_history=True``. That option needs
+        cluster level 4, and also works for a job that was deleted earlier.
         """
-        return await self._do(Delete(name))
+        return await self._do(Delete(name, with_history))
 
     async def next(self, name: str, n: int = 1) -> Sequence[datetime]:
         """Return the next ``n`` times at which the job called ``name`` is due, without jitter.
@@ -220,7 +221,8 @@ class AsyncSchedules:
     async def history(self, name: str, n: int = 100) -> Sequence[TickRow]:
         """Return the last ``n`` runs of the job called ``name``, newest first, even if the job was deleted.
 
-        The cluster keeps the records of up to 1,000 runs for each job, and 50,000 for all jobs together.
+        The cluster keeps the records of up to 1,000 runs for each job, and 50,000 for all jobs together. It keeps
+        fewer when the state is close to its quota.
         """
         check_count(n, "n", 1_000_000)
         found: list[TickRow] = []

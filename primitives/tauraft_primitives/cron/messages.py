@@ -380,9 +380,13 @@ class Trigger(Checked, Command[TickRow], fsm=CRON):
 
 @dataclass(frozen=True, slots=True)
 class Delete(Checked, Command[bool], fsm=CRON):
-    """Delete a job, and return whether it existed. A run in progress continues, and the history is kept."""
+    """Delete a job, and return whether it existed. A run in progress continues.
+
+    ``with_history`` also deletes the records of the job's finished runs, even if the job itself was deleted earlier.
+    """
 
     job: Job
+    with_history: bool = field(default=False, metadata={"tauraft_level": 4})
 
 
 @dataclass(frozen=True, slots=True)
