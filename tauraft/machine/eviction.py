@@ -1,4 +1,4 @@
-"""Chooses which records of a plugin's history to evict, and deletes them (SAFETY 53, docs/internals/quota.md).
+"""Chooses which records of a plugin's history to evict, and deletes them (SAFETY 54, docs/internals/quota.md).
 
 Choosing only reads, so the runner can find out whether a command would fit before it deletes anything. The choice
 depends only on the plugin's rows and their encoded sizes. Changing how it is made needs a new cluster level.

@@ -289,7 +289,7 @@ class Runner:
         return Raised(lacking.error)
 
     def _make_room(self, size_bytes: int) -> bool:
-        """Evict ``size_bytes`` of history and return True, or evict nothing if there is too little (SAFETY 53)."""
+        """Evict ``size_bytes`` of history and return True, or evict nothing if there is too little (SAFETY 54)."""
         written, chosen = eviction.written_rows(self.tables), []
         for name in eviction.largest_first(self.tables, self._fsms.values()):
             chosen.append(self._evictable(name, eviction.Wanted(size_bytes, written=written)))

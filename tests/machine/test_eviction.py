@@ -1,4 +1,4 @@
-"""History gives way before a write is refused, in bounded work, and identically on every replica (SAFETY 53)."""
+"""History gives way before a write is refused, in bounded work, and identically on every replica (SAFETY 54)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each bundled plugin lets its history go, and keeps the records on which a guarantee rests (SAFETY 53)."""
+"""Each bundled plugin lets its history go, and keeps the records on which a guarantee rests (SAFETY 54)."""
 
 from __future__ import annotations
 
