@@ -31,7 +31,6 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
 import trio
 
 from tauraft.administration.administration import Administration
-from tauraft.administration.forwarding import ask_member, forward_call
 from tauraft.administration.membership import IdentityInUse
 from tauraft.administration.surroundings import Surroundings
 from tauraft.client.connector import WELCOME_TIMEOUT_S, LinkFailed, LinkObserver, Seen, StreamDialer
@@ -55,12 +54,11 @@ from tauraft.formation import (
     Options as FormationOptions,
 )
 from tauraft.logs import get_logger
-from tauraft.machine import HandlerMonitor, Machine
 from tauraft.node import join_tokens
+from tauraft.node.assembly import assemble
 from tauraft.node.cluster_detector import ClusterDetector
 from tauraft.node.facts import NodeFacts
 from tauraft.node.fatal_entries import CrashMarker, naming_out_of_memory
-from tauraft.node.flawed_plugins import check_flaws
 from tauraft.node.hook_calls import samples
 from tauraft.node.records import Records, incarnation_of, leave_cluster, open_log
 from tauraft.node.replay_check import ReplayCheck
@@ -73,11 +71,9 @@ from tauraft.replica import (
     Timing,
     Whereabouts,
     confirm_read,
-    open_replica,
 )
 from tauraft.service.client_ends import not_served
 from tauraft.service.command_service import CommandService
-from tauraft.service.relay import Relay
 from tauraft.storage.data_dir import ARCHIVE_FILE, NamespacePaths
 from tauraft.storage.file_system import FileSystem, is_transient
 from tauraft.storage.log_store import StorageFailed, StorageFull
@@ -85,10 +81,7 @@ from tauraft.storage.member_record import MemberRecord, load_member, save_halted
 from tauraft.storage.snapshot_store import SnapshotStore
 from tauraft.transport.local_socket import LocalStream, connect_local
 from tauraft.transport.transport import (
-    CONNECT_TIMEOUT_S,
     AnotherRelease,
-    Channel,
-    FrameSink,
     MessageStream,
     PeerUnreachable,
     Transport,
@@ -390,60 +383,43 @@ class Namespace:
             run_trial=None if node.is_in_memory else _run_on_a_copy,
             coalescer=node.coalescer,
         )
-        channels: list[Channel] = []
-
-        def open_channel(sink: FrameSink) -> Channel:
-            channels.append(transport.open_channel(options.namespace, sink))
-            return channels[0]
-
         marker = None if node.is_in_memory else CrashMarker(paths.path)
         if marker is not None:
             await self._report_last_death(marker)
+        around = Surroundings(
+            invite=formation.invite,
+            key_names=lambda: node.key_names,
+            measurements=lambda: samples(node, options.namespace),
+            look_around=lambda: detector.look_around(),  # the detector needs the replica, so it is created below
+            facts_of_node=NodeFacts(node).collect,
+            stopping_of_node=lambda: {
+                name: one.administration.stopping for name, one in node.namespaces.items() if one.administration
+            },
+        )
         self._loading = mover
         try:
-            # The starting caller already logs why it is waiting.
-            await mover.read_ahead(Machine(node.registry), is_logged=False)
+            assembly = await assemble(
+                record,
+                partial(open_log, node.hook_calls, options, files, paths, must_exist=True),
+                mover,
+                transport,
+                parts,
+                around,
+                members=[member.peer_id for member in formed.members],
+                at_end_of_turn=node.engine.at_end_of_turn,
+                has_ended=None if node.is_in_memory else node.has_ended,
+                before=[(one.cluster_id, one.had_data) for one in before],
+            )
         finally:
             self._loading = None
-        log = open_log(node.hook_calls, options, files, paths, must_exist=True)
-        replica = open_replica(record, log, mover, open_channel, parts)
-        replica.machine.monitor = HandlerMonitor(options.namespace, node.clock.monotonic_ns)
+        replica, administration, service = assembly.replica, assembly.administration, assembly.service
         if marker is not None:
             marker.watch(replica.machine)
-            replica.when_applied(log.last_index, marker.finish)
-
-        replica.introduce(member.peer_id for member in formed.members)
+            replica.when_applied(replica.raft.last_index, marker.finish)
         detector = ClusterDetector(replica, formation, discoverers, transport, node.random, before)
-        administration = Administration(
-            replica,
-            Surroundings(
-                forward=partial(forward_call, transport, options.namespace),
-                ask=partial(ask_member, transport, options.namespace),
-                invite=formation.invite,
-                key_names=lambda: node.key_names,
-                measurements=lambda: samples(node, options.namespace),
-                look_around=detector.look_around,
-                facts_of_node=NodeFacts(node).collect,
-                stopping_of_node=lambda: {
-                    name: one.administration.stopping for name, one in node.namespaces.items() if one.administration
-                },
-            ),
-        )
-        has_ended = None if node.is_in_memory else node.has_ended
-        service = CommandService(
-            replica,
-            node.clock.monotonic_ns,
-            call=administration.call,
-            at_end_of_turn=node.engine.at_end_of_turn,
-            authority=parts.authority,
-            has_ended=has_ended,
-            relay=Relay(replica, transport, authority=parts.authority, has_ended=has_ended),
-            before=[(one.cluster_id, one.had_data) for one in before],
-        )
         leadership = node.hook_calls.leadership_listener(replica)
         if leadership is not None:
             replica.add_listener(leadership)
-        transport.serve(options.namespace, service.serve_stream)
         formation.became_member(_Joins(replica, administration, genesis, transport, node))
         try:
             with naming_out_of_memory(replica.machine, options.namespace, None if node.is_in_memory else node.data_dir):
@@ -451,11 +427,7 @@ class Namespace:
                     if not node.is_in_memory:
                         self._replay_check = ReplayCheck(replica, files, paths.path)
                         nursery.start_soon(self._replay_check.run)
-                    nursery.start_soon(replica.run)
-                    nursery.start_soon(check_flaws, replica)
-                    nursery.start_soon(administration.run)
-                    serving = trio.CancelScope()
-                    nursery.start_soon(self._serve_clients, replica, service, transport, serving)
+                    assembly.start(nursery, partial(self._stopped_applying, replica))
                     for discoverer in discoverers:
                         nursery.start_soon(_keep_learning, discoverer, transport)
                     nursery.start_soon(self._ask_to_be_let_in_again, replica, formation, detector, discoverers)
@@ -470,9 +442,9 @@ class Namespace:
                     self.notify_changed()
                     ended = await _until_dissolved(replica, detector)
                     service.was_dissolved(had_data=ended.had_data)
-                    serving.cancel()
+                    assembly.stop_serving()
                     self.service = None
-                    transport.stop_serving(options.namespace)
+                    self.notify_changed()
                     if ended.had_data and replica.machine.ending is not None:
                         await administration.backups.write_archive(files, f"{paths.path}/{ARCHIVE_FILE}")
                     nursery.cancel_scope.cancel()
@@ -481,11 +453,7 @@ class Namespace:
                 marker.close()
             self.replica = self.administration = self.service = None
             self.notify_changed()
-            transport.stop_serving(options.namespace)
-            with trio.CancelScope(shield=True), trio.move_on_after(CONNECT_TIMEOUT_S):
-                await channels[0].aclose()
-            administration.close()
-            replica.close()
+            await assembly.aclose()
         return ended
 
     async def _report_last_death(self, marker: CrashMarker) -> None:
@@ -506,21 +474,8 @@ class Namespace:
         # they are written.
         await self.node.run_in_thread(lambda: _log.error("%s: %s", self.options.namespace, text))
 
-    async def _serve_clients(
-        self, replica: Replica, service: CommandService, transport: Transport, scope: trio.CancelScope
-    ) -> None:
-        """Serve clients until ``scope`` is cancelled.
-
-        If an entry needs a plugin that this process lacks, the replica still votes (SAFETY 27). Clients on other hosts
-        then move to other members. The requests of clients on this host are relayed to another member.
-        """
-        with scope:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(service.run)
-                await replica.stopped.wait()
-                self.fatal_error = replica.missing_plugin
-                transport.stop_serving(self.options.namespace)
-                self.notify_changed()
+    def _stopped_applying(self, replica: Replica) -> None:
+        self.fatal_error = replica.missing_plugin
         self.notify_changed()
 
     async def serve_local(self, stream: LocalStream) -> None:

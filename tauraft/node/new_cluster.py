@@ -15,8 +15,9 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -51,6 +52,7 @@ from tauraft.storage import first_release
 from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.data_dir import NamespacePaths, encode_namespace, folders_set_aside
 from tauraft.storage.file_system import RealFileSystem
+from tauraft.storage.log_store import LogStore
 from tauraft.storage.member_record import MEMBER_FILE, MemberRecord, read_record, save_member
 from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotStore
 
@@ -262,7 +264,7 @@ async def read_backup(
         )
     machine = _machine(node, without)
     with directory_swap.making(_files, path) as made:
-        _restore(backup, _store(node, made), machine)
+        load_backup(backup, _store(node, made), machine)
     _forget_left_out(machine)
     return OldState(machine, str(backup.about.get("cluster_id", "")))
 
@@ -274,11 +276,11 @@ def read_archive(path: str) -> Machine:
     """
     machine = Machine(load_plugins())
     with tempfile.TemporaryDirectory() as directory:
-        _restore(BackupFile(path), SnapshotStore(directory), machine)
+        load_backup(BackupFile(path), SnapshotStore(directory), machine)
     return machine
 
 
-def _restore(backup: BackupFile, store: SnapshotStore, machine: Machine) -> None:
+def load_backup(backup: BackupFile, store: SnapshotStore, machine: Machine) -> None:
     """Load ``backup`` into ``machine``, using the empty ``store`` to hold its snapshot."""
     clock, name = SystemClock(), str(backup.about.get("namespace", backup.path))
     backup.copy_into(store, Progress(clock.monotonic_ns, name, "copying the backup", "bytes").advance)
@@ -307,23 +309,48 @@ async def begin_cluster(
         paths = NamespacePaths(made)
         paths.make()
         me = Member(peer_id, incarnation_of(_files, paths, node.random))
-        machine.begin_anew(floor.revision, raises_ids=not keep_ids)
-        with nullcontext() if old.replay is None else old.replay.watching():
-            _end_sessions(machine, peer_id)
-        if old.replay is not None:
-            old.replay.check_all_matched()
-        machine.membership = Membership(voters=frozenset({me}))
-        progress = Progress(node.clock.monotonic_ns, options.namespace, "writing the new cluster's state", "rows")
-        meta = await _mover(node, options, paths.snapshots).take(machine, lambda: True, progress)
-        log = open_log(node.hook_calls, options, _files, paths, must_exist=False)
-        log.open()
-        log.reset_at(meta, HardState(machine.applied_term))
-        log.close()
+        await write_first_state(
+            old,
+            me,
+            floor.revision,
+            _mover(node, options, paths.snapshots),
+            partial(open_log, node.hook_calls, options, _files, paths, must_exist=False),
+            keep_ids=keep_ids,
+            progress=Progress(node.clock.monotonic_ns, options.namespace, "writing the new cluster's state", "rows"),
+        )
         genesis = Genesis(cluster_id, options.namespace, (Voter(me.peer_id, me.incarnation),), peer_id)
         Records(_files, paths).save_genesis(genesis)
         save_member(_files, paths.path, MemberRecord(peer_id, me.incarnation, cluster_id, (me,)))
         old_folder = directory_swap.put_in_place(_files, path)
     return NewCluster(cluster_id.hex(), old_folder, floor.revision, tuple(warnings))
+
+
+async def write_first_state(
+    old: OldState,
+    me: Member,
+    floor: int,
+    snapshots: SnapshotMover,
+    make_log: Callable[[], LogStore],
+    *,
+    keep_ids: bool = False,
+    progress: Progress | None = None,
+) -> None:
+    """Write the snapshot and the empty log from which a new cluster starts, with ``me`` as its only voter.
+
+    The state has no sessions, and its revisions continue at ``floor``.
+    """
+    machine = old.machine
+    machine.begin_anew(floor, raises_ids=not keep_ids)
+    with nullcontext() if old.replay is None else old.replay.watching():
+        _end_sessions(machine, me.peer_id)
+    if old.replay is not None:
+        old.replay.check_all_matched()
+    machine.membership = Membership(voters=frozenset({me}))
+    meta = await snapshots.take(machine, lambda: True, progress)
+    log = make_log()
+    log.open()
+    log.reset_at(meta, HardState(machine.applied_term))
+    log.close()
 
 
 def _revisions_set_aside(node: NodeHost, options: ClusterOptions) -> list[int]:

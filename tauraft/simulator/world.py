@@ -14,7 +14,7 @@ A node that stops by itself, for example after a disk failure, fails the run unl
 from __future__ import annotations
 
 import hashlib
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -26,7 +26,6 @@ from typing import Any
 import trio
 
 from tauraft.administration.administration import Administration
-from tauraft.administration.forwarding import ask_member, forward_call
 from tauraft.administration.surroundings import Surroundings
 from tauraft.client.connector import Connector, Dialer, LinkFailed, LocalDialer, StreamDialer
 from tauraft.client.session import Session
@@ -34,7 +33,8 @@ from tauraft.core import Member
 from tauraft.errors import TauraftError
 from tauraft.fsm import Command, Message, Query
 from tauraft.fsm.payloads import decode_answer, encode_message
-from tauraft.machine import MemoryRow, Registry, levels
+from tauraft.machine import Machine, MemoryRow, Registry, levels
+from tauraft.node.assembly import Assembly, assemble
 from tauraft.plugin_finder import find_plugins
 from tauraft.protocol import Hello, LeaderIs, Link, LinkUser
 from tauraft.replica import (
@@ -45,12 +45,11 @@ from tauraft.replica import (
     SnapshotMover,
     Timing,
     Whereabouts,
-    open_replica,
 )
 from tauraft.service.command_service import CommandService
-from tauraft.service.relay import Relay
 from tauraft.simulator.agreement import Agreement, ElectionSafety
 from tauraft.simulator.clock import SimulatedClock, WorldTime
+from tauraft.simulator.engine import SimulatedEngine
 from tauraft.simulator.host_socket import SOCKET, serve_socket
 from tauraft.storage.file_system import MemoryFileSystem
 from tauraft.storage.member_record import MemberRecord, load_member, save_halted, save_member
@@ -81,9 +80,10 @@ class SimulatedNode:
         self.disk = MemoryFileSystem()
         self.clock = SimulatedClock(rate=world.random.uniform(*CLOCK_RATES))
         self.replica: Replica | None = None
-        self.other_replicas: list[Replica] = []  # see ``World.other_namespaces``
+        self.assemblies: dict[str, Assembly] = {}  # by namespace; empty while the node is not up
         self.administration: Administration
         self.service: CommandService
+        self.engine: SimulatedEngine
         self.stopped_by: BaseException | None = None
         self.is_doomed = False  # set after a fault that may legitimately make the node stop
         self.lives = 0
@@ -114,6 +114,11 @@ class SimulatedNode:
     @property
     def is_up(self) -> bool:
         return self.replica is not None
+
+    @property
+    def other_replicas(self) -> list[Replica]:
+        """The replicas of ``World.other_namespaces``."""
+        return [one.replica for one in self.assemblies.values() if one.replica is not self.replica]
 
     def start(self) -> None:
         """Start the node from the contents of its disk."""
@@ -241,74 +246,72 @@ class SimulatedNode:
             self._scope.cancel()
         await self._ended.wait()
 
-    def _open_replica(self, namespace: str, folder: str, transport: Transport, coalescer: Coalescer) -> Replica:
-        world = self.world
+    def make_folder(self, namespace: str) -> str:
+        """Create the directories of a namespace on the node's disk unless they exist, and return its folder."""
+        number = self.world.namespaces.index(namespace)
+        folder = f"/other-{number - 1}" if number else "/node"
         for parent, name in (("/", folder[1:]), (folder, "log"), (folder, "snapshots")):
             self.disk.make_directory(f"{parent}/{name}")
             self.disk.sync_directory(parent)
+        return folder
+
+    async def _assemble(self, namespace: str, transport: Transport, coalescer: Coalescer) -> Assembly:
+        world, folder = self.world, self.make_folder(namespace)
+        open_log = partial(SegmentLog, f"{folder}/log", files=self.disk, segment_bytes=world.segment_bytes)
         record = load_member(self.disk, folder)
         if record is None:
-            record = world.founding_record(self)
-            fresh = SegmentLog(f"{folder}/log", files=self.disk, segment_bytes=1 << 16)
+            record = world.founding_record(self, namespace)
+            fresh = open_log()
             fresh.open()
             fresh.close()
             save_member(self.disk, folder, record)
-        store = SegmentLog(f"{folder}/log", files=self.disk, segment_bytes=1 << 16, must_exist=True)
-        snapshots = SnapshotStore(f"{folder}/snapshots", files=self.disk)
-        mover = SnapshotMover(snapshots, self.clock, self._run_in_worker)
-        parts = ReplicaConfig(
+        config = ReplicaConfig(
             namespace,
             self.clock,
             Random(world.random.getrandbits(64)),
             world.registry(self.plugins, self.newest_level),
-            TIMING,
+            world.timing,
             Whereabouts(transport.addresses, self.peer_id, self.peer_id, "disk"),
             lambda why: save_halted(self.disk, folder, why),
             snapshot_commands=world.snapshot_commands,
             memory=lambda: self.memory,
             authority=self.authority,
+            engine=self.engine,
             coalescer=coalescer,
         )
-        return open_replica(record, store, mover, lambda sink: transport.open_channel(namespace, sink), parts)
+        assembly = await assemble(
+            record,
+            partial(open_log, must_exist=True),
+            SnapshotMover(SnapshotStore(f"{folder}/snapshots", files=self.disk), self.clock, self._run_in_worker),
+            transport,
+            config,
+            Surroundings(),
+            members=[node.peer_id for node in world.nodes],
+            at_end_of_turn=self.engine.at_end_of_turn,
+            has_ended=self.has_ended,
+        )
+        transport.serve(namespace + SOCKET, partial(serve_socket, assembly.service))
+        return assembly
 
     async def _live(self, scope: trio.CancelScope) -> None:
+        """Run the node's process. It always ends as if it were killed, so nothing is closed."""
         world = self.world
         self._task = trio.lowlevel.current_task()
         try:
             with scope:
-                async with world.network.transport(self.peer_id) as transport:
-                    coalescer = Coalescer(self.clock, TIMING)
-                    replica = self._open_replica(world.namespace, "/node", transport, coalescer)
-                    self.other_replicas = [
-                        self._open_replica(f"{world.namespace}/{number}", f"/other-{number}", transport, coalescer)
-                        for number in range(world.other_namespaces)
-                    ]
-                    for number in range(len(world.nodes)):
-                        transport.learn(f"node-{number}", [f"/memory/node-{number}"])
-                    around = Surroundings(
-                        forward=partial(forward_call, transport, world.namespace),
-                        ask=partial(ask_member, transport, world.namespace),
-                    )
-                    administration = Administration(replica, around)
-                    service = CommandService(
-                        replica,
-                        self.clock.monotonic_ns,
-                        call=administration.call,
-                        has_ended=self.has_ended,
-                        authority=self.authority,
-                        relay=Relay(replica, transport, authority=self.authority, has_ended=self.has_ended),
-                    )
-                    transport.serve(world.namespace, service.serve_stream)
-                    transport.serve(world.namespace + SOCKET, partial(serve_socket, service))
-                    self.replica, self.administration, self.service = replica, administration, service
-                    async with trio.open_nursery() as nursery:
-                        nursery.start_soon(coalescer.run)
-                        for one in (replica, *self.other_replicas):
-                            nursery.start_soon(one.run)
-                        nursery.start_soon(service.run)
-                        await replica.stopped.wait()
-                        # Like a real node, stop serving, so that clients move to members that have the plugin.
-                        transport.stop_serving(world.namespace)
+                async with world.network.transport(self.peer_id) as transport, trio.open_nursery() as nursery:
+                    for node in world.nodes:
+                        transport.learn(node.peer_id, [f"/memory/{node.peer_id}"])
+                    self.engine = SimulatedEngine(self.clock, Random(world.random.getrandbits(64)).randbytes)
+                    await nursery.start(self.engine.run)
+                    coalescer = Coalescer(self.clock, world.timing)
+                    nursery.start_soon(coalescer.run)
+                    assemblies = {}
+                    for namespace in world.namespaces:
+                        assemblies[namespace] = await self._assemble(namespace, transport, coalescer)
+                        assemblies[namespace].start(nursery)
+                    self.assemblies, main = assemblies, assemblies[world.namespace]
+                    self.replica, self.administration, self.service = main.replica, main.administration, main.service
         except BaseException as error:
             if not isinstance(error, trio.Cancelled):
                 self.stopped_by = error
@@ -318,6 +321,7 @@ class SimulatedNode:
                 raise
         finally:
             self.replica = self._task = None
+            self.assemblies = {}
             self._ended.set()
 
 
@@ -333,18 +337,22 @@ class World:
         self.nursery = nursery
         self.network = MemoryNetwork(Random(self.random.getrandbits(64)), delay_s=NEAR_S, make_alarm=make_alarm)
         self.nodes = [SimulatedNode(self, number) for number in range(replicas)]
-        self.agreement = Agreement()
-        self.election_safety = ElectionSafety()
+        self.timing = TIMING
         self.snapshot_commands = 200
-        # The number of additional namespaces, without clients, that each node runs. If it is not 0, idle namespaces
-        # share the node's heartbeat timer.
+        self.segment_bytes = 1 << 16
+        # The number of additional namespaces that each node runs. If it is not 0, idle namespaces share the node's
+        # heartbeat timer.
         self.other_namespaces = 0
         self.plugins: Sequence[object] = ()
         self.fickle: frozenset[str] = frozenset()  # nondeterministic plugins, whose rows are not compared
         self.may_stop: Callable[[SimulatedNode, BaseException], bool] = lambda node, error: node.is_doomed
         self.pauses = _Pauses()
-        self._founders = tuple(Member(node.peer_id, node.incarnation) for node in self.nodes)
-        self._cluster_id = hashlib.sha256(b"%d" % seed).digest()[:16]
+        founders = tuple(Member(node.peer_id, node.incarnation) for node in self.nodes)
+        first = hashlib.sha256(b"%d" % seed).digest()[:16], founders
+        # The id and the founders of each namespace's cluster, which a node with an empty disk joins.
+        self.clusters: defaultdict[str, tuple[bytes, tuple[Member, ...]]] = defaultdict(lambda: first)
+        self._agreement: defaultdict[tuple[str, bytes], Agreement] = defaultdict(Agreement)
+        self._election_safety: defaultdict[tuple[str, bytes], ElectionSafety] = defaultdict(ElectionSafety)
         self._clients = 0
         self._registries: dict[tuple[Sequence[object], int], Registry] = {}
 
@@ -356,8 +364,13 @@ class World:
             self._registries[chosen].newest_level = newest_level
         return self._registries[chosen]
 
-    def founding_record(self, node: SimulatedNode) -> MemberRecord:
-        return MemberRecord(node.peer_id, node.incarnation, self._cluster_id, self._founders)
+    @property
+    def namespaces(self) -> list[str]:
+        """The names of all namespaces, with the main one first."""
+        return [self.namespace, *(f"{self.namespace}/{number}" for number in range(self.other_namespaces))]
+
+    def founding_record(self, node: SimulatedNode, namespace: str) -> MemberRecord:
+        return MemberRecord(node.peer_id, node.incarnation, *self.clusters[namespace])
 
     def start_all(self) -> None:
         for node in self.nodes:
@@ -365,9 +378,13 @@ class World:
 
     @property
     def leader(self) -> SimulatedNode | None:
-        """The leader with the highest term, or None."""
-        leaders = [n for n in self.nodes if n.replica is not None and n.replica.is_leader]
-        return max(leaders, key=lambda n: n.replica.raft.term if n.replica else 0, default=None)
+        """The leader of the main namespace."""
+        return self.leader_of(self.namespace)
+
+    def leader_of(self, namespace: str) -> SimulatedNode | None:
+        """Return the leader with the highest term, or None."""
+        leaders = [node for node in self.nodes if node.is_up and node.assemblies[namespace].replica.is_leader]
+        return max(leaders, key=lambda node: node.assemblies[namespace].replica.raft.term, default=None)
 
     async def wait_for_leader(self, seconds: float = 30) -> SimulatedNode:
         with trio.fail_after(seconds):
@@ -392,20 +409,23 @@ class World:
     def observe(self) -> None:
         """Report the state of each running replica to the checkers, which raise if a safety property is violated."""
         for node in self.nodes:
-            replica = node.replica
-            if replica is None:
-                continue
-            machine = replica.machine
-            # The tables' digests cover only rows, but the sessions and request ids must be equal too.
-            encoded = [session.encode() for session in machine.sessions]
-            encoded += [record.key + record.encode() for record in machine.requests.records.values()]
-            books = hashlib.sha256(b"".join(encoded)).digest()[:16]
-            machine.tables.fold(machine.tables.stale_rows)
-            rows = sum([table.digest for table in machine.tables if table.owner not in self.fickle])
-            state = rows ^ int.from_bytes(books, "big")
-            self.agreement.report(node.peer_id, machine.applied_index, machine.revision, state)
-            if replica.is_leader:
-                self.election_safety.leads(node.peer_id, replica.raft.term)
+            for namespace, assembly in node.assemblies.items():
+                replica, machine = assembly.replica, assembly.replica.machine
+                cluster = namespace, replica.cluster_id
+                if replica.is_leader:
+                    self._election_safety[cluster].leads(node.peer_id, replica.raft.term)
+                if not replica.applying.is_loading:  # it has discarded its rows
+                    digest = self._digest(machine)
+                    self._agreement[cluster].report(node.peer_id, machine.applied_index, machine.revision, digest)
+
+    def _digest(self, machine: Machine) -> int:
+        # The tables' digests cover only rows, but the sessions and request ids must be equal too.
+        encoded = [session.encode() for session in machine.sessions]
+        encoded += [record.key + record.encode() for record in machine.requests.records.values()]
+        books = hashlib.sha256(b"".join(encoded)).digest()[:16]
+        machine.tables.fold(machine.tables.stale_rows)
+        rows = sum([table.digest for table in machine.tables if table.owner not in self.fickle])
+        return rows ^ int.from_bytes(books, "big")
 
     def client(
         self,
@@ -414,6 +434,7 @@ class World:
         has_choice: bool | None = None,
         home: SimulatedNode | None = None,
         host: SimulatedNode | None = None,
+        namespace: str | None = None,
     ) -> SimulatedClient:
         """Create a simulated client. Use it with ``async with``.
 
@@ -421,10 +442,11 @@ class World:
         stays with one node. If it is None, one of the two behaviours is chosen at random.
 
         Pass a node as ``home`` to run the client inside that node's process. Pass a node as ``host`` to simulate a
-        separate process that connects to that node's Unix socket.
+        separate process that connects to that node's Unix socket. ``namespace`` defaults to the main one.
         """
         self._clients += 1
-        return SimulatedClient(self, f"client-{self._clients}", ttl_s, False if host else has_choice, home, host)
+        name = f"client-{self._clients}"
+        return SimulatedClient(self, name, ttl_s, False if host else has_choice, home, host, namespace)
 
 
 class SimulatedClient:
@@ -438,8 +460,10 @@ class SimulatedClient:
         has_choice: bool | None = None,
         home: SimulatedNode | None = None,
         host: SimulatedNode | None = None,
+        namespace: str | None = None,
     ) -> None:
         self.name = name
+        self.namespace = namespace or world.namespace
         self.clock = SimulatedClock(rate=world.random.uniform(*CLOCK_RATES))
         self._world = world
         self._ttl_s = ttl_s
@@ -479,13 +503,8 @@ class SimulatedClient:
         with self._scope:
             async with self._world.network.transport(self.name) as transport:
                 self.transport = transport
-                dialer: Dialer = (
-                    StreamDialer(self._open_stream, has_choice=self._has_choice)
-                    if self._home is None
-                    else LocalDialer(self._connect_home)
-                )
                 self.connector = Connector(
-                    dialer,
+                    self.dialer(transport),
                     make_session=self._make_session,
                     clock=self.clock.boottime_ns,
                     random=self._random,
@@ -493,6 +512,12 @@ class SimulatedClient:
                 )
                 task_status.started()
                 await self.connector.run()
+
+    def dialer(self, transport: Transport) -> Dialer:
+        """Return the means by which this client reaches a node. A client with a ``home`` does not use ``transport``."""
+        if self._home is not None:
+            return LocalDialer(self._connect_home)
+        return StreamDialer(partial(self._open_stream, transport), has_choice=self._has_choice)
 
     def _make_session(self, reschedule: Callable[[], None]) -> Session:
         return Session(
@@ -509,10 +534,10 @@ class SimulatedClient:
         assert home is not None
         if not home.is_up:
             raise LinkFailed(f"the node {home.peer_id} is not ready to accept clients yet")
-        return home.service.connect_local(user, presence=home.presence)
+        return home.assemblies[self.namespace].service.connect_local(user, presence=home.presence)
 
-    async def _open_stream(self, leader: LeaderIs | None) -> MessageStream:
-        namespace, nodes = self._world.namespace, list(self._world.nodes)
+    async def _open_stream(self, transport: Transport, leader: LeaderIs | None) -> MessageStream:
+        namespace, nodes = self.namespace, list(self._world.nodes)
         if self._host is not None:
             namespace, nodes = namespace + SOCKET, [self._host]
         self._random.shuffle(nodes)
@@ -521,7 +546,7 @@ class SimulatedClient:
         failure = PeerUnreachable("there is no node")
         for node in nodes:
             try:
-                stream: MessageStream = await self.transport.connect(
+                stream: MessageStream = await transport.connect(
                     namespace, peer_id=node.peer_id, addresses=[f"/memory/{node.peer_id}"]
                 )
             except PeerUnreachable as error:

@@ -17,7 +17,8 @@ from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.simulator.world import SimulatedClient, World, run_world
 from tauraft_primitives.kv.messages import Get, Put
 from tests.simulator.chaos.faults import Nemesis
-from tests.simulator.chaos.runs import HAZARDS, play
+from tests.simulator.chaos.plans import HAZARDS
+from tests.simulator.chaos.runs import play
 from tests.simulator.chaos.tally import RELEASES
 
 pytestmark = pytest.mark.middle

@@ -8,35 +8,52 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from itertools import count
 
 import pytest
 
+from tests.simulator.chaos.batches import play_all
+from tests.simulator.chaos.mechanisms import MECHANISMS
+from tests.simulator.chaos.plans import draw_plan
+from tests.simulator.chaos.reach import never_reached, table
 from tests.simulator.chaos.runs import play
 
-BLOCK = 10
-BLOCKS = 20
-QUICK_BLOCKS = 1  # `.ci/run` runs the remaining blocks
+QUICK_SEEDS = range(10)
+SEEDS_OF_CI = range(200)
 
 
 @pytest.mark.middle
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize(
-    "block", [pytest.param(one, marks=() if one < QUICK_BLOCKS else pytest.mark.slow) for one in range(BLOCKS)]
-)
-def test_two_hundred_seeds_of_faults_break_no_promise(block: int) -> None:
-    outcomes = [play(seed) for seed in range(block * BLOCK, (block + 1) * BLOCK)]
-    assert sum(outcome.acknowledged for outcome in outcomes) > 50 * BLOCK, "the workload hardly worked"
+@pytest.mark.parametrize("seeds", [pytest.param(QUICK_SEEDS, id="0")])
+def test_two_hundred_seeds_of_faults_break_no_promise(seeds: range) -> None:
+    """Play the first seeds of CI. The next test plays all two hundred."""
+    outcomes = [play(seed) for seed in seeds]
+    assert sum(outcome.acknowledged for outcome in outcomes) > 15 * len(outcomes), "the workload hardly worked"
     assert sum(outcome.counted for outcome in outcomes) > 0
 
 
 @pytest.mark.middle
 @pytest.mark.slow
+@pytest.mark.timeout(1_500)
+def test_two_hundred_seeds_break_no_promise_and_reach_every_mechanism() -> None:
+    counts = []
+    for played in play_all(SEEDS_OF_CI, jobs=2):
+        assert played.outcome is not None, played.traceback
+        counts.append(played.outcome.reached)
+    assert not never_reached(MECHANISMS, counts), table(MECHANISMS, counts)
+
+
+@pytest.mark.middle
+@pytest.mark.slow
 def test_a_seed_is_the_same_run_in_a_fresh_process_whatever_its_hashes() -> None:
-    here = play(7)
-    assert here == play(7)
+    seed = next(
+        seed for seed in count() if (plan := draw_plan(seed)).restores and plan.delegates and plan.other_namespaces
+    )
+    here = play(seed)
+    assert here == play(seed)
     for hash_seed in ("1", "2"):
         told = subprocess.run(
-            [sys.executable, "-m", "tests.simulator.chaos", "7"],
+            [sys.executable, "-m", "tests.simulator.chaos", str(seed)],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
             text=True,

@@ -1,6 +1,7 @@
-"""Runs chaos seeds and prints one line for each: ``python -m tests.simulator.chaos SEED [--count N]``.
+"""Runs chaos seeds: ``python -m tests.simulator.chaos SEED [--count N] [--jobs 2]``.
 
-Without ``--go-on``, the command stops at the first failing seed and prints its traceback.
+It prints one line for each seed, and then a table of how often the seeds reached each mechanism. Without ``--go-on``,
+it stops at the first failing seed and prints its traceback.
 """
 
 from __future__ import annotations
@@ -9,14 +10,19 @@ import sys
 
 import click
 
-from tauraft.simulator.world import SeedFailed
-from tests.simulator.chaos.runs import HAZARDS, play
+from tests.simulator.chaos.batches import play_all
+from tests.simulator.chaos.mechanisms import MECHANISMS
+from tests.simulator.chaos.plans import HAZARDS
+from tests.simulator.chaos.reach import table
+from tests.simulator.chaos.runs import ROUNDS, Outcome
 
 
 @click.command()
 @click.argument("seed", type=int)
 @click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="How many, from SEED on.")
-@click.option("--rounds", type=click.IntRange(1), default=4, show_default=True, help="How many faults a run has.")
+@click.option(
+    "--rounds", type=click.IntRange(1), default=ROUNDS, show_default=True, help="The rounds of faults in a run."
+)
 @click.option("--only", multiple=True, metavar="FAULT", help="Of the faults only this one; may be given several times.")
 @click.option(
     "--hazard",
@@ -25,23 +31,36 @@ from tests.simulator.chaos.runs import HAZARDS, play
     help="What some clients do; else the seed chooses.",
 )
 @click.option("--go-on", is_flag=True, help="After a failure too: say in a line what it was.")
-def main(seed: int, count: int, rounds: int, only: tuple[str, ...], hazard: tuple[str, ...], go_on: bool) -> None:
+@click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="How many processes play the seeds.")
+@click.option("--log", is_flag=True, help="Show what the nodes log.")
+def main(
+    seed: int,
+    count: int,
+    rounds: int,
+    only: tuple[str, ...],
+    hazard: tuple[str, ...],
+    go_on: bool,
+    jobs: int,
+    log: bool,
+) -> None:
     hazards = [name for name in hazard if name != "none"] if hazard else None
-    failures = 0
-    for number in range(seed, seed + count):
-        try:
-            outcome = play(number, rounds=rounds, only=only, hazards=hazards)
-        except SeedFailed as failed:
+    passed: list[Outcome] = []
+    cpu_s = 0.0
+    for played in play_all(range(seed, seed + count), jobs, logs=log, rounds=rounds, only=only, hazards=hazards):
+        cpu_s += played.cpu_s
+        if (outcome := played.outcome) is None:
+            click.echo(f"FAILED {played.failure}" if go_on else played.traceback)
             if not go_on:
-                raise
-            failures += 1
-            click.echo(f"FAILED {failed}")
-        else:
-            click.echo(
-                f"seed {number}: {outcome.acknowledged} acknowledged, {outcome.counted} counted under {outcome.holds} holds; "
-                f"{', '.join(outcome.faults)}; trace {outcome.trace}"
-            )
-    sys.exit(bool(failures))
+                sys.exit(1)
+            continue
+        passed.append(outcome)
+        click.echo(
+            f"seed {played.seed}: {played.cpu_s:.1f} s, {outcome.acknowledged} acknowledged, {outcome.holds} holds; "
+            f"{', '.join(outcome.faults)}; trace {outcome.trace}"
+        )
+    click.echo(f"\n{table(MECHANISMS, [outcome.reached for outcome in passed])}\n")
+    click.echo(f"{len(passed)} of {count} seeds passed, in {cpu_s / count:.2f} s of CPU time each")
+    sys.exit(len(passed) < count)
 
 
 if __name__ == "__main__":

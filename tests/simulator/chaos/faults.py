@@ -10,29 +10,42 @@ It has four groups of faults:
   and slows down one follower. It also drops, duplicates and delays messages.
 - The cluster: it transfers leadership once or repeatedly, removes a member and adds it again, and upgrades or
   downgrades members.
-- Clients: it kills one client, which may hold a lock, or all clients that run in the members' own processes.
+- Clients: it kills one client, which may hold a lock, or all clients that run in the members' own processes. It pauses a
+  program, or cuts it off from all members.
+
+Faults overlap. Each round draws up to one fault from each of three *lanes*, and runs them at the same time. Only the
+first lane stops and starts nodes, so that no more disks are lost at once than the cluster can survive.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from random import Random
+from typing import TypeAlias
 
 import trio
 
 from tauraft.administration.administration import Administration
 from tauraft.core import Member
 from tauraft.errors import MemberExists, TauraftError
+from tauraft.machine import levels
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft.storage.file_system import SECTOR_BYTES
 from tauraft_primitives.groups.messages import Join
+from tests.simulator.chaos.plans import IdleSpell
+from tests.simulator.chaos.programs import Program
 from tests.simulator.chaos.tally import Release
+from tests.simulator.chaos.workload import Workload
+
+Fault: TypeAlias = Callable[[], Awaitable[None]]
+Act: TypeAlias = Callable[[Administration], Awaitable[object]]
 
 OF_ONE = frozenset((
     "kill_one", "power_off_leader", "kill_while_writing", "cut_power_while_writing", "fail_sync", "fail_all_syncs", "fill_disk",
     "step_wall", "kill_client", "cut_power_of_all_while_writing", "pause_leader", "restart_again_and_again", "roll_out",
-    "kill_all_workers", "slow_disk",
+    "kill_all_workers", "slow_disk", "squeeze_quota", "pause_program", "cut_off_program",
 ))  # fmt: skip
 JOIN_S = 60.0  # the time limit for rejoining, for example after a member was removed or lost its disk
 
@@ -43,57 +56,92 @@ def draw_sync_times(random: Random) -> Callable[[], float]:
     return lambda: typical_s * random.uniform(0.7, 1.3) if random.random() < share else 0.0
 
 
+def _calling(method: str, **arguments: object) -> Act:
+    return lambda administration: administration.call(method, arguments)
+
+
 class Nemesis:
     """Injects faults into a simulated world.
 
-    ``victims`` is the live list of clients that may be killed. ``only`` restricts the faults to those named, and allows
-    all faults if it is empty. ``write`` is a callback that makes a client write several disk sectors at once.
-    ``releases`` lists software versions: the members start with the first, and are upgraded to the later ones.
+    ``only`` restricts the faults to those named, one at a time, and allows all faults if it is empty. The faults of
+    clients strike those of ``workloads``, whose first item belongs to the main namespace.
+    ``releases`` lists software versions: the members start with ``first_release``, and are upgraded to later ones.
     """
 
     def __init__(
         self,
         world: World,
         random: Random,
-        victims: Sequence[SimulatedClient] = (),
         only: Sequence[str] = (),
-        write: Callable[[], object] = lambda: None,
         releases: Sequence[Release] = (),
+        first_release: int = 0,
     ) -> None:
         self.world = world
         self.done: list[str] = []
         self._random = random
-        self._victims = victims
-        self._write = write
+        self.workloads: Sequence[Workload] = ()
         self._releases = releases
+        self._has_set_quota = False
         if releases:
             for node in world.nodes:
-                self._install(node, 0)
-        self._faults: tuple[Callable[[], Awaitable[None]], ...] = (
-            self._kill_one, self._kill_leader, self._power_off_leader, self._power_off_majority, self._power_off_all,
-            self._kill_while_writing, self._cut_power_while_writing, self._fail_sync, self._lose_disk,
-            self._halves, self._isolate_leader, self._one_way, self._flap, self._bad_network,
-            self._step_wall, self._transfer, self._take_out_and_in, self._kill_client,
-            self._kill_follower, self._kill_majority, self._kill_all, self._fail_all_syncs, self._fill_disk,
-            self._cut_a_mesh, self._slow_follower,
-            self._cut_power_of_all_while_writing, self._elect_again_and_again, self._pause_leader, self._restart_again_and_again,
-            self._stay_away, self._roll_out, self._kill_all_workers, self._slow_disk, self._bring_old_leader_back,
-        )  # fmt: skip
+                self._install(node, first_release)
+        lanes: list[Sequence[Fault]] = [
+            (
+                self._kill_one, self._kill_leader, self._kill_follower, self._kill_majority, self._kill_all,
+                self._power_off_leader, self._power_off_majority, self._power_off_all, self._kill_while_writing,
+                self._cut_power_while_writing, self._cut_power_of_all_while_writing, self._fail_sync,
+                self._fail_all_syncs, self._fill_disk, self._lose_disk, self._take_out_and_in,
+                self._restart_again_and_again, self._stay_away, self._roll_out, self._kill_all_workers,
+            ),
+            (
+                self._halves, self._isolate_leader, self._one_way, self._flap, self._bad_network, self._cut_a_mesh,
+                self._slow_follower, self._bring_old_leader_back, self._cut_off_program,
+            ),
+            (
+                self._step_wall, self._transfer, self._elect_again_and_again, self._pause_leader, self._slow_disk,
+                self._kill_client, self._pause_program, self._squeeze_quota, self._slow_leader,
+            ),
+        ]  # fmt: skip
         if len(world.nodes) == 1:
-            self._faults = tuple(fault for fault in self._faults if fault.__name__.strip("_") in OF_ONE)
-        if only:
-            self._faults = tuple(getattr(self, f"_{name}") for name in only)
+            lanes = [[fault for fault in lane if fault.__name__.strip("_") in OF_ONE] for lane in lanes]
+        self._lanes = [[getattr(self, f"_{name}") for name in only]] if only else lanes
 
     async def torment(self, rounds: int) -> None:
-        """Inject ``rounds`` faults one after another, healing each after a while. Then restore the whole cluster."""
+        """Inject ``rounds`` rounds of overlapping faults. Each fault heals after a while."""
         for _ in range(rounds):
-            fault = self._random.choice(self._faults)
-            self.done.append(f"{trio.current_time():.2f} {fault.__name__.strip('_')}")
             if self._releases and self._random.random() < 0.7:
                 self._install_somewhere()
-            await fault()
-            await trio.sleep(self._random.uniform(0.1, 1.5))
-        await self.peace()
+            lanes = [lane for lane in self._lanes if self._random.random() < 0.7] or self._lanes[:1]
+            async with trio.open_nursery() as nursery:
+                for lane in lanes:
+                    nursery.start_soon(self._inject, self._random.choice(lane), self._random.uniform(0.1, 1.5))
+
+    async def _inject(self, fault: Fault, delay_s: float = 0.0) -> None:
+        await trio.sleep(delay_s)
+        self.done.append(f"{trio.current_time():.2f} {fault.__name__.strip('_')}")
+        await fault()
+
+    async def idle(self, spell: IdleSpell) -> None:
+        """Leave the cluster idle for over a minute. Then restart all members but one, and pass leadership around."""
+        with ExitStack() as stack:
+            for workload in self.workloads:
+                stack.enter_context(workload.idle(spell))
+            self.done.append(f"{trio.current_time():.2f} idle with {spell}")
+            await trio.sleep(self._random.uniform(60, 70))
+            if self._random.random() < 0.5:
+                await self.torment(1)
+            await self._inject(self._kill_majority)
+        await trio.sleep(self._pause())
+        for node in self._random.sample(self.world.nodes, len(self.world.nodes)):
+            await self._transfer(node.peer_id)
+            await trio.sleep(self._random.uniform(0.3, 1))
+
+    async def admit_all(self) -> None:
+        """Start all nodes, and add each one to a cluster that was restored on the first."""
+        self.world.start_all()
+        for node in self.world.nodes[1:]:
+            await self._add(node)
+        await self.lift_quota()
 
     async def peace(self) -> None:
         self.world.network.heal()
@@ -105,6 +153,7 @@ class Nemesis:
                 self._install(node, newest)
             if not node.is_running:
                 node.start()
+        await self.lift_quota()
 
     def _pause(self) -> float:
         return self._random.uniform(0.2, 3)
@@ -177,7 +226,7 @@ class Nemesis:
         for node in self.world.nodes:
             node.is_doomed = True
             node.disk.lose_power_in_sync_of(10 * SECTOR_BYTES)
-        self._write()
+        self.workloads[0].write_large()
         with trio.move_on_after(2):
             for node in self.world.nodes:
                 await node.ended()
@@ -262,26 +311,45 @@ class Nemesis:
         for node in slow:
             node.slow_disk(None)
 
+    async def _slow_leader(self) -> None:
+        """Slow down the leader's disk until the leader hands over, but not so much that the others replace it."""
+        leader = self._leader()
+        leader.slow_disk(lambda: self._random.uniform(0.12, 0.3))
+        with suppress(trio.TooSlowError):
+            await self.world.wait_until(lambda: self.world.leader not in (None, leader), 12)
+        leader.slow_disk(None)
+
     async def _lose_disk(self) -> None:
         """Wipe a node's disk. The node returns as a new member, which replaces its old incarnation (SAFETY 14)."""
         node = self._random.choice(self.world.nodes)
         await node.lose_disk()
         await trio.sleep(self._pause())
         node.start()
-        await self._add(node, replaces=True)
+        await self._add(node)
 
     async def _step_wall(self) -> None:
         self._random.choice(self.world.nodes).clock.wall_offset_s += self._random.uniform(-7_200, 7_200)
 
     # Members.
 
-    async def _transfer(self) -> None:
-        leader = self.world.leader
-        if leader is not None and leader.replica is not None:
-            try:
-                await leader.administration.call("transfer_leadership", {})
-            except TauraftError:
-                pass  # the node has just lost leadership anyway
+    async def _transfer(self, to: str | None = None) -> None:
+        await self._try_at_leader(self.world.namespace, _calling("transfer_leadership", to=to))
+
+    async def _squeeze_quota(self) -> None:
+        """Set the quota to about the size of the state. In half of the cases, it stays so during the next faults."""
+        replica = self._leader().replica
+        if replica is None or replica.machine.level < levels.HAS_QUOTA:
+            return
+        self._has_set_quota = True
+        size_bytes = max(1, replica.machine.tables.size_bytes() + self._random.randrange(-2_000, 4_000))
+        await self._try_at_leader(self.world.namespace, _calling("set_quota", size=size_bytes))
+        await trio.sleep(self._pause())
+        if self._random.random() < 0.5:
+            await self._try_at_leader(self.world.namespace, _calling("set_quota", size=None))
+
+    async def lift_quota(self) -> None:
+        if self._has_set_quota:
+            await self._at_leader(self.world.namespace, _calling("set_quota", size=None))
 
     async def _elect_again_and_again(self) -> None:
         for _ in range(self._random.randrange(8, 20)):
@@ -297,11 +365,9 @@ class Nemesis:
         await trio.sleep(self._random.uniform(0, 0.3))
         self.world.network.heal()
         with trio.move_on_after(3):
-            while (leader := self.world.leader) is not old:
+            while self.world.leader is not old:
                 await trio.sleep(0.05)
-                if leader is not None and leader.replica is not None:
-                    with suppress(TauraftError):
-                        await leader.administration.call("transfer_leadership", {"to": old.peer_id})
+                await self._transfer(old.peer_id)
 
     # Software versions. A machine's next process runs the installed version, however the previous process ended.
 
@@ -333,38 +399,68 @@ class Nemesis:
 
     async def _take_out_and_in(self) -> None:
         node = self._random.choice(self.world.nodes)
-        await self._at_leader(lambda administration: administration.call("remove_server", {"peer_id": node.peer_id}))
+        for namespace in self.world.namespaces:
+            await self._at_leader(namespace, _calling("remove_server", peer_id=node.peer_id))
         await trio.sleep(self._pause())
         await node.lose_disk()
         node.start()
-        await self._add(node, replaces=False)
+        await self._add(node)
 
-    async def _add(self, node: SimulatedNode, *, replaces: bool) -> None:
+    async def _add(self, node: SimulatedNode) -> None:
         """Add a node as formation does: first as a learner, then as a voter, retrying each step at the leader."""
         member = Member(node.peer_id, node.incarnation)
-        await self._at_leader(lambda administration: administration.add(member, is_voter=False, timeout_s=5.0))
-        await self._at_leader(lambda administration: administration.add(member, is_voter=True, timeout_s=5.0))
+        for namespace in self.world.namespaces:
+            await self._at_leader(namespace, lambda there: there.add(member, is_voter=False, timeout_s=5.0))
+            await self._at_leader(namespace, lambda there: there.add(member, is_voter=True, timeout_s=5.0))
 
-    async def _at_leader(self, act: Callable[[Administration], Awaitable[object]]) -> None:
-        with trio.fail_after(JOIN_S):
-            while True:
-                leader = self.world.leader
-                if leader is not None and leader.replica is not None:
-                    try:
-                        with trio.move_on_after(10):
-                            await act(leader.administration)
-                            return
-                    except TauraftError:
-                        pass
+    async def _at_leader(self, namespace: str, act: Act) -> None:
+        failure = "there was no answer"
+        with trio.move_on_after(JOIN_S):
+            while failure := await self._try_at_leader(namespace, act):
                 await trio.sleep(0.2)
+            return
+        raise AssertionError(f"an administrative call to {namespace} has failed for {JOIN_S:g} s: {failure}")
+
+    async def _try_at_leader(self, namespace: str, act: Act) -> str:
+        """Run ``act`` inside the leader's process. Return why it failed, or an empty string."""
+        leader = self.world.leader_of(namespace)
+        if leader is None:
+            return "there is no leader"
+        try:
+            await leader.engine.perform(partial(act, leader.assemblies[namespace].administration))
+        except TauraftError as error:
+            return repr(error)
+        return ""
 
     # Clients.
 
     async def _kill_client(self) -> None:
-        alive = [client for client in self._victims if client.is_alive]
-        if alive:
+        workload = self._random.choice(self.workloads)
+        victims: list[SimulatedClient | Program] = [*workload.clients, *workload.programs]
+        if alive := [one for one in victims if one.is_alive]:
             self._random.choice(alive).kill()
         await trio.sleep(self._pause())
+
+    def _outside_program(self) -> Program | None:
+        programs = [one for one in self.workloads[0].programs if one.is_alive and one.home is None]
+        return self._random.choice(programs) if programs else None
+
+    async def _pause_program(self) -> None:
+        """Pause a program, which may hold a lock, often for longer than its session or its lock lasts."""
+        program = self._outside_program()
+        if program is not None and program.task is not None:
+            self.world.pauses.begin(program.task)
+            try:
+                await trio.sleep(self._random.choice((1, 4)) * self._pause())
+            finally:
+                self.world.pauses.end(program.task)
+
+    async def _cut_off_program(self) -> None:
+        program = self._outside_program()
+        if program is not None:
+            self.world.network.partition([program.name], self._names())
+            await trio.sleep(self._random.choice((1, 4)) * self._pause())
+            self.world.network.heal()
 
     async def _kill_all_workers(self) -> None:
         """Run a worker in each member's process, and then kill all processes at once.

@@ -87,9 +87,11 @@ class Hazards:
                         leader.pause()
                     for _ in range(LARGE_ONES):
                         nursery.start_soon(self._answered, client, Swallow(LARGE))
-                    await trio.sleep(3)
-                    if leader is not None:
-                        leader.resume()
+                    try:
+                        await trio.sleep(3)
+                    finally:
+                        if leader is not None:
+                            leader.resume()
             case "answer":
                 size = random.choice((MAX_ANSWER_BYTES - 100, MAX_ANSWER_BYTES + 1, 13 * MIB))
                 if await self._answered(client, Tell(size)) is not None and size > MAX_ANSWER_BYTES:

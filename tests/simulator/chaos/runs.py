@@ -1,20 +1,22 @@
 """Plays one chaos run: starts a cluster and its clients, injects faults, heals them, and runs every checker.
 
-The seed chooses the number of members, whether one member has a slow network link (a *far* member), the faults, and the
-client misbehaviours from ``hazards.py``. ``python -m tests.simulator.chaos SEED [--count N]`` plays a run from the
-command line.
+``plans.py`` draws the options of a run from its seed. ``python -m tests.simulator.chaos SEED [--count N]`` plays runs
+from the command line.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import Final
 
 import trio
 
+from tauraft.limits import MIB
+from tauraft.machine import MemoryRow
 from tauraft.records import dataclass
 from tauraft.simulator.world import SeedFailed, World, run_world
 from tauraft_primitives.kv.messages import Get, Put
@@ -23,6 +25,11 @@ from tests.simulator.chaos.checkers.cluster_time import checking_cluster_time
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.hazards import Hazards
+from tests.simulator.chaos.holders import DetachedCaller, hold_the_lock
+from tests.simulator.chaos.mechanisms import MECHANISMS
+from tests.simulator.chaos.plans import Plan, draw_plan
+from tests.simulator.chaos.reach import counting
+from tests.simulator.chaos.restores import Backup
 from tests.simulator.chaos.scale import scaled_down
 from tests.simulator.chaos.stopwatch import Stopwatch, TimeReaders
 from tests.simulator.chaos.tally import RELEASES
@@ -31,15 +38,7 @@ from tests.simulator.chaos.workload import Work, Workload
 
 PEACE_S = 60.0  # how soon after the last fault everything must work again
 NEAR_ENTRIES = 30  # under load, a member counts as caught up if it is at most this many entries behind
-# The percentage of runs that include each hazard. "far_member" gives one member a slow network link.
-HAZARDS: Final = {
-    "call_an_unruly_plugin": 40,
-    "call_a_fickle_plugin": 15,
-    "work_beside_a_long_wait": 20,
-    "go_to_the_limits": 12,
-    "let_a_crowd_expire": 20,
-    "far_member": 20,
-}
+ROUNDS: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,79 +52,137 @@ class Outcome:
     holds: int
     faults: tuple[str, ...]
     trace: str
+    reached: Mapping[str, int]  # see ``reach.py``
 
 
-def play(seed: int, *, rounds: int = 4, only: Sequence[str] = (), hazards: Sequence[str] | None = None) -> Outcome:
+def play(seed: int, *, rounds: int = ROUNDS, only: Sequence[str] = (), hazards: Sequence[str] | None = None) -> Outcome:
     """Play one seed, and return its outcome.
 
     ``only`` restricts the nemesis to the named faults. ``hazards`` names the hazards to include. If it is None, the
     seed chooses them. A failure raises ``SeedFailed``, whose message includes the command that replays the run.
     """
+    plan, draw = draw_plan(seed, is_narrow=bool(only), hazards=hazards), Random(f"thresholds of {seed}")
     found: list[Outcome] = []
 
     async def story(world: World) -> None:
-        found.append(await _story(world, rounds, only, chosen))
+        found.append(await _story(world, plan, rounds, only))
 
-    draw = Random(f"hazards of {seed}")
-    chosen = (
-        [name for name, percent in HAZARDS.items() if draw.randrange(100) < percent] if hazards is None else hazards
-    )
-    if hazards is None and "far_member" in chosen:
-        # Sending a snapshot of several megabytes to the far member would take longer than the whole run.
-        chosen = [name for name in chosen if name != "go_to_the_limits"]
-    replicas = 5 if seed % 5 == 4 else 1 if seed % 10 == 3 and not only else 3
     try:
-        with scaled_down(draw, has_far_member="far_member" in chosen), checking_cluster_time():
-            run_world(seed, story, replicas=replicas)
+        with (
+            scaled_down(draw, has_far_member="far_member" in plan.hazards),
+            checking_cluster_time(),
+            counting(MECHANISMS) as reached,
+        ):
+            run_world(seed, story, replicas=plan.replicas)
     except SeedFailed as failed:
-        options = [f" --rounds {rounds}" if rounds != 4 else "", *(f" --only {name}" for name in only)]
+        options = [f" --rounds {rounds}" if rounds != ROUNDS else "", *(f" --only {name}" for name in only)]
         if hazards is not None:
             options += [f" --hazard {name}" for name in hazards or ("none",)]
         raise SeedFailed(
             f"{failed}\nthe same run: python -m tests.simulator.chaos {seed}{''.join(options)}"
         ) from failed.__cause__
-    return found[0]
+    return replace(found[0], reached=reached)
 
 
-async def _story(world: World, rounds: int, only: Sequence[str], hazards: Sequence[str]) -> Outcome:
+async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str]) -> Outcome:
     releases = [replace(release, plugins=(*release.plugins, Unruly, Fickle, Stopwatch)) for release in RELEASES]
-    world.snapshot_commands = world.random.choice((8, 40, 200, 1_000))
-    world.fickle = frozenset((FICKLE,))
-    workload = Workload(world)
-    nemesis = Nemesis(
-        world, Random(world.random.getrandbits(64)), workload.clients, only, workload.write_large, releases
-    )
-    registers, counts = workload.use_registers, workload.count_under_lock
-    jobs: list[Work] = [registers, registers, registers, counts, counts, counts, workload.grow]
-    jobs += [TimeReaders(workload).read_the_time] * 2
-    jobs += [getattr(Hazards(workload), name) for name in hazards if name != "far_member"]
-    if "far_member" in hazards and len(world.nodes) > 1:
-        world.nodes[0].is_far = True
-        world.snapshot_commands = min(world.snapshot_commands, 40)
-    world.calm_links()
+    _configure(world, plan)
+    nemesis = Nemesis(world, _fork(world), only, releases, plan.first_release)
     world.start_all()
+    backup = Backup() if plan.restores else None
+
+    async def faults() -> None:
+        before = world.random.randint(0, rounds) if plan.idle_spell else rounds
+        await nemesis.torment(before)
+        if plan.idle_spell is not None:
+            await nemesis.idle(plan.idle_spell)
+            await nemesis.torment(rounds - before)
+
+    workloads = _workloads(world, plan)
+    await _work(world, plan, nemesis, workloads, faults, backup)
+    if backup is not None:
+        await backup.restore(world)
+        await nemesis.admit_all()
+        restored = _workloads(world, plan)
+        async with world.client() as client:
+            await restored[0].continue_from(workloads[0], client, backup.began_s, backup.ended_s)
+        check_linearizable(workloads[0].history)
+        await _work(world, plan, nemesis, restored, partial(nemesis.torment, 1))
+        workloads += restored
+    leader = await world.wait_for_leader()
+    assert leader.replica is not None
+    machine, main = leader.replica.machine, workloads[0]
+    histories = [workload.history.operations for workload in workloads]
+    trace = hashlib.sha256(repr((histories, machine.tables.digest(), machine.revision, trio.current_time())).encode())
+    holds = main.exclusion.holds + main.checks.holds
+    return Outcome(main.acknowledged, main.counted, holds, tuple(nemesis.done), trace.hexdigest(), {})
+
+
+def _fork(world: World) -> Random:
+    return Random(world.random.getrandbits(64))
+
+
+def _configure(world: World, plan: Plan) -> None:
+    world.other_namespaces, world.fickle = plan.other_namespaces, frozenset((FICKLE,))
+    world.snapshot_commands, world.segment_bytes = plan.snapshot_commands, plan.segment_bytes
+    world.timing = replace(world.timing, heartbeat_s=plan.heartbeat_s)
+    world.nodes[0].is_far = "far_member" in plan.hazards and len(world.nodes) > 1
+    for node in world.nodes if plan.knows_memory else ():
+        node.memory = MemoryRow(world.random.choice((2_048, 4_096)) * MIB, len(world.namespaces))
+    world.calm_links()
+
+
+def _workloads(world: World, plan: Plan) -> list[Workload]:
+    """Return a workload for each namespace. The other namespaces are often idle for long enough to share heartbeats."""
+    return [Workload(world, name, plan.think_s if name == world.namespace else 10.0) for name in world.namespaces]
+
+
+def _start_clients(nursery: trio.Nursery, plan: Plan, workloads: Sequence[Workload]) -> None:
+    workload, *others = workloads
+    world, registers, counts = workload.world, workload.use_registers, workload.count_under_lock
+    jobs: list[Work] = [registers, registers, registers, counts, counts, workload.grow]
+    jobs += [TimeReaders(workload).read_the_time] * 2
+    jobs += [getattr(Hazards(workload), name) for name in plan.hazards if name != "far_member"]
+    for job in jobs:
+        nursery.start_soon(workload.employ, job, _fork(world))
+    for _ in range(2):
+        nursery.start_soon(workload.employ_program, partial(hold_the_lock, workload), _fork(world))
+    if plan.delegates:
+        nursery.start_soon(workload.repeat, DetachedCaller(workload, _fork(world)).use_one_session)
+    for other in others:
+        nursery.start_soon(other.employ, other.use_registers, _fork(world))
+
+
+async def _work(
+    world: World,
+    plan: Plan,
+    nemesis: Nemesis,
+    workloads: Sequence[Workload],
+    faults: Callable[[], Awaitable[None]],
+    backup: Backup | None = None,
+) -> None:
+    """Run the clients during ``faults``, heal the cluster, and judge the result."""
+    nemesis.workloads = workloads
     await world.wait_for_leader()
     async with trio.open_nursery() as observers:
-        observers.start_soon(_observe, world)
+        observers.start_soon(_observe, world, workloads[0])
         async with trio.open_nursery() as workers:
-            for job in jobs:
-                workers.start_soon(workload.employ, job, Random(world.random.getrandbits(64)))
-            await nemesis.torment(rounds)
+            _start_clients(workers, plan, workloads)
+            if backup is not None:
+                workers.start_soon(backup.take, workloads[0], _fork(world))
+            await faults()
+            await nemesis.peace()
             await trio.sleep(2)
             await _all_catch_up(world)
-            workload.is_over = True
+            for workload in workloads:
+                workload.is_over = True
             workers.cancel_scope.deadline = trio.current_time() + PEACE_S
         if workers.cancel_scope.cancelled_caught:
             raise AssertionError(f"{PEACE_S:g} s after the last fault a client still waits")
-        await _judge(world, workload)
+        for workload in workloads:
+            check_linearizable(workload.history)
+        await _judge(world, workloads[0])
         observers.cancel_scope.cancel()
-    leader = await world.wait_for_leader()
-    assert leader.replica is not None
-    machine = leader.replica.machine
-    trace = hashlib.sha256(
-        repr((workload.history.operations, machine.tables.digest(), machine.revision, trio.current_time())).encode()
-    ).hexdigest()
-    return Outcome(workload.acknowledged, workload.counted, workload.exclusion.holds, tuple(nemesis.done), trace)
 
 
 async def _all_catch_up(world: World) -> None:
@@ -146,14 +203,20 @@ async def _all_catch_up(world: World) -> None:
         ) from None
 
 
-async def _observe(world: World) -> None:
+async def _observe(world: World, workload: Workload) -> None:
+    """Feed the checkers. Comparing the replicas takes time, so it is skipped while none of them has moved on."""
+    seen: object = None
     while True:
-        world.observe()
-        await trio.sleep(0.05)
+        replicas = [one.replica for node in world.nodes for one in node.assemblies.values()]
+        positions = [(replica.applied_index, replica.raft.term, replica.is_leader) for replica in replicas]
+        if positions != seen:
+            world.observe()
+        seen = positions
+        workload.checks.observe()
+        await trio.sleep(1 if workload.is_idle else 0.1)
 
 
 async def _judge(world: World, workload: Workload) -> None:
-    check_linearizable(workload.history)
     with trio.fail_after(PEACE_S):
         async with world.client() as client:
             await client.opened()
@@ -176,6 +239,7 @@ async def _judge(world: World, workload: Workload) -> None:
 
 
 def _agree(world: World) -> bool:
-    replicas = [node.replica for node in world.nodes]
-    applied = {replica.machine.applied_index for replica in replicas if replica is not None}
-    return None not in replicas and len(applied) == 1
+    return all(node.is_up for node in world.nodes) and all(
+        len({node.assemblies[namespace].replica.applied_index for node in world.nodes}) == 1
+        for namespace in world.namespaces
+    )

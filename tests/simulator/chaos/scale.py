@@ -1,21 +1,26 @@
 """Lowers limits that a short run would never reach, so that the run exercises them within seconds.
 
 A run has about a thousandth of the load of a busy cluster. This module therefore scales down the number of
-unacknowledged answers per session, the size of the leader's log cache, and the speed of snapshot transfers.
+unacknowledged answers per session, the size of the leader's log cache, the speed of snapshot transfers, the size
+from which a snapshot is large, and how long a slow leader waits before it hands over. The seed chooses most values.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from itertools import count
 from random import Random
 from types import ModuleType
 from typing import Any, Final
 
+from tauraft import holds
 from tauraft.client import acknowledging
 from tauraft.core import log
+from tauraft.engine import bridge
+from tauraft.limits import KEPT_LOG_BYTES, SECOND_NS
 from tauraft.machine import apply
-from tauraft.replica import snapshot_transfer
+from tauraft.replica import handover, retention, snapshot_rows, snapshot_transfer
 
 MAX_OUTSTANDING: Final = 64
 
@@ -30,6 +35,12 @@ def scaled_down(random: Random, *, has_far_member: bool = False) -> Iterator[Non
         apply: {"MAX_OUTSTANDING": MAX_OUTSTANDING},
         acknowledging: {"ACKNOWLEDGE_EVERY": MAX_OUTSTANDING // 16},
         log: {"_CACHED_ENTRIES": 4 if has_far_member else random.choice((4, 64, 512))},
+        snapshot_rows: {"LARGE_BYTES": random.choice((1, 1, snapshot_rows.LARGE_BYTES))},
+        retention: {"KEPT_LOG_BYTES": random.choice((0, 0, KEPT_LOG_BYTES))},
+        handover: {"PERSISTENT_NS": random.choice((1, 1, 5)) * SECOND_NS},
+        # These counters end up in commands, so a run would otherwise depend on the runs before it.
+        holds: {"_attempts": count(1)},
+        bridge: {"_numbers": count(1 << 40)},
         snapshot_transfer: {
             "SNAPSHOT_PIECE_BYTES": 2 << 10 if has_far_member else random.choice((2 << 10, 60 << 10)),
             "WINDOW": 1 if has_far_member else random.choice((1, 8)),

@@ -6,6 +6,8 @@ deadline passes, whichever happens first. Between the two calls, no other worker
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 
 class TwoHolders(AssertionError):
     """Two workers held the same lock at the same time, or a fencing token did not increase."""
@@ -30,3 +32,26 @@ class Exclusion:
     def gave_up(self, name: str, worker: str, token: int) -> None:
         if self._holder.get(name) == (worker, token):
             del self._holder[name]
+
+
+class OneChecks:
+    """Checks that no two holds of one lock pass their ``check()`` at the same instant, and that tokens increase.
+
+    It calls the check of each hold itself, so it also sees what a paused holder would find if it woke up now.
+    """
+
+    def __init__(self) -> None:
+        self._checks: dict[int, Callable[[], bool]] = {}  # by token; a lost hold stays, because it must not revive
+        self.holds = 0
+
+    def acquired(self, token: int, passes_check: Callable[[], bool]) -> None:
+        if passes_check() and token <= (greatest := max(self._checks, default=0)):
+            raise TwoHolders(f"a caller relies on token {token}, which is not above {greatest}")
+        self._checks[token] = passes_check
+        self.holds += 1
+        self.observe()
+
+    def observe(self) -> None:
+        passing = [token for token, passes_check in self._checks.items() if passes_check()]
+        if len(passing) > 1:
+            raise TwoHolders(f"the holders of the tokens {passing} all pass check()")

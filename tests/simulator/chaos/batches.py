@@ -1,0 +1,55 @@
+"""Plays many seeds, in several processes if wanted, for the command line and for CI."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import multiprocessing
+import time
+import traceback
+from collections.abc import Iterable, Iterator
+from functools import partial
+from typing import Any, NamedTuple
+
+from tauraft.simulator.world import SeedFailed
+from tests.simulator.chaos.runs import Outcome, play
+
+
+class Played(NamedTuple):
+    """The result of one seed. If it failed, ``outcome`` is None, and the other fields say why."""
+
+    seed: int
+    cpu_s: float
+    outcome: Outcome | None
+    failure: str = ""
+    traceback: str = ""
+
+
+def play_all(seeds: Iterable[int], jobs: int, *, logs: bool = False, **options: Any) -> Iterator[Played]:
+    """Yield the result of each seed in order. ``options`` are passed to ``play``.
+
+    With one job, the seeds run in this process, whose logging and garbage collection stay changed.
+    """
+    if jobs == 1:
+        _prepare(logs)
+        yield from map(partial(_play, options), seeds)
+        return
+    with multiprocessing.get_context("spawn").Pool(jobs, _prepare, (logs,)) as pool:
+        yield from pool.imap(partial(_play, options), seeds)
+
+
+def _prepare(logs: bool) -> None:
+    if not logs:
+        logging.disable()
+    # A run allocates millions of objects, so the default thresholds would cause many full collections.
+    gc.freeze()
+    gc.set_threshold(50_000)
+
+
+def _play(options: dict[str, Any], seed: int) -> Played:
+    began_s = time.process_time()
+    try:
+        outcome = play(seed, **options)
+    except SeedFailed as failed:
+        return Played(seed, time.process_time() - began_s, None, str(failed), traceback.format_exc())
+    return Played(seed, time.process_time() - began_s, outcome)

@@ -1,0 +1,73 @@
+"""Lists the mechanisms that the chaos test must reach. ``reach.Mechanism`` explains the entries."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tauraft.administration.backups import Backups
+from tauraft.facade.caller_core import CallerCore
+from tauraft.facade.tenure import EngineTenure
+from tauraft.machine import Machine, levels, quota
+from tauraft.node import new_cluster
+from tauraft.replica.applying import Applying
+from tauraft.replica.coalescer import REFUSED
+from tauraft.replica.handover import SlowLeaderPolicy
+from tauraft.replica.quiescence import Quiescence
+from tauraft.replica.snapshots import SnapshotMover
+from tauraft.replica.upkeep import Upkeep
+from tauraft.service.dead_processes import DeadProcesses
+from tauraft.service.relayed_link import RelayedLink
+from tests.simulator.chaos import tally
+from tests.simulator.chaos.reach import Call, Mechanism
+
+
+def _returned(call: Call) -> bool:
+    return bool(call.result)
+
+
+def _revision(machine: Machine) -> int:
+    return machine.revision
+
+
+def _is_upgrade_of_tally(call: Call) -> bool:
+    """During a successful ``Machine.upgrade``, the manifest still has the version that was active before."""
+    machine, name, _ = call.arguments
+    return name == tally.NAME and call.result is None and name in machine.system.manifest
+
+
+def _raised_to(level: int) -> Mechanism:
+    def is_upgrade(call: Call) -> bool:
+        """A new cluster takes its first level before it has data, which is not a change of level under load."""
+        return bool(call.arguments[1] == level and call.arguments[0].has_data)
+
+    return Mechanism(f"change to level {level}", Machine, "_raise_level", is_upgrade, lambda machine: machine.level)
+
+
+MECHANISMS: Final = (
+    Mechanism("election won", Upkeep, "begin_leading"),
+    Mechanism("snapshot taken", SnapshotMover, "take"),
+    Mechanism("snapshot loaded at a start", SnapshotMover, "restore_newest", _returned),
+    Mechanism("snapshot installed from the leader", Applying, "install"),
+    Mechanism("request relayed", RelayedLink, "send"),
+    Mechanism("session of a dead process closed", DeadProcesses, "_look", _returned),
+    Mechanism("large snapshot installed", SnapshotMover, "replace_state"),
+    Mechanism("backup served", Backups, "read"),
+    Mechanism("cluster restored from a backup", new_cluster, "write_first_state"),
+    Mechanism("shared heartbeat accepted", Quiescence, "hear_heartbeat", lambda call: call.result != REFUSED),
+    Mechanism(
+        "handover from a slow disk", SlowLeaderPolicy, "decide", lambda call: call.result and call.result.successor
+    ),
+    Mechanism("lock with its own TTL renewed", EngineTenure, "was_renewed"),
+    Mechanism("session lost by a program", CallerCore, "_session_was_lost"),
+    Mechanism("detached session opened", Machine, "_open_detached"),
+    Mechanism("delegated request run", Machine, "_run_for"),
+    Mechanism("retry answered by its request id", Machine, "_stored_answer", _returned),
+    Mechanism("quota checked", quota, "refusal"),
+    Mechanism("command refused by the quota", quota, "refusal", _returned),
+    Mechanism("plugin upgraded", Machine, "upgrade", _is_upgrade_of_tally),
+    Mechanism("replica stopped for lack of a plugin or level", Applying, "stop"),
+    Mechanism("diverged rows copied from the leader", Applying, "renew"),
+    Mechanism("plugin suspended", Machine, "_suspend", changes=_revision),
+    _raised_to(levels.NEWEST - 1),
+    _raised_to(levels.NEWEST),
+)

@@ -1,0 +1,75 @@
+"""Draws the options of a chaos run from its seed. ``scale.py`` draws the thresholds."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+from typing import Final, Literal, TypeAlias
+
+from tauraft.limits import KIB
+from tauraft.records import dataclass
+from tests.simulator.chaos.tally import RELEASES
+
+IdleSpell: TypeAlias = Literal["no client", "held lock"]
+
+# The percentage of runs that include each hazard. "far_member" gives one member a slow network link.
+HAZARDS: Final = {
+    "call_an_unruly_plugin": 30,
+    "call_a_fickle_plugin": 15,
+    "work_beside_a_long_wait": 8,
+    "go_to_the_limits": 6,
+    "let_a_crowd_expire": 10,
+    "far_member": 15,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The options of one run.
+
+    Attributes:
+        first_release: The index in ``tally.RELEASES`` of the release with which the members start.
+        think_s: The longest pause of a client between two operations.
+        knows_memory: Whether the members report their memory, which gives the cluster an automatic quota.
+        delegates: Whether a caller with a detached session takes part.
+        idle_spell: What the clients do during the run's idle spell, or None if it has no such spell.
+        restores: Whether all disks are lost after the faults, so that the cluster is restored from a backup.
+    """
+
+    replicas: int
+    other_namespaces: int
+    first_release: int
+    snapshot_commands: int
+    segment_bytes: int
+    heartbeat_s: float
+    think_s: float
+    knows_memory: bool
+    delegates: bool
+    idle_spell: IdleSpell | None
+    restores: bool
+    hazards: tuple[str, ...]
+
+
+def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | None = None) -> Plan:
+    """Draw a plan. A narrow one is for a run of chosen faults, and has several members but no idle spell or restore."""
+    random = Random(f"plan of {seed}")
+    drawn = [name for name, percent in HAZARDS.items() if random.randrange(100) < percent]
+    if "far_member" in drawn:
+        # Sending a snapshot of several megabytes to the far member would take longer than the whole run.
+        drawn = [name for name in drawn if name != "go_to_the_limits"]
+    chosen = tuple(drawn if hazards is None else hazards)
+    spells: list[IdleSpell | None] = ["no client", "held lock", *[None] * 9]
+    return Plan(
+        replicas=3 if is_narrow else random.choices((1, 3, 5), (10, 78, 12))[0],
+        other_namespaces=random.choices((0, 1, 2), (70, 26, 4))[0],
+        first_release=random.randrange(len(RELEASES) - 1),
+        snapshot_commands=random.choice((16, 40) if "far_member" in chosen else (16, 40, 40, 200, 1_000)),
+        segment_bytes=random.choice((8, 64)) * KIB,
+        heartbeat_s=random.choice((0.1, 0.2, 0.2, 0.2)),
+        think_s=0.5 if is_narrow else random.choice((0.5, 1.5, 1.5, 3.0, 3.0)),
+        knows_memory=random.random() < 0.5,
+        delegates=random.random() < 0.4,
+        idle_spell=None if is_narrow else random.choice(spells),
+        restores=not is_narrow and random.random() < 0.1,
+        hazards=chosen,
+    )

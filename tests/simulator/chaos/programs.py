@@ -1,0 +1,76 @@
+"""Runs the product's own ``AsyncClient`` in a simulation, so that its deadlines, renewals and retries are tested too."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from random import Random
+from types import SimpleNamespace
+from typing import Any, TypeAlias
+
+import trio
+
+from tauraft.engine.engine import Engine
+from tauraft.errors import Shutdown
+from tauraft.facade.cluster import AsyncClient
+from tauraft.protocol import PROTOCOLS, Hello
+from tauraft.simulator.engine import SimulatedEngine
+from tauraft.simulator.world import World
+
+Main: TypeAlias = Callable[[AsyncClient, Random], Awaitable[None]]
+
+
+class Program:
+    """A process that uses the cluster: inside a member, through the socket of a member's host, or from another host."""
+
+    def __init__(self, world: World, random: Random) -> None:
+        node, place = random.choice(world.nodes), random.choice(("member", "host", "elsewhere"))
+        self._world, self._random = world, random
+        self.home = node if place == "member" else None
+        # This client never runs. It provides the program's name, its clock and its route to the nodes.
+        self._route = world.client(home=self.home, host=node if place == "host" else None)
+        self.name = self._route.name
+        self.cluster: AsyncClient | None = None  # set while the program is connected
+        self.task: trio.lowlevel.Task | None = None  # pausing this task pauses the whole program
+        self._scope = trio.CancelScope()
+
+    @property
+    def is_alive(self) -> bool:
+        return self.cluster is not None
+
+    def kill(self) -> None:
+        self._scope.cancel()
+
+    async def run(self, main: Main) -> None:
+        """Run ``main`` until it returns or the process dies. In both cases, the session is not closed."""
+        try:
+            if self.home is None:
+                await self._live(main)
+            elif self.home.is_up:
+                with suppress(Shutdown):
+                    await self.home.engine.perform(partial(self._live, main))
+        finally:
+            self.kill()
+
+    async def _live(self, main: Main) -> None:
+        self.task = trio.lowlevel.current_task()
+        engine = SimulatedEngine((self.home or self._route).clock, Random(self._random.getrandbits(64)).randbytes)
+        ttl_s = self._random.choice((4, 10, 10, 30))
+        cluster = AsyncClient(self._world.namespace, ["/ip4/127.0.0.1/tcp/1"], session_ttl=ttl_s, _open_host=self._open)
+        cluster._caller.own_engine = engine
+        cluster._caller._hello = Hello(PROTOCOLS[0], self.name, self.name, 1)  # the real pid would change the run
+        with self._scope:
+            async with trio.open_nursery() as nursery:
+                await nursery.start(engine.run)
+                try:
+                    self.cluster = await cluster.start()
+                    await main(cluster, self._random)
+                finally:
+                    self.cluster = None
+                nursery.cancel_scope.cancel()
+
+    @asynccontextmanager
+    async def _open(self, engine: Engine) -> AsyncIterator[Any]:
+        async with self._world.network.transport(self.name) as transport:
+            yield SimpleNamespace(dialer=self._route.dialer(transport), fatal_error=None, unavailable_reason="")

@@ -1,0 +1,75 @@
+"""Takes a backup during the faults, and later restores a cluster from it after every disk was lost.
+
+The restored state must be what a linearizable read of all keys could have returned while the backup was being taken.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from contextlib import suppress
+from functools import partial
+from random import Random
+
+import trio
+
+from tauraft.core import Member
+from tauraft.errors import TauraftError
+from tauraft.facade.cluster import AsyncClient
+from tauraft.machine import Machine, choose_floor
+from tauraft.node import new_cluster
+from tauraft.replica import SnapshotMover, run_at_once
+from tauraft.simulator.world import World
+from tauraft.storage.backup_file import BackupFile
+from tauraft.storage.file_system import MemoryFileSystem
+from tauraft.storage.member_record import save_member
+from tauraft.storage.segment_log import SegmentLog
+from tauraft.storage.snapshot_store import SnapshotStore
+from tests.simulator.chaos.programs import Program
+from tests.simulator.chaos.workload import Workload
+
+
+class Backup:
+    """One backup, and the times between which it was taken."""
+
+    def __init__(self) -> None:
+        self.data = b""
+        self.began_s = self.ended_s = 0.0
+
+    async def take(self, workload: Workload, random: Random) -> None:
+        """Wait for a while, and then try until a backup is complete."""
+        await trio.sleep(random.uniform(2, 10))
+        while not self.data:
+            await Program(workload.world, random).run(self._download)
+            await trio.sleep(0.5)
+
+    async def _download(self, cluster: AsyncClient, random: Random) -> None:
+        self.began_s = trio.current_time()
+        with suppress(TauraftError):
+            self.data = b"".join([piece async for piece in cluster.backup()])
+            self.ended_s = trio.current_time()
+
+    async def restore(self, world: World) -> None:
+        """Wipe all disks, and restore the main namespace on the first node. The other namespaces begin empty."""
+        for node in world.nodes:
+            await node.lose_disk()
+        everybody = tuple(Member(node.peer_id, node.incarnation) for node in world.nodes)
+        for namespace in world.namespaces:
+            founders = everybody[:1] if namespace == world.namespace else everybody
+            world.clusters[namespace] = world.random.randbytes(16), founders
+        node = world.nodes[0]
+        machine = Machine(world.registry(node.plugins, node.newest_level))
+        scratch = MemoryFileSystem()
+        scratch.make_directory("/snapshots")
+        with tempfile.NamedTemporaryFile() as file:
+            file.write(self.data)
+            file.flush()
+            new_cluster.load_backup(BackupFile(file.name), SnapshotStore("/snapshots", files=scratch), machine)
+        folder = node.make_folder(world.namespace)
+        await new_cluster.write_first_state(
+            new_cluster.OldState(machine, ""),
+            everybody[0],
+            choose_floor(machine.revision, node.clock.wall_ns(), machine.wall_ns).revision,
+            SnapshotMover(SnapshotStore(f"{folder}/snapshots", files=node.disk), node.clock, run_at_once),
+            partial(SegmentLog, f"{folder}/log", files=node.disk, segment_bytes=world.segment_bytes),
+        )
+        save_member(node.disk, folder, world.founding_record(node, world.namespace))
