@@ -13,7 +13,7 @@ from itertools import count
 import pytest
 
 from tests.simulator.chaos.batches import play_all
-from tests.simulator.chaos.mechanisms import MECHANISMS
+from tests.simulator.chaos.mechanisms import NAMES
 from tests.simulator.chaos.plans import draw_plan
 from tests.simulator.chaos.reach import never_reached, table
 from tests.simulator.chaos.runs import play
@@ -24,10 +24,8 @@ SEEDS_OF_CI = range(200)
 
 @pytest.mark.middle
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("seeds", [pytest.param(QUICK_SEEDS, id="0")])
-def test_two_hundred_seeds_of_faults_break_no_promise(seeds: range) -> None:
-    """Play the first seeds of CI. The next test plays all two hundred."""
-    outcomes = [play(seed) for seed in seeds]
+def test_the_first_seeds_break_no_promise() -> None:
+    outcomes = [play(seed) for seed in QUICK_SEEDS]
     assert sum(outcome.acknowledged for outcome in outcomes) > 15 * len(outcomes), "the workload hardly worked"
     assert sum(outcome.counted for outcome in outcomes) > 0
 
@@ -40,7 +38,7 @@ def test_two_hundred_seeds_break_no_promise_and_reach_every_mechanism() -> None:
     for played in play_all(SEEDS_OF_CI, jobs=2):
         assert played.outcome is not None, played.traceback
         counts.append(played.outcome.reached)
-    assert not never_reached(MECHANISMS, counts), table(MECHANISMS, counts)
+    assert not never_reached(NAMES, counts), table(NAMES, counts)
 
 
 @pytest.mark.middle

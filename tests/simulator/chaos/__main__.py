@@ -11,7 +11,7 @@ import sys
 import click
 
 from tests.simulator.chaos.batches import play_all
-from tests.simulator.chaos.mechanisms import MECHANISMS
+from tests.simulator.chaos.mechanisms import NAMES
 from tests.simulator.chaos.plans import HAZARDS
 from tests.simulator.chaos.reach import table
 from tests.simulator.chaos.runs import ROUNDS, Outcome
@@ -58,7 +58,7 @@ def main(
             f"seed {played.seed}: {played.cpu_s:.1f} s, {outcome.acknowledged} acknowledged, {outcome.holds} holds; "
             f"{', '.join(outcome.faults)}; trace {outcome.trace}"
         )
-    click.echo(f"\n{table(MECHANISMS, [outcome.reached for outcome in passed])}\n")
+    click.echo(f"\n{table(NAMES, [outcome.reached for outcome in passed])}\n")
     click.echo(f"{len(passed)} of {count} seeds passed, in {cpu_s / count:.2f} s of CPU time each")
     sys.exit(len(passed) < count)
 

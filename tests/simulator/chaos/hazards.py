@@ -6,6 +6,7 @@ that the other clients are unaffected.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from random import Random
 from typing import Any, Final
 
@@ -19,6 +20,7 @@ from tauraft.simulator.world import SimulatedClient
 from tauraft_primitives.kv.messages import Delete, Get, Put
 from tauraft_primitives.kv.transaction import Transaction
 from tauraft_primitives.locks.messages import Acquire
+from tauraft_primitives.queues.messages import Enqueue, Pop
 from tests.simulator.chaos.scale import MAX_OUTSTANDING
 from tests.simulator.chaos.unruly import FAILURES, Fail, FailToAnswer, Keep, LookAtTheClock, Mistype, Swallow, Tell
 from tests.simulator.chaos.workload import THINK_S, Workload
@@ -62,6 +64,15 @@ class Hazards:
                 await client.submit(LookAtTheClock(), 3)
             except TauraftError:
                 self.met += 1
+            await trio.sleep(random.uniform(0, 4 * THINK_S))
+
+    async def finish_queue_items(self, client: SimulatedClient, random: Random) -> None:
+        """Put and pop items. Their records are history, which has to give way if the quota becomes tight."""
+        while self._goes_on(client):
+            count = random.randrange(1, 8)
+            puts = [Enqueue("finished", b"", random.randbytes(16).hex()) for _ in range(count)]
+            with suppress(TauraftError):
+                await client.submit(Transaction((), [*puts, *[Pop("finished")] * count]).command, 3)
             await trio.sleep(random.uniform(0, 4 * THINK_S))
 
     async def _must_fail(self, call: object, what: str) -> None:

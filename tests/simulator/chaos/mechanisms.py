@@ -7,7 +7,7 @@ from typing import Final
 from tauraft.administration.backups import Backups
 from tauraft.facade.caller_core import CallerCore
 from tauraft.facade.tenure import EngineTenure
-from tauraft.machine import Machine, levels, quota
+from tauraft.machine import Machine, levels
 from tauraft.node import new_cluster
 from tauraft.replica.applying import Applying
 from tauraft.replica.coalescer import REFUSED
@@ -16,6 +16,7 @@ from tauraft.replica.quiescence import Quiescence
 from tauraft.replica.snapshots import SnapshotMover
 from tauraft.replica.upkeep import Upkeep
 from tauraft.service.dead_processes import DeadProcesses
+from tauraft.service.lagging_reads import LaggingReads
 from tauraft.service.relayed_link import RelayedLink
 from tests.simulator.chaos import tally
 from tests.simulator.chaos.reach import Call, Mechanism
@@ -62,8 +63,11 @@ MECHANISMS: Final = (
     Mechanism("detached session opened", Machine, "_open_detached"),
     Mechanism("delegated request run", Machine, "_run_for"),
     Mechanism("retry answered by its request id", Machine, "_stored_answer", _returned),
-    Mechanism("quota checked", quota, "refusal"),
-    Mechanism("command refused by the quota", quota, "refusal", _returned),
+    Mechanism("quota checked", Machine, "_check_quota"),
+    Mechanism("command refused by the quota", Machine, "_check_quota", _returned),
+    Mechanism("history evicted for a command", Machine, "_make_room", _returned),
+    Mechanism("history evicted ahead of time", Machine, "_evict_history", changes=lambda one: one.evicted_records),
+    Mechanism("read waited for a recent timestamp", LaggingReads, "add"),
     Mechanism("plugin upgraded", Machine, "upgrade", _is_upgrade_of_tally),
     Mechanism("replica stopped for lack of a plugin or level", Applying, "stop"),
     Mechanism("diverged rows copied from the leader", Applying, "renew"),
@@ -71,3 +75,5 @@ MECHANISMS: Final = (
     _raised_to(levels.NEWEST - 1),
     _raised_to(levels.NEWEST),
 )
+# The rows of the table. ``replay.shadow`` does its own counting, because it runs after the simulation has ended.
+NAMES: Final = (*(one.name for one in MECHANISMS), "shadow reloaded from a snapshot", "shadow's checkpoint compared")

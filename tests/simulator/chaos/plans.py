@@ -12,6 +12,7 @@ from tests.simulator.chaos.tally import RELEASES
 
 IdleSpell: TypeAlias = Literal["no client", "held lock"]
 
+AWKWARD: Final = "send_awkward_commands"  # see ``replay/awkward_client.py``
 # The percentage of runs that include each hazard. "far_member" gives one member a slow network link.
 HAZARDS: Final = {
     "call_an_unruly_plugin": 30,
@@ -20,6 +21,8 @@ HAZARDS: Final = {
     "go_to_the_limits": 6,
     "let_a_crowd_expire": 10,
     "far_member": 15,
+    "finish_queue_items": 30,
+    AWKWARD: 8,
 }
 
 
@@ -57,12 +60,15 @@ def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | No
     if "far_member" in drawn:
         # Sending a snapshot of several megabytes to the far member would take longer than the whole run.
         drawn = [name for name in drawn if name != "go_to_the_limits"]
+    if seed % 100 == 0 and AWKWARD not in drawn:
+        drawn.append(AWKWARD)  # so that the first seed of CI has it
     chosen = tuple(drawn if hazards is None else hazards)
     spells: list[IdleSpell | None] = ["no client", "held lock", *[None] * 9]
     return Plan(
         replicas=3 if is_narrow else random.choices((1, 3, 5), (10, 78, 12))[0],
         other_namespaces=random.choices((0, 1, 2), (70, 26, 4))[0],
-        first_release=random.randrange(len(RELEASES) - 1),
+        # The awkward client needs the newest cluster level. The last release simulates a future one.
+        first_release=len(RELEASES) - 2 if AWKWARD in chosen else random.randrange(len(RELEASES) - 1),
         snapshot_commands=random.choice((16, 40) if "far_member" in chosen else (16, 40, 40, 200, 1_000)),
         segment_bytes=random.choice((8, 64)) * KIB,
         heartbeat_s=random.choice((0.1, 0.2, 0.2, 0.2)),

@@ -77,16 +77,16 @@ def _counted(mechanism: Mechanism, counts: Counter[str]) -> Callable[..., Any]:
     return wraps(function)(call_async if inspect.iscoroutinefunction(function) else call)
 
 
-def never_reached(mechanisms: Iterable[Mechanism], runs: Sequence[Mapping[str, int]]) -> list[str]:
+def never_reached(names: Iterable[str], runs: Sequence[Mapping[str, int]]) -> list[str]:
     """Return the names of the mechanisms that none of the runs has counted."""
-    return [one.name for one in mechanisms if not any(counts.get(one.name) for counts in runs)]
+    return [name for name in names if not any(counts.get(name) for counts in runs)]
 
 
-def table(mechanisms: Iterable[Mechanism], runs: Sequence[Mapping[str, int]]) -> str:
+def table(names: Iterable[str], runs: Sequence[Mapping[str, int]]) -> str:
     """Return a Markdown table of how many of the runs reached each mechanism, and how many times in all."""
     rows = [("Mechanism", "Seeds", "Times"), ("---", "---:", "---:")]
-    for mechanism in mechanisms:
-        found = [counts.get(mechanism.name, 0) for counts in runs]
-        rows.append((mechanism.name, str(sum(map(bool, found))), str(sum(found))))
+    for name in names:
+        found = [counts.get(name, 0) for counts in runs]
+        rows.append((name, str(sum(map(bool, found))), str(sum(found))))
     width = max(len(row[0]) for row in rows)
     return "\n".join(f"| {name:<{width}} | {seeds:>5} | {times:>8} |" for name, seeds, times in rows)

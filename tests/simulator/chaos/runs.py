@@ -27,8 +27,12 @@ from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.hazards import Hazards
 from tests.simulator.chaos.holders import DetachedCaller, hold_the_lock
 from tests.simulator.chaos.mechanisms import MECHANISMS
-from tests.simulator.chaos.plans import Plan, draw_plan
+from tests.simulator.chaos.plans import AWKWARD, Plan, draw_plan
 from tests.simulator.chaos.reach import counting
+from tests.simulator.chaos.replay.awkward_client import awkward_job
+from tests.simulator.chaos.replay.awkward_plugin import Awkward
+from tests.simulator.chaos.replay.logs import recording
+from tests.simulator.chaos.replay.shadow import check_shadows
 from tests.simulator.chaos.restores import Backup
 from tests.simulator.chaos.scale import scaled_down
 from tests.simulator.chaos.stopwatch import Stopwatch, TimeReaders
@@ -68,12 +72,10 @@ def play(seed: int, *, rounds: int = ROUNDS, only: Sequence[str] = (), hazards: 
         found.append(await _story(world, plan, rounds, only))
 
     try:
-        with (
-            scaled_down(draw, has_far_member="far_member" in plan.hazards),
-            checking_cluster_time(),
-            counting(MECHANISMS) as reached,
-        ):
-            run_world(seed, story, replicas=plan.replicas)
+        with scaled_down(draw, has_far_member="far_member" in plan.hazards):
+            with checking_cluster_time(), recording() as logs, counting(MECHANISMS) as reached:
+                run_world(seed, story, replicas=plan.replicas)
+            reached += check_shadows(logs, seed)
     except SeedFailed as failed:
         options = [f" --rounds {rounds}" if rounds != ROUNDS else "", *(f" --only {name}" for name in only)]
         if hazards is not None:
@@ -85,7 +87,9 @@ def play(seed: int, *, rounds: int = ROUNDS, only: Sequence[str] = (), hazards: 
 
 
 async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str]) -> Outcome:
-    releases = [replace(release, plugins=(*release.plugins, Unruly, Fickle, Stopwatch)) for release in RELEASES]
+    releases = [
+        replace(release, plugins=(*release.plugins, Unruly, Fickle, Stopwatch, Awkward)) for release in RELEASES
+    ]
     _configure(world, plan)
     nemesis = Nemesis(world, _fork(world), only, releases, plan.first_release)
     world.start_all()
@@ -142,7 +146,8 @@ def _start_clients(nursery: trio.Nursery, plan: Plan, workloads: Sequence[Worklo
     world, registers, counts = workload.world, workload.use_registers, workload.count_under_lock
     jobs: list[Work] = [registers, registers, registers, counts, counts, workload.grow]
     jobs += [TimeReaders(workload).read_the_time] * 2
-    jobs += [getattr(Hazards(workload), name) for name in plan.hazards if name != "far_member"]
+    jobs += [getattr(Hazards(workload), name) for name in plan.hazards if name not in ("far_member", AWKWARD)]
+    jobs += [awkward_job(workload)] if AWKWARD in plan.hazards else []
     for job in jobs:
         nursery.start_soon(workload.employ, job, _fork(world))
     for _ in range(2):

@@ -20,7 +20,7 @@ from tauraft.core import log
 from tauraft.engine import bridge
 from tauraft.limits import KEPT_LOG_BYTES, SECOND_NS
 from tauraft.machine import apply
-from tauraft.replica import handover, retention, snapshot_rows, snapshot_transfer
+from tauraft.replica import handover, quota_keeper, retention, snapshot_rows, snapshot_transfer
 
 MAX_OUTSTANDING: Final = 64
 
@@ -38,6 +38,7 @@ def scaled_down(random: Random, *, has_far_member: bool = False) -> Iterator[Non
         snapshot_rows: {"LARGE_BYTES": random.choice((1, 1, snapshot_rows.LARGE_BYTES))},
         retention: {"KEPT_LOG_BYTES": random.choice((0, 0, KEPT_LOG_BYTES))},
         handover: {"PERSISTENT_NS": random.choice((1, 1, 5)) * SECOND_NS},
+        quota_keeper: {"SPARED_RECORDS": random.choice((0, 3, quota_keeper.SPARED_RECORDS))},
         # These counters end up in commands, so a run would otherwise depend on the runs before it.
         holds: {"_attempts": count(1)},
         bridge: {"_numbers": count(1 << 40)},
