@@ -2,29 +2,38 @@
 
 ``guards.toml`` lists edits that each remove a rule from the code, together with a test that must then fail. ``make
 guards`` applies the edits in a copy of the tree, and ``make guards ARGS="-k SAFETY-4-"`` applies only those of one
-rule. The fast tests only check that each edit still matches the source.
+rule. The fast tests check that each edit still matches the source, and that the edited file is still valid Python. An
+edit that causes a ``SyntaxError`` or a ``NameError`` would fail its test whether or not the test checks the rule.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
 import subprocess
 import sys
 import tomllib
+from collections.abc import Mapping
 from dataclasses import dataclass
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parent.parent.parent
+SOURCE_FOLDERS = ("", "plugins", "primitives", "integrations")
 
 
 @dataclass(frozen=True, slots=True)
 class Guard:
     test: str
     edit: tuple[str, str, str]  # the file, a text that occurs in it exactly once, and the replacement
+
+    def edited_source(self, tree: Path) -> str:
+        file, there, instead = self.edit
+        return (tree / file).read_text(encoding="utf-8").replace(there, instead)
 
 
 GUARDS = {
@@ -34,20 +43,47 @@ GUARDS = {
 }
 
 
+def environment_for(tree: Path) -> dict[str, str]:
+    """Return the environment in which Python imports from ``tree``, and not from the installed checkout."""
+    search_path = os.pathsep.join(str(tree / folder) for folder in SOURCE_FOLDERS)
+    # Write no bytecode. After two edits of equal length within one second, Python would use the stale cached file.
+    return {**os.environ, "PYTHONPATH": search_path, "PYTHONDONTWRITEBYTECODE": "1"}
+
+
 def exit_code(test: str, tree: Path) -> int:
     """Run ``test`` in ``tree``, and return pytest's exit code.
 
     The code is 0 if the test passes, 1 if it fails, and something else if it cannot run.
     """
-    search_path = os.pathsep.join(str(tree / folder) for folder in ("", "plugins", "primitives", "integrations"))
-    # Write no bytecode. After two edits of equal length within one second, Python would use the stale cached file.
-    environment = {**os.environ, "PYTHONPATH": search_path, "PYTHONDONTWRITEBYTECODE": "1"}
-    return subprocess.run([sys.executable, "-m", "pytest", "-qx", test], cwd=tree, env=environment).returncode
+    return subprocess.run([sys.executable, "-m", "pytest", "-qx", test], cwd=tree, env=environment_for(tree)).returncode
+
+
+def static_errors(sources: Mapping[str, str], folder: Path) -> dict[str, str]:
+    """Return an error for each of the named ``sources`` that does not compile or uses an undefined name.
+
+    The sources are written to the empty ``folder``, so that one run of ruff checks them all.
+    """
+    found = {}
+    for name, source in sources.items():
+        try:
+            compile(source, name, "exec", dont_inherit=True)
+        except SyntaxError as error:
+            found[name] = f"SyntaxError: {error.msg}"
+        else:
+            (folder / f"{name}.py").write_text(source, encoding="utf-8")
+    options = ["--isolated", "--no-cache", "--ignore-noqa", "--exit-zero", "--select=F821", "--output-format=json"]
+    command = [sys.executable, "-m", "ruff", "check", *options, "--target-version=py311", str(folder)]
+    report = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+    return found | {Path(finding["filename"]).stem: finding["message"] for finding in report}
 
 
 @pytest.fixture(scope="module")
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return shutil.copytree(ROOT, tmp_path_factory.mktemp("guards") / "tree", ignore=shutil.ignore_patterns(".*"))
+    """Copy the checkout, and check that a test which runs in the copy imports the copy."""
+    copy = shutil.copytree(ROOT, tmp_path_factory.mktemp("guards") / "tree", ignore=shutil.ignore_patterns(".*"))
+    probe = "tests/project/test_guards.py::test_the_packages_are_imported_from_the_tree_that_contains_the_tests"
+    assert exit_code(probe, copy) == 0
+    return copy
 
 
 def occurs_once(text: str, file: str) -> bool:
@@ -67,15 +103,40 @@ def test_each_safety_rule_has_a_guard() -> None:
     assert [rule for rule in rules if f"SAFETY-{rule}-1" not in GUARDS] == []
 
 
+def test_each_edited_file_compiles_and_has_no_undefined_names(tmp_path: Path) -> None:
+    sources = {name: guard.edited_source(ROOT) for name, guard in GUARDS.items()}
+    assert static_errors(sources, tmp_path) == {}
+
+
+def test_static_errors_reports_syntax_errors_and_undefined_names(tmp_path: Path) -> None:
+    sources = {"valid": "print(1)", "syntax": "return 1", "name": "print(missing)  # noqa: F821"}
+    assert static_errors(sources, tmp_path).keys() == {"syntax", "name"}
+
+
+def test_the_packages_are_imported_from_the_tree_that_contains_the_tests(tmp_path: Path) -> None:
+    """The ``tree`` fixture also runs this test in its copy, where ``ROOT`` is the copy."""
+    packages = [path.parent for folder in SOURCE_FOLDERS for path in (ROOT / folder).glob("tauraft*/__init__.py")]
+    assert len(packages) == len(SOURCE_FOLDERS)
+    names, expected = (
+        [package.name for package in packages],
+        [package.resolve() / "__init__.py" for package in packages],
+    )
+    assert [Path(import_module(name).__file__ or "").resolve() for name in names] == expected
+    # A process that a test starts has neither pytest's search path nor, in general, its working directory.
+    program = f"import importlib.util\nfor name in {names}: print(importlib.util.find_spec(name).origin)"
+    origins = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True)
+    assert [Path(origin).resolve() for origin in origins.splitlines()] == expected
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("guard", GUARDS.values(), ids=GUARDS)
 def test_without_its_rule_a_test_fails(guard: Guard, tree: Path) -> None:
     assert exit_code(guard.test, tree) == 0
-    file, there, instead = guard.edit
-    original = (tree / file).read_text(encoding="utf-8")
-    (tree / file).write_text(original.replace(there, instead), encoding="utf-8")
+    file = tree / guard.edit[0]
+    original = file.read_text(encoding="utf-8")
+    file.write_text(guard.edited_source(tree), encoding="utf-8")
     try:
         assert exit_code(guard.test, tree) == 1
     finally:
-        (tree / file).write_text(original, encoding="utf-8")
+        file.write_text(original, encoding="utf-8")
