@@ -2,6 +2,7 @@
 
 The command line and the cluster objects send requests by name, and ``Administration.call`` carries them out. A request
 that needs the leader is forwarded to it. A request is answered when it has had its effect, not when it has started.
+``protocol.calls`` declares the requests and their rules.
 
 Failures are raised as ``TauraftError``, whose message says whether anything was done.
 """
@@ -29,48 +30,14 @@ from tauraft.errors import InvalidCommand, NoLeader, Refused, TauraftError
 from tauraft.limits import SQL_TIMEOUT_S
 from tauraft.machine import levels
 from tauraft.protocol import FORWARDED
+from tauraft.protocol.calls import CALLS, RunsOn, administration_rule
 from tauraft.protocol.system import EvictHistory, Resume, Retire, UseToken
 from tauraft.replica import LeaderInfo, Replica, confirm_read
 from tauraft.sql.recorder import as_of_from_wire
 from tauraft.sql.values import from_wire
 
-FOR_THE_LEADER: Final = frozenset(
-    {
-        "add_voter",
-        "remove_server",
-        "transfer_leadership",
-        "resume_plugin",
-        "retire_plugin",
-        "revoke_token",
-        "set_quota",
-        "evict_history",
-    }
-)
 ANSWER_TIMEOUT_S: Final = 5.0
 ALONE: Final = Surroundings()
-
-
-# The arguments of each request and their types. They are checked because a client can send any plain value.
-_TAKES: Final[dict[str, dict[str, Any]]] = {
-    "add_voter": {"peer_id": str, "address": str | None, "force": bool | None},
-    "remove_server": {"peer_id": str, "force": bool | None},
-    "can_stop": {"member": str | None, "reserve": bool | None},
-    "judge_stop": {"member": str, "request_id": str | None},
-    "stop_reservation": {"add": str | None, "release": str | None},
-    "transfer_leadership": {"to": str | None},
-    "resume_plugin": {"name": str},
-    "retire_plugin": {"name": str},
-    "sql": {"query": str, "timeout": int | float | None},
-    "browse": {
-        "table": str,
-        "under": list | tuple,  # lists from another process arrive as tuples
-        "prefix": str,
-        "limit": int,
-        "reverse": bool,
-        "longest": int | None,
-        "cursor": bytes | None,
-    },
-}
 
 
 class Administration:
@@ -84,7 +51,7 @@ class Administration:
         membership = MembershipChanges(replica, around, reservations)
         self.add = membership.add
         healing, examination = Healing(replica, around), Examination(replica, around, reservations)
-        self._calls: dict[str, Callable[[dict[str, Any]], Awaitable[Any]]] = {
+        self._handlers: dict[str, Callable[[dict[str, Any]], Awaitable[Any]]] = {
             "status": self._status,
             "members": self._members,
             "metrics": self._metrics,
@@ -121,21 +88,19 @@ class Administration:
         self.backups.close()
 
     async def call(self, method: str, arguments: dict[str, Any]) -> Any:
-        found = self._calls.get(method)
-        if found is None:
-            raise InvalidCommand(f"this node does not know the administrative request {method}")
-        for name, kinds in _TAKES.get(method, {}).items():
+        rule = administration_rule(method)
+        for name, kinds in rule.takes.items():
             if not isinstance(arguments.get(name), kinds):
                 raise InvalidCommand(
                     f"the request {method} has an argument of the wrong type, {name}={arguments.get(name)!r:.50}; nothing was done"
                 )
-        if method in FOR_THE_LEADER and not self._replica.is_leader and self._around.forward is not None:
+        if rule.runs_on is RunsOn.LEADER and not self._replica.is_leader and self._around.forward is not None:
             leader = self._replica.leader
             if leader is None:
                 raise NoLeader(f"no leader is known, so {method} could not be sent to it; nothing was done")
             if FORWARDED not in arguments:
                 return await self._forward(leader, method, arguments)
-        return await found(arguments)
+        return await self._handlers[method](arguments)
 
     async def _forward(self, leader: LeaderInfo, method: str, arguments: dict[str, Any]) -> Any:
         """Forward a request to the leader, and return its answer once the effect is visible on this replica too."""
@@ -237,7 +202,7 @@ class Administration:
                 chunks, cursor = browse(
                     machine.tables[name],
                     shape,
-                    **{name: arguments[name] for name in _TAKES["browse"] if name != "table"},
+                    **{name: arguments[name] for name in CALLS["browse"].takes if name != "table"},
                 )
                 columns = [column for column, _ in shape.columns]
                 return {"columns": columns, "chunks": chunks, "cursor": cursor, "revision": machine.revision}

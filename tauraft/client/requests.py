@@ -7,28 +7,10 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Final
 
 from tauraft import errors
 from tauraft.client.waiters import Request, Step
 from tauraft.protocol import Link
-
-# These calls are resent on the next link. Any other call could take effect twice.
-IDEMPOTENT_CALLS: Final = frozenset(
-    {
-        "status",
-        "members",
-        "metrics",
-        "keys",
-        "revoke_token",
-        "sql",
-        "snapshot",
-        "begin_backup",
-        "read_backup",
-        "examine_all",
-        "can_stop",
-    }
-)
 
 
 class Requests:

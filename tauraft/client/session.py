@@ -50,7 +50,7 @@ from tauraft import errors
 from tauraft.client.acknowledging import Acknowledging
 from tauraft.client.declared import Declared, unanswered
 from tauraft.client.renewals import Renewals
-from tauraft.client.requests import IDEMPOTENT_CALLS, Requests
+from tauraft.client.requests import Requests
 from tauraft.client.waiters import (
     NEVER,
     Deadlines,
@@ -96,6 +96,7 @@ from tauraft.protocol import (
     Withdraw,
 )
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT
+from tauraft.protocol.calls import is_idempotent, is_linearizable_read
 from tauraft.protocol.probe import PROBE_ANSWER
 
 GRACE_NS: Final = SECOND_NS  # How long a caller whose wait has timed out waits for the withdrawal to be confirmed.
@@ -354,8 +355,8 @@ class Session:
             lambda: Call(number, method, arguments),
             timeout_ns,
             done,
-            repeatable=method in IDEMPOTENT_CALLS,
-            in_order=method == "sql" and not arguments.get("stale"),
+            repeatable=is_idempotent(method),
+            in_order=is_linearizable_read(method, arguments),
         )
 
     def forget(self, request: Request) -> None:

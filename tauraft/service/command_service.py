@@ -86,6 +86,7 @@ from tauraft.protocol import (
     system as system,
 )
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT, ACKNOWLEDGEMENT_ANSWER
+from tauraft.protocol.calls import RELAY_CALLS, is_served_while_suspended
 from tauraft.protocol.delegation import split_watcher
 from tauraft.replica import Authority, LeaderInfo, ServedReplica, Suspension, refusal, watch_refusal
 from tauraft.service.client_ends import ClientConnection, LocalConnection, StreamConnection, failure
@@ -93,7 +94,6 @@ from tauraft.service.dead_processes import DeadProcesses
 from tauraft.service.keepalives import KeepAlives
 from tauraft.service.reason_teller import ReasonTeller
 from tauraft.service.relay import Relay
-from tauraft.service.relay_calls import RELAY_CALLS
 from tauraft.service.requests import Administer, Requests, plain
 from tauraft.service.shares import FairLimit, too_many
 from tauraft.service.watch_service import WatchService
@@ -941,8 +941,8 @@ def _is_served(message: ToReplica, suspension: Suspension) -> bool:
             return True
         case Ask(consistency="stale"):
             return suspension.serves_stale
-        case Call(method="status" | "members" | "metrics"):
-            return True
+        case Call():
+            return is_served_while_suspended(message.method)
     return False
 
 

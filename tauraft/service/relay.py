@@ -18,11 +18,11 @@ from typing import Any, Final, Protocol
 import trio
 
 from tauraft import errors
-from tauraft.administration.administration import FOR_THE_LEADER
 from tauraft.fsm import Message
 from tauraft.keys import Rank
 from tauraft.limits import MAX_HELD_BYTES
 from tauraft.protocol import Ask, Call, Failed, Hello, Open, Response, Submit, ToReplica, Watch, encode
+from tauraft.protocol.calls import is_relayed
 from tauraft.replica import Authority, Replica, refusal, watch_refusal
 from tauraft.service.client_ends import ClientConnection, LocalConnection, failure
 from tauraft.service.relay_calls import answer_relay_call
@@ -34,8 +34,6 @@ from tauraft.transport.transport import MessageStream, Transport
 # Requests wait this many election timeouts for a relay target before they are refused. If this member was the leader,
 # that is long enough for the other members to elect a new one.
 HOLD_FOR: Final = 3.0
-# The calls that need the leader or an up-to-date state. A backup's chunks are read from the member that began it.
-RELAYED_CALLS: Final = FOR_THE_LEADER | {"begin_backup"}
 HELD_OVERHEAD_BYTES: Final = 500  # the approximate memory overhead of one queued message
 
 
@@ -178,10 +176,8 @@ class Relay:
         match message:
             case Hello():  # the answer names the client's own node, which ``cron`` and ``whoami`` need to know
                 return True
-            case Call(method="sql"):
-                return bool(message.arguments.get("stale"))
             case Call():
-                return message.method not in RELAYED_CALLS
+                return not is_relayed(message.method, message.arguments)
             case Ask(consistency="stale"):
                 replica, suspension = self._replica, self._replica.suspension
                 has_rows = replica.missing_plugin is None and not replica.applying.is_loading

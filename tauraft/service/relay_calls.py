@@ -40,13 +40,11 @@ from tauraft.protocol import (
     decode_to_client,
     encode,
 )
+from tauraft.protocol.calls import HOST_SESSIONS, SET_PRESENCE
 from tauraft.protocol.probe import PROBE, PROBE_ANSWER
 from tauraft.service.client_ends import ClientConnection, failure
 from tauraft.transport.transport import MessageStream, protocol_of
 
-SET_PRESENCE: Final = "relay_presence"
-HOST_SESSIONS: Final = "relay_sessions"
-RELAY_CALLS: Final = frozenset({SET_PRESENCE, HOST_SESSIONS})
 REQUEST: Final = (1 << 63) - 1  # the request id of these calls; clients count from 1, so they never reach it
 MAX_PRESENCE_LENGTH: Final = 256
 CLOSE_AT_ONCE: Final = 1_000

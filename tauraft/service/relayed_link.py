@@ -18,12 +18,12 @@ from typing import Final
 
 import trio
 
-from tauraft.client.requests import IDEMPOTENT_CALLS
 from tauraft.limits import MAX_HELD_BYTES
 from tauraft.protocol import Call, Failed, LeaderIs, Response, ToClient, ToReplica, Welcome, decode_to_client, encode
+from tauraft.protocol.calls import SET_PRESENCE, is_idempotent
 from tauraft.replica import ServedReplica
 from tauraft.service.client_ends import ClientConnection
-from tauraft.service.relay_calls import REQUEST, SET_PRESENCE
+from tauraft.service.relay_calls import REQUEST
 from tauraft.service.relay_route import CONNECTION_ERRORS
 from tauraft.transport.transport import MessageStream, StreamClosed, StreamOverloaded, protocol_of
 
@@ -48,7 +48,7 @@ class RelayedLink:
         self._scope = trio.CancelScope()
 
     def send(self, message: ToReplica) -> None:
-        if isinstance(message, Call) and message.method not in IDEMPOTENT_CALLS:
+        if isinstance(message, Call) and not is_idempotent(message.method):
             self.calls_in_flight.add(message.request)
         frame = encode(message)
         self._unsent.append(frame)

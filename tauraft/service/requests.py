@@ -26,6 +26,7 @@ from tauraft.limits import MAX_ANSWER_BYTES, MAX_PENDING, MAX_PENDING_BYTES
 from tauraft.machine import PluginErrors
 from tauraft.names import SYSTEM
 from tauraft.protocol import ASKED_BY, FORWARDED, Ask, Call, Failed, Response
+from tauraft.protocol.calls import Access, CallRule, administration_rule
 from tauraft.protocol.delegation import AskFor, DelegatedQuery
 from tauraft.records import transient
 from tauraft.replica import Authority, ServedReplica, Suspension, refusal, refused_to, refused_to_delegate
@@ -36,13 +37,6 @@ from tauraft.service.sql_turns import SqlTurns
 
 MAX_CALLS: Final = 64
 OVERDUE_AFTER_SWEEPS: Final = 7
-FOR_OPERATORS: Final = frozenset(
-    {
-        "add_voter", "remove_server", "transfer_leadership", "resume_plugin", "retire_plugin", "snapshot", "begin_backup", "read_backup",
-        "keys", "revoke_token", "examine", "examine_all", "heal", "keep", "can_stop", "judge_stop", "stop_reservation",
-        "set_quota", "evict_history",
-    }
-)  # fmt: skip
 
 
 @transient
@@ -257,6 +251,11 @@ class Requests:
     def call(
         self, end: ClientConnection, call: Call, start: Callable[[Callable[[], Awaitable[object]]], object]
     ) -> None:
+        try:
+            rule = administration_rule(call.method)
+        except errors.InvalidCommand as unknown:  # nothing says who may make this call (SAFETY 43)
+            self.fail(end, call.request, unknown)
+            return
         if end.calls >= MAX_CALLS:
             self.fail(
                 end,
@@ -269,7 +268,7 @@ class Requests:
             return
         peer_id, rank = asked_by(end, call)
         arguments, forbidden = dict(call.arguments), None
-        if call.method in FOR_OPERATORS:
+        if rule.access is not Access.CLIENT:
             arguments[ASKED_BY] = [peer_id, rank.value]  # needed if the call is forwarded to the leader
             forbidden = refused_to(rank, call.method)
         if forbidden is None and self._authority is not None:
@@ -278,14 +277,14 @@ class Requests:
             self.fail(end, call.request, forbidden)
             return
         end.calls += 1
-        start(lambda: self._run_call(end, call, arguments))
+        start(lambda: self._run_call(end, call, rule, arguments))
 
-    async def _run_call(self, end: ClientConnection, call: Call, arguments: dict[str, Any]) -> None:
+    async def _run_call(self, end: ClientConnection, call: Call, rule: CallRule, arguments: dict[str, Any]) -> None:
         async def ask() -> Any:
             return await self._administer(call.method, arguments)
 
         try:
-            told = await (self._sql_turns.run(end, call.arguments, ask) if call.method == "sql" else ask())
+            told = await (self._sql_turns.run(end, call.arguments, ask) if rule.needs_sql_slot else ask())
             data = msgpack.packb(told, default=plain)
         except errors.TauraftError as error:
             self.fail(end, call.request, error)

@@ -11,7 +11,7 @@ import trio
 from tauraft.administration.quorum_safety import Standing, Standings, objection_to_change, objection_to_stop
 from tauraft.administration.reservations import RESERVATION_NS, Reservations
 from tauraft.core import Member, Membership, MembershipChange, Step, StepKind, apply_change
-from tauraft.errors import Refused
+from tauraft.errors import InvalidCommand, Refused
 from tauraft.facade.findings import examination
 from tauraft.facade.status import status_of
 from tauraft.replica import health
@@ -313,11 +313,14 @@ def test_no_voter_is_cleared_without_a_leader() -> None:
 
 
 def test_a_follower_judges_by_itself_if_the_leader_runs_an_earlier_release() -> None:
+    async def unknown_call(arguments: dict[str, Any]) -> Any:
+        raise InvalidCommand("no such request")
+
     async def story(world: World) -> None:
         leader, asked, other = await started(world)
         for node in (leader, other):
             for method in ("can_stop", "judge_stop", "stop_reservation"):
-                del node.administration._calls[method]
+                node.administration._handlers[method] = unknown_call
         verdict = await can_stop(asked, other, reserve=True)
         assert verdict["can_stop"] and not verdict["is_reserved"]
         other.pause()
