@@ -66,6 +66,7 @@ class Nemesis:
     ``only`` restricts the faults to those named, one at a time, and allows all faults if it is empty. The faults of
     clients strike those of ``workloads``, whose first item belongs to the main namespace.
     ``releases`` lists software versions: the members start with ``first_release``, and are upgraded to later ones.
+    ``favourites`` names faults to choose much more often than the others.
     """
 
     def __init__(
@@ -75,6 +76,7 @@ class Nemesis:
         only: Sequence[str] = (),
         releases: Sequence[Release] = (),
         first_release: int = 0,
+        favourites: Sequence[str] = (),
     ) -> None:
         self.world = world
         self.done: list[str] = []
@@ -95,13 +97,14 @@ class Nemesis:
             ),
             (
                 self._halves, self._isolate_leader, self._one_way, self._flap, self._bad_network, self._cut_a_mesh,
-                self._slow_follower, self._bring_old_leader_back, self._cut_off_program,
+                self._slow_follower, self._bring_old_leader_back, self._cut_off_program, self._cut_from_leader,
             ),
             (
                 self._step_wall, self._transfer, self._elect_again_and_again, self._pause_leader, self._slow_disk,
                 self._kill_client, self._pause_program, self._squeeze_quota, self._slow_leader,
             ),
         ]  # fmt: skip
+        lanes = [[*lane, *[one for one in lane if one.__name__.strip("_") in favourites] * len(lane)] for lane in lanes]
         if len(world.nodes) == 1:
             lanes = [[fault for fault in lane if fault.__name__.strip("_") in OF_ONE] for lane in lanes]
         self._lanes = [[getattr(self, f"_{name}") for name in only]] if only else lanes
@@ -526,6 +529,14 @@ class Nemesis:
         source, target = self._random.sample(self._names(), 2)
         self.world.network.cut(source, target)
         await trio.sleep(self._pause())
+        self.world.network.heal()
+
+    async def _cut_from_leader(self) -> None:
+        """Cut a follower's link to the leader for so long that it relays its clients through another member."""
+        leader = self._leader()
+        follower = self._random.choice([node for node in self.world.nodes if node is not leader])
+        self.world.network.cut(leader.peer_id, follower.peer_id)
+        await trio.sleep(self._random.uniform(4, 7))
         self.world.network.heal()
 
     async def _slow_follower(self) -> None:

@@ -37,6 +37,7 @@ class Plan:
         delegates: Whether a caller with a detached session takes part.
         idle_spell: What the clients do during the run's idle spell, or None if it has no such spell.
         restores: Whether all disks are lost after the faults, so that the cluster is restored from a backup.
+        favourites: The faults that this run injects much more often than the others.
     """
 
     replicas: int
@@ -51,6 +52,7 @@ class Plan:
     idle_spell: IdleSpell | None
     restores: bool
     hazards: tuple[str, ...]
+    favourites: tuple[str, ...]
 
 
 def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | None = None) -> Plan:
@@ -78,4 +80,8 @@ def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | No
         idle_spell=None if is_narrow else random.choice(spells),
         restores=not is_narrow and random.random() < 0.1,
         hazards=chosen,
+        favourites=(
+            random.choice(("", "", "bring_old_leader_back", "cut_from_leader")),
+            "squeeze_quota" if "finish_queue_items" in chosen else "",
+        ),
     )

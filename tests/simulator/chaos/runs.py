@@ -91,7 +91,7 @@ async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str]) -> 
         replace(release, plugins=(*release.plugins, Unruly, Fickle, Stopwatch, Awkward)) for release in RELEASES
     ]
     _configure(world, plan)
-    nemesis = Nemesis(world, _fork(world), only, releases, plan.first_release)
+    nemesis = Nemesis(world, _fork(world), only, releases, plan.first_release, plan.favourites)
     world.start_all()
     backup = Backup() if plan.restores else None
 
