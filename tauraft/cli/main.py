@@ -40,6 +40,7 @@ COMMANDS = {
     "retire-plugin": ("tauraft.cli.cluster:retire_plugin", "Remove a plugin and delete its data."),
     "quota": ("tauraft.cli.quota:quota", "Show the size of the state and what uses the space."),
     "set-quota": ("tauraft.cli.quota:set_quota", "Set the quota on the state."),
+    "evict-history": ("tauraft.cli.quota:evict_history", "Delete the records of finished work."),
     "snapshot": ("tauraft.cli.cluster:snapshot", "Make the node write a snapshot now."),
     "backup": ("tauraft.cli.recovery:backup", "Write the whole state to a file."),
     "restore": ("tauraft.cli.recovery:restore", "Start a new cluster from a backup."),

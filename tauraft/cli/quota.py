@@ -1,4 +1,4 @@
-"""`tauraft quota` and `tauraft set-quota`: show what uses the space in the state, and change its limit."""
+"""`tauraft quota`, `set-quota` and `evict-history`: show what uses the space in the state, limit it, and free some."""
 
 from __future__ import annotations
 
@@ -37,6 +37,17 @@ def set_quota(target: Target, size: str) -> None:
     with target.client() as client:
         found = client.set_quota(wanted)
     target.show(to_json(found), "\n".join(_summary(found)))
+
+
+@click.command("evict-history")
+@pass_client
+def evict_history(client: Client) -> Output:
+    """Delete the records that plugins keep only for convenience, such as finished queue items and cron runs.
+
+    The cluster does this by itself when it needs the space. Dead letters and ids within their `dedupe_for` period stay.
+    """
+    found = client.evict_history()
+    return to_json(found), "\n".join(_summary(found))
 
 
 def _parsed(size: str) -> int | Literal["auto"] | None:

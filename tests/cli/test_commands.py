@@ -590,6 +590,20 @@ def loaded_by(shell: Shell, *command: str) -> set[str]:
     return {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
 
 
+def test_evict_history_deletes_finished_items_and_keeps_waiting_ones(shell: Shell) -> None:
+    def rows(table: str) -> int:
+        tables = shell.json("quota")["tables"]
+        return sum(one["rows"] for one in tables if (one["fsm"], one["table"]) == ("tauraft.queues", table))
+
+    shell.json("queue", "put", "evicted", "finished")
+    assert shell.run("queue", "purge", "evicted").returncode == 0
+    shell.json("queue", "put", "evicted", "waiting")
+    items, finished = rows("items"), rows("ledger")
+    assert finished
+    assert shell.json("evict-history")["used_bytes"]
+    assert (rows("items"), rows("ledger")) == (items - finished, 0)
+
+
 def test_the_quota_is_shown_lowered_and_raised(shell: Shell) -> None:
     assert shell.json("quota")["is_automatic"]
     try:

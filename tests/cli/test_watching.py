@@ -152,6 +152,18 @@ def test_what_one_command_does_to_an_item_is_told_at_once(host: MachineHost, clu
     ]
 
 
+def test_deleting_a_queue_reports_its_waiting_items_as_purged(cluster: Primitives) -> None:
+    queue = cluster.queue("x")
+    queue.put(b"", id="finished")
+    queue.pop()
+    before = queue.put(b"", id="waiting").revision
+    queue.delete()
+    last = queue.put(b"", id="later").revision
+    found = watched(cluster, ItemLines("x"), before, last)
+    events = [(line["event"], line["item"]["id"]) for lines in found for line, _ in lines]
+    assert events == [("purged", "waiting"), ("put", "later")]
+
+
 def test_a_queues_watch_begins_with_what_is_there_and_says_so_again_where_changes_are_gone(
     host: MachineHost, cluster: Primitives
 ) -> None:
