@@ -76,7 +76,7 @@ class QuotaKeeper:
         due: list[Message[Any]] = []
         if machine.level >= levels.HAS_QUOTA:
             due += self._due_report(memory)
-            due += self._due_adaptation() + self._due_eviction() if raft.is_leader else []
+            due += [*self._due_adaptation(), *self._due_eviction()] if raft.is_leader else []
         self._seen_memory, self._is_pending = memory, bool(due) or self._fewer_since_ns is not None
         self._none_due_at = None if self._is_pending else looked_at
         return due
