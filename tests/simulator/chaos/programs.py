@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from random import Random
 from types import SimpleNamespace
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import trio
 
@@ -19,6 +19,7 @@ from tauraft.simulator.engine import SimulatedEngine
 from tauraft.simulator.world import World
 
 Main: TypeAlias = Callable[[AsyncClient, Random], Awaitable[None]]
+SESSION_TTLS_S: Final = (4, 10, 10, 30)
 
 
 class Program:
@@ -56,7 +57,7 @@ class Program:
     async def _live(self, main: Main) -> None:
         self.task = trio.lowlevel.current_task()
         engine = SimulatedEngine((self.home or self._route).clock, Random(self._random.getrandbits(64)).randbytes)
-        ttl_s = self._random.choice((4, 10, 10, 30))
+        ttl_s = self._random.choice(SESSION_TTLS_S)
         cluster = AsyncClient(self._world.namespace, ["/ip4/127.0.0.1/tcp/1"], session_ttl=ttl_s, _open_host=self._open)
         cluster._caller.own_engine = engine
         cluster._caller._hello = Hello(PROTOCOLS[0], self.name, self.name, 1)  # the real pid would change the run

@@ -24,7 +24,7 @@ from tauraft.storage.file_system import MemoryFileSystem
 from tauraft.storage.member_record import save_member
 from tauraft.storage.segment_log import SegmentLog
 from tauraft.storage.snapshot_store import SnapshotStore
-from tests.simulator.chaos.programs import Program
+from tests.simulator.chaos.programs import SESSION_TTLS_S, Program
 from tests.simulator.chaos.workload import Workload
 
 
@@ -52,6 +52,7 @@ class Backup:
         """Wipe all disks, and restore the main namespace on the first node. The other namespaces begin empty."""
         for node in world.nodes:
             await node.lose_disk()
+        await trio.sleep(max(SESSION_TTLS_S))  # as docs/recovery.md says, so that nobody relies on an old lock
         everybody = tuple(Member(node.peer_id, node.incarnation) for node in world.nodes)
         for namespace in world.namespaces:
             founders = everybody[:1] if namespace == world.namespace else everybody
