@@ -53,6 +53,7 @@ FAULTS: dict[str, tuple[int, int]] = {
     "elect_again_and_again": (1, 4),
     "roll_out": (1, 1),
     "kill_all_workers": (1, 1),
+    "downgrade": (1, 2),
 }
 # Pairs of (hazard, seed). With seed 1, go_to_the_limits requests an answer above the size limit. With seed 10, it sends
 # several large commands at once while there is no leader.

@@ -93,7 +93,7 @@ class Nemesis:
                 self._power_off_leader, self._power_off_majority, self._power_off_all, self._kill_while_writing,
                 self._cut_power_while_writing, self._cut_power_of_all_while_writing, self._fail_sync,
                 self._fail_all_syncs, self._fill_disk, self._lose_disk, self._take_out_and_in,
-                self._restart_again_and_again, self._stay_away, self._roll_out, self._kill_all_workers,
+                self._restart_again_and_again, self._stay_away, self._roll_out, self._kill_all_workers, self._downgrade,
             ),
             (
                 self._halves, self._isolate_leader, self._one_way, self._flap, self._bad_network, self._cut_a_mesh,
@@ -397,6 +397,15 @@ class Nemesis:
         for node in self._random.sample(self.world.nodes, len(self.world.nodes)):
             await node.kill()
             self._install(node, max(node.release, release))
+            node.start()
+            await trio.sleep(self._pause())
+
+    async def _downgrade(self) -> None:
+        """Run the oldest version on one machine for a while. It may lack the cluster's level or plugin version."""
+        node = self._random.choice(self.world.nodes)
+        for release in (0, node.release) if self._releases else ():
+            await node.kill()
+            self._install(node, release)
             node.start()
             await trio.sleep(self._pause())
 
