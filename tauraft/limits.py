@@ -142,6 +142,9 @@ MAX_DEPTH: Final = 32
 # The range of a session's TTL, which is how long the cluster keeps a session after it last heard from the client.
 MIN_SESSION_TTL_S: Final = 1.0
 MAX_SESSION_TTL_S: Final = 3_600.0
+# How far the time of a linearizable query may be behind the leader's clock. The readers at one member cause at most one
+# log entry in this time (SAFETY 52).
+READ_LAG_S: Final = 0.1
 # How far the deadline of a *resting* session is extended beyond its TTL (docs/internals/idle.md). The logs of
 # tauraft 0.4.0 depend on this value.
 REST_NS: Final = 600 * SECOND_NS

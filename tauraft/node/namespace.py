@@ -53,6 +53,7 @@ from tauraft.formation import (
     NotLeader,
     Options as FormationOptions,
 )
+from tauraft.limits import READ_LAG_S
 from tauraft.logs import get_logger
 from tauraft.node import join_tokens
 from tauraft.node.assembly import assemble
@@ -366,7 +367,8 @@ class Namespace:
             node.clock,
             node.random,
             node.registry,
-            Timing(timing.heartbeat_s, timing.election_s),
+            # Without a disk, an entry for each read is cheap, and tests expect queries to see the exact time.
+            Timing(timing.heartbeat_s, timing.election_s, 0 if node.is_in_memory else READ_LAG_S),
             Whereabouts(
                 transport.addresses, socket.gethostname(), node.machine_id, str(node.device), options.label or ""
             ),

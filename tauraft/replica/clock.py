@@ -10,11 +10,11 @@ voters' clocks showed in their heartbeat replies.
 `now` decides when locks and sessions expire. It may make them expire late, but never early:
 
 - A new leader starts from the last timestamp in its log. It uses a later time from a heartbeat only if that heartbeat
-  has the same term as the log's last entry (SAFETY 15 has the argument). A deadline may therefore come late by the time
-  spent without a leader.
+  has the term of that entry, or of a later entry in the log (SAFETY 15 has the argument). A deadline may therefore come
+  late by the time spent without a leader.
 - Between two heartbeat rounds that a quorum confirmed, `now` advances by at most one election timeout, and by at most
-  1.01 times the voters' median elapsed time. One fast clock, or a machine that resumes from suspension, therefore
-  cannot expire other clients' locks.
+  1.01 times the voters' median elapsed time. This limits the harm of one fast clock, or of a machine that
+  resumes from suspension.
 - `now` never runs faster than the leader's clock, even to catch up. If the leader is paused for a minute, `now` stays
   almost a minute behind from then on. Catching up would cut short the locks that were granted after the pause.
 - While many timers are due, both timestamps are held back (``hold_back``, from ``machine.timers``). Afterwards `wall`
@@ -31,7 +31,7 @@ voters' clocks showed in their heartbeat replies.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple, Protocol
 
 from tauraft.limits import SECOND_NS
@@ -54,9 +54,12 @@ class Clock(Protocol):
 
 
 class LogEnd(NamedTuple):
-    """The end of the log that a new leader inherits: the term of its last entry, and its last timestamps."""
+    """The end of the log that a new leader inherits.
 
-    term: int
+    The times are those of the last timestamped entry. ``terms`` has the terms of that entry and of the entries after it.
+    """
+
+    terms: Collection[int]
     now_ns: int
     wall_ns: int
 
@@ -102,7 +105,7 @@ class ClusterClock:
     def start_leading(self, term: int, log: LogEnd) -> None:
         """Start the clocks of a new term, from the log that this replica had when it was elected (SAFETY 15)."""
         remembered = self._heard, (self._term, self._greatest_now)
-        now_ns = max([log.now_ns, *(now_ns for of_term, now_ns in remembered if of_term == log.term)])
+        now_ns = max([log.now_ns, *(now_ns for of_term, now_ns in remembered if of_term in log.terms)])
         self._term, self._greatest_wall = term, log.wall_ns
         self._lead_now = self._anchor_now = self._greatest_now = now_ns
         self._lead_monotonic = self._anchor_monotonic = self._clock.monotonic_ns()

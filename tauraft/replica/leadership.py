@@ -47,16 +47,15 @@ class Leadership:
     def _inherited_log(self) -> LogEnd:
         """Describe the end of the log as it was when this replica was elected, including uncommitted entries."""
         log, machine = self._raft.log, self._machine
-        last = log.last_index
-        while log.term(last) == self.term:
-            last -= 1
-        for index in range(last, max(machine.applied_index, log.first_index - 1), -1):
-            # An entry that cannot be read just now is skipped. That can only make the time start earlier, which is safe.
-            for entry in log.entries(index, index + 1, 1):
-                if entry.kind is EntryKind.BATCH:
-                    batch = machine.batch_of(entry)
-                    return LogEnd(log.term(last), max(batch.now_ns, machine.now_ns), batch.wall_ns)
-        return LogEnd(log.term(last), machine.now_ns, machine.wall_ns)
+        terms, index = set[int](), log.last_index
+        # Entries that cannot be read are compacted, or unreadable just now. The machine's time is never too late.
+        while index >= log.first_index and (entries := log.entries(index, index + 1, 1)):
+            terms.add(entries[0].term)
+            if entries[0].kind is EntryKind.BATCH:
+                batch = machine.batch_of(entries[0])
+                return LogEnd(terms, max(batch.now_ns, machine.now_ns), batch.wall_ns)
+            index -= 1
+        return LogEnd(terms | {log.term(index)}, machine.now_ns, machine.wall_ns)
 
     def _confirm_alone(self) -> None:
         """Let the cluster's clock advance without heartbeat replies if this replica is the only voter."""

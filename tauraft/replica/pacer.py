@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from tauraft.limits import SECOND_NS
+from tauraft.limits import READ_LAG_S, SECOND_NS
 from tauraft.records import dataclass
 
 IDLE_PACE: Final = 2  # an idle leader combines this many ticks into one
@@ -26,11 +26,13 @@ IDLE_PACE: Final = 2  # an idle leader combines this many ticks into one
 class Timing:
     """Raft's heartbeat interval and election timeout.
 
-    Each actual election timeout is drawn at random from [election_s, 2 * election_s).
+    Each actual election timeout is drawn at random from [election_s, 2 * election_s). ``read_lag_s`` is how far the
+    time of a linearizable query may be behind the leader's clock (SAFETY 52).
     """
 
     heartbeat_s: float = 0.1
     election_s: float = 1.0
+    read_lag_s: float = READ_LAG_S
 
     @property
     def election_ticks(self) -> int:

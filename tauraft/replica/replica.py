@@ -134,6 +134,7 @@ class Replica:
         self._held: list[RaftMessage] = []  # snapshot offers whose files have arrived, waiting for the core
         election_ns = int(parts.timing.election_s * SECOND_NS)
         self._reads = Reads(raft, clock, random.getrandbits(40) << 20, election_ns)
+        self.read_lag_ns = int(parts.timing.read_lag_s * SECOND_NS)
         self._boot = random.getrandbits(63)
 
         self.proposer = Proposer(me.peer_id, raft, machine, clock, cluster_clock, self._pacer, parts.timing)

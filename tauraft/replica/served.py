@@ -59,6 +59,7 @@ class ServedReplica(Protocol):
     peer_id: str
     namespace: str
     cluster_id: bytes
+    read_lag_ns: int  # see ``Timing``
 
     @property
     def applied_index(self) -> int: ...

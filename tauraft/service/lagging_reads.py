@@ -9,17 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from tauraft.errors import TauraftError
 from tauraft.fsm.payloads import encode_message
-from tauraft.limits import SECOND_NS
 from tauraft.machine import Item
 from tauraft.protocol.system import Tick
 from tauraft.replica import ServedReplica
-
-# How far a query's time may be behind the leader's clock. Readers cause about one log entry in this time at most.
-MAX_LAG_NS: Final = SECOND_NS // 10
 
 R = TypeVar("R")
 
@@ -38,7 +34,7 @@ class LaggingReads(Generic[R]):
     def time_needed_ns(self, seen_now_ns: int) -> int:
         """Return the earliest cluster time at which a query may run now, if its client has seen ``seen_now_ns``."""
         estimate_ns = self._replica.now_of_reads_ns(0)
-        return max(estimate_ns - MAX_LAG_NS, min(seen_now_ns, estimate_ns))
+        return max(estimate_ns - self._replica.read_lag_ns, min(seen_now_ns, estimate_ns))
 
     def add(self, needed_ns: int, read: R) -> None:
         must_propose = not self._reads or needed_ns > self._proposed_ns

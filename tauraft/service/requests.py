@@ -221,7 +221,9 @@ class Requests:
             refused = refused_to(rank, f"{query.fsm}/{query.tag}") if query.by_operator else None
             if refused is not None:
                 raise refused
-            reply = Response(ask.request, index, encode_answer(query, replica.answer(query, now_ns)), now_ns)
+            data = encode_answer(query, replica.answer(query, now_ns))
+            # Report the time only if the query has seen it, because the client's later queries wait for that time.
+            reply = Response(ask.request, index, data, now_ns if replica.time_reads != time_reads else 0)
         except Exception as error:  # a plugin's error must not stop the service
             reply = Failed(ask.request, 0, 0, self._failure_of_query(error))
         may_lag = replica.time_reads != time_reads and not is_stale and not has_lagged

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from random import Random
@@ -230,6 +231,7 @@ class SimulatedCluster:
     async def _live(self) -> None:
         async with trio.open_nursery() as nursery:
             self._world = World(self._seed, self._replicas, nursery, self.namespace)
+            self._world.timing = replace(self._world.timing, read_lag_s=0)  # queries must see all of an ``advance``
             self._world.plugins = self._plugins
             self._world.start_all()
             self._has_begun.set()

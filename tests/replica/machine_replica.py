@@ -118,6 +118,8 @@ class MachineReplica:
     def attend(self) -> None:
         pass
 
+    read_lag_ns = 0
+
     @property
     def applied_now_ns(self) -> int:
         return self.machine.now_ns

@@ -258,7 +258,7 @@ class MemoryReplica:
     def attend(self) -> None:
         pass
 
-    applied_now_ns = time_reads = 0  # its only query does not read the time
+    applied_now_ns = time_reads = read_lag_ns = 0  # its only query does not read the time
 
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
         return max(seen_now_ns, clock())

@@ -35,7 +35,7 @@ class HandClock:
 
 def leading(clock: HandClock) -> ClusterClock:
     cluster_clock = ClusterClock(clock, ELECTION_NS)
-    cluster_clock.start_leading(1, LogEnd(0, 0, 0))
+    cluster_clock.start_leading(1, LogEnd({0}, 0, 0))
     return cluster_clock
 
 
@@ -45,17 +45,17 @@ def test_a_new_leader_continues_from_the_last_heartbeat_of_its_last_entrys_term(
     cluster_clock.saw(2, 90 * SECOND_NS)
     cluster_clock.saw(3, 50 * SECOND_NS)
     cluster_clock.saw(3, 49 * SECOND_NS)  # a delayed heartbeat
-    cluster_clock.start_leading(5, LogEnd(3, 40 * SECOND_NS, 0))
+    cluster_clock.start_leading(5, LogEnd({3}, 40 * SECOND_NS, 0))
     assert cluster_clock.stamp()[0] == 50 * SECOND_NS
     clock.advance(0.3)
     assert cluster_clock.stamp()[0] == int(50.3 * SECOND_NS)
 
 
 @pytest.mark.parametrize("heard_term", [2, 4])
-def test_a_new_leader_ignores_a_time_from_another_term_than_its_last_entrys(heard_term: int) -> None:
+def test_a_new_leader_ignores_a_time_from_a_term_that_did_not_write_the_end_of_its_log(heard_term: int) -> None:
     cluster_clock = ClusterClock(HandClock(), ELECTION_NS)
     cluster_clock.saw(heard_term, 50 * SECOND_NS)
-    cluster_clock.start_leading(5, LogEnd(3, 40 * SECOND_NS, 0))
+    cluster_clock.start_leading(5, LogEnd({3}, 40 * SECOND_NS, 0))
     assert cluster_clock.stamp()[0] == 40 * SECOND_NS
 
 
@@ -67,7 +67,7 @@ def test_a_former_leader_keeps_its_own_time_only_if_no_other_leader_has_written(
     cluster_clock = leading(clock)
     clock.advance(5)
     cluster_clock.stamp()
-    cluster_clock.start_leading(3, LogEnd(last_term, 7, 0))
+    cluster_clock.start_leading(3, LogEnd({last_term}, 7, 0))
     assert cluster_clock.stamp()[0] == expected_ns
 
 
@@ -213,7 +213,7 @@ def test_the_wall_stands_still_until_a_quorum_has_answered_the_new_leader() -> N
     honest = clock.wall
     cluster_clock = ClusterClock(clock, ELECTION_NS)
     clock.wall += 10 * 365 * 24 * 3_600 * SECOND_NS
-    cluster_clock.start_leading(2, LogEnd(1, 0, honest))
+    cluster_clock.start_leading(2, LogEnd({1}, 0, honest))
     assert cluster_clock.stamp()[1] == honest
     assert cluster_clock.until_wall_ns(honest + SECOND_NS) is None
     cluster_clock.confirmed([0, 0], [honest + SECOND_NS] * 2)
@@ -225,7 +225,7 @@ def test_the_wall_is_to_be_set_back_once_the_voters_clocks_are_far_behind_it() -
     cluster_clock = leading(clock)
     ahead = clock.wall + SET_BACK_NS
     assert cluster_clock.set_wall_back(ahead + 1) is None, "no quorum has answered yet"
-    cluster_clock.start_leading(2, LogEnd(1, 0, ahead + 1))
+    cluster_clock.start_leading(2, LogEnd({1}, 0, ahead + 1))
     cluster_clock.confirmed([0, 0], [clock.wall] * 2)
     assert cluster_clock.set_wall_back(ahead) is None, "so little is waited out"
     assert cluster_clock.stamp()[1] == ahead + 1
@@ -236,8 +236,8 @@ def test_the_wall_is_to_be_set_back_once_the_voters_clocks_are_far_behind_it() -
 def test_a_new_leader_takes_the_wall_from_its_log_even_if_that_was_set_back() -> None:
     clock = HandClock()
     cluster_clock = ClusterClock(clock, ELECTION_NS)
-    cluster_clock.start_leading(2, LogEnd(1, 5, clock.wall + 3_600 * SECOND_NS))
-    cluster_clock.start_leading(4, LogEnd(3, 6, clock.wall))
+    cluster_clock.start_leading(2, LogEnd({1}, 5, clock.wall + 3_600 * SECOND_NS))
+    cluster_clock.start_leading(4, LogEnd({3}, 6, clock.wall))
     assert cluster_clock.stamp()[1] == clock.wall
 
 

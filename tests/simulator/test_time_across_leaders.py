@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from tauraft.service.lagging_reads import MAX_LAG_NS
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Get, Items, Put
 from tauraft_primitives.locks.messages import Acquire
+from tests.replica.test_full_and_failing_disks import ask_stale
 from tests.simulator.chaos.checkers.cluster_time import checking_cluster_time
 from tests.simulator.chaos.stopwatch import ReadTime, Stopwatch
 
@@ -80,6 +80,19 @@ def test_the_time_of_an_idle_cluster_survives_a_change_of_leader() -> None:
     play(story)
 
 
+def test_the_time_of_an_idle_cluster_survives_a_leader_that_sends_no_heartbeat() -> None:
+    async def story(world: World, first: SimulatedNode, second: SimulatedNode, third: SimulatedNode) -> None:
+        await trio.sleep(60)
+        for leader, successor in ((first, second), (second, third)):
+            assert leader.replica is not None and successor.replica is not None
+            leader.replica.raft.transfer(successor.replica.me)
+            leader.replica.wake()
+            await world.wait_until(lambda: world.leader is successor)  # noqa: B023 - called before the next round
+        assert await (await connect(world, third)).query(ReadTime()) / 1e9 >= 59
+
+    play(story)
+
+
 @pytest.mark.parametrize("is_at_leader", [False, True])
 def test_what_a_read_saw_expire_stays_expired_after_all_members_restart(is_at_leader: bool) -> None:
     async def story(world: World, leader: SimulatedNode, follower: SimulatedNode, third: SimulatedNode) -> None:
@@ -102,7 +115,7 @@ def test_a_read_in_an_idle_cluster_sees_a_recent_time_without_waiting_for_a_hear
         for _ in range(20):
             await trio.sleep(world.random.uniform(0, 1))
             began_s, current_ns = trio.current_time(), leader.replica.now_of_reads_ns(0)
-            assert await client.query(ReadTime()) >= current_ns - MAX_LAG_NS
+            assert await client.query(ReadTime()) >= current_ns - leader.replica.read_lag_ns
             assert trio.current_time() - began_s < 0.03
 
     play(story)
@@ -120,6 +133,7 @@ def test_only_reads_that_need_the_time_cause_entries_and_ten_a_second_at_most() 
             before = raft.last_index
             with trio.move_on_after(2):
                 while True:
+                    await ask_stale(client, Get("plain"))
                     for query in queries:
                         await client.query(query)
             entries.append(raft.last_index - before)

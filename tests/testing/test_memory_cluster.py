@@ -18,6 +18,12 @@ from tauraft_primitives.locks.messages import Acquire
 __all__ = ["tauraft_cluster"]
 
 
+def test_a_query_sees_even_a_short_advance(tauraft_cluster: MemoryCluster) -> None:
+    tauraft_cluster.kv.put("k", b"v", ttl=10)
+    tauraft_cluster.advance(0.05)
+    assert [entry.expires_in for entry in tauraft_cluster.kv.items()] == [pytest.approx(9.95, abs=0.002)]
+
+
 def test_it_is_a_cluster_and_time_stands(tauraft_cluster: MemoryCluster) -> None:
     tauraft_cluster.kv.put("k", b"v", ttl=30)
     entry = tauraft_cluster.kv.get("k")
