@@ -77,7 +77,7 @@ class Requests:
     @property
     def is_waiting(self) -> bool:
         """Whether any request is waiting for the cluster, so that ``sweep`` must be called."""
-        return bool(self.asked or self._waiting or self._lagging)
+        return bool(self.asked or self._waiting or self._lagging.reads)
 
     def forget(self, end: ClientConnection) -> None:
         """Drop the requests of a connection that has closed."""
@@ -139,7 +139,7 @@ class Requests:
         Call this periodically. Each call counts as one sweep.
         """
         self._sweeps += 1
-        if self._lagging:
+        if self._lagging.reads:
             self._resume(self._lagging.sweep(lambda waiting: waiting.end.is_closed))
         return self._sweeps - next(iter(self.asked.values()), self._sweeps) >= OVERDUE_AFTER_SWEEPS
 
@@ -164,7 +164,7 @@ class Requests:
 
     def applied(self) -> None:
         """Run the queries that were waiting for the timestamp of the entry that has just been applied."""
-        if self._lagging:
+        if self._lagging.reads:
             self._resume(self._lagging.take_due())
 
     def _resume(self, lagging: list[_Waiting]) -> None:

@@ -137,7 +137,7 @@ def test_a_slow_handler_is_logged_once_a_minute_and_forgotten_after_an_hour(capl
 
 
 def test_a_slow_handler_is_in_the_metrics_and_the_findings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tauraft.node.namespace.HandlerMonitor", lambda name, clock: HandlerMonitor(name, Clock.read))
+    monkeypatch.setattr("tauraft.node.assembly.HandlerMonitor", lambda name, clock: HandlerMonitor(name, Clock.read))
     with MemoryCluster(plugins=[Index]) as cluster:
         cluster.submit(Rebuild())
         samples = {one.name: one for one in cluster.metrics() if ("handler", "Rebuild") in one.labels}

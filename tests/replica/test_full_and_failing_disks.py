@@ -284,8 +284,9 @@ def test_a_voter_whose_tail_may_be_lost_votes_only_after_a_leader_has_resynced_i
     async def story(world: World) -> None:
         leader = await world.wait_for_leader()
         lost, third = (node for node in world.nodes if node is not leader)
-        async with world.client(ttl_s=60) as client:
+        async with world.client(ttl_s=60, has_choice=True) as client:
             await client.opened()
+            await trio.sleep(1)  # the client moves to the leader
             # The third member misses the write that the other two acknowledge.
             world.network.cut(leader.peer_id, third.peer_id)
             world.network.cut(lost.peer_id, third.peer_id)

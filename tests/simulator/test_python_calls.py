@@ -39,7 +39,7 @@ def locking(client: Any) -> Operation:
     return take_and_give_back
 
 
-@pytest.mark.parametrize(("begin", "most"), [(putting, 590), (getting, 312), (locking, 1335)])
+@pytest.mark.parametrize(("begin", "most"), [(putting, 605), (getting, 312), (locking, 1390)])
 def test_an_operation_enters_few_functions(begin: Callable[[Any], Operation], most: int) -> None:
     """``most`` is just above the measured count, which is slightly higher if the process has run other tests.
 

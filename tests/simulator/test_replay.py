@@ -17,7 +17,7 @@ pytestmark = pytest.mark.middle
 
 @pytest.fixture(scope="module")
 def logs() -> list[Log]:
-    return record([0])
+    return record([0, 1])
 
 
 def test_the_awkward_client_sends_every_bundled_command_and_is_refused_in_every_form(logs: list[Log]) -> None:

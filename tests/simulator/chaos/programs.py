@@ -58,7 +58,14 @@ class Program:
         self.task = trio.lowlevel.current_task()
         engine = SimulatedEngine((self.home or self._route).clock, Random(self._random.getrandbits(64)).randbytes)
         ttl_s = self._random.choice(SESSION_TTLS_S)
-        cluster = AsyncClient(self._world.namespace, ["/ip4/127.0.0.1/tcp/1"], session_ttl=ttl_s, _open_host=self._open)
+        # A killed program is never closed, so it could not restore this process's switch interval.
+        cluster = AsyncClient(
+            self._world.namespace,
+            ["/ip4/127.0.0.1/tcp/1"],
+            session_ttl=ttl_s,
+            switch_interval=None,
+            _open_host=self._open,
+        )
         cluster._caller.own_engine = engine
         cluster._caller._hello = Hello(PROTOCOLS[0], self.name, self.name, 1)  # the real pid would change the run
         with self._scope:
