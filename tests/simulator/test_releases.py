@@ -5,12 +5,13 @@ Covers: SAFETY 41.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 
 import pytest
 import trio
 
-from tauraft.errors import InvalidCommand, PluginMissing
+from tauraft.errors import InvalidCommand, PluginMissing, TauraftError
 from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.fsm.payloads import encode_message
 from tauraft.protocol.system import Transaction
@@ -55,7 +56,7 @@ def test_a_new_field_is_used_once_every_member_knows_it(seed: int) -> None:
         world.plugins = (OldNotes,)
         world.start_all()
         await world.wait_for_leader()
-        async with world.client(ttl_s=600) as client:
+        async with world.client(ttl_s=600, has_choice=True) as client:
             await client.opened()
             for count, node in enumerate(world.nodes, 1):
                 with pytest.raises(InvalidCommand):
@@ -63,7 +64,12 @@ def test_a_new_field_is_used_once_every_member_knows_it(seed: int) -> None:
                 await node.kill()
                 node.plugins = (NewNotes,)
                 node.start()
-                await world.wait_for_leader()
+                # Let an upgraded member lead and serve the client, because it can decode the field itself.
+                while (leader := await world.wait_for_leader()) is not node:
+                    with suppress(TauraftError):
+                        await leader.administration.call("transfer_leadership", {"to": node.peer_id})
+                    await trio.sleep(0.5)
+                await trio.sleep(1)
                 assert await client.submit(NewAdd("a"), timeout_s=30) == count, "without it, it is an old one"
             while True:
                 try:
