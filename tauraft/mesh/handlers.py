@@ -2,7 +2,7 @@
 
 Several nodes and clients of one process may share a host. This module prevents two of them from serving the same
 protocol. It also connects a client to a node on the same host, because a host cannot dial itself. Its code runs in the
-engine's loop.
+engine's loop, except where noted.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Handlers:
 
     def remove(self, protocol: str) -> None:
         del self._takers[protocol]
-        self._loop.call(self._loop.host.remove_stream_handler, protocol)
+        self._loop.call(_withdraw, self._loop.host, protocol)
 
     def connect_here(self, protocol: str) -> TunnelEnd:
         """Connect to the handler of ``protocol`` on this same libp2p host, through a local socket pair.
@@ -71,3 +71,29 @@ class Handlers:
             end.close()
         else:
             take(Tunnel(self._loop, end, protocol))
+
+
+class _HandlerTable(dict[str, Any]):
+    """A host's table of stream handlers, which returns None for a protocol that tauraft has withdrawn.
+
+    py-libp2p checks that a protocol is in this table, writes to the peer, and only then looks up the handler. If the
+    protocol is removed during the write, a plain dict raises ``KeyError``, which stops the whole host. If the lookup
+    returns None, the host only resets the stream.
+    """
+
+    def __init__(self, handlers: dict[str, Any]) -> None:
+        super().__init__(handlers)
+        self.withdrawn: set[str] = set()
+
+    def __missing__(self, protocol: str) -> None:
+        if protocol not in self.withdrawn:
+            raise KeyError(protocol)
+
+
+def _withdraw(host: Any, protocol: str) -> None:
+    """Remove the handler of ``protocol``, even while a peer negotiates it. This runs in the host's loop."""
+    mux = host.get_mux()
+    if not isinstance(mux.handlers, _HandlerTable):
+        mux.handlers = _HandlerTable(mux.handlers)
+    mux.handlers.withdrawn.add(protocol)
+    host.remove_stream_handler(protocol)

@@ -122,6 +122,40 @@ async def test_transports_that_close_under_traffic_leave_the_applications_stream
             assert await own.read(1) == b"!"
 
 
+async def test_a_host_survives_when_a_protocol_is_withdrawn_while_a_peer_negotiates_it(monkeypatch) -> None:
+    from libp2p.network.stream.exceptions import StreamError
+    from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
+
+    write = MultiselectCommunicator.write
+    offering = trio.CancelScope()
+
+    async def withdraw_while_accepting(communicator: Any, message: str) -> None:
+        await write(communicator, message)
+        if message == PROTOCOL and communicator.read_writer.muxed_conn.peer_id == b.get_id():
+            offering.cancel()
+            await wait_until(lambda: PROTOCOL not in a.get_mux().get_protocols(), "the protocol is withdrawn")
+
+    async def offer() -> None:
+        with offering:
+            await transport.offer(PROTOCOL, Mock())
+
+    monkeypatch.setattr(MultiselectCommunicator, "write", withdraw_while_accepting)
+    async with (
+        stock_host("a") as a,
+        stock_host("b") as b,
+        transport_on(a, "a") as transport,
+        trio.open_nursery() as nursery,
+    ):
+        nursery.start_soon(offer)
+        await connect(b, a)
+        with pytest.raises(StreamError):
+            await (await b.new_stream(a.get_id(), [PROTOCOL])).read(1)
+        assert offering.cancel_called
+
+        a.set_stream_handler("/other/1", lambda stream: stream.write(b"!"))
+        assert await (await b.new_stream(a.get_id(), ["/other/1"])).read(1) == b"!"
+
+
 @pytest.mark.slow
 async def test_a_peer_is_dialled_again_if_its_old_connection_is_silent(monkeypatch) -> None:
     monkeypatch.setattr("tauraft.mesh.dialer.UNRESPONSIVE_S", 0.5)
