@@ -7,17 +7,16 @@ corruption and the loss of a log's tail.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 import pytest
 import trio
 
 from tauraft.errors import DataDirectoryError, Suspended, TauraftError, Unavailable
-from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tauraft.storage.log_store import StorageFailed, StorageFull
 from tauraft.storage.segment_log import SegmentLog
 from tauraft_primitives.kv.messages import Get, Put
+from tests.simulator.helpers import ask_stale, make_full, make_room
 
 
 async def fill(world: World, client: SimulatedClient, number: int = 20) -> None:
@@ -37,14 +36,6 @@ def a_story(story: Callable[[World], Awaitable[None]], *, replicas: int = 3, sna
 
 def suspended(node: SimulatedNode) -> bool:
     return node.replica is not None and node.replica.suspension is not None
-
-
-def make_full(node: SimulatedNode) -> None:
-    node.disk.set_capacity(node.disk.used_bytes)
-
-
-def make_room(node: SimulatedNode) -> None:
-    node.disk.set_capacity(1 << 40)
 
 
 def test_a_leader_whose_disk_is_full_makes_way_and_the_cluster_serves_on() -> None:
@@ -133,21 +124,6 @@ def test_the_write_under_way_when_the_disk_fills_up_is_uncertain_and_nothing_say
 def mark_as_local(node: SimulatedNode) -> None:
     for end in node.service._ends:
         end.is_of_host = True
-
-
-async def ask_stale(client: SimulatedClient, query: Any) -> Any:
-    done = trio.Event()
-    told: list[Any] = []
-
-    def finish(data: bytes | None, error: BaseException | None) -> None:
-        told.extend((data, error))
-        done.set()
-
-    client.connector.session.ask(encode_message(query), consistency="stale", timeout_ns=5_000_000_000, done=finish)
-    await done.wait()
-    if told[1] is not None:
-        raise told[1]
-    return decode_answer(query, told[0])
 
 
 def test_a_client_from_elsewhere_goes_to_another_replica() -> None:

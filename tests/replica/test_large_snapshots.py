@@ -20,8 +20,8 @@ from tauraft.replica import Replica
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tauraft.storage.snapshot_store import SnapshotCorrupt
 from tauraft_primitives.kv.messages import Get, Put
-from tests.replica.test_full_and_failing_disks import ask_stale
 from tests.simulator.chaos.runs import play
+from tests.simulator.helpers import ask_stale
 from tests.watch.board import Board, Pin
 from tests.watch.roamer import Roamer
 from tests.watch.test_watching_in_the_world import caught_up, request

@@ -26,7 +26,7 @@ from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_w
 from tauraft.testing import SimulatedCluster
 from tauraft_primitives.kv.messages import KEYS, Get, Put
 from tauraft_primitives.locks.messages import Acquire
-from tests.replica.test_full_and_failing_disks import ask_stale, make_full, make_room
+from tests.simulator.helpers import ask_stale, make_full, make_room
 from tests.simulator.test_upgrades import Add, TallyV1, upgraded_without
 from tests.watch.roamer import Watched
 

@@ -10,9 +10,9 @@ import trio
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Get, Items, Put
 from tauraft_primitives.locks.messages import Acquire
-from tests.replica.test_full_and_failing_disks import ask_stale
 from tests.simulator.chaos.checkers.cluster_time import checking_cluster_time
 from tests.simulator.chaos.stopwatch import ReadTime, Stopwatch
+from tests.simulator.helpers import ask_stale
 
 
 def play(story: Callable[[World, SimulatedNode, SimulatedNode, SimulatedNode], Awaitable[None]]) -> None:

@@ -13,7 +13,7 @@ from tauraft.cli import follow_watch
 from tauraft.client.leader_contact import CUT_OFF_AFTER_NS, PROBE_EVERY_NS, LeaderContact
 from tauraft.client.waiters import NEVER
 from tauraft.testing import SimulatedCluster
-from tests.replica.test_full_and_failing_disks import make_full
+from tests.simulator.helpers import make_full
 
 NOTICED_S = 7.2
 
