@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
+from tauraft.fencing import FencedResource
 from tauraft.simulator.agreement import Agreement, Diverged, ElectionSafety, TwoLeaders
-from tests.simulator.chaos.checkers.exclusion import Exclusion, TwoHolders
+from tests.simulator.chaos.checkers.exclusion import Exclusion, OneChecks, TwoHolders
 from tests.simulator.chaos.checkers.linearizability import NotLinearizable, check_linearizable
 from tests.simulator.chaos.history import History, Known, Operation
 
@@ -96,3 +97,22 @@ def test_overlapping_holds_and_stale_tokens_are_found() -> None:
     with pytest.raises(TwoHolders):
         exclusion.acquired("x", "w2", 4)
     exclusion.acquired("x", "w2", 6)
+
+
+def test_a_refused_write_is_a_violation_only_if_its_holder_passes_check() -> None:
+    checks, passing = OneChecks(), set[int]()
+    checks.acquired(4, lambda: 4 in passing)
+    checks.acquired(5, lambda: 5 in passing)
+    checks.write(5)
+    checks.write(4)
+    passing.add(4)
+    with pytest.raises(TwoHolders, match="was refused"):
+        checks.write(4)
+
+
+def test_a_resource_that_accepts_a_stale_write_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(FencedResource, "check", lambda resource, token: None)
+    checks = OneChecks()
+    checks.write(5)
+    with pytest.raises(TwoHolders, match="was accepted"):
+        checks.write(4)

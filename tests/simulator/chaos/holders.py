@@ -2,7 +2,8 @@
 
 Programs hold it through the product's lock handle, with and without a TTL of its own. A caller without a connection,
 such as an HTTP client, holds it in a detached session, and retries each request by its id at any program that is up.
-``checkers.exclusion.OneChecks`` verifies that no two of them ever pass ``check()`` at the same instant.
+``checkers.exclusion.OneChecks`` verifies that no two of them ever pass ``check()`` at the same instant, and that a
+resource which checks fencing tokens refuses the late write of a program that has lost the lock.
 """
 
 from __future__ import annotations
@@ -44,9 +45,11 @@ async def hold_the_lock(workload: Workload, cluster: AsyncClient, random: Random
             await trio.sleep(0.2)
             continue
         workload.checks.acquired(hold.token, partial(_passes_check, hold))
+        workload.checks.write(hold.token)
         until_s = trio.current_time() + random.choice((0.1, 2, 15)) * random.random()
         while _passes_check(hold) and not workload.is_over and (workload.is_idle or trio.current_time() < until_s):
             await trio.sleep(2 if workload.is_idle else 0.3)
+            workload.checks.write(hold.token)  # if the program was paused meanwhile, this write may be stale
         with suppress(errors.TauraftError):
             await hold.release()
         await trio.sleep(random.uniform(0, workload.think_s))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from tauraft.administration.backups import Backups
+from tauraft.errors import StaleToken
 from tauraft.facade.caller_core import CallerCore
 from tauraft.facade.tenure import EngineTenure
 from tauraft.machine import Machine, levels
@@ -60,6 +61,7 @@ MECHANISMS: Final = (
     ),
     Mechanism("lock with its own TTL renewed", EngineTenure, "was_renewed"),
     Mechanism("session lost by a program", CallerCore, "_session_was_lost"),
+    Mechanism("write with a stale token refused", StaleToken, "__init__"),
     Mechanism("detached session opened", Machine, "_open_detached"),
     Mechanism("delegated request run", Machine, "_run_for"),
     Mechanism("retry answered by its request id", Machine, "_stored_answer", _returned),

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from tauraft.errors import StaleToken
+from tauraft.fencing import FencedResource
+
 
 class TwoHolders(AssertionError):
     """Two workers held the same lock at the same time, or a fencing token did not increase."""
@@ -42,6 +45,8 @@ class OneChecks:
 
     def __init__(self) -> None:
         self._checks: dict[int, Callable[[], bool]] = {}  # by token; a lost hold stays, because it must not revive
+        self._resource = FencedResource()
+        self._last_writer = 0  # the token of the last write that the resource accepted
         self.holds = 0
 
     def acquired(self, token: int, passes_check: Callable[[], bool]) -> None:
@@ -50,6 +55,18 @@ class OneChecks:
         self._checks[token] = passes_check
         self.holds += 1
         self.observe()
+
+    def write(self, token: int) -> None:
+        """Write to a resource that checks fencing tokens, which must refuse stale writes and never the holder's."""
+        try:
+            self._resource.check(token)
+        except StaleToken:
+            if self._checks[token]():
+                raise TwoHolders(f"the holder of token {token} passes check(), but its write was refused") from None
+            return
+        if token < self._last_writer:
+            raise TwoHolders(f"a write with token {token} was accepted after one with token {self._last_writer}")
+        self._last_writer = token
 
     def observe(self) -> None:
         passing = [token for token, passes_check in self._checks.items() if passes_check()]
