@@ -288,13 +288,12 @@ class Sessions:
         """
         return {one.id: one.presence for one in self if one.presence and one.peer_id == peer_id}
 
-    def resting(self, now_ns: int) -> list[tuple[Session, str, int]]:
+    def resting(self, now_ns: int) -> list[tuple[int, int]]:
         """List the resting sessions, whose keepalives a member answers without writing to the log.
 
-        Each item is (session, that member's peer id, serial number of the keepalive with which the session began
-        resting).
+        Each item is (session id, serial number of the keepalive with which the session began resting).
         """
-        return [(one, *one.rest) for one in self._by_id.values() if one.rest is not None and one.is_resting(now_ns)]
+        return [(one.id, one.rest[1]) for one in self._by_id.values() if one.rest and one.is_resting(now_ns)]
 
     def opened_by(self, nonce: bytes) -> Session | None:
         found = self._by_nonce.get(nonce)

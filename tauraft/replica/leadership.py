@@ -117,7 +117,7 @@ class Leadership:
         machine = self._machine
         if not self._may_have_rests or machine.applied_term != self.term:
             return []
-        resting = tuple((session.id, serial, 0) for session, _, serial in machine.sessions.resting(machine.now_ns))
+        resting = tuple((session, serial, 0) for session, serial in machine.sessions.resting(machine.now_ns))
         self._may_have_rests = bool(resting)
         return [EndRest(resting)] if resting else []
 
