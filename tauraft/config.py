@@ -5,19 +5,23 @@ An option is taken from the first of these sources that sets it: the constructor
 
 ``cluster_options``, ``node_options`` and ``client_options`` validate every source before anything is started. An
 invalid value raises ``InvalidOption`` (or ``InvalidNamespace``), which names the option and its source. These functions
-do no I/O apart from reading ``tauraft.toml``, the environment and a key file.
+do no I/O apart from reading the environment, a key file, and ``tauraft.toml`` here or in a parent directory.
 
 ``tauraft.user_input`` converts strings from the environment and the file to the option's type. An empty variable counts
 as unset, except for the few options that accept an empty value. Unknown ``TAURAFT_*`` variables and unknown entries in
-the file are rejected, so that a mistyped option is not silently ignored.
+the file are rejected, so that a mistyped option is not silently ignored. The variables that a platform injects are
+skipped (``tauraft.service_links``).
 """
 
 from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import fields
+from functools import cache
 from typing import Any, Final, Literal, TypeVar
 
 from tauraft.addresses import is_loopback, is_name, meant_address, meant_peer, plain
@@ -28,6 +32,7 @@ from tauraft.limits import MAX_DURATION_S, MIN_SQL_MEMORY_BYTES, SQL_MEMORY_BYTE
 from tauraft.logs import get_logger
 from tauraft.names import is_plugin_name, meant_namespace
 from tauraft.records import dataclass
+from tauraft.service_links import is_injected
 from tauraft.types import as_seconds
 from tauraft.user_input import boolean, clean, decode, listed, meant, number, seconds, whole
 
@@ -36,6 +41,8 @@ _log = get_logger("tauraft.config")
 _KEYS = frozenset({"encryption_key", "key_file"})
 # These variables are not constructor options. The command line, the plugin loader and the default paths read them.
 OTHER_VARIABLES = frozenset({"TAURAFT_STATE_DIR", "TAURAFT_NAMESPACE", "TAURAFT_PLUGIN_AUTOLOAD", "TAURAFT_TOKEN"})
+# These options decide which node or cluster a process ends up in.
+_LOCATING = _KEYS | {"data_dir", "addresses", "listen", "libp2p", "peers", "discovery", "expect", "join_token"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -343,7 +350,7 @@ def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
             of_file[name] = (f"tauraft.toml: {name}", _Text(value) if isinstance(value, str) else value)
     of_environment: dict[str, tuple[str, Any]] = {}
     for variable, text in sorted(os.environ.items()):
-        if not variable.startswith("TAURAFT_") or variable in OTHER_VARIABLES:
+        if not variable.startswith("TAURAFT_") or variable in OTHER_VARIABLES or is_injected(variable, os.environ):
             continue
         name = variable.removeprefix("TAURAFT_").lower()
         if name not in every or name == "plugins":
@@ -372,7 +379,44 @@ def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
         checked.setdefault("discovery", ())  # search among the libp2p host's peers instead of this machine's nodes
     if checked.get("host_discovery") is not None and checked.get("host") is None:
         raise InvalidOption("host_discovery= needs host=; pass your libp2p host as host=", option="host_discovery")
+    if not (checked.get("data_dir") or checked.get("addresses") or checked.get("storage") == "memory"):
+        _check_unread_file(names & _LOCATING - checked.keys())
     return checked
+
+
+def _check_unread_file(unset: set[str]) -> None:
+    """Warn if the program was probably meant to read a ``tauraft.toml`` that sets one of the options ``unset``.
+
+    That file is not used, because a program that has been running without it would then lose sight of its data.
+    """
+    with suppress(OSError, InvalidOption):  # a file that is not used must never prevent a start
+        path = _nearest_file()
+        if path is not None and path != os.path.abspath("tauraft.toml") and (missed := unset & _of_file(path).keys()):
+            _warn_of_unread_file(path, ", ".join(sorted(missed)))
+
+
+def _nearest_file() -> str | None:
+    """Return the first ``tauraft.toml`` in or above the working directory, or else in or above the script's."""
+    script = getattr(sys.modules.get("__main__"), "__file__", None)
+    for start in [os.getcwd()] + ([os.path.dirname(os.path.abspath(script))] if script else []):
+        directory, below = start, None
+        while directory != below:
+            if os.path.isfile(path := os.path.join(directory, "tauraft.toml")):
+                return path
+            directory, below = os.path.dirname(directory), directory
+    return None
+
+
+@cache  # options are gathered several times in one process
+def _warn_of_unread_file(path: str, missed: str) -> None:
+    _log.warning(
+        "%s is not read, because only the working directory is searched for it. This process therefore runs without "
+        "its settings (%s) and uses the default data directory, so it may become a separate member or cluster. Start "
+        "the program in %s, or set data_dir= or TAURAFT_DATA_DIR",
+        path,
+        missed,
+        os.path.dirname(path),
+    )
 
 
 def _keys_in(where: str, file: str) -> tuple[Key, ...]:
@@ -412,9 +456,9 @@ def _as_toml(text: str) -> str:
     return re.sub(r"(?m)^(\s*[\w.-]+)[ \t\u00a0]*=[ \t\u00a0]*", r"\1 = ", text)
 
 
-def _of_file() -> dict[str, Any]:
+def _of_file(path: str = "tauraft.toml") -> dict[str, Any]:
     try:
-        with open("tauraft.toml", "rb") as file:
+        with open(path, "rb") as file:
             text = decode(file.read())
     except FileNotFoundError:
         return {}
@@ -597,7 +641,8 @@ def _require_libp2p(where: str) -> None:
     if find_spec("libp2p") is None:
         raise _refuse(
             where,
-            "this option needs py-libp2p: run `pip install 'tauraft[libp2p]'`, which requires Python 3.13 or earlier",
+            "this option needs py-libp2p, which requires Python 3.13 or earlier: run `pip install '.[libp2p]'` in "
+            "tauraft's source tree",
         )
 
 
