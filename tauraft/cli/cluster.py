@@ -11,18 +11,20 @@ import click
 
 from tauraft.cli import Output, Target, format_table, pass_client, pass_target, to_json
 from tauraft.cli.output import print_notice
-from tauraft.cli.target import Seconds, connection_options
-from tauraft.errors import NoLeader, Refused
+from tauraft.cli.target import NO_NODE_S, Seconds, connection_options, must_have_node
+from tauraft.errors import NoLeader, Refused, Unavailable
 from tauraft.facade.status import status_of
 from tauraft.names import SHORT_ID_LENGTH, peer_id_named
 from tauraft.user_input import format_size
 
 if TYPE_CHECKING:
     from tauraft import Client
-    from tauraft.types import Member, Status
+    from tauraft.types import Member, Status, StopVerdict
 
 POLL_S: Final = 0.2
 TRANSFER_POLLS: Final = 25
+NODE_START_S: Final = 3.0  # long enough for a process that was just started to lock its data directory
+CHECK_NODE_S: Final = 5.0  # how often `can-stop --wait` checks that this host's node still runs
 NO_STATUS_YET: Final = "this node is running, but does not serve a cluster yet"
 
 
@@ -180,10 +182,10 @@ def can_stop(target: Target, member: str | None, wait: float, reserve: bool) -> 
 
     Pass --reserve if you are going to stop it. Checks for other members then count it as stopped, until it has
     restarted or for at most a minute.
+
+    If no process runs this host's node, the command exits with 3 after a few seconds, even with --wait.
     """
-    until_s = time.monotonic() + wait
-    with target.client(stale=True, connect_s=wait) as client:
-        verdict = client.can_stop(member, wait=max(0.0, until_s - time.monotonic()), reserve=reserve)
+    verdict = _wait_for_verdict(target, member, wait, reserve=reserve)
     if not verdict:
         text = f"{verdict.name} cannot be stopped now: {verdict.reason}"
     else:
@@ -192,6 +194,27 @@ def can_stop(target: Target, member: str | None, wait: float, reserve: bool) -> 
             text += "; the stop is reserved" if verdict.is_reserved else "; it could not be reserved"
     target.show(to_json(verdict), text)
     return int(not verdict)
+
+
+def _wait_for_verdict(target: Target, member: str | None, wait_s: float, *, reserve: bool) -> StopVerdict:
+    """Repeat the check of `can-stop` for up to ``wait_s``, but only while there is a node to ask.
+
+    systemd runs ``ExecStop`` after a crash too, and does not restart the node until this command has exited.
+    """
+    until_s = time.monotonic() + wait_s
+    while True:
+        must_have_node(target, NODE_START_S if wait_s else NO_NODE_S)
+        try:
+            with target.client(stale=True, connect_s=min(wait_s, CHECK_NODE_S)) as client:
+                left_s = max(0.0, until_s - time.monotonic())
+                verdict = client.can_stop(member, wait=min(left_s, CHECK_NODE_S), reserve=reserve)
+        except Unavailable:
+            if time.monotonic() >= until_s:
+                raise
+            time.sleep(POLL_S)
+        else:
+            if verdict or verdict.is_final or time.monotonic() >= until_s:
+                return verdict
 
 
 @click.command("transfer-leadership")

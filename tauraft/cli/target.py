@@ -26,7 +26,7 @@ P = ParamSpec("P")
 
 DEFAULT_TIMEOUT_S: Final = 10.0
 NO_NODE_S: Final = 1.0  # long enough for a standby to take over
-NO_NODE_POLLS: Final = 10
+NO_NODE_POLL_S: Final = 0.1
 
 # What a ``pass_client`` command returns: the object for --json, the text for people, and optionally an exit code.
 Output: TypeAlias = tuple[Mapping[str, Any], str | bytes] | tuple[Mapping[str, Any], str | bytes, int]
@@ -94,15 +94,16 @@ class Target:
         from tauraft.types import as_seconds
 
         timeout = max(self.timeout, DEFAULT_TIMEOUT_S) if waits else self.timeout
-        client = tauraft.Client(
-            self.required_namespace(),
-            **connection_options(self),
-            stale=stale or self.stale,
-            timeout=min(timeout, 60.0),
-            label="tauraft cli",
-        )
-        if stale and self.wait_timeout is None and not connect_s and not client.options.addresses:
-            _must_have_node(client.options.data_dir, client.namespace)
+        with warnings_hidden() if self.as_json else nullcontext():
+            client = tauraft.Client(
+                self.required_namespace(),
+                **connection_options(self),
+                stale=stale or self.stale,
+                timeout=min(timeout, 60.0),
+                label="tauraft cli",
+            )
+        if stale and not connect_s:
+            must_have_node(self, NO_NODE_S)
         with warnings_hidden():  # If this wait times out, its error gives the same reason as the warnings.
             client.start(timeout=max(timeout, as_seconds(connect_s)))
         # With --json, programs parse stderr for the error object. Print nothing else there, except reports of long
@@ -142,20 +143,28 @@ def connection_options(target: Target) -> dict[str, Any]:
     return options
 
 
-def _must_have_node(data_dir: str | None, namespace: str) -> None:
-    """Wait up to ``NO_NODE_S`` for a process to run the node of this data directory, or raise ``NoLeader``."""
+def must_have_node(target: Target, wait_s: float) -> None:
+    """Wait up to ``wait_s`` for a process to run this host's node, or raise ``NoLeader``.
+
+    Do nothing if the command connects by address, or if ``--timeout`` says how long to wait for the node.
+    """
     from tauraft.client.one_call import is_listening
+    from tauraft.config import client_options
     from tauraft.errors import NoLeader
     from tauraft.storage.data_dir import default_data_directory, is_held, why_halted
 
-    directory = data_dir or default_data_directory(namespace)
-    for _ in range(NO_NODE_POLLS):
+    namespace = target.required_namespace()
+    options = client_options(namespace, connection_options(target))
+    if options.addresses or target.wait_timeout is not None:
+        return
+    directory = options.data_dir or default_data_directory(namespace)
+    for _ in range(max(1, round(wait_s / NO_NODE_POLL_S))):
         if is_listening(directory) or is_held(directory):
             return
-        time.sleep(NO_NODE_S / NO_NODE_POLLS)
+        time.sleep(NO_NODE_POLL_S)
     advice = "start it, pass the --data-dir or --address of a running node, or pass --timeout to wait for it"
     raise NoLeader(
-        f"no process runs a node of {namespace} in {directory}: {why_halted(directory, namespace) or advice}"
+        f"no process runs a node of {options.namespace} in {directory}: {why_halted(directory, options.namespace) or advice}"
     )
 
 
