@@ -54,7 +54,7 @@ def table_of(columns: Sequence[str], types: Sequence[str], rows: Sequence[Sequen
         import pyarrow
     except ModuleNotFoundError as error:
         raise ModuleNotFoundError(
-            "an Arrow table needs pyarrow, which is not installed: pip install 'tauraft[arrow]'", name="pyarrow"
+            "an Arrow table needs pyarrow, which is not installed: pip install pyarrow", name="pyarrow"
         ) from error
     kinds = types or [""] * len(columns)  # nodes with an older tauraft version do not send the types
     arrays = [

@@ -1,8 +1,17 @@
-# Builds the image of a standalone node, for compose.yaml or kubernetes.yaml: docker build -t tauraft .
+# Builds the image of a standalone node, for compose.yaml or kubernetes.yaml. Run this in the root of the repository:
+#
+#   docker build -f examples/deploy/Dockerfile -t tauraft .
+#
 # An application that embeds tauraft does not need this image, because the application is itself a node.
 
 FROM python:3.13-slim AS build
-RUN python -m venv /opt/tauraft && /opt/tauraft/bin/pip install --no-cache-dir "tauraft[http]"
+# tauraft comes from this repository. Only its dependencies come from the package index.
+COPY pyproject.toml README.md LICENSE /src/
+COPY tauraft /src/tauraft
+COPY plugins /src/plugins
+COPY primitives /src/primitives
+COPY integrations /src/integrations
+RUN python -m venv /opt/tauraft && /opt/tauraft/bin/pip install --no-cache-dir "/src[http]"
 
 FROM python:3.13-slim
 COPY --from=build /opt/tauraft /opt/tauraft

@@ -15,8 +15,10 @@
 #   done
 
 x-node: &node
-  build: .
-  image: tauraft
+  # There is no `image:`, because Compose would first try to pull that name from a registry.
+  build: {context: ../.., dockerfile: examples/deploy/Dockerfile}
+  # Without a limit, each node would size its quota as if it had the whole machine.
+  mem_limit: 512m
   command: >-
     up /raft/app --listen 0.0.0.0:4001 --peer node1:4001 --peer node2:4001 --peer node3:4001 --expect 3
     --http 0.0.0.0:8080

@@ -53,7 +53,8 @@ spec:
             matchLabels: {app: tauraft}
       containers:
         - name: tauraft
-          image: tauraft  # build it from the Dockerfile in this folder, and use its name in your registry
+          # Build the image with the Dockerfile in this folder, push it to your registry, and put its name here.
+          image: registry.example.com/tauraft
           args:
             - up
             - /raft/app
@@ -82,7 +83,10 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 2
           resources:
-            requests: {cpu: 100m, memory: 256Mi}
+            # The quota for the state is a quarter of the memory limit, here 128 MiB. A pod cannot see its request, so
+            # without a limit, the quota would follow the memory of the whole host.
+            requests: {cpu: 100m, memory: 512Mi}
+            limits: {memory: 512Mi}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: keys, mountPath: /keys, readOnly: true}

@@ -60,7 +60,7 @@ def _elsewhere(url: str) -> tuple[Any, str]:
         import fsspec
     except ImportError as missing:
         raise click.UsageError(
-            f"to use a URL such as {url}, install tauraft[fsspec] and the package for its scheme (s3fs for s3://)"
+            f"to use a URL such as {url}, install fsspec and the package for its scheme (s3fs for s3://)"
         ) from missing
     files, path = fsspec.core.url_to_fs(url)
     return files, path

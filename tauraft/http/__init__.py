@@ -1,6 +1,7 @@
 """Serves a cluster over HTTP: the JSON API at ``/v1``, the console, and ``/livez``, ``/readyz`` and ``/metrics``.
 
-    with tauraft.Cluster("/raft/app") as cluster, tauraft.http.serve(cluster, "127.0.0.1:8080"):
+    cluster = tauraft.Cluster("/raft/app")
+    with tauraft.http.serve(cluster, "127.0.0.1:8080"), cluster:
         ...
 
 `tauraft up --http` does the same. Serving needs the extra ``tauraft[http]``, whose packages are imported only by
@@ -34,9 +35,9 @@ def serve(
 ) -> Server:
     """Start an HTTP server for ``cluster`` in a background thread. It runs until the returned server is closed.
 
-    ``address`` has the form HOST:PORT, where port 0 selects any free port. You may call this before the cluster is
-    started, and `/readyz` then reports when it is ready. Anyone who can reach the address can read the metrics, which
-    include the names of hosts, queues and jobs, but no stored values.
+    ``address`` has the form HOST:PORT, where port 0 selects any free port. Call this before you start the cluster, so
+    that `/livez` answers while the start waits for a quorum. Anyone who can reach the address can read the metrics,
+    which include the names of hosts, queues and jobs, but no stored values.
 
     The JSON API always needs a token (`tauraft key token`). On an address other than loopback, the API is disabled
     unless you pass ``cert_file`` or ``behind_proxy``.
@@ -56,7 +57,8 @@ def serve(
         if missing.name not in ("starlette", "uvicorn"):
             raise
         raise ModuleNotFoundError(
-            f"HTTP needs {missing.name}, which is not installed: pip install 'tauraft[http]'", name=missing.name
+            f"HTTP needs {missing.name}, which is not installed: run `pip install '.[http]'` in tauraft's source tree",
+            name=missing.name,
         ) from None
     return Server(
         cluster,

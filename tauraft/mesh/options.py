@@ -46,7 +46,7 @@ def _check_version(option: str) -> None:
     if tuple(map(int, re.findall(r"\d+", version)[:3])) < OLDEST_LIBP2P:
         raise InvalidOption(
             f"{option}= needs py-libp2p {'.'.join(map(str, OLDEST_LIBP2P))} or later, found {version}; run "
-            "`pip install 'tauraft[libp2p]'`",
+            "`pip install '.[libp2p]'` in tauraft's source tree",
             option=option,
         )
 

@@ -7,6 +7,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -14,9 +15,12 @@ from typing import Any
 import pytest
 import yaml
 
+from tauraft.machine import MemoryRow
+from tauraft.replica.quota_keeper import capacity_bytes
 from tests.docs.test_what_is_named import why_wrong
 from tests.examples.conftest import EXAMPLES
 
+ROOT = EXAMPLES.parent
 DEPLOY = EXAMPLES / "deploy"
 FILES = sorted(DEPLOY.iterdir())
 NUMBERS = set(re.findall(r"`(tauraft_\w+)`", (EXAMPLES.parent / "docs" / "monitoring.md").read_text(encoding="utf-8")))
@@ -132,8 +136,50 @@ def test_systemd_reads_the_unit(tmp_path: Path) -> None:
     assert (done.returncode, [line for line in done.stderr.splitlines() if unit.name in line]) == (0, [])
 
 
-def test_the_dockerfile_installs_what_its_command_needs() -> None:
+def test_the_dockerfile_has_only_known_instructions() -> None:
     lines = re.sub(r"^#.*\n", "", text_of("Dockerfile"), flags=re.MULTILINE).split("\n")
     words = {"FROM", "RUN", "COPY", "USER", "ENV", "VOLUME", "EXPOSE", "ENTRYPOINT", "CMD"}
     assert {line.split()[0] for line in lines if line} <= words
-    assert "tauraft[http]" in text_of("Dockerfile")
+
+
+def test_the_dockerfile_installs_the_source_tree_with_all_that_the_wheel_needs() -> None:
+    dockerfile = text_of("Dockerfile")
+    assert re.findall(r"pip install (?:--\S+ )*(.*)", dockerfile) == ['"/src[http]"']
+    copied = set()
+    for *sources, target in map(str.split, re.findall(r"^COPY (?!--from)(.*)", dockerfile, flags=re.MULTILINE)):
+        for source in sources:
+            assert (ROOT / source).exists()
+            assert target == (f"/src/{source}" if (ROOT / source).is_dir() else "/src/")
+            copied.add(source)
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    packages = project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
+    assert {"pyproject.toml", project["project"]["readme"], *(path.split("/")[0] for path in packages)} <= copied
+    ignored = (ROOT / ".dockerignore").read_text(encoding="utf-8")
+    assert set(re.findall(r"^!(.*)", ignored, flags=re.MULTILINE)) == copied
+
+
+def test_no_deployment_pulls_an_image_that_a_stranger_could_publish() -> None:
+    for service in yaml.safe_load(text_of("compose.yaml"))["services"].values():
+        context = (DEPLOY / service["build"]["context"]).resolve()
+        assert (context, context / service["build"]["dockerfile"]) == (ROOT.resolve(), DEPLOY.resolve() / "Dockerfile")
+        assert "image" not in service
+    images = [name for file in FILES for name in re.findall(r"^ *image: (\S+)", text_of(file.name), flags=re.MULTILINE)]
+    assert images and all(name.startswith("registry.example.com/") for name in images)
+
+
+def test_no_page_example_or_message_installs_tauraft_by_name() -> None:
+    by_name = re.compile(r"""(?:pipx?|uv|poetry|tool) (?:install|add) (?:[^\s`]+ )*?["']?tauraft(?![\w/-])""")
+    files = [*ROOT.glob("*.md"), *FILES]
+    for folder in ("docs", "examples", "tauraft", "plugins", "primitives", "integrations"):
+        files += [file for file in (ROOT / folder).rglob("*") if file.suffix in (".md", ".py", ".template")]
+    assert by_name.search("""pip install --no-cache-dir "tauraft[http]" uvicorn""")
+    assert [file for file in files if by_name.search(file.read_text(encoding="utf-8"))] == []
+
+
+def test_a_container_has_a_memory_limit_from_which_the_quota_follows() -> None:
+    (container,) = kubernetes()["StatefulSet"]["spec"]["template"]["spec"]["containers"]
+    memory = container["resources"]["limits"]["memory"]
+    assert container["resources"]["requests"]["memory"] == memory
+    quota_bytes = capacity_bytes(MemoryRow(int(memory.removesuffix("Mi")) << 20, 1))
+    assert f"here {quota_bytes >> 20} MiB" in text_of("kubernetes.yaml")
+    assert all(service["mem_limit"] for service in yaml.safe_load(text_of("compose.yaml"))["services"].values())

@@ -102,6 +102,6 @@ def test_rows_of_a_node_that_tells_no_types_take_them_from_their_values() -> Non
 def test_without_the_extra_it_says_what_to_install(cluster: tauraft.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     rows = cluster.sql("SELECT key FROM kv")
-    with pytest.raises(ModuleNotFoundError, match=r"pip install 'tauraft\[arrow\]'"):
+    with pytest.raises(ModuleNotFoundError, match="pip install pyarrow"):
         rows.to_arrow()
     assert len(rows) == 2

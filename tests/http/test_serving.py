@@ -91,6 +91,32 @@ class TestServe:
         with pytest.raises(ConnectionRefusedError):
             get(server.address, "/livez")
 
+    @pytest.mark.parametrize("is_async", [False, True])
+    def test_an_application_is_alive_but_not_ready_while_its_start_waits_for_a_quorum(
+        self, tmp_path: Path, is_async: bool
+    ) -> None:
+        kind = tauraft.AsyncCluster if is_async else tauraft.Cluster
+        cluster = kind(NAMESPACE, data_dir=tmp_path, discovery=[], expect=3)
+
+        async def story() -> None:
+            async with anyio.create_task_group() as tasks:
+                if is_async:
+                    tasks.start_soon(cluster.start)
+                else:
+                    tasks.start_soon(anyio.to_thread.run_sync, start_until_closed)
+                await anyio.to_thread.run_sync(wait_until, "/livez", lambda: answers(server.address, "/livez") == 200)
+                assert await anyio.to_thread.run_sync(answers, server.address, "/readyz") == 503
+                if not is_async:
+                    cluster.close()
+                tasks.cancel_scope.cancel()
+
+        def start_until_closed() -> None:
+            with suppress(tauraft.Shutdown):
+                cluster.start(PATIENCE_S)
+
+        with tauraft.http.serve(cluster, "127.0.0.1:0") as server:
+            anyio.run(story)
+
     def test_a_process_that_hangs_is_not_alive(self) -> None:
         goes_on = threading.Event()
         with tauraft.Cluster(NAMESPACE, storage="memory") as cluster:
@@ -125,7 +151,7 @@ class TestServe:
     def test_without_the_extra_it_says_what_to_install(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delitem(sys.modules, "tauraft.http.server", raising=False)
         monkeypatch.setitem(sys.modules, "uvicorn", None)
-        with pytest.raises(ModuleNotFoundError, match=r"pip install 'tauraft\[http\]'"):
+        with pytest.raises(ModuleNotFoundError, match=r"pip install '\.\[http\]'` in tauraft's source tree"):
             tauraft.http.serve(MemoryCluster())
 
 
