@@ -40,7 +40,7 @@ from tauraft.hookspecs import DiscoveryConfig, NodeInfo, TransportConfig
 from tauraft.keys import Key, Rank
 from tauraft.logs import get_logger
 from tauraft.machine import HandlerMonitor, MemoryRow, Registry, load_plugins
-from tauraft.node import directory_swap, join_tokens, needed, reach
+from tauraft.node import copies, directory_swap, join_tokens, needed, reach
 from tauraft.node.hook_calls import HookCalls
 from tauraft.node.namespace import ASKED_OPTIONS, Namespace, only
 from tauraft.replica import Clock, Coalescer, Timing
@@ -154,6 +154,7 @@ class NodeHost:
         self._listening = options.listen or options.libp2p
         self._nursery: trio.Nursery | None = None
         self._local: LocalSocketServer | None = None
+        self.copy_check: copies.CopyCheck | None = None  # None unless tauraft's own transport is running
         self._ways: Ways | None = None  # the discovery methods; None if in memory or not running
         self._namespaces: dict[str, Namespace] = {}
         self._last: dict[str, Namespace] = {}  # the newest ``Namespace`` of each name, even if it is shutting down
@@ -357,6 +358,8 @@ class NodeHost:
 
     def identify(self) -> str:
         """Return the node's peer id, creating its identity if necessary. This also sets ``snapshot_secret``."""
+        # A copy that is recovered becomes a cluster of its own, and may run beside the original.
+        copies.forget(self.data_dir)
         peer_id: str = self._make_transport(()).peer_id
         return peer_id
 
@@ -489,7 +492,9 @@ class NodeHost:
         ) as transport:
             transport.on_problem(self._note_problem)
             async with trio.open_nursery() as nursery:
-                self._transport, self._nursery = transport, nursery
+                self._transport = transport
+                await self._check_for_copies(transport, nursery)
+                self._nursery = nursery
                 self.is_settled.set()
                 if self._directory is not None:
                     reach.remember(self._directory.path, self.options)
@@ -517,6 +522,20 @@ class NodeHost:
                 finally:
                     self._nursery = self._local = self._ways = None
 
+    async def _check_for_copies(self, transport: Transport, nursery: trio.Nursery) -> None:
+        """End the node if it already runs elsewhere, on the original or a copy of its data directory (SAFETY 7)."""
+        if self._directory is None or self.mesh is not None:
+            return
+        from tauraft.transport.libp2p.transport import Libp2pTransport
+
+        def warn(text: str) -> None:
+            for namespace in list(self._namespaces.values()):
+                namespace.note_refusal(transport.peer_id, text)
+
+        if isinstance(transport, Libp2pTransport):
+            self.copy_check = copies.CopyCheck(self._directory.path, transport, nursery, warn)
+            await self.copy_check.start()
+
     async def _follow_changes(self, transport: Transport) -> None:
         """Regularly pass this node's addresses to the namespaces, and record which plugins their clusters run.
 
@@ -526,6 +545,8 @@ class NodeHost:
             await trio.sleep(LOOK_AT_CHANGES_S)
             self._remember_plugins()
             addresses = transport.addresses
+            if self.copy_check is not None:
+                self.copy_check.remember(addresses)
             for namespace in list(self._namespaces.values()):
                 await namespace.is_at(addresses)
 

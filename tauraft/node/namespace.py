@@ -263,10 +263,15 @@ class Namespace:
         separately handles a wrong key on outgoing connections while the cluster is forming, and that case can be
         fatal.)
         """
+        if isinstance(error, WrongKey | AnotherRelease):
+            self.note_refusal(peer_id, str(error))
+
+    def note_refusal(self, peer_id: str, text: str) -> None:
+        """Show in the status, for some minutes, why a connection with ``peer_id`` was refused."""
         replica = self.replica
-        if isinstance(error, WrongKey | AnotherRelease) and replica is not None:
+        if replica is not None:
             members = {member.peer_id for member in replica.raft.membership.all_members()}
-            replica.refusals.note(peer_id, str(error), members.__contains__)
+            replica.refusals.note(peer_id, text, members.__contains__)
 
     async def _take_part(self, transport: Transport) -> None:
         """Join the namespace's cluster and serve as a member, until the cluster is dissolved into another one."""
@@ -530,6 +535,9 @@ class Namespace:
                         known[found.peer_id] = KnownPeer(found.peer_id, found.addresses)
             known.pop(replica.peer_id, None)
             members = await formation.ask_again(list(known.values()))
+            if self.node.copy_check is not None:
+                own = [address for one in members if one.peer_id == replica.peer_id for address in one.addresses]
+                await self.node.copy_check.listed_at(own)
             replica.introduce(member.peer_id for member in members)
             if members and had_leader:
                 return  # the leader has confirmed the membership, although this replica is still behind

@@ -5,6 +5,7 @@
     <data dir>/  0700     format      "tauraft 1"; marks this as a tauraft data directory
                           identity    the node's identity and the id of the machine that created it; 0600
                           machine     where the directory was last used (``storage.machine``)
+                          last-run    the node's latest addresses, where a copy finds the original (``node.copies``)
                           lock        locked with flock by the process that runs the node; contains its pid
                           socket      where other processes on the host connect to that process
                           <encoded namespace>/{log,snapshots,projection}, and the node's ``member`` record

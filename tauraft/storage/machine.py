@@ -9,8 +9,8 @@ is bound, the kernel's boot id at the last use, and the inode of the ``format`` 
 different inode, and is therefore rejected. Outside a container, the boot id must be the same too. In a container it may
 differ, because a volume may move between hosts.
 
-This module cannot detect a block-level clone of a container's disk. In that case, the leader notices that two processes
-answer as one member (SAFETY 14).
+This module cannot detect a block-level clone of a container's disk, or a copy that sees the same or an empty machine id.
+``node.copies`` detects those while the original is running.
 """
 
 from __future__ import annotations

@@ -49,23 +49,31 @@ class Noise:
         identity = Ed25519PrivateKey.from_private_bytes(private_key)
         self._peer_id = peer_id_of(private_key)
         self._static_key = static_key.private_bytes_raw()
-        self._payload = make_payload(identity, static_key.public_key().public_bytes_raw(), muxers)
+        self._public_key = static_key.public_key().public_bytes_raw()
+        self._payload = make_payload(identity, self._public_key, muxers)
+
+    def is_copy(self, session: NoiseSession) -> bool:
+        """Return whether the peer has this node's identity, but is another process.
+
+        Each process generates its own static key, so a node that has dialled itself sees its own key.
+        """
+        return session.remote_peer == self._peer_id and session.remote_key != self._public_key
 
     async def secure_inbound(self, connection: Connection) -> NoiseSession:
         """Perform the listener's side of the handshake."""
         state = self._begin(is_initiator=False)
         await _receive_handshake(connection, state)
         await _send_handshake(connection, state, self._payload)
-        peer_id, muxers = await _receive_identity(connection, state)
-        return NoiseSession(connection, state, self._peer_id, peer_id, muxers, is_initiator=False)
+        peer_id, muxers, key = await _receive_identity(connection, state)
+        return NoiseSession(connection, state, self._peer_id, peer_id, muxers, key, is_initiator=False)
 
     async def secure_outbound(self, connection: Connection) -> NoiseSession:
         """Perform the dialler's side of the handshake. The caller must check that the expected peer has answered."""
         state = self._begin(is_initiator=True)
         await _send_handshake(connection, state, b"")
-        peer_id, muxers = await _receive_identity(connection, state)
+        peer_id, muxers, key = await _receive_identity(connection, state)
         await _send_handshake(connection, state, self._payload)
-        return NoiseSession(connection, state, self._peer_id, peer_id, muxers, is_initiator=True)
+        return NoiseSession(connection, state, self._peer_id, peer_id, muxers, key, is_initiator=True)
 
     def _begin(self, *, is_initiator: bool) -> NoiseConnection:
         state = NoiseConnection.from_name(_PATTERN)
@@ -92,10 +100,12 @@ class NoiseSession:
         local_peer: str,
         remote_peer: str,
         remote_muxers: tuple[str, ...],
+        remote_key: bytes,
         *,
         is_initiator: bool,
     ) -> None:
         self.local_peer, self.remote_peer, self.remote_muxers = local_peer, remote_peer, remote_muxers
+        self.remote_key = remote_key  # the peer's static Noise key
         self.is_initiator = is_initiator
         self.remote_address = connection.get_remote_address()
         self._connection, self._state = connection, state
@@ -122,11 +132,12 @@ class NoiseSession:
         await self._connection.close()
 
 
-async def _receive_identity(connection: Connection, state: NoiseConnection) -> tuple[str, tuple[str, ...]]:
-    """Receive the handshake message that carries the peer's identity, and return its peer id and muxers."""
+async def _receive_identity(connection: Connection, state: NoiseConnection) -> tuple[str, tuple[str, ...], bytes]:
+    """Receive the handshake message that carries the peer's identity, and return its peer id, muxers and static key."""
     handshake = state.noise_protocol.handshake_state  # the library drops this reference with the last message
     payload = await _receive_handshake(connection, state)
-    return verify_payload(payload, handshake.rs.public_bytes)
+    key = handshake.rs.public_bytes
+    return *verify_payload(payload, key), key
 
 
 async def _receive_handshake(connection: Connection, state: NoiseConnection) -> bytes:
