@@ -103,6 +103,7 @@ def written_rows(tables: TableSet) -> set[tuple[str, Any]]:
 def _all_but_last(records: Iterable[HistoryRecord], count: int) -> Iterator[HistoryRecord]:
     held: deque[HistoryRecord] = deque()
     for record in records:
-        held.append(tuple(record))
+        # Copy the pairs too. If the plugin changed one later, a row that was never checked would be deleted.
+        held.append([(table, key) for table, key in record])
         if len(held) > count:
             yield held.popleft()

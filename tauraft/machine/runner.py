@@ -310,7 +310,9 @@ class Runner:
         found = self._attempt(self.monitor.call, name, "evictable", eviction.choose, fsm, context, wanted)
         self.tables.writer = writer
         if isinstance(found, Raised):
-            found.release()
+            error = found.release()
+            if issubclass(type(error), (Refused, TooLarge)):
+                self.on_plugin_error(error)  # ``_attempt`` leaves these to a command's caller, but here there is none
             return eviction.Eviction()
         self.tables.rollback()
         return found

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tauraft.errors import Refused
 from tauraft.fsm import FSM, Command, Context, QueryContext, Table, applies
 from tauraft.fsm.history import HistoryRecord, KeepsHistory
 from tauraft.limits import KIB, MIB
@@ -131,10 +132,15 @@ def _raises(diary: Any) -> Iterator[HistoryRecord]:
     raise SystemExit
 
 
+def _refuses(diary: Any) -> None:
+    raise Refused("not-active", "as context.read() does")
+
+
 @pytest.mark.parametrize(
     "records",
     [
         _raises,
+        _refuses,
         lambda diary: repeat(()),
         lambda diary: repeat(((diary.notes, next(iter(diary.notes))),)),
         lambda diary: [[(diary.notes, key)] * 2 for key in diary.notes],
@@ -143,7 +149,17 @@ def _raises(diary: Any) -> Iterator[HistoryRecord]:
         lambda diary: diary.notes.clear(),
         lambda diary: None,
     ],
-    ids=["raises", "empty", "repeated", "row twice", "missing", "another plugin's", "writes", "not iterable"],
+    ids=[
+        "raises",
+        "refuses",
+        "empty",
+        "repeated",
+        "row twice",
+        "missing",
+        "another plugin's",
+        "writes",
+        "not iterable",
+    ],
 )
 def test_a_faulty_evictable_is_logged_and_other_plugins_still_give_way(
     records: Callable[[Any], Any], monkeypatch: pytest.MonkeyPatch
@@ -157,6 +173,20 @@ def test_a_faulty_evictable_is_logged_and_other_plugins_still_give_way(
     monkeypatch.setattr(Diary, "evictable", lambda self, context: records(self))
     assert not is_refused(session, Put("k", bytes(3 * KIB)))
     assert notes(replica) == before and len(logged) == 1 and "old" in replica.fsm(KeyValue).kv
+
+
+def test_a_plugin_may_reuse_the_lists_that_it_yields(monkeypatch: pytest.MonkeyPatch) -> None:
+    def evictable(self: Diary, context: QueryContext) -> Iterator[Any]:
+        row: list[Any] = [self.notes, None]
+        record = [row]
+        for revision in self.notes:
+            row[1] = revision
+            yield record
+
+    replica, _ = full_of_history()
+    monkeypatch.setattr(Diary, "evictable", evictable)
+    replica.system(EvictHistory(NAME, 0, 0))
+    assert notes(replica) == []
 
 
 def test_one_logged_eviction_deletes_a_bounded_number_of_records() -> None:
