@@ -8,9 +8,12 @@ from typing import Any
 
 import pytest
 
+from tauraft import Cluster
+from tauraft.errors import Mismatch
 from tauraft.fsm import FSM
 from tauraft.limits import KIB
 from tauraft.protocol.system import EvictHistory, SetQuota
+from tauraft.testing import MemoryCluster
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_plugins.locks.fsm import Locks
@@ -190,6 +193,27 @@ def test_a_resized_semaphore_keeps_its_size() -> None:
     evict_all(replica, Semaphores)
     assert replica.open().run(AcquirePermits("s", 3)).value
     assert not replica.open().run(AcquirePermits("s", 3)).is_done
+
+
+@pytest.mark.parametrize("evicts_again", [False, True])
+def test_a_semaphore_that_is_resized_after_its_eviction_has_the_new_size_for_all_callers(evicts_again: bool) -> None:
+    with MemoryCluster() as cluster:
+        user = cluster.semaphore("s", 3)
+        user.acquire().release()
+        cluster.evict_history()
+        cluster.semaphore("s", 3).resize(1)
+        if evicts_again:
+            cluster.evict_history()
+        with user:
+            assert user.try_acquire() is None
+
+
+def test_a_semaphore_can_be_resized_below_level_4() -> None:
+    with Cluster("/raft/test", storage="memory", max_level=3) as cluster:
+        cluster.semaphore("s", 3).resize(1)
+        assert cluster.semaphore("s", 3).info().permits == 1
+        with pytest.raises(Mismatch):  # as in 0.4.0, whose members could not read the original size
+            cluster.semaphore("s", 3).acquire()
 
 
 def test_a_semaphore_gives_way_once_it_has_its_original_size_again() -> None:

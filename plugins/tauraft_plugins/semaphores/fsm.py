@@ -145,7 +145,7 @@ class Semaphores(GivenInTurn[Asked, PermitHold], KeepsHistory, FSM, name=SEMAPHO
     def resize(self, command: Resize, context: Context) -> None:
         pool = self.pools.get(command.name)
         if pool is None:
-            self._rest(command.name, Pool(command.permits, command.permits), context)
+            self._rest(command.name, Pool(command.permits, command.old_permits or command.permits), context)
             return
         if pool.idle_since and pool.idle_since not in self.idle:
             pool = replace(pool, idle_since=0)  # its row in ``idle`` was evicted, so let ``_advance`` add a new one

@@ -38,7 +38,7 @@ class Semaphore(Acquirable[Hold]):
         self, holder: Holder, name: str, permits: int, *, timeout: float | timedelta | None = None
     ) -> None:
         super().__init__(holder, name, timeout)
-        self._permits = check_count(permits, "permits", MAX_PERMITS)
+        self._permits = self._first_permits = check_count(permits, "permits", MAX_PERMITS)
 
     def acquire(self, timeout: float | timedelta | None = None, *, count: int = 1) -> Hold:
         """Acquire permits, and return the hold. Waiters are served in order of arrival.
@@ -84,8 +84,15 @@ class Semaphore(Acquirable[Hold]):
             return None
 
     def resize(self, permits: int) -> None:
-        """Change the total number of ``permits`` for all users. Current holders keep their permits."""
-        self._holder.submit(Resize(self.name, permits))
+        """Change the total number of ``permits`` for all users. Current holders keep their permits.
+
+        Create this handle with the number of permits that the other users pass. The cluster may have forgotten a
+        semaphore that nobody holds, and then takes its original size from this handle.
+        """
+        try:
+            self._holder.submit(Resize(self.name, permits, self._first_permits))
+        except errors.InvalidCommand:
+            self._holder.submit(Resize(self.name, permits))  # the cluster is below level 4
         self._permits = permits
 
     def info(self) -> SemaphoreInfo:

@@ -37,7 +37,7 @@ class AsyncSemaphore(AsyncAcquirable[AsyncHold]):
         self, holder: AsyncHolder, name: str, permits: int, *, timeout: float | timedelta | None = None
     ) -> None:
         super().__init__(holder, name, timeout)
-        self._permits = check_count(permits, "permits", MAX_PERMITS)
+        self._permits = self._first_permits = check_count(permits, "permits", MAX_PERMITS)
 
     async def acquire(self, timeout: float | timedelta | None = None, *, count: int = 1) -> AsyncHold:
         """Acquire permits, and return the hold. Waiters are served in order of arrival.
@@ -83,8 +83,15 @@ class AsyncSemaphore(AsyncAcquirable[AsyncHold]):
             return None
 
     async def resize(self, permits: int) -> None:
-        """Change the total number of ``permits`` for all users. Current holders keep their permits."""
-        await self._holder.submit(Resize(self.name, permits))
+        """Change the total number of ``permits`` for all users. Current holders keep their permits.
+
+        Create this handle with the number of permits that the other users pass. The cluster may have forgotten a
+        semaphore that nobody holds, and then takes its original size from this handle.
+        """
+        try:
+            await self._holder.submit(Resize(self.name, permits, self._first_permits))
+        except errors.InvalidCommand:
+            await self._holder.submit(Resize(self.name, permits))  # the cluster is below level 4
         self._permits = permits
 
     async def info(self) -> SemaphoreInfo:

@@ -72,10 +72,14 @@ class Resize(Checked, Command[None], fsm=SEMAPHORES):
 
     Current holders keep their permits. After a reduction, waiters get no permits until the number in use has dropped
     far enough.
+
+    ``old_permits`` is the size that callers pass. It is used if the cluster has no record of the semaphore, for example
+    because the record was evicted. Those callers then get the new size, and not ``Mismatch``.
     """
 
     name: Name
     permits: Permits
+    old_permits: Permits | None = dataclasses.field(default=None, metadata={"tauraft_level": 4})
 
 
 @dataclass(frozen=True, slots=True)
