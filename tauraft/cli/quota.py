@@ -30,8 +30,8 @@ def set_quota(target: Target, size: str) -> None:
     """Limit how much data the cluster may store.
 
     SIZE is a size such as 512MiB, `none` for no limit, or `auto`. The automatic quota is up to a quarter of the memory
-    of the member that has the least. If the quota is below the current size, nothing is deleted, but commands that add
-    data are refused.
+    of the member that has the least. If the quota is below the current size, only history is deleted, and commands that
+    add data are refused.
     """
     wanted = _parsed(size)
     with target.client() as client:

@@ -385,7 +385,8 @@ class AsyncQueue:
         """Return the item with this ``id`` without claiming it, or None if the cluster has no record of it.
 
         The item can be in any state. A finished item is returned without its body. The cluster forgets a finished item
-        when its id is reused, or when 10,000 more items have finished in all queues together.
+        when its id is reused, when 10,000 more items have finished in all queues together, or when history is evicted
+        to free space.
 
         To use ``get``, every member must run a tauraft version newer than 0.3.0 (cluster level 3).
         """

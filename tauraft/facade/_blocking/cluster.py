@@ -237,8 +237,8 @@ class Administration(Primitives):
         This needs an operator's key, and is idempotent.
 
         ``size`` is a number of bytes, "auto" to derive the quota from the member with the least memory, or None for no
-        quota. A quota below the size of the state deletes nothing, but writes that add data are then refused. Raises
-        ``Refused`` below cluster level 3.
+        quota. A quota below the size of the state deletes only history (see ``evict_history``), and writes that add
+        data are then refused. Raises ``Refused`` below cluster level 3.
         """
         if size not in (None, "auto") and not (type(size) is int and 0 < size <= MAX_QUOTA_BYTES):
             raise errors.InvalidArgument(
@@ -249,8 +249,8 @@ class Administration(Primitives):
     def evict_history(self) -> Quota:
         """Delete the records that plugins keep only for convenience, such as finished queue items, and return the ``Quota``.
 
-        This needs an operator's key. It stops when no record is left, or after a million records. Raises ``Refused``
-        below cluster level 4.
+        This needs an operator's key. It stops when no record is left, or after 2,000 batches of up to 500 records.
+        Raises ``Refused`` below cluster level 4.
         """
         for _ in range(2_000):  # a busy cluster may never run out of new records
             if not self._caller.call("evict_history", {}, None):
