@@ -58,7 +58,9 @@ _HTTP_OPTIONS = {
     metavar="WAY",
     help="How to find other nodes: local, lan, dns:NAME:PORT, rendezvous:HOST:PORT; may be repeated. [local]",
 )
-@click.option("--expect", type=click.IntRange(1), default=None, help="How many nodes form the initial cluster.")
+@click.option(
+    "--expect", type=click.IntRange(1), default=None, help="The minimum number of nodes that form a new cluster."
+)
 @click.option(
     "--preset", type=click.Choice(["local", "regional", "global"]), default=None, help="The timing preset. [regional]"
 )

@@ -66,6 +66,7 @@ BODIES_TIMEOUT_S: Final = 1.0
 RETRY_PAUSE_S: Final = 0.25
 QUOTA_PAUSE_S: Final = 2.0  # a longer pause, because each attempt that the quota refuses adds a log entry
 START_REMINDER_S: Final = 5.0
+REPEAT_REMINDER_S: Final = 60.0  # an unchanged reason is logged again after this time
 check_consistency: Final = one_of(Consistency)
 _NEW, _STARTING, _RUNNING, _CLOSED = "new", "starting", "running", "closed"
 
@@ -445,16 +446,17 @@ class CallerCore(OfThisProcess):
         Otherwise, a program with a wrong address or namespace would wait forever in silence. If the replica runs in
         this process, it logs its own reasons, so they are not repeated here.
         """
-        said = ""
+        said, said_at_s = "", 0.0
         with self._starting:
             while True:
                 await trio.sleep(START_REMINDER_S)
                 session = self._session
                 is_logged = session is not None and session.place[1] and any(session.why_not_served)
                 why = self._why_not_served().removeprefix("waiting: ")
-                if why not in ("", said) and not is_logged:
+                is_due = why != said or trio.current_time() - said_at_s >= REPEAT_REMINDER_S
+                if why and is_due and not is_logged:
                     logger.warning("%s is waiting: %s", self.namespace, why)
-                    said = why
+                    said, said_at_s = why, trio.current_time()
 
     def _give_up_start(self, reply: Reply) -> None:
         if self._closing is not None:

@@ -9,9 +9,9 @@ The *genesis* is the record that founds a cluster. These are the rules in order 
 - A node with a membership on disk never founds a cluster. It searches indefinitely for the other members.
 - If a node's cluster was dissolved into another cluster, the node joins only that other cluster, or a successor of it.
 - If a peer is already in a cluster, the node asks to join that cluster. A node with a join token does nothing else.
-- With ``expect=N``, the node waits for N nodes, and then uses Paxos to choose one genesis. It refuses to continue if it
-  finds more than N. If a peer that is not in a cluster yet runs without ``expect``, the node lets that peer found the
-  cluster, and then joins.
+- With ``expect=N``, the node waits for at least N nodes, and then uses Paxos to choose one genesis. All new nodes that
+  it can reach must agree, and fewer than N of the nodes that it knows may be missing. If a peer that is not in a cluster
+  yet runs without ``expect``, the node lets that peer found the cluster, and then joins.
 - Without ``expect``, the founder is the node with the lowest peer id. Nodes that started much later than the oldest
   node are not candidates.
 
@@ -35,6 +35,10 @@ from tauraft.records import dataclass
 
 SILENT_AFTER_S = 3.0
 AGREED_ROUNDS = 2
+DNS_ADVICE = (
+    "a DNS name must list the nodes before they are ready (on Kubernetes, use a headless Service with "
+    "`publishNotReadyAddresses: true`)"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,8 +62,8 @@ class PeerView:
     """What this node knows about one peer. ``report`` is None if the peer has never answered.
 
     ``is_awaited`` means that formation keeps waiting for the peer even after the bootstrap timeout. That happens if the
-    peer has not been contacted yet, or if its process was seen running. ``was_met`` is True if the peer certainly
-    exists, and False if only a discovery plugin has reported it.
+    first attempt to contact the peer has not finished, or if its process was seen running. ``was_met`` is True if the
+    peer certainly exists, and False if only a discovery plugin has reported it.
     """
 
     peer_id: str
@@ -96,6 +100,9 @@ class Situation:
     dissolved: tuple[Dissolved, ...] = ()  # the dissolved clusters that this node was in, most recent last
     # The node's age when it began to search. This is large for a new namespace on a long-running node.
     began_s: float = 0.0
+    # Unlike ``silent_addresses``, this has each silent address behind a name, even if a node answered at another one.
+    silent_places: tuple[SilentAddress, ...] = ()
+    uses_dns: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,13 +133,7 @@ class Wait:
 class JoinCluster:
     via: str
     cluster_id: bytes
-
-    @property
-    def reason(self) -> str:
-        return (
-            f"the cluster that {self.via} belongs to has not admitted this node yet; that cluster needs a leader, so "
-            "more than half of its voters must be running"
-        )
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,26 +166,24 @@ class StartAlone:
 
 @dataclass(frozen=True, slots=True)
 class Propose:
-    """The step that runs one Paxos ballot among ``acceptors``, including this node, to found a cluster of
-    ``voters``.
+    """The step that runs one Paxos ballot to found a cluster of ``voters``.
+
+    All ``acceptors`` must agree, and this node is one of them. ``known`` is the field of the ballot's messages.
     """
 
     acceptors: tuple[str, ...]
     voters: tuple[Voter, ...]
+    known: tuple[str, ...]
 
     @property
     def reason(self) -> str:
-        return "waiting for more than half of the expected nodes to agree on which nodes found the cluster"
+        return (
+            f"waiting for all of {', '.join(self.acceptors)} to agree on which nodes found the cluster; if this lasts, "
+            "see their logs, because a node that has met an existing cluster does not agree"
+        )
 
 
-@dataclass(frozen=True, slots=True)
-class Refuse:
-    reason: str
-
-
-Step: TypeAlias = (
-    ContactKnownMembers | Ask | Wait | JoinCluster | WriteGenesis | DeferTo | StartAlone | Propose | Refuse
-)
+Step: TypeAlias = ContactKnownMembers | Ask | Wait | JoinCluster | WriteGenesis | DeferTo | StartAlone | Propose
 
 
 def decide(situation: Situation) -> Step:
@@ -201,12 +200,6 @@ def decide(situation: Situation) -> Step:
     own = Voter(situation.peer_id, situation.incarnation)
     if options.force_bootstrap:
         return StartAlone(own)
-    met = [peer.peer_id for peer in situation.peers if peer.was_met]
-    if options.expect is not None and len(met) + 1 > options.expect:
-        members = sum(_is_member(peer) for peer in situation.peers)
-        if not members:
-            names = ", ".join(sorted([situation.peer_id, *met]))
-            return Refuse(f"expect={options.expect}, but {len(met) + 1} nodes were found: {names}")
     cluster = _cluster_to_join(situation)
     if cluster is not None:
         return cluster
@@ -215,6 +208,16 @@ def decide(situation: Situation) -> Step:
     if options.expect is not None:
         return _with_expect(situation, options.expect, own)
     return _without_expect(situation, own)
+
+
+def may_vote(situation: Situation, expect: int, known: tuple[str, ...]) -> bool:
+    """Return whether this node may take part in a ballot whose messages have the fields ``expect`` and ``known``."""
+    if situation.genesis_on_disk is not None or situation.options.must_join or _cluster_to_join(situation):
+        return False
+    if expect != situation.options.expect or _awaited(situation):
+        return False
+    ours = _known(situation)
+    return ours <= set(known) if known else len(ours) <= expect
 
 
 def live_undecided(situation: Situation) -> list[PeerReport]:
@@ -255,8 +258,23 @@ def _cluster_to_join(situation: Situation) -> JoinCluster | None:
     ]
     if not found:
         return None
-    *_, cluster_id, via = min(found)
-    return JoinCluster(via, cluster_id)
+    is_silent, _, is_leaderless, cluster_id, via = min(found)
+    if is_silent:
+        reason = (
+            f"{via} belongs to an existing cluster, but no member answers any more, and this node will not form a "
+            "second cluster. Start the members again. If all of them are gone for good, use `tauraft restore` with a "
+            "backup, or stop all waiting nodes and start them again to form an empty cluster"
+        )
+    elif is_leaderless:
+        reason = (
+            f"the cluster that {via} belongs to has no leader, so it cannot admit this node. Start more than half of its "
+            "voters with their data; new nodes cannot take their place. If they are gone for good, stop a surviving "
+            "member, run `tauraft recover` on its data directory, and start it again. This node then joins it, but "
+            "writes that only the lost voters had are lost"
+        )
+    else:
+        reason = f"the leader of the cluster that {via} belongs to has not admitted this node yet; it must be reachable"
+    return JoinCluster(via, cluster_id, reason)
 
 
 def successors(dissolved: tuple[Dissolved, ...], reports: Iterable[PeerReport]) -> frozenset[bytes] | None:
@@ -282,24 +300,66 @@ def _with_expect(situation: Situation, expect: int, own: Voter) -> Step:
         return DeferTo(founder, f"waiting for {founder}, which runs without `expect`, to form the cluster")
     others = [report for report in reports if report.expect != expect]
     reports = [report for report in reports if report.expect == expect]
-    if others and len(reports) + 1 <= expect // 2:
+    acceptors = {situation.peer_id, *(report.peer_id for report in reports)}
+    known = _known(situation)
+    missing = sorted(known - acceptors)
+    # The nodes that a ballot leaves out must be too few to hold a ballot of their own.
+    smallest_group = min([expect, *(peer.report.expect or 1 for peer in situation.peers if peer.report is not None)])
+    is_too_few, may_have_rival = len(acceptors) < expect, len(missing) >= smallest_group
+    if others and (is_too_few or may_have_rival):
         differing = ", ".join(f"{report.peer_id} has expect={report.expect}" for report in others)
         return Wait(None, f"this node has expect={expect}, but {differing}; start all nodes with the same value")
-    answered = [peer.report for peer in situation.peers if peer.report is not None]
-    if len(answered) + 1 < expect:
-        silent = sorted(peer.peer_id for peer in situation.peers if peer.report is None)
+    if is_too_few:
+        silent = sorted(peer.peer_id for peer in situation.peers if peer.peer_id not in acceptors)
         silent += [one.address for one in situation.silent_addresses]
         not_reachable = f" (no answer from {', '.join(silent)})" if silent else ""
-        return Wait(None, f"{len(answered) + 1} of {expect} expected nodes are running{not_reachable}")
-    if len(reports) + 1 <= expect // 2:
-        return Wait(None, f"{len(reports) + 1} of {expect} expected nodes can be reached; more than half are needed")
+        advice = f"; start the others, and note that {DNS_ADVICE}" if situation.uses_dns else ""
+        return Wait(None, f"{len(acceptors)} of {expect} expected nodes are running{not_reachable}{advice}")
+    if may_have_rival:
+        return Wait(
+            None,
+            f"the nodes {', '.join(missing)} were running but do not answer, and they may have formed a cluster. Start "
+            "them, or repair the network. If they are gone for good, stop all waiting nodes, and then start them again",
+        )
     if reports and reports[0].peer_id < situation.peer_id:
         # Deferring only keeps proposers from outbidding each other. Safety does not depend on it, because Paxos ensures
         # a single result.
-        return DeferTo(reports[0].peer_id, "waiting for another node to form the cluster")
+        proposer = reports[0].peer_id
+        return DeferTo(proposer, f"waiting for {proposer} to form the cluster; if this lasts, its log gives the reason")
+    search = _finish_search(situation, expect)
+    if search is not None:
+        return search
     up = [own, *(Voter(report.peer_id, report.incarnation) for report in reports)]
-    acceptors = tuple(sorted([situation.peer_id, *(peer.peer_id for peer in situation.peers)]))
-    return Propose(acceptors, choose_voters(up, situation.options.max_voters))
+    voters = choose_voters(up, situation.options.max_voters)
+    return Propose(tuple(sorted(acceptors)), voters, tuple(sorted(known)) if len(known) > expect else ())
+
+
+def _finish_search(situation: Situation, expect: int) -> Wait | None:
+    """Return the step that waits for nodes which may still be found, or None if a proposer has searched enough."""
+    if awaited := _awaited(situation):
+        return Wait(None, f"waiting for an answer from the discovered nodes {', '.join(awaited)}")
+    window_s = situation.options.bootstrap_timeout_s
+    silent = [peer.peer_id for peer in situation.peers if peer.report is None]
+    silent += [one.address for one in situation.silent_places]
+    until_s = situation.began_s + window_s
+    if len(silent) >= expect and situation.age_s < until_s:
+        return Wait(until_s, f"nobody has answered at {', '.join(silent)} yet")
+    until_s = situation.began_s + min(max((one.minimum_s for one in situation.discoverers), default=0.0), window_s)
+    if len(_known(situation)) > expect and situation.age_s < until_s:
+        return Wait(until_s, f"more than {expect} nodes are starting; waiting for discovery to find all of them")
+    return None
+
+
+def _known(situation: Situation) -> set[str]:
+    """Return the nodes that certainly exist or have existed, including this node."""
+    return {situation.peer_id, *(peer.peer_id for peer in situation.peers if peer.was_met)}
+
+
+def _awaited(situation: Situation) -> list[str]:
+    """Return the listed peers and addresses that have not been tried yet, and the peers that run but do not answer."""
+    heard = {report.peer_id for report in live_undecided(situation)}
+    peers = [peer.peer_id for peer in situation.peers if peer.is_awaited and peer.peer_id not in heard]
+    return peers + [one.address for one in situation.silent_places if one.is_awaited]
 
 
 def _without_expect(situation: Situation, own: Voter) -> Step:

@@ -110,6 +110,7 @@ class _Peer:
     agreed_rounds: int = 0
     found_at_s: float = 0.0
     asked_at_s: float | None = None
+    was_tried: bool = False  # an attempt to contact the peer has finished
     told: object = None  # the content of the last report that this node sent to the peer
     has_refused: bool = False  # the peer rejects this node or is incompatible with it, so it will not answer
     was_met: bool = False  # this node, or a node that it has met, has talked to the peer; discovery alone may be wrong
@@ -183,6 +184,7 @@ class Formation:
         self._heard = trio.Event()
         self._announced: tuple[str, ...] | None = None
         self._began_s = 0.0  # this node's age when it began to search for others
+        self._has_looked = False  # whether the discoverers have listed the peers that they know at once
         self._lost_s = 0.0
         self._calls: set[trio.CancelScope] = set()
         self._dissolved, self._admits = dissolved, admits
@@ -268,6 +270,7 @@ class Formation:
             await discoverer.announce(self._transport.peer_id, self._announced)
             for found in discoverer.look():
                 self._found(found)
+        self._has_looked = True
         async with trio.open_nursery() as tasks:
             for discoverer in self._discoverers:
                 tasks.start_soon(self._discover, discoverer)
@@ -388,12 +391,14 @@ class Formation:
                 searched = [one.name for one in self._discoverers if one.minimum_s]
                 if (silent or searched) and not self._options.force_bootstrap:
                     log.warning(
-                        "%s: %s, so this node forms a cluster alone, which later nodes will join; set expect=N to "
-                        "wait for N nodes instead",
+                        "%s: %s, so this node forms a cluster alone, which later nodes will join. Nodes that cannot "
+                        "find it form SEPARATE clusters, which grant the same locks; set expect=N to wait for at least "
+                        "N nodes instead%s",
                         self._namespace,
                         f"nobody answered at {', '.join(silent)}"
                         if silent
                         else f"discovery by {', '.join(searched)} found nobody",
+                        f", and note that {steps.DNS_ADVICE}" if self._places.has_names else "",
                     )
                 return self._found_cluster(self._new_genesis((voter,)))
             case steps.WriteGenesis(voters, _):
@@ -402,13 +407,11 @@ class Formation:
                 self._defers_to = peer_id
             case steps.JoinCluster(via):
                 return await self._join(via)
-            case steps.Propose(acceptors, voters):
+            case steps.Propose():
                 self._defers_to = None  # otherwise a node without `expect` could found a cluster during the ballot
-                chosen = await self._propose(acceptors, self._new_genesis(voters))
+                chosen = await self._propose(step)
                 if chosen is not None:
                     return await self._take_up(chosen)
-            case steps.Refuse(reason):
-                raise FormationRefused(reason)
             case steps.Wait() | steps.Ask():
                 # Stop deferring, because the peer that this node deferred to has fallen silent.
                 self._defers_to = None
@@ -461,14 +464,16 @@ class Formation:
                     return None
         return None
 
-    async def _propose(self, acceptors: tuple[str, ...], own: Genesis) -> Genesis | None:
+    async def _propose(self, step: steps.Propose) -> Genesis | None:
+        """Run one ballot, and return the chosen genesis, or None if some acceptor did not agree."""
         # A ballot must never be used for two different geneses, even across a restart of this node. The new ballot is
         # therefore higher than any that this node has promised, and this node writes its own promise to disk before any
         # peer sees the ballot.
         promised = self._acceptor.record.promised
         self._round = max(self._round, 0 if promised is None else promised.round) + 1
-        proposer = Proposer(Ballot(self._round, self._transport.peer_id), own, self._options.expect or len(acceptors))
-        prepare = messages.Prepare(proposer.ballot, self._options.expect or 0)
+        own, expect = self._new_genesis(step.voters), self._options.expect or 0
+        proposer = Proposer(Ballot(self._round, self._transport.peer_id), own, quorum=len(step.acceptors))
+        prepare = messages.Prepare(proposer.ballot, expect, step.known)
         if not isinstance(self._vote(prepare), messages.Promise):
             return None
         for message in (prepare, None):
@@ -477,7 +482,7 @@ class Formation:
 
             async def ask(peer_id: str, message: messages.Prepare | None = message) -> None:
                 sent: messages.Message = message or messages.Accept(
-                    proposer.ballot, proposer.proposal or own, self._options.expect or 0
+                    proposer.ballot, proposer.proposal or own, expect, step.known
                 )
                 if peer_id == self._transport.peer_id:
                     answer: messages.Message | None = self._vote(sent)
@@ -492,14 +497,14 @@ class Formation:
                         self._round = max(self._round, round)
 
             async with trio.open_nursery() as tasks:
-                for peer_id in acceptors:
+                for peer_id in step.acceptors:
                     tasks.start_soon(ask, peer_id)
         return proposer.chosen
 
     def _vote(self, message: messages.Message) -> messages.Message | None:
         match message:
-            case messages.Prepare(ballot, expect) | messages.Accept(ballot, _, expect):
-                if expect != self._options.expect or len(self._met()) + 1 > expect:
+            case messages.Prepare(ballot, expect, known) | messages.Accept(ballot, _, expect, known):
+                if not self._has_looked or not steps.may_vote(self._situation(), expect, known):
                     return messages.BallotRefused(ballot, None)
             case _:
                 return None
@@ -605,6 +610,8 @@ class Formation:
         answer = await self._call(peer_id, messages.Hello(self._report()), addresses)
         if peer_id is None:
             self._places.was_tried(addresses[0])
+        else:
+            self._peer(peer_id).was_tried = True
         if peer_id is not None and isinstance(answer, messages.HelloAnswer):
             self._peer(peer_id).told = saying
 
@@ -643,8 +650,6 @@ class Formation:
                 return None
             except TransportError:
                 return None
-            if peer_id is None:
-                self._places.answered(stream.peer_id, addresses or ())
             try:
                 if self._genesis is not None and not self._admits(stream.peer_id):
                     return None
@@ -659,6 +664,9 @@ class Formation:
                 if answer.report.peer_id != stream.peer_id:
                     return None  # the report claims to come from a different peer
                 self._heard_from(stream.peer_id, answer.report)
+                if peer_id is None:
+                    # A connection alone is not an answer, because this node would stop waiting for an unknown peer.
+                    self._places.answered(stream.peer_id, addresses or ())
             return answer
         return None
 
@@ -817,7 +825,7 @@ class Formation:
                     max(given_s - peer.answered_at_s, 0.0),
                     peer.agreed_rounds,
                     is_awaited=not peer.has_refused
-                    and (peer_id in running or (peer.report is None and peer.asked_at_s is None)),
+                    and (peer_id in running or (peer.report is None and not peer.was_tried)),
                     was_met=peer.was_met,
                 )
                 for peer_id, peer in sorted(self._peers.items())
@@ -828,4 +836,6 @@ class Formation:
             tuple(self._places.silent()),
             self._dissolved,
             self._began_s,
+            tuple(self._places.silent_places()),
+            self._places.has_names,
         )

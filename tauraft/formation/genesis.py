@@ -1,4 +1,4 @@
-"""Defines the genesis of a cluster, and the single-decree Paxos with which ``expect=N`` nodes choose exactly one.
+"""Defines the genesis of a cluster, and the single-decree Paxos with which nodes that have ``expect`` choose one.
 
 A ``Genesis`` holds the cluster's id and its first voters. It is written once and never changes. Its encoding has a
 format number, and unknown formats are rejected, because a node must never misread which cluster it belongs to.
@@ -12,9 +12,9 @@ These rules ensure that only one genesis is ever chosen:
 - After a restart, a node proposes in a higher round than any that it has promised as an acceptor.
 - If acceptors have already accepted a genesis, the proposer drops its own and proposes the accepted genesis with the
   highest ballot.
-- A choice needs promises and acceptances from more than half of the N nodes, so any two choices share an acceptor.
+- A choice needs promises and acceptances from a quorum, and any two quorums share an acceptor.
 
-``decide.py`` determines which node proposes and when, and ``driver.py`` handles the files and messages.
+``decide.py`` determines the quorum, and which node proposes when. ``driver.py`` handles the files and messages.
 """
 
 from __future__ import annotations
@@ -209,24 +209,24 @@ class Acceptor:
 class Proposer:
     """The Paxos proposer for one ballot. It collects promises, then acceptances, and then sets ``chosen``."""
 
-    def __init__(self, ballot: Ballot, own: Genesis, expect: int) -> None:
+    def __init__(self, ballot: Ballot, own: Genesis, quorum: int) -> None:
         self.ballot = ballot
         self.proposal: Genesis | None = None
         self.chosen: Genesis | None = None
         self._own = own
-        self._majority = expect // 2 + 1
+        self._quorum = quorum
         self._promises: dict[str, AcceptedGenesis | None] = {}
         self._acceptances: set[str] = set()
 
     def promised(self, sender: str, ballot: Ballot, accepted: AcceptedGenesis | None) -> bool:
         """Record a promise from an acceptor.
 
-        Return True exactly once, when a majority has promised. The caller must then send ``proposal`` to all acceptors.
+        Return True exactly once, when a quorum has promised. The caller must then send ``proposal`` to all acceptors.
         """
         if ballot != self.ballot or self.proposal is not None:
             return False
         self._promises[sender] = accepted
-        if len(self._promises) < self._majority:
+        if len(self._promises) < self._quorum:
             return False
         before = [promise for promise in self._promises.values() if promise is not None]
         # An accepted genesis may already have been chosen without this node's knowledge. If so, it is the one with the
@@ -235,10 +235,10 @@ class Proposer:
         return True
 
     def accepted(self, sender: str, ballot: Ballot) -> bool:
-        """Record that ``sender`` has accepted the proposal. Once a majority has, set ``chosen`` and return True."""
+        """Record that ``sender`` has accepted the proposal. Once a quorum has, set ``chosen`` and return True."""
         if ballot != self.ballot or self.proposal is None:
             return False
         self._acceptances.add(sender)
-        if len(self._acceptances) >= self._majority:
+        if len(self._acceptances) >= self._quorum:
             self.chosen = self.proposal
         return self.chosen is not None

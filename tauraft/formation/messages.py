@@ -113,8 +113,15 @@ class NotLeader:
 
 @dataclass(frozen=True, slots=True)
 class Prepare:
+    """The first phase of a Paxos ballot.
+
+    ``known`` lists the nodes that the proposer knows, including itself, if they are more than ``expect``. Otherwise it
+    is empty and is not encoded, because tauraft 0.4.0 and earlier cannot decode it.
+    """
+
     ballot: Ballot
     expect: int
+    known: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +135,7 @@ class Accept:
     ballot: Ballot
     genesis: Genesis
     expect: int
+    known: tuple[str, ...] = ()  # as in ``Prepare``
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +148,7 @@ class BallotRefused:
     """The rejection of a Paxos ``Prepare`` or ``Accept``.
 
     ``promised`` is the higher ballot that the acceptor has promised. It is None if the request was rejected for another
-    reason, such as more nodes than expected.
+    reason, such as a node that the proposer does not know.
     """
 
     ballot: Ballot

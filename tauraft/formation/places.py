@@ -48,6 +48,7 @@ class Places:
         self._named: dict[str, tuple[str, ...]] = {}  # maps each given address to the addresses it resolves to
         self._places: dict[str, Place] = {}
         self._new_name = trio.Event()
+        self._looked_up: set[str] = set()  # names whose first lookup has finished
         self._unknown: set[str] = set()  # names whose failed lookup has already been logged
 
     def add(self, addresses: Iterable[str]) -> None:
@@ -81,8 +82,9 @@ class Places:
                     self._namespace,
                     error,
                 )
-            return
-        self._resolved(address, places)
+        else:
+            self._resolved(address, places)
+        self._looked_up.add(address)
 
     def _resolved(self, address: str, places: Sequence[str]) -> None:
         # Keep earlier results, because a restarting host is missing from DNS answers for a while.
@@ -101,7 +103,29 @@ class Places:
             if address in self._places:
                 self._places[address].owner = peer_id
 
+    @property
+    def has_names(self) -> bool:
+        return any(is_name(address) for address in self._named)
+
+    def silent_places(self) -> list[SilentAddress]:
+        """Return each address at which an unknown node may be running, and each name that was not looked up yet.
+
+        A name often has an IPv4 and an IPv6 address for each host, of which only one works. An address that was tried
+        is therefore left out if the name's nodes answer only in another address family.
+        """
+        silent = {}
+        for given, places in self._named.items():
+            if is_name(given) and given not in self._looked_up:
+                silent[given] = SilentAddress(plain(given), is_awaited=True)
+            families = {_family(place) for place in places if self._places[place].owner}
+            for address in places:
+                place = self._places[address]
+                if place.owner is None and (not place.was_tried or not families or _family(address) in families):
+                    silent[address] = SilentAddress(plain(address), not place.was_tried)
+        return list(silent.values())
+
     def silent(self) -> list[SilentAddress]:
+        """Return the given addresses and names behind which no node has answered."""
         silent = []
         for address, places in self._named.items():
             behind = [self._places[place] for place in places]
@@ -109,3 +133,8 @@ class Places:
                 is_awaited = any(not place.was_tried for place in behind)
                 silent.append(SilentAddress(plain(address), is_awaited))
         return silent
+
+
+def _family(address: str) -> str:
+    """Return the first protocol of a multiaddr, such as ``ip4``."""
+    return address.removeprefix("/").partition("/")[0]

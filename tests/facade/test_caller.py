@@ -161,6 +161,17 @@ def test_a_start_that_lasts_says_what_it_waits_for(
     assert caplog.messages == ["the cluster is waiting: 1 of 3 nodes are running"]
 
 
+def test_a_start_that_lasts_repeats_its_reason(
+    host: MemoryHost, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("tauraft.facade.caller_core.START_REMINDER_S", 0.01)
+    monkeypatch.setattr("tauraft.facade.caller_core.REPEAT_REMINDER_S", 0.02)
+    host.has_leader, host.unavailable_reason = False, "waiting: 1 of 3 nodes are running"
+    with pytest.raises(errors.NoLeader):
+        host.caller().start(1.0)
+    assert caplog.messages[:2] == ["the cluster is waiting: 1 of 3 nodes are running"] * 2
+
+
 def test_what_a_replica_of_this_process_waits_for_is_logged_once(
     host: MemoryHost, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

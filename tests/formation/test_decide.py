@@ -13,13 +13,14 @@ from tauraft.formation.decide import (
     Options,
     PeerView,
     Propose,
-    Refuse,
+    SilentAddress,
     Situation,
     StartAlone,
     Step,
     Wait,
     WriteGenesis,
     decide,
+    may_vote,
 )
 from tauraft.formation.genesis import Genesis, Voter
 from tauraft.formation.messages import PeerReport, State
@@ -37,6 +38,15 @@ def peer(
 
 def member(name: str, cluster: bytes = b"c" * 16) -> PeerView:
     return PeerView(name, PeerReport(name, 1, (), 99.0, State.MEMBER, cluster))
+
+
+def gone(names: str) -> list[PeerView]:
+    return [peer(name, silent_s=9) for name in names]
+
+
+TWO = (peer("y"), peer("z"))
+LISTED = tuple(PeerView(name, was_met=False) for name in "abc")
+UNTRIED = (SilentAddress("10.0.0.9:4001", is_awaited=True),)
 
 
 def at(*peers: PeerView, age_s: float = 1.0, found_by: tuple[DiscovererView, ...] = LOCAL, **rest: object) -> Situation:
@@ -82,7 +92,16 @@ def at(*peers: PeerView, age_s: float = 1.0, found_by: tuple[DiscovererView, ...
         pytest.param(at(peer("z"), expect=3), Wait, id="expect: one missing"),
         pytest.param(at(peer("y"), peer("z"), expect=3), Propose, id="expect: all there"),
         pytest.param(at(peer("a"), peer("z"), expect=3), DeferTo, id="expect: a lower one proposes"),
-        pytest.param(at(peer("x"), peer("y"), peer("z"), expect=3), Refuse, id="expect: one too many"),
+        pytest.param(at(peer("x"), peer("y"), peer("z"), expect=3), Propose, id="expect: one more"),
+        pytest.param(at(peer("y"), peer("z", silent_s=9), expect=3), Wait, id="expect: a majority is too few"),
+        pytest.param(at(*TWO, *gone("ab"), expect=3), Propose, id="expect: too few missing for a rival"),
+        pytest.param(at(*TWO, *gone("abc"), expect=3), Wait, id="expect: enough missing for a rival"),
+        pytest.param(at(*TWO, *map(PeerView, "abc"), expect=3, age_s=99), Wait, id="expect: known by hearsay"),
+        pytest.param(at(*TWO, *LISTED, expect=3), Wait, id="expect: many listed peers are silent"),
+        pytest.param(at(*TWO, *LISTED, expect=3, age_s=10), Propose, id="expect: listed peers stayed silent"),
+        pytest.param(at(*TWO, expect=3, silent_places=UNTRIED), Wait, id="expect: an address is untried"),
+        pytest.param(at(*TWO, expect=3, found_by=MDNS), Propose, id="expect: no wait for discovery"),
+        pytest.param(at(*TWO, expect=2, found_by=MDNS), Wait, id="expect: more nodes wait for discovery"),
         pytest.param(at(peer("y", silent_s=9), peer("z", silent_s=9), expect=3), Wait, id="expect: no majority"),
     ],
 )
@@ -97,3 +116,50 @@ def test_nodes_that_expect_different_numbers_say_so() -> None:
     other = PeerView("a", PeerReport("a", 1, (), 1.0, State.UNDECIDED, expect=2))
     step = decide(replace(at(expect=3), peers=(other,)))
     assert isinstance(step, Wait) and "expect=3, but a has expect=2" in step.reason
+
+
+@pytest.mark.parametrize("lower", [None, 1])
+def test_a_silent_node_that_could_form_a_cluster_alone_is_not_left_out(lower: int | None) -> None:
+    situation = at(*TWO, expect=3)
+    other = PeerView("a", PeerReport("a", 1, (), 1.0, State.UNDECIDED, expect=lower), since_answer_s=9)
+    step = decide(replace(situation, peers=(other, *situation.peers)))
+    assert isinstance(step, Wait) and "the nodes a were running" in step.reason
+
+
+def test_a_ballot_lists_the_known_nodes_only_if_they_are_more_than_expected() -> None:
+    exact, more = decide(at(*TWO, expect=3)), decide(at(*TWO, *gone("a"), expect=3))
+    assert isinstance(exact, Propose) and (exact.acceptors, exact.known) == (("m", "y", "z"), ())
+    assert isinstance(more, Propose) and (more.acceptors, more.known) == (("m", "y", "z"), ("a", "m", "y", "z"))
+
+
+@pytest.mark.parametrize(
+    ("situation", "known", "agrees"),
+    [
+        pytest.param(at(*TWO, expect=3), "", True, id="the expected nodes"),
+        pytest.param(at(*TWO, expect=2), "", False, id="another expect"),
+        pytest.param(at(*TWO, peer("a"), expect=3), "amyz", True, id="the proposer knows all"),
+        pytest.param(at(*TWO, peer("a"), expect=3), "bmyz", False, id="the proposer misses one"),
+        pytest.param(at(*TWO, peer("a"), expect=3), "", False, id="an older proposer and more nodes"),
+        pytest.param(at(*TWO, expect=3, silent_places=UNTRIED), "", False, id="an address is untried"),
+        pytest.param(at(PeerView("a", is_awaited=True), expect=3), "", False, id="a peer is untried"),
+        pytest.param(at(member("a"), expect=3), "", False, id="has met a member"),
+        pytest.param(at(expect=3, genesis_on_disk=GENESIS), "", False, id="is a member"),
+        pytest.param(replace(at(), options=Options(expect=3, must_join=True)), "", False, id="has a join token"),
+    ],
+)
+def test_a_node_votes_only_if_it_knows_of_no_rival(situation: Situation, known: str, agrees: bool) -> None:
+    assert may_vote(situation, 3, tuple(known)) is agrees
+
+
+@pytest.mark.parametrize(
+    ("situation", "advice"),
+    [
+        (at(member("a")), "run `tauraft recover`"),
+        (at(replace(member("a"), since_answer_s=9)), "stop all waiting nodes"),
+        (at(*TWO, *gone("abc"), expect=3), "stop all waiting nodes"),
+        (at(expect=3, uses_dns=True), "publishNotReadyAddresses"),
+    ],
+)
+def test_a_wait_that_may_not_end_by_itself_names_the_remedy(situation: Situation, advice: str) -> None:
+    step = decide(situation)
+    assert isinstance(step, Wait | JoinCluster) and advice in step.reason

@@ -16,11 +16,11 @@ from tauraft.discovery.static import StaticDiscoverer
 from tauraft.errors import WrongKey
 from tauraft.formation import messages
 from tauraft.formation.decide import Options
-from tauraft.formation.driver import Formation, FormationRefused, Formed, formation_protocol
+from tauraft.formation.driver import Formation, Formed, formation_protocol
 from tauraft.formation.genesis import AcceptedGenesis, AcceptorRecord, Ballot, Genesis, Voter
 from tauraft.limits import MAX_MET
 from tauraft.simulator.world import deterministic_scheduling
-from tauraft.transport.memory import MemoryNetwork
+from tauraft.transport.memory import MemoryNetwork, MemoryTransport
 
 NAMESPACE = "/raft/a"
 REPORT = messages.PeerReport("b", 1, (), 1.0, messages.State.MEMBER, b"c" * 16)
@@ -47,8 +47,8 @@ class Store:
 class Replica:
     """A fake replica that accepts every join request, as a leader does."""
 
-    def __init__(self, genesis: Genesis) -> None:
-        self.genesis = genesis
+    def __init__(self, genesis: Genesis, release: Any = messages) -> None:
+        self.genesis, self._messages = genesis, release
 
     def leader(self) -> messages.KnownPeer | None:
         return None
@@ -57,7 +57,8 @@ class Replica:
         return None
 
     async def join(self, request: messages.JoinRequest) -> messages.JoinAccepted:
-        return messages.JoinAccepted(self.genesis, ())
+        accepted: messages.JoinAccepted = self._messages.JoinAccepted(self.genesis, ())
+        return accepted
 
 
 class Leaderless(Replica):
@@ -74,6 +75,7 @@ class World:
         self.network = MemoryNetwork(Random(seed), delay_s=(0.001, 0.02))
         self.stores: dict[str, Store] = {}
         self.formed: dict[str, Formed] = {}
+        self.formations: dict[str, Formation] = {}
 
     async def node(
         self,
@@ -108,7 +110,7 @@ class World:
                 age_s=lambda: trio.current_time() - started,
             )
             formed = await formation.form()
-            self.formed[name] = formed
+            self.formed[name], self.formations[name] = formed, formation
             formation.became_member(self.replica(formed.genesis))
             await anyio.sleep_forever()
 
@@ -186,29 +188,55 @@ def test_who_does_not_answer_is_waited_for_longer_when_it_is_seen_to_run(
     run(story)
 
 
-@pytest.mark.parametrize("started", [2, 3, 4])
-def test_expect_3_waits_for_two_forms_of_three_and_refuses_four(started: int) -> None:
+@pytest.mark.parametrize("started", [2, 3, 4, 7])
+def test_expect_3_waits_with_two_nodes_and_forms_one_cluster_of_three_or_more(started: int) -> None:
+    world, names = World(started), list("abcdefg")[:started]
+    form(world, *(partial(world.node, name, names, options=Options(expect=3)) for name in names))
+    assert len({formed.genesis for formed in world.formed.values()}) == (started >= 3)
+    assert len(world.formed) == (started if started >= 3 else 0)
+
+
+@pytest.mark.parametrize("expect", [3, 5])
+def test_new_nodes_that_meet_each_other_first_join_the_running_cluster(expect: int) -> None:
+    """Only x reaches the members at first, and it cannot join yet. The others hear of the members from x."""
+    world, old, new = World(), list("abcde")[:expect], list("uvwx")
+    options = Options(expect=expect)
+
     async def story() -> None:
-        world = World(started)
-        names = ["a", "b", "c", "d"][:started]
-        refused = []
-
-        async def node(name: str) -> None:
-            try:
-                await world.node(name, names, options=Options(expect=3))
-            except* FormationRefused:
-                refused.append(name)
-
-        with anyio.move_on_after(60):
-            async with anyio.create_task_group() as tasks:
-                for name in names:
-                    tasks.start_soon(node, name)
-        ids = {formed.genesis.cluster_id for formed in world.formed.values()}
-        assert len(ids) == (1 if started == 3 else 0)
-        assert bool(refused) == (started == 4)
-        assert started != 3 or len(world.formed) == 3
+        async with anyio.create_task_group() as tasks:
+            for name in old:
+                tasks.start_soon(partial(world.node, name, old, options=options))
+            await anyio.sleep(10)
+            tasks.cancel_scope.cancel()
+        world.replica = Leaderless
+        world.network.partition(old, new[:-1])
+        async with anyio.create_task_group() as tasks:
+            for name in old:
+                tasks.start_soon(partial(world.node, name, [], options=options))
+            tasks.start_soon(partial(world.node, "x", ["a"], options=options))
+            for name in new[:-1]:
+                tasks.start_soon(partial(world.node, name, new, options=options, after_s=1))
+            await anyio.sleep(20)
+            assert set(world.formed) == set(old)
+            world.network.heal()
+            world.replica = Replica
+            for formation in world.formations.values():
+                formation.became_member(Replica(world.formed["a"].genesis))
+            await anyio.sleep(20)
+            tasks.cancel_scope.cancel()
 
     run(story)
+    assert set(world.formed) == {*old, *new}
+    assert len({formed.genesis for formed in world.formed.values()}) == 1
+
+
+def test_a_node_that_forms_alone_behind_a_dns_name_warns_of_separate_clusters(caplog: pytest.LogCaptureFixture) -> None:
+    """A Kubernetes Service lists no pod while none is ready."""
+    world, name = World(), "/dns/app.internal/tcp/4001"
+    world.network.names[name] = ()
+    form(world, partial(world.node, "a", [name]))
+    (warning,) = [message for message in caplog.messages if "SEPARATE clusters" in message]
+    assert "expect=N" in warning and "publishNotReadyAddresses" in warning
 
 
 @pytest.mark.parametrize(
@@ -434,10 +462,7 @@ def test_restarts_and_a_node_too_many_never_put_two_geneses_to_one_ballot(seed: 
         """Keep restarting the node, as a supervisor does."""
         while name != "d" or not is_at_peace():
             with anyio.move_on_after(random.uniform(0.05, 1.0) if not is_at_peace() else 1000):
-                try:
-                    await world.node(name, seeds, options=Options(expect=3))
-                except* FormationRefused:
-                    pass
+                await world.node(name, seeds, options=Options(expect=3))
             await anyio.sleep(random.uniform(0.0, 0.3))
 
     async def story() -> None:
@@ -478,3 +503,18 @@ def test_who_answers_in_the_name_of_another_is_not_heard() -> None:
 
     run(story)
     assert heard[0] is None and heard[1] is not None
+
+
+def test_a_node_with_expect_looks_up_every_name_before_it_forms_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def slowly(transport: MemoryTransport, address: str) -> tuple[str, ...]:
+        await anyio.sleep(3)
+        return ("/memory/a",)
+
+    monkeypatch.setattr(MemoryTransport, "resolve", slowly)
+    world, options = World(), Options(expect=1, bootstrap_timeout_s=0.0)
+    form(
+        world,
+        partial(world.node, "a", [], options=options),
+        partial(world.node, "b", ["/dns/app.internal/tcp/4001"], options=options, after_s=1),
+    )
+    assert world.formed["a"].genesis == world.formed["b"].genesis

@@ -55,7 +55,7 @@ def test_one_genesis_is_chosen_despite_lost_messages_duplicates_and_crashes(seed
         if not queue or random.random() < 0.15:
             name = random.choice(names)
             proposers.append(
-                Proposer(Ballot(len(proposers) // 2, f"{name}{len(proposers)}"), genesis(name), len(names))
+                Proposer(Ballot(len(proposers) // 2, f"{name}{len(proposers)}"), genesis(name), len(names) // 2 + 1)
             )
             queue += [("prepare", len(proposers) - 1, other) for other in names]
             continue

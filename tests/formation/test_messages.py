@@ -22,6 +22,7 @@ BALLOT = Ballot(3, "a")
         messages.JoinRefused("incompatible", "no"),
         messages.NotLeader(messages.KnownPeer("b", ())),
         messages.Prepare(BALLOT, 3),
+        messages.Prepare(BALLOT, 1, ("a", "b")),
         messages.Promise(BALLOT, AcceptedGenesis(BALLOT, GENESIS)),
         messages.Accept(BALLOT, GENESIS, 3),
         messages.Accepted(BALLOT),
@@ -30,6 +31,10 @@ BALLOT = Ballot(3, "a")
 )
 def test_every_message_comes_back_as_it_was_sent(message: messages.Message) -> None:
     assert messages.decode(messages.encode(message)) == message
+
+
+def test_a_ballot_among_the_expected_nodes_has_the_bytes_of_release_0_4_0() -> None:
+    assert messages.encode(messages.Prepare(BALLOT, 3)).hex() == "930107929203a16103"
 
 
 @pytest.mark.parametrize(

@@ -2,9 +2,11 @@
 
     python -m tests.simulator.forming --count 10000 [--seed 0]
 
-Three quarters of the seeds use ``expect``. In those, no crash, partition or lost message may produce a second cluster.
-In the other seeds, a cluster forms on each side of a partition. After the partition heals, a cluster without data must
-join the other one. The command stops at the first failing seed and prints its number.
+Most seeds start 1 to 10 nodes with ``expect``. Each plays one of the conditions under which docs/internals/forming.md
+promises one cluster, and all nodes must end up in that cluster. In the other seeds, a cluster forms on each side of a
+partition. After the partition heals, a cluster without data must join the other one.
+
+The command stops at the first failing seed and prints its number.
 """
 
 from __future__ import annotations
@@ -12,22 +14,23 @@ from __future__ import annotations
 import argparse
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from random import Random
+from typing import Any, Final
 
 import trio
 import trio.testing
 
+from tauraft import formation as current
 from tauraft.discovery.static import StaticDiscoverer
-from tauraft.formation import messages
 from tauraft.formation.decide import Options
-from tauraft.formation.driver import Formation
 from tauraft.simulator.world import deterministic_scheduling
 from tauraft.transport.memory import MemoryNetwork
 from tests.formation.test_driver import Replica, Store
 from tests.simulator import two_clusters
 from tests.simulator.chaos.checkers.one_cluster import OneCluster
+from tests.simulator.released_formation import released_formation
 
 NAMESPACE = "/raft/forming"
 
@@ -35,11 +38,13 @@ NAMESPACE = "/raft/forming"
 class Forming:
     """The nodes of one namespace. Their processes can be killed and restarted, and their disks survive."""
 
-    def __init__(self, seed: int, count: int, nursery: trio.Nursery) -> None:
+    def __init__(self, seed: int, count: int, nursery: trio.Nursery, naming: str) -> None:
         self.random = Random(seed)
         self.network = MemoryNetwork(Random(self.random.getrandbits(64)), delay_s=(0.0005, 0.05))
-        self.names = [f"n{number:02}" for number in range(count)]
+        self.names = [naming.format(number) for number in range(count)]
         self.disks = {name: Store() for name in self.names}
+        self.views: dict[str, Sequence[str]] = {}  # the nodes that each node's discovery lists, if not all
+        self.released: set[str] = set()  # the nodes that run tauraft 0.4.0
         self.one = OneCluster()
         self.members: set[str] = set()
         self.lives: dict[str, trio.CancelScope] = {}
@@ -54,27 +59,40 @@ class Forming:
     ) -> None:
         with scope:
             await trio.sleep(after_s)
-            began = trio.current_time()
-            async with self.network.transport(name) as transport:
-                known = [a for other in self.names if other != name for a in self.network.transport(other).addresses]
-                formation = Formation(
-                    transport,
-                    NAMESPACE,
-                    messages.JoinRequest(name, self.names.index(name) + 1, transport.addresses, "machine", 1),
-                    self.disks[name],
-                    options=options,
-                    discoverers=[StaticDiscoverer(known)],
-                    random=Random(self.random.getrandbits(64)),
-                    age_s=lambda: trio.current_time() - began,
-                    waiting=lambda reason: None,
-                )
-                formed = await formation.form()
-                self.one.took_up(name, formed.genesis)
-                if dies_with_genesis:
-                    return  # the genesis is on this node's disk, but the node dies before it becomes a member
-                self.members.add(name)
-                formation.became_member(Replica(formed.genesis))
-                await trio.sleep_forever()
+            code = released_formation() if name in self.released else current
+            while True:
+                try:
+                    await self._run(code, name, options, dies_with_genesis)
+                    return
+                except* code.driver.FormationRefused:
+                    if name not in self.released:
+                        raise
+                await trio.sleep(self.random.uniform(0.1, 3))  # a supervisor restarts the old node
+
+    async def _run(self, code: Any, name: str, options: Options, dies_with_genesis: bool) -> None:
+        began, disk = trio.current_time(), self.disks[name]
+        if disk.acceptor.promised is None:
+            disk.acceptor = code.genesis.AcceptorRecord()
+        async with self.network.transport(name) as transport:
+            known = [f"/memory/{other}" for other in self.views.get(name, self.names) if other != name]
+            formation = code.driver.Formation(
+                transport,
+                NAMESPACE,
+                code.messages.JoinRequest(name, self.names.index(name) + 1, transport.addresses, "machine", 1),
+                disk,
+                options=options,
+                discoverers=[StaticDiscoverer(known)],
+                random=Random(self.random.getrandbits(64)),
+                age_s=lambda: trio.current_time() - began,
+                waiting=lambda reason: None,
+            )
+            formed = await formation.form()
+            self.one.took_up(name, current.decode_genesis(code.genesis.encode_genesis(formed.genesis)))
+            if dies_with_genesis:
+                return  # the genesis is on this node's disk, but the node dies before it becomes a member
+            self.members.add(name)
+            formation.became_member(Replica(formed.genesis, code.messages))
+            await trio.sleep_forever()
 
     def kill(self, name: str) -> None:
         self.members.discard(name)
@@ -87,11 +105,11 @@ class Forming:
                 await trio.sleep(0.05)
 
 
-def play(seed: int, count: int, story: Callable[[Forming], Awaitable[None]]) -> None:
+def play(seed: int, count: int, story: Callable[[Forming], Awaitable[None]], naming: str = "n{:02}") -> None:
     async def main() -> None:
         with trio.fail_after(3_600):
             async with trio.open_nursery() as nursery:
-                await story(Forming(seed, count, nursery))
+                await story(Forming(seed, count, nursery, naming))
                 nursery.cancel_scope.cancel()
 
     with deterministic_scheduling(seed):
@@ -103,27 +121,23 @@ def windows(forming: Forming, expect: int | None = None) -> Options:
     return Options(bootstrap_timeout_s=forming.random.choice((1.0, 2.0, 10.0)), expect=expect)
 
 
-async def expected(forming: Forming) -> None:
-    """Form a cluster with ``expect`` set on every node, while nodes crash, links are cut and messages are lost."""
+async def expected(forming: Forming, expect: int | None = None) -> None:
+    """Form a cluster while nodes crash, links are cut and messages are lost. By default, all nodes are expected."""
     random, count = forming.random, len(forming.names)
+    expect = expect or count
     for number, name in enumerate(forming.names):
         for other in forming.names[number + 1 :]:
-            forming.network.set_faults(name, other, loss=random.choice((0.0, 0.0, 0.05, 0.3)))
-        forming.start(name, windows(forming, count), random.uniform(0, 2))
+            forming.network.set_faults(name, other, loss=random.choice((0.0, 0.0, 0.05, 0.3)), duplication=0.05)
+        forming.start(name, windows(forming, expect), random.uniform(0, 2))
     for _ in range(8):
         await trio.sleep(random.choice((0.05, 0.3, 2.0)))
         if random.random() < 0.5:
             victim = random.choice(forming.names)
             forming.kill(victim)
             await trio.sleep(random.uniform(0, 0.5))
-            forming.start(victim, windows(forming, count), random.uniform(0, 1))
-        elif random.random() < 0.5:
-            cut = random.randrange(1, count)
-            names = random.sample(forming.names, count)
-            forming.network.partition(names[:cut], names[cut:])
+            forming.start(victim, windows(forming, expect), random.uniform(0, 1))
         else:
-            for _ in range(random.randint(1, count)):
-                forming.network.cut(*random.sample(forming.names, 2), both_ways=random.random() < 0.5)
+            _cut_links(forming)
         await trio.sleep(random.choice((0.0, 0.1, 5.0)))
         if random.random() < 0.7:
             forming.network.heal()
@@ -134,12 +148,87 @@ async def expected(forming: Forming) -> None:
     await forming.all_are_members()
 
 
-def play_seed(seed: int) -> None:
-    count = 2 + seed // 4 % 6
-    if seed % 4:
-        play(seed, count, expected)
+def _cut_links(forming: Forming) -> None:
+    random, count = forming.random, len(forming.names)
+    if count == 1:
+        return
+    if random.random() < 0.5:
+        cut = random.randrange(1, count)
+        names = random.sample(forming.names, count)
+        forming.network.partition(names[:cut], names[cut:])
     else:
-        two_clusters.play(seed, min(count, 5), two_clusters.met)
+        for _ in range(random.randint(1, count)):
+            forming.network.cut(*random.sample(forming.names, 2), both_ways=random.random() < 0.5)
+
+
+async def fewer_than_twice_expect(forming: Forming) -> None:
+    """Form a cluster under all faults, with nodes that discover only some of the others."""
+    random, count = forming.random, len(forming.names)
+    if random.random() < 0.7:
+        # Each node lists its neighbours in a random ring. A member does not search for new nodes in this simulation,
+        # so every node must be able to find a member by itself.
+        ring = random.sample(forming.names, count)
+        for number, name in enumerate(ring):
+            forming.views[name] = [ring[number - 1], *random.sample(ring, random.randrange(min(count, 3)))]
+    if random.random() < 0.5:
+        _cut_links(forming)
+    await expected(forming, random.choice((count // 2 + 1, random.randint(count // 2 + 1, count))))
+
+
+async def all_reach_each_other(forming: Forming, expect: int | None = None) -> None:
+    """Start nodes with any ``expect`` on an uneven network. Each discovers at least the nodes that started before it."""
+    random, count = forming.random, len(forming.names)
+    expect, gap_s = expect or random.randint(1, count), random.choice((0.0, 0.05, 0.5, 4.0))
+    lists_all = random.random() < 0.5
+    order = random.sample(forming.names, count)
+    for number, name in enumerate(order):
+        for other in order[:number]:
+            forming.network.set_faults(name, other, delay_s=random.choice(((0.0005, 0.002), (0.1, 0.3))))
+        forming.views[name] = order if lists_all else order[:number]
+    for name in order:
+        # Without a bootstrap timeout, nothing but the rules of the ballot keeps the nodes together.
+        forming.start(name, Options(bootstrap_timeout_s=random.choice((0.0, 0.0, 10.0)), expect=expect))
+        await trio.sleep(0.0001 + random.uniform(0, gap_s))
+    await forming.all_are_members()
+
+
+async def split_after_meeting(forming: Forming) -> None:
+    """Let nodes with any ``expect`` meet, and then cut links before and during their ballots."""
+    random = forming.random
+    expect = random.randint(1, (len(forming.names) + 1) // 2)
+    for name in forming.names:
+        forming.start(name, Options(expect=expect))
+    await trio.sleep(random.uniform(1.5, 3))
+    for _ in range(3):
+        _cut_links(forming)
+        await trio.sleep(random.choice((0.2, 5.0, 15.0)))
+        forming.network.heal()
+    await forming.all_are_members()
+
+
+async def with_released_nodes(forming: Forming) -> None:
+    """Mix in nodes of 0.4.0: under all faults if every node is expected, and otherwise on a network that works."""
+    random, count = forming.random, len(forming.names)
+    if count < 3 or random.random() < 0.5:
+        forming.released = set(random.sample(forming.names, random.randint(1, count)))
+        await expected(forming)
+    else:
+        expect = random.randint(count // 2 + 1, count - 1)
+        forming.released = set(random.sample(forming.names, random.randint(1, count - expect)))
+        for name in forming.names:
+            forming.start(name, windows(forming, expect), random.uniform(0, 2))
+        await forming.all_are_members()
+
+
+STORIES: Final = (fewer_than_twice_expect, all_reach_each_other, split_after_meeting, with_released_nodes, expected)
+
+
+def play_seed(seed: int) -> None:
+    number, kind = divmod(seed, len(STORIES) + 1)
+    if kind < len(STORIES):
+        play(seed, 1 + number % 10, STORIES[kind])
+    else:
+        two_clusters.play(seed, 2 + number % 4, two_clusters.met)
 
 
 def main() -> None:

@@ -5,12 +5,25 @@ Covers: SAFETY 10, SAFETY 11.
 
 from __future__ import annotations
 
+import subprocess
+
 import pytest
 import trio
 
 from tauraft.formation.genesis import Genesis, Voter
 from tests.simulator.chaos.checkers.one_cluster import OneCluster, TwoClusters
-from tests.simulator.forming import NAMESPACE, Forming, expected, play, windows
+from tests.simulator.forming import (
+    NAMESPACE,
+    Forming,
+    all_reach_each_other,
+    expected,
+    fewer_than_twice_expect,
+    play,
+    split_after_meeting,
+    windows,
+    with_released_nodes,
+)
+from tests.simulator.released_formation import COMMIT, released_formation
 
 
 @pytest.mark.middle
@@ -39,6 +52,63 @@ def test_two_founders_that_hold_each_other_to_be_late_do_not_wait_for_ever() -> 
 @pytest.mark.parametrize("seed", range(15))
 def test_with_expect_no_kill_and_no_cut_makes_a_second_cluster(seed: int, count: int) -> None:
     play(seed, count, expected)
+
+
+@pytest.mark.parametrize("count", [1, 3, 4, 5])
+def test_fewer_than_twice_expect_nodes_form_one_cluster_under_all_faults(count: int) -> None:
+    play(count, count, fewer_than_twice_expect)
+
+
+@pytest.mark.parametrize("count", [1, 2, 4, 6, 10])
+def test_any_number_of_nodes_that_reach_each_other_form_one_cluster(count: int) -> None:
+    play(count, count, all_reach_each_other)
+
+
+@pytest.mark.parametrize("count", [2, 4, 5])
+def test_nodes_that_have_met_form_one_cluster_despite_later_partitions(count: int) -> None:
+    play(count, count, split_after_meeting)
+
+
+@pytest.mark.middle
+@pytest.mark.parametrize(("seed", "count"), [(0, 2), (0, 3), (1, 3), (0, 5)])
+def test_nodes_of_two_releases_form_one_cluster(seed: int, count: int) -> None:
+    try:
+        released_formation()
+    except subprocess.CalledProcessError:
+        pytest.skip(f"{COMMIT} is not in this copy of the repository")
+    play(seed, count, with_released_nodes)
+
+
+def test_a_minority_does_not_form_a_second_cluster_after_it_has_forgotten_the_others() -> None:
+    """Two of five nodes are a majority of ``expect=3``, and their restart makes them forget the three others."""
+
+    async def story(forming: Forming) -> None:
+        for name in forming.names:
+            forming.start(name, windows(forming, 3))
+        await trio.sleep(1)
+        forming.network.partition(forming.names[:2], forming.names[2:])
+        for name in forming.names[:2]:
+            forming.kill(name)
+            forming.start(name, windows(forming, 3), 0.1)
+        await trio.sleep(20)
+        assert forming.members == set(forming.names[2:])
+        forming.network.heal()
+        await forming.all_are_members()
+
+    play(0, 5, story)
+
+
+def test_two_groups_of_expect_nodes_that_never_met_form_two_clusters() -> None:
+    """This is the documented limit of ``expect``."""
+
+    async def story(forming: Forming) -> None:
+        forming.network.partition(forming.names[:2], forming.names[2:])
+        for name in forming.names:
+            forming.start(name, windows(forming, 2))
+        await forming.all_are_members()
+
+    with pytest.RaisesGroup(TwoClusters, flatten_subgroups=True):
+        play(0, 4, story)
 
 
 @pytest.mark.parametrize("seed", range(5))
