@@ -13,7 +13,7 @@ copyright = "the tauraft authors"  # Sphinx requires this name
 extensions = ["myst_parser", "reference", "road"]
 source_suffix = {".md": "markdown"}
 exclude_patterns = ["_build", "_ext"]
-myst_heading_anchors = 3
+myst_heading_anchors = 4
 pygments_style = "friendly"
 
 html_theme = "furo"

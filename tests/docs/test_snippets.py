@@ -35,6 +35,7 @@ import pytest
 import tauraft
 from tauraft import config
 from tauraft.cli.main import root
+from tauraft.service_links import is_injected
 from tests.docs.pages import DOCS, PAGES, ROOT, Snippet, named, snippets
 
 RUN = [ROOT / "README.md", *(page for page in PAGES if DOCS in page.parents and snippets(page, "python", "sql"))]
@@ -183,7 +184,8 @@ def test_every_variable_named_is_read_by_somebody(page: Path) -> None:
     options = set(config._CHECKS) - {"plugins"}
     known = {f"TAURAFT_{option.upper()}" for option in options} | config.OTHER_VARIABLES
     text = textwrap.dedent(page.read_text(encoding="utf-8"))
-    assert set(re.findall(r"\bTAURAFT_[A-Z_]+[A-Z]\b", text)) <= known
+    unknown = set(re.findall(r"\bTAURAFT_[A-Z_]+[A-Z]\b", text)) - known
+    assert not [name for name in unknown if not is_injected(name, {name: "1"})]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=named)

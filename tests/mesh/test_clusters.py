@@ -384,5 +384,5 @@ def test_an_application_with_an_older_py_libp2p_is_told_to_upgrade(version: str,
 
     host = new_host()
     monkeypatch.setattr("importlib.metadata.version", lambda name: version)
-    with pytest.raises(InvalidOption, match=rf"0\.8\.1 or later, found {version}.*tauraft\[libp2p\]"):
+    with pytest.raises(InvalidOption, match=rf"0\.8\.1 or later, found {version}.*pip install .*\[libp2p\]"):
         tauraft.Client(NAMESPACE, host=host)

@@ -23,7 +23,7 @@ HOST = object()
 )
 def test_without_py_libp2p_the_options_name_the_extra(kind: str, options: dict[str, Any], monkeypatch) -> None:
     monkeypatch.setitem(sys.modules, "libp2p", None)
-    with pytest.raises(InvalidOption, match=r"tauraft\[libp2p\]"):
+    with pytest.raises(InvalidOption, match=r"pip install .*\[libp2p\]"):
         getattr(tauraft, kind)("/raft/app", **options)
 
 
