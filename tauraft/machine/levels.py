@@ -39,6 +39,7 @@ DELEGATES: Final = 3  # the commands in ``protocol.delegation``: detached sessio
 FORGETS_MEMBERS: Final = 3  # the command ``ForgetMember``
 IGNORES_ERROR_TEXTS: Final = 4  # the text of an error decides no checksum, limit or row (``stored_errors``)
 IGNORES_IDENTITY: Final = 4  # checkpoints and the quota count a row as changed only if its bytes have changed
+IGNORES_THREAD_STATE: Final = 4  # handlers get a standard decimal context, and more overflows are retried
 EVICTS_HISTORY: Final = 4  # history gives way at the quota, and the command ``EvictHistory``
 LIMITS_UPDATES: Final = 4  # small updates may use only a quarter of the quota's reserve
 NEWEST: Final = 4

@@ -12,6 +12,7 @@ memory and get a different result.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, Final, TypeAlias, TypeVar, cast
@@ -29,13 +30,14 @@ from tauraft.limits import MAX_ANSWER_BYTES, MAX_MEASUREMENTS, MAX_PART_DEPTH, M
 from tauraft.machine import eviction, levels, quota, stored_errors
 from tauraft.machine.change_log import ChangeLog, RevisionChanges
 from tauraft.machine.context import AnswerContext, CommandContext
+from tauraft.machine.decimals import standard_decimals
 from tauraft.machine.handler_monitor import HandlerMonitor, blame
 from tauraft.machine.registry import Registry
 from tauraft.machine.sessions import Sessions
 from tauraft.machine.tables import System
 from tauraft.machine.timers import Timers
 from tauraft.machine.upgrades import convert_rows, share_tables
-from tauraft.machine.whole_stack import run_with_whole_stack
+from tauraft.machine.whole_stack import follows_recursion_error, run_with_whole_stack
 from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import Barrier, Transaction
@@ -243,7 +245,9 @@ class Runner:
             return None
         try:
             return self.registry.decode(payload)
-        except InvalidCommand:
+        except InvalidCommand as error:
+            if self.monitor.running and self.level >= levels.IGNORES_THREAD_STATE and follows_recursion_error(error):
+                raise  # the running handler has used up the stack, so ``_attempt`` must run it again
             return None
 
     # Commands.
@@ -340,16 +344,25 @@ class Runner:
         On success the transaction stays open, and the caller must commit it or roll it back. If the code raises, the
         transaction is rolled back and the exception is returned as ``Raised``. A ``MemoryError`` is not caught. It
         stops this replica, because other replicas may have enough memory and get a different result.
+
+        SAFETY 53 says how the code is shielded from the thread's ``decimal`` settings and from its caller's depth.
         """
         mark = self._begin()
         try:
+            # Until ``decimal`` is imported, nobody can have changed its settings.
+            if "decimal" in sys.modules and self.level >= levels.IGNORES_THREAD_STATE:
+                with standard_decimals():
+                    return run(*arguments)
             return run(*arguments)
         except MemoryError:
             raise
         except BaseException as error:
             self._undo(mark)
             raised = Raised(error)
-        if isinstance(raised.error, RecursionError) and not self._has_whole_stack:
+        has_overflowed = isinstance(raised.error, RecursionError) or (
+            self.level >= levels.IGNORES_THREAD_STATE and follows_recursion_error(raised.error)
+        )
+        if has_overflowed and not self._has_whole_stack:
             raised.release()
             self._has_whole_stack = True
             try:

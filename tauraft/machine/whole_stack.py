@@ -4,7 +4,7 @@ How deeply Python code can recurse depends on how deep its caller already is, wh
 test and an application thread. A deeply recursive handler could therefore fail on one replica and succeed on another.
 Code that raises ``RecursionError`` is rolled back and run again in a new thread, which starts with an empty stack. The
 outcome of that second run is used. It is the same in all processes that have the same Python version and recursion
-limit.
+limit, unless the code ignores the error, or has changed a list or dict in its command during the first run.
 """
 
 from __future__ import annotations
@@ -41,6 +41,18 @@ def run_with_whole_stack(run: Callable[[], T]) -> T:
     if errors:
         raise errors[0]
     return results[0]
+
+
+def follows_recursion_error(error: BaseException) -> bool:
+    """Return whether ``error`` was raised while a ``RecursionError`` was being handled, directly or indirectly."""
+    seen: set[int] = set()
+    # The descriptor bypasses a plugin's own ``__getattribute__``, and ``seen`` ends a chain that it has made circular.
+    while id(error) not in seen and (earlier := vars(BaseException)["__context__"].__get__(error)) is not None:
+        if issubclass(type(earlier), RecursionError):
+            return True
+        seen.add(id(error))
+        error = earlier
+    return False
 
 
 def has_spare_stack() -> bool:
