@@ -63,7 +63,11 @@ class Lease:
             check_id(adopt, "adopt")
         started = holder.now()
         granted = holder.submit(GrantLease(ttl) if adopt is None else AdoptLease(adopt, ttl))
-        tenure = holder.tenure(ttl=ttl, started=started, renewal=RenewLease(granted.id, granted.token))
+        renewal = RenewLease(granted.id, granted.token)
+        if holder.now() - started > ttl / 2:
+            # The answer was slow, as it is after a restore, so too little of the ttl may be left.
+            started = _renewed(holder, renewal, started)
+        tenure = holder.tenure(ttl=ttl, started=started, renewal=renewal)
         return cls(holder, granted, ttl, tenure)
 
     def info(self) -> LeaseInfo | None:
@@ -161,3 +165,16 @@ class Lease:
             "that it protects",
             token=self.token,
         )
+
+
+def _renewed(holder: Holder, renewal: RenewLease, started: float) -> float:
+    """Renew a new lease, and return the time from which its ttl counts. That stays ``started`` if the lease has ended."""
+    sent = holder.now()
+    try:
+        holder.submit(renewal)
+    except errors.NotHolder:
+        return started
+    except BaseException:
+        holder.submit_soon(RevokeLease(renewal.id, renewal.token))
+        raise
+    return sent

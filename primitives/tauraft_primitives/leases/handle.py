@@ -62,7 +62,11 @@ class AsyncLease:
             check_id(adopt, "adopt")
         started = holder.now()
         granted = await holder.submit(GrantLease(ttl) if adopt is None else AdoptLease(adopt, ttl))
-        tenure = holder.tenure(ttl=ttl, started=started, renewal=RenewLease(granted.id, granted.token))
+        renewal = RenewLease(granted.id, granted.token)
+        if holder.now() - started > ttl / 2:
+            # The answer was slow, as it is after a restore, so too little of the ttl may be left.
+            started = await _renewed(holder, renewal, started)
+        tenure = holder.tenure(ttl=ttl, started=started, renewal=renewal)
         return cls(holder, granted, ttl, tenure)
 
     async def info(self) -> LeaseInfo | None:
@@ -160,3 +164,16 @@ class AsyncLease:
             "that it protects",
             token=self.token,
         )
+
+
+async def _renewed(holder: AsyncHolder, renewal: RenewLease, started: float) -> float:
+    """Renew a new lease, and return the time from which its ttl counts. That stays ``started`` if the lease has ended."""
+    sent = holder.now()
+    try:
+        await holder.submit(renewal)
+    except errors.NotHolder:
+        return started
+    except BaseException:
+        holder.submit_soon(RevokeLease(renewal.id, renewal.token))
+        raise
+    return sent
