@@ -57,7 +57,8 @@ class Requests:
         return self._newest_mark
 
     def command_answered(self, mark: int) -> None:
-        del self._awaited[mark]
+        """Stop holding back requests for the command with this mark. This is idempotent."""
+        self._awaited.pop(mark, None)
         while self._held:
             request = next(iter(self._held.values()))
             if self._must_wait(request):

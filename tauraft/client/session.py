@@ -290,8 +290,8 @@ class Session:
         submission = Submission(payload, waits, wait_ns, deadline, done)
         submission.remind, submission.declares = remind, declares
         if is_unwatched:
-            submission.is_unwatched = True
-            submission.done = partial(self._unwatched_answered, self._requests.wait_for_command(), done)
+            submission.is_unwatched, submission.mark = True, self._requests.wait_for_command()
+            submission.done = partial(self._unwatched_answered, submission.mark, done)
         if self._withdrawals and not is_upkeep:
             submission.after = next(reversed(self._withdrawals.values()))
         if deadline < NEVER:
@@ -708,6 +708,9 @@ class Session:
         submission = self._outstanding.get(waiting.sequence)
         if submission is not None:
             submission.is_queued = True
+            if submission.is_unwatched:
+                # Queries must not wait with it. A restored cluster, for example, defers the rejoining of a group.
+                self._requests.command_answered(submission.mark)
         if submission is not None and submission.remind is not None and not submission.is_reminded:
             submission.is_reminded = True  # Remind only once, even if the replica repeats that the command waits.
             self._push_deadline(Reminding(submission, self._clock() + submission.remind[0]))

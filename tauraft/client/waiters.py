@@ -36,8 +36,8 @@ class Submission:
     """
 
     __slots__ = (
-        "after", "deadline_ns", "declares", "done", "is_overdue", "is_queued", "is_reminded", "is_unwatched", "payload",
-        "remind", "sequence", "step", "times_sent", "wait_ns", "waits",
+        "after", "deadline_ns", "declares", "done", "is_overdue", "is_queued", "is_reminded", "is_unwatched", "mark",
+        "payload", "remind", "sequence", "step", "times_sent", "wait_ns", "waits",
     )  # fmt: skip
 
     def __init__(self, payload: bytes, waits: bool | None, wait_ns: int, deadline_ns: int, done: Done | None) -> None:
@@ -53,6 +53,7 @@ class Submission:
         self.is_overdue = False  # True if its timeout expired while those cancellations were unconfirmed.
         self.is_queued = False  # True once the cluster has reported that the command is blocked.
         self.is_unwatched = False  # True if no caller waits for the answer.
+        self.mark = 0  # Set if later queries wait for this command (``Requests.wait_for_command``).
         self.declares = False  # See ``fsm.Message.declares``.
         self.remind: tuple[int, Callable[[], object]] | None = None  # A delay in ns, and the function to call after it.
         self.is_reminded = False  # True once ``remind`` has been scheduled.
