@@ -6,12 +6,14 @@ know even though the cluster may still be serving.
 
 from __future__ import annotations
 
+import math
 import os
 from typing import Any, Final
 
 from tauraft.addresses import is_loopback
 from tauraft.administration import quota
 from tauraft.core import Member, Role
+from tauraft.limits import SECOND_NS
 from tauraft.machine import Trial, TrialState, judge, levels
 from tauraft.names import SYSTEM
 from tauraft.replica import HealthState, ObservedHealth, Replica, name_of, unavailable_reason, voters_running
@@ -121,6 +123,7 @@ def warnings(replica: Replica) -> list[str]:
         if row.suspended
     ]
     said += replica.machine.warnings
+    said.append(_of_hold_off(replica))
     said.append(held_back(replica))
     said += _pending_upgrades(replica)
     said += [_of_trial(replica, name, trial) for name, trial in replica.machine.system.trials.items()]
@@ -175,6 +178,17 @@ def _is_worth_a_warning(replica: Replica, member: Member, health: ObservedHealth
         case HealthState.CATCHING_UP:
             return is_lasting
     return True
+
+
+def _of_hold_off(replica: Replica) -> str:
+    ends_ns = replica.machine.hold_off_ends_ns
+    if ends_ns is None:
+        return ""
+    left_s = math.ceil((ends_ns - replica.now_of_reads_ns(0)) / SECOND_NS)
+    return (
+        f"this cluster was restored or recovered, and grants no lock or other hold for another {left_s} s, because "
+        "programs may still rely on those of the old cluster"
+    )
 
 
 def _out_of_reach(replica: Replica) -> list[str]:

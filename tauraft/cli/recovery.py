@@ -14,9 +14,10 @@ from tauraft.cli import Target, pass_target
 from tauraft.cli.files import on_this_host, written
 from tauraft.cli.output import progress_shown
 from tauraft.cli.plugins import loaded, plugin_option
-from tauraft.cli.target import data_directory_of
+from tauraft.cli.target import Seconds, data_directory_of
 from tauraft.config import ClusterOptions
 from tauraft.errors import DataDirectoryError
+from tauraft.limits import MAX_SESSION_TTL_S
 from tauraft.types import instant
 
 if TYPE_CHECKING:
@@ -63,6 +64,14 @@ _tokens_above = click.option(
     metavar="TOKEN",
     help="Continue fencing tokens and ids above this number. It is only needed if a clock is or was wrong.",
 )
+_hold_off = click.option(
+    "--hold-off",
+    "hold_off_s",
+    type=Seconds(0, MAX_SESSION_TTL_S),
+    metavar="SECONDS",
+    help="Grant no lock for this long, because programs may still rely on locks of the old cluster. The default is the "
+    "longest session TTL in the data, and at least 15 s. Pass 0 only if all those programs have lost their sessions.",
+)
 
 
 @click.command()
@@ -70,16 +79,24 @@ _tokens_above = click.option(
 @_without
 @keep_ids_option
 @_tokens_above
+@_hold_off
 @plugin_option
 @pass_target
 def restore(
-    target: Target, file: str, without: tuple[str, ...], keep_ids: bool, tokens_above: int, plugins: tuple[str, ...]
+    target: Target,
+    file: str,
+    without: tuple[str, ...],
+    keep_ids: bool,
+    tokens_above: int,
+    hold_off_s: float | None,
+    plugins: tuple[str, ...],
 ) -> None:
     """Begin a new cluster on this host from the backup FILE, which is a path or a URL.
 
     This node becomes the first member: start it as usual. Other nodes join when you start them without the old
-    cluster's data (see `tauraft set-aside`). All sessions have ended, so all locks are free. New fencing tokens and ids
-    start at the current time in microseconds, above the old ones, so this host's clock must be right.
+    cluster's data (see `tauraft set-aside`). All sessions have ended, so all locks are free after the hold-off. New
+    fencing tokens and ids start at the current time in microseconds, above the old ones, so this host's clock must be
+    right.
     """
     from tauraft.node import new_cluster
     from tauraft.storage.backup_file import BackupFile
@@ -90,17 +107,21 @@ def restore(
 
         async def work(node: Any, options: ClusterOptions) -> dict[str, Any]:
             old = await new_cluster.read_backup(node, options, found, without)
-            new = await new_cluster.begin_cluster(node, options, old, keep_ids=keep_ids, tokens_above=tokens_above)
+            new = await new_cluster.begin_cluster(
+                node, options, old, keep_ids=keep_ids, tokens_above=tokens_above, hold_off_s=hold_off_s
+            )
             result = {
                 "restored": namespace,
                 "cluster_id": new.cluster_id,
                 "data_dir": node.data_dir,
                 "revision": old.machine.revision,
                 "warnings": list(new.warnings),
+                "hold_off_s": new.hold_off_s,
             }
             lines = [
                 f"{namespace} is restored to {node.data_dir}, as it was at {found.about.get('at')}.",
                 *_numbering(new, keep_ids),
+                *_hold_off_lines(new),
                 "Start this node, then the others, without their old data (`tauraft set-aside` on each).",
             ]
             return {"found": result, "text": "\n".join(lines)}
@@ -117,6 +138,11 @@ def _numbering(new: NewCluster, keep_ids: bool) -> list[str]:
         else f"Fencing tokens and ids continue above {new.floor}."
     )
     return [line, *(f"Warning: {warning}" for warning in new.warnings)]
+
+
+def _hold_off_lines(new: NewCluster) -> list[str]:
+    line = f"The cluster grants no lock in its first {new.hold_off_s:g} s, because programs may still rely on old ones."
+    return [line] if new.hold_off_s else []
 
 
 def _parse_skipped(context: click.Context, option: click.Parameter, values: Sequence[str]) -> list[tuple[int, str]]:
@@ -143,6 +169,7 @@ def _parse_skipped(context: click.Context, option: click.Parameter, values: Sequ
 )
 @keep_ids_option
 @_tokens_above
+@_hold_off
 @plugin_option
 @pass_target
 def recover(
@@ -153,6 +180,7 @@ def recover(
     skip: list[tuple[int, str]],
     keep_ids: bool,
     tokens_above: int,
+    hold_off_s: float | None,
     plugins: tuple[str, ...],
 ) -> None:
     """Begin a new cluster from this node's disk.
@@ -175,7 +203,16 @@ def recover(
         old = await new_cluster.read_disk(node, options, without, skip)
         lost = "Writes that only the lost members had are lost. Each member's last entry shows which has the most."
         return await _go_on_with(
-            old, node, options, lost, target, dry_run=dry_run, yes=yes, keep_ids=keep_ids, tokens_above=tokens_above
+            old,
+            node,
+            options,
+            lost,
+            target,
+            dry_run=dry_run,
+            yes=yes,
+            keep_ids=keep_ids,
+            tokens_above=tokens_above,
+            hold_off_s=hold_off_s,
         )
 
     told = _on_stopped_node(target, namespace, work, plugins)
@@ -185,10 +222,18 @@ def recover(
 @click.command()
 @click.option("--dry-run", is_flag=True, help="Show what this disk contains, and change no data.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@_hold_off
 @plugin_option
 @click.option("--snapshot-dir", help="The snapshot_dir of the old cluster, if it had one.")
 @pass_target
-def migrate(target: Target, dry_run: bool, yes: bool, plugins: tuple[str, ...], snapshot_dir: str | None) -> None:
+def migrate(
+    target: Target,
+    dry_run: bool,
+    yes: bool,
+    hold_off_s: float | None,
+    plugins: tuple[str, ...],
+    snapshot_dir: str | None,
+) -> None:
     """Convert the data of tauraft 0.1.0 to the current format.
 
     Stop all nodes first. If the cluster has several members, migrate only the one that has all the data. To find it,
@@ -209,7 +254,15 @@ def migrate(target: Target, dry_run: bool, yes: bool, plugins: tuple[str, ...], 
         advice = "Migrate only one member: the one with the highest term, and among those the highest entry."
         is_clear = len(old.members) == 1 and not old.is_tail_suspect
         return await _go_on_with(
-            old, node, options, advice, target, dry_run=dry_run, yes=yes or is_clear, keep_ids=True
+            old,
+            node,
+            options,
+            advice,
+            target,
+            dry_run=dry_run,
+            yes=yes or is_clear,
+            keep_ids=True,
+            hold_off_s=hold_off_s,
         )
 
     told = _on_stopped_node(target, namespace, work, plugins)
@@ -226,6 +279,7 @@ async def _go_on_with(
     dry_run: bool,
     yes: bool,
     keep_ids: bool,
+    hold_off_s: float | None,
     tokens_above: int = 0,
 ) -> dict[str, Any]:
     """Ask for confirmation, begin a new cluster from the data in ``old``, and return what to print.
@@ -253,18 +307,22 @@ async def _go_on_with(
         if target.as_json or not sys.stdin.isatty():
             raise click.UsageError("nothing was done: check the output of --dry-run, then pass --yes")
         click.confirm(f"{said}\nBegin a new cluster from this, with this node as its only member?", abort=True)
-    new = await new_cluster.begin_cluster(node, options, old, keep_ids=keep_ids, tokens_above=tokens_above)
+    new = await new_cluster.begin_cluster(
+        node, options, old, keep_ids=keep_ids, tokens_above=tokens_above, hold_off_s=hold_off_s
+    )
     others = ", then the others, without their old data (`tauraft set-aside` on each)" if len(old.members) > 1 else ""
     found |= {
         "skipped": _skipped(old),
         "cluster_id": new.cluster_id,
         "old_data": new.old_folder,
         "warnings": list(new.warnings),
+        "hold_off_s": new.hold_off_s,
     }
     lines = [
         *_skipped_lines(found),
         f"{options.namespace} is now a new cluster with this node as its only member; its old data is in {new.old_folder}.",
         *_numbering(new, keep_ids),
+        *_hold_off_lines(new),
         f"Start this node{others}.",
     ]
     return {"found": found, "text": "\n".join(lines)}

@@ -25,7 +25,8 @@ LITTLE_SPACE_BYTES: Final = 1 << 30
 FEW_DESCRIPTORS: Final = 1_024
 IGNORES_ERROR_TEXTS: Final = 4  # the cluster level from which replicas do not compare the text of errors
 ONE_AT_A_TIME: Final = "one member at a time, each when `tauraft can-stop` agrees"
-_CHANGING_FIGURES: Final = r"\d+ %| \(last seen \d+ min ago\)"  # members measure these at different moments
+# Members measure these figures at different moments.
+_CHANGING_FIGURES: Final = r"\d+ %| \(last seen \d+ min ago\)|for another \d+ s"
 
 
 def examination(told: Sequence[Facts]) -> Examination:

@@ -90,6 +90,7 @@ from tauraft.protocol.system import (
     Rest,
     Resume,
     Retire,
+    RunDeferred,
     SetQuota,
     SetWall,
     Suspend,
@@ -360,11 +361,11 @@ class Machine(DelegationRunner):
         if message.fsm == SYSTEM and isinstance(message, delegation.DelegatedCommand):
             self._run_delegated(session, sequence, hash_, message)
             return
-        kind, data, undo = self._execute(message, session_id, sequence)
+        kind, data, undo = self._execute_or_defer(message, payload, session_id, sequence)
         if kind is None:
             # Store the revision of the ticket, not the machine's current revision, which the handler may have advanced
             # since.
-            session.wait(sequence, OpenTicket(payload, hash_, self._context.revision))
+            session.wait(sequence, OpenTicket(data or payload, hash_, self._context.revision))
             self._limit_wait(session_id, sequence, wait_ns)
         else:
             self._store(
@@ -457,6 +458,8 @@ class Machine(DelegationRunner):
                     self._watch_expiry(session)
             case Withdraw():
                 self._withdraw(message)
+            case RunDeferred():
+                self._run_deferred(message)
             case Activate():
                 self._activate(message)
             case Describe():

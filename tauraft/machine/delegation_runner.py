@@ -33,10 +33,10 @@ from tauraft.limits import (
     SECOND_NS,
 )
 from tauraft.machine.context import SessionlessContext, needs_session
+from tauraft.machine.hold_off import HoldOffRunner
 from tauraft.machine.registry import Registry
 from tauraft.machine.request_ledger import Request, RequestLedger, most_ids
 from tauraft.machine.runner import Result
-from tauraft.machine.session_runner import SessionRunner
 from tauraft.machine.sessions import OpenTicket, Session, SharedWait, StoredAnswer
 from tauraft.names import SYSTEM
 from tauraft.protocol import TRY_NS, AnswerKind
@@ -51,12 +51,12 @@ from tauraft.protocol.delegation import (
     OpenFor,
     RunFor,
 )
-from tauraft.protocol.system import Open, Withdraw
+from tauraft.protocol.system import Deferred, Open, Withdraw
 
 _Answer = tuple[AnswerKind, bytes]
 
 
-class DelegationRunner(SessionRunner):
+class DelegationRunner(HoldOffRunner):
     """The part of ``Machine`` that runs commands which a gateway, such as an HTTP server, sends for its clients."""
 
     def __init__(self, registry: Registry) -> None:
@@ -199,10 +199,10 @@ class DelegationRunner(SessionRunner):
         own_sequence = self.revision + 1  # a command that waits uses up this revision, so the number is unique
         session.shared_waits[own_sequence] = SharedWait(request, [])
         self._join(session, own_sequence, gateway, sequence, hash_)
-        kind, data, may_withdraw = self._execute(message, session.id, own_sequence)
+        kind, data, may_withdraw = self._execute_or_defer(message, payload, session.id, own_sequence)
         revision = self._context.revision
         if kind is None:
-            session.wait(own_sequence, OpenTicket(payload, b"", revision))
+            session.wait(own_sequence, OpenTicket(data or payload, b"", revision))
             self._limit_wait(session.id, own_sequence, wait_ns)
         else:
             undo = payload if may_withdraw else None
@@ -249,9 +249,14 @@ class DelegationRunner(SessionRunner):
         Holds are detected by a dry run of the plugins' ``@session_ended`` handlers: if they find something to release,
         the command has acquired a hold. The dry run covers only plugins that have read ``context.session``, so a plain
         ``put`` skips it.
+
+        During a hold-off, a fencing token counts as a hold too. Without a session, the command cannot be deferred.
         """
         assert session_id is not None
+        first = self.revision + 1
         result = self._run_command(message, session_id, sequence)
+        if self.hold_off_ends_ns is not None and self._has_issued_token(first):
+            raise needs_session(message)
         readers = [self._fsms[name] for name in self._sessionless.readers]
         if result[0] is None or (readers and self._would_release(readers, session_id)):
             raise needs_session(message)
@@ -317,6 +322,9 @@ class DelegationRunner(SessionRunner):
             super()._undo_grant(session_id, sequence, payload, revision, has_ended=has_ended)
             return
         attempt = self.registry.decode(payload)
+        if isinstance(attempt, Deferred):
+            self._withdraw_deferred(session_id, sequence)
+            return
         assert isinstance(attempt, Attempt)
         session = self.sessions.to_change(attempt.session)
         if session is None or session.expires_ns <= self.now_ns:

@@ -42,6 +42,7 @@ IGNORES_IDENTITY: Final = 4  # checkpoints and the quota count a row as changed 
 IGNORES_THREAD_STATE: Final = 4  # handlers get a standard decimal context, and more overflows are retried
 EVICTS_HISTORY: Final = 4  # history gives way at the quota, and the command ``EvictHistory``
 LIMITS_UPDATES: Final = 4  # small updates may use only a quarter of the quota's reserve
+HOLDS_OFF: Final = 4  # a restored cluster defers the commands that take holds (``hold_off``)
 NEWEST: Final = 4
 
 DIGEST: Final = b""  # levels have no digest, unlike plugin versions

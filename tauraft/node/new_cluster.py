@@ -22,6 +22,7 @@ from random import Random
 from typing import Final
 
 import msgpack
+import trio
 
 from tauraft.config import ClusterOptions
 from tauraft.core import Entry, EntryKind, HardState, InvalidChange, Member, Membership, apply_change, decode_change
@@ -30,6 +31,8 @@ from tauraft.errors import DataDirectoryError, InvalidOption, PluginMissing
 from tauraft.formation import CLUSTER_ID_BYTES, Genesis, Voter
 from tauraft.fsm.codec import names_of
 from tauraft.fsm.payloads import encode_message
+from tauraft.limits import SECOND_NS
+from tauraft.logs import get_logger
 from tauraft.machine import (
     BETWEEN_WAITS_NS,
     Item,
@@ -67,6 +70,11 @@ LEVEL_TOO_LOW: Final = (
     f"this data is below cluster level {levels.HAS_ID_FLOOR}. The node raises the level when it starts, unless you set "
     "max_level. If you do, `cluster.ids` may issue ids again."
 )
+WAITING_FOR_HOLDERS: Final = (
+    "waiting %g s, because programs may still rely on locks of the old cluster. This data is below cluster level %d, so "
+    "the new cluster cannot wait for them itself. If no such program is left, interrupt this and pass --hold-off 0"
+)
+_log: Final = get_logger("tauraft.progress")  # the command line prints these lines
 _files: Final = RealFileSystem()
 
 
@@ -93,6 +101,7 @@ class NewCluster:
     old_folder: str  # the path to which the namespace's old folder was moved, or empty if there was none
     floor: int  # fencing tokens continue above this
     warnings: tuple[str, ...]  # warnings about tokens or ids that may repeat
+    hold_off_s: float  # how long the cluster grants no hold after it has started
 
 
 @contextmanager
@@ -291,12 +300,19 @@ def load_backup(backup: BackupFile, store: SnapshotStore, machine: Machine) -> N
 
 
 async def begin_cluster(
-    node: NodeHost, options: ClusterOptions, old: OldState, *, keep_ids: bool = False, tokens_above: int = 0
+    node: NodeHost,
+    options: ClusterOptions,
+    old: OldState,
+    *,
+    keep_ids: bool = False,
+    tokens_above: int = 0,
+    hold_off_s: float | None = None,
 ) -> NewCluster:
     """Write the new cluster to disk.
 
     The new cluster's revisions start above both ``tokens_above`` and the revisions of earlier clusters
     (``machine.floors``). So do the ids that ``cluster.ids`` generates, unless ``keep_ids`` is set.
+    ``write_first_state`` explains ``hold_off_s``.
     """
     path, machine, peer_id = _path(node, options), old.machine, node.identify()
     cluster_id = os.urandom(CLUSTER_ID_BYTES)
@@ -309,20 +325,21 @@ async def begin_cluster(
         paths = NamespacePaths(made)
         paths.make()
         me = Member(peer_id, incarnation_of(_files, paths, node.random))
-        await write_first_state(
+        left_s = await write_first_state(
             old,
             me,
             floor.revision,
             _mover(node, options, paths.snapshots),
             partial(open_log, node.hook_calls, options, _files, paths, must_exist=False),
             keep_ids=keep_ids,
+            hold_off_s=hold_off_s,
             progress=Progress(node.clock.monotonic_ns, options.namespace, "writing the new cluster's state", "rows"),
         )
         genesis = Genesis(cluster_id, options.namespace, (Voter(me.peer_id, me.incarnation),), peer_id)
         Records(_files, paths).save_genesis(genesis)
         save_member(_files, paths.path, MemberRecord(peer_id, me.incarnation, cluster_id, (me,)))
         old_folder = directory_swap.put_in_place(_files, path)
-    return NewCluster(cluster_id.hex(), old_folder, floor.revision, tuple(warnings))
+    return NewCluster(cluster_id.hex(), old_folder, floor.revision, tuple(warnings), left_s)
 
 
 async def write_first_state(
@@ -333,24 +350,36 @@ async def write_first_state(
     make_log: Callable[[], LogStore],
     *,
     keep_ids: bool = False,
+    hold_off_s: float | None = None,
     progress: Progress | None = None,
-) -> None:
+) -> float:
     """Write the snapshot and the empty log from which a new cluster starts, with ``me`` as its only voter.
 
     The state has no sessions, and its revisions continue at ``floor``.
+
+    The new cluster grants no hold for ``hold_off_s``, which defaults to what the old state needs (SAFETY 55). The old
+    cluster must have stopped before this call. Below cluster level 4, this function waits for that time itself. Return
+    the seconds that are left for the new cluster to wait.
     """
     machine = old.machine
+    hold_off_ns = machine.needed_hold_off_ns() if hold_off_s is None else round(hold_off_s * SECOND_NS)
+    if hold_off_ns and machine.level < levels.HOLDS_OFF:
+        _log.info(WAITING_FOR_HOLDERS, hold_off_ns / SECOND_NS, levels.HOLDS_OFF)
+        await trio.sleep(hold_off_ns / SECOND_NS)
+        hold_off_ns = 0
     machine.begin_anew(floor, raises_ids=not keep_ids)
     with nullcontext() if old.replay is None else old.replay.watching():
         _end_sessions(machine, me.peer_id)
     if old.replay is not None:
         old.replay.check_all_matched()
+    machine.hold_off(hold_off_ns)
     machine.membership = Membership(voters=frozenset({me}))
     meta = await snapshots.take(machine, lambda: True, progress)
     log = make_log()
     log.open()
     log.reset_at(meta, HardState(machine.applied_term))
     log.close()
+    return hold_off_ns / SECOND_NS
 
 
 def _revisions_set_aside(node: NodeHost, options: ClusterOptions) -> list[int]:

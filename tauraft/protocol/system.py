@@ -103,6 +103,21 @@ class Withdraw(Command[None], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
+class Deferred(Command[None], fsm=SYSTEM):
+    """Wraps the encoded ``command`` in its session's ticket until a hold-off ends (``machine.hold_off``). It never runs."""
+
+    command: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class RunDeferred(Command[None], fsm=SYSTEM):
+    """Runs a command that was deferred during a hold-off. Only a timer sends it, from cluster level 4 on."""
+
+    session: int
+    sequence: int
+
+
+@dataclass(frozen=True, slots=True)
 class Tick(Command[None], fsm=SYSTEM):
     """A no-op that a member proposes when a query needs an entry with a recent timestamp (SAFETY 52)."""
 
@@ -357,4 +372,5 @@ UNATTENDED = (
     EvictHistory,
     ReportMemory,
 )
-MESSAGES = (*UNATTENDED, Barrier, Transaction)
+SINCE_LEVEL_4 = (EvictHistory, Deferred, RunDeferred)  # older members cannot decode these
+MESSAGES = (*UNATTENDED, Barrier, Transaction, Deferred, RunDeferred)

@@ -14,7 +14,7 @@ from tauraft.limits import MAX_COMMAND_BYTES
 from tauraft.machine import Item, Machine, decode_fields, levels
 from tauraft.names import SYSTEM
 from tauraft.protocol import delegation
-from tauraft.protocol.system import UNATTENDED
+from tauraft.protocol.system import SINCE_LEVEL_4, UNATTENDED
 from tauraft.replica.authority import Authority, refusal, refused_to
 
 LARGE_BYTES: Final = 64 << 10
@@ -107,6 +107,12 @@ class Admission:
                 "commands that a member runs on behalf of a caller, as the HTTP API does, need cluster level "
                 f"{levels.DELEGATES}, but this cluster is at level {self._machine.level}; nothing changed. Upgrade "
                 "all members first"
+            )
+        # Such a command would stop the members that cannot decode it, even if it has no effect in a client's session.
+        if self._machine.level < levels.HOLDS_OFF and isinstance(message, SINCE_LEVEL_4):
+            raise InvalidCommand(
+                f"the command {message.fsm}/{message.tag} needs cluster level {levels.HOLDS_OFF}, but this cluster is at "
+                f"level {self._machine.level}; nothing changed. Upgrade all members first"
             )
 
     def _check_fields(self, payload: bytes) -> None:

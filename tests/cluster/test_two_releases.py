@@ -270,7 +270,8 @@ def test_the_command_line_and_backups_of_one_release_work_with_nodes_of_the_othe
     backup = str(tmp_path / "app.tar")
     tauraft("backup", backup)
     node.kill()
-    tauraft("restore", backup, directory="new")
+    no_wait = () if typed is released else ("--hold-off", "0")  # released versions have no hold-off
+    tauraft("restore", backup, *no_wait, directory="new")
     restored = typed.node(data_dir=str(processes.directory / "new"), force_bootstrap=True)
     assert restored.ask("cluster.get('typed')") == "here"
     assert restored.ask("cluster.lock('nightly').acquire(timeout=0).token") > token

@@ -50,7 +50,7 @@ def test_a_backup_made_under_load_is_a_new_cluster_elsewhere(processes: Processe
     for node in nodes:
         node.kill()
 
-    told = tauraft(processes, "restore", f"file://{backup}", directory="new")
+    told = tauraft(processes, "restore", f"file://{backup}", "--hold-off", "0", directory="new")
     restored = processes.node(data_dir=str(processes.directory / "new"))
     keys = set(restored.ask("[entry.key for entry in cluster.kv.items('w/')]"))
     assert set(before) <= keys <= set(written["keys"])
@@ -135,11 +135,11 @@ def test_one_survivor_of_three_is_a_new_cluster_and_the_others_join_it(processes
     found = tauraft(processes, "recover", "--dry-run", directory="d0")
     assert len(found["members"]) == 3 and found["entry"] > 5 and found["is_whole"]
     assert "pass --yes" in tauraft(processes, "recover", directory="d0")
-    done = tauraft(processes, "recover", "--yes", directory="d0")
-    assert Path(done["old_data"]).is_dir()
+    done = tauraft(processes, "recover", "--yes", "--hold-off", "0.5", directory="d0")
+    assert Path(done["old_data"]).is_dir() and done["hold_off_s"] == 0.5
     survivor = processes.again(nodes[0])
     assert survivor.ask("cluster.kv.get('kept').value.decode()") == "1"
-    assert survivor.ask("cluster.lock('nightly').acquire(timeout=0).token") > 1 << 40
+    assert survivor.ask("cluster.lock('nightly').acquire().token") > 1 << 40
     assert survivor.ask("len(cluster.members())") == 1
 
     # A returning host still has the old cluster's data. It can join once that data has been set aside.

@@ -1,6 +1,7 @@
 """Fencing tokens and ids keep growing across restores and recoveries."""
 
 import json
+import logging
 import time
 from itertools import pairwise
 
@@ -26,6 +27,10 @@ class Host:
         result = CliRunner().invoke(root, ["-n", NAMESPACE, "--data-dir", self.data_dir, "--json", *map(str, words)])
         assert result.exit_code == 0, result.output
         return json.loads(result.stdout)
+
+    def begin_anew(self, *words):
+        """Restore or recover without a hold-off, because the old cluster's programs have ended."""
+        return self.run(*words, "--hold-off", 0)
 
     def issue(self, backup=None, **options):
         """Return a new token, and new ids of a name that the first backup has and of one that it lacks."""
@@ -60,9 +65,9 @@ def test_they_grow_when_backups_are_restored_in_any_order_on_hosts_that_know_not
     issued, second = [host.issue()], tmp_path / "second.tar"
     for number, file in enumerate([backup, second, backup]):
         host = Host(tmp_path / f"host-{number}")
-        assert host.run("restore", file)["warnings"] == []
+        assert host.begin_anew("restore", file)["warnings"] == []
         issued.append(host.issue(second))
-    host.run("recover", "--yes")
+    host.begin_anew("recover", "--yes")
     issued.append(host.issue())
     assert_grows(issued)
 
@@ -71,17 +76,17 @@ def test_they_grow_on_one_host_although_its_clock_was_ahead_during_an_earlier_re
     host.run("set-aside")
     with monkeypatch.context() as patch:
         patch.setattr(SystemClock, "wall_ns", staticmethod(lambda: time.time_ns() + 10**17))
-        host.run("restore", backup)
+        host.begin_anew("restore", backup)
     issued = [host.issue()]
     host.run("set-aside")
-    (warning,) = host.run("restore", backup)["warnings"]
+    (warning,) = host.begin_anew("restore", backup)["warnings"]
     assert "--tokens-above" in warning
     assert_grows([*issued, host.issue()])
 
 
 def test_an_operator_can_name_the_highest_token_and_keep_the_ids_small(backup, tmp_path):
     host = Host(tmp_path / "other")
-    host.run("restore", backup, "--tokens-above", 10**17, "--keep-ids")
+    host.begin_anew("restore", backup, "--tokens-above", 10**17, "--keep-ids")
     token, order, later = host.issue()
     assert token > 10**17 and (order, later) == (11, 1)
 
@@ -89,7 +94,27 @@ def test_an_operator_can_name_the_highest_token_and_keep_the_ids_small(backup, t
 def test_ids_of_an_older_level_are_raised_as_soon_as_the_level_is(tmp_path):
     host = Host(tmp_path / "old")
     host.issue(max_level=2)
-    (warning,) = host.run("recover", "--yes")["warnings"]
+    (warning,) = host.begin_anew("recover", "--yes")["warnings"]
     assert "max_level" in warning
     assert host.issue(max_level=2)[1] == 1_001, "members of older releases must compute the same ids"
     assert host.issue()[1] > 10**15
+
+
+def test_no_token_is_issued_by_default_until_the_longest_old_session_has_expired(host, tmp_path):
+    host.issue(tmp_path / "app.tar", session_ttl=600)
+    host.run("set-aside")
+    for words in (["restore", tmp_path / "app.tar"], ["recover", "--yes"]):  # the second keeps the first one's hold-off
+        assert 500 < host.run(*words)["hold_off_s"] <= 600
+        with host.open() as cluster:
+            cluster.kv.put("key", b"1")
+            assert cluster.lock("ledger").try_acquire() is None
+            assert any("grants no lock" in text for text in cluster.status().warnings)
+
+
+def test_below_level_4_the_command_itself_waits_and_says_why(tmp_path, monkeypatch):
+    monkeypatch.setattr(logging.getLogger(), "handlers", [])  # the command prints no log if pytest has set one up
+    host = Host(tmp_path / "old")
+    host.issue(max_level=3)
+    words = ["-n", NAMESPACE, "--data-dir", host.data_dir, "recover", "--yes", "--hold-off", "0.01"]
+    result = CliRunner().invoke(root, words)
+    assert result.exit_code == 0 and "waiting 0.01 s" in result.stderr and "grants no lock" not in result.stdout

@@ -29,6 +29,7 @@ from tools.quick_python import run
 pytestmark = pytest.mark.middle
 HERE = Path(__file__).parent
 KEPT, OTHER = "/raft/kept", "/raft/Other_1"
+NO_WAIT = "--hold-off", "0"  # the programs of the recorded clusters have ended
 WHAT_IS_MISSING = "__import__('tests.released.content', fromlist=['']).what_is_missing(cluster)"
 WRONG_ORDERS = "__import__('tests.released.content', fromlist=['']).wrong_orders(cluster, {!r})"
 
@@ -111,7 +112,7 @@ def test_three_members_of_816798e_go_on_after_the_command_that_the_error_names(p
     assert {len(one["members"]) for one in found} == {3}
     assert "pass --yes" in tauraft(processes, 0, "migrate")
     assert content_of(folder) == before
-    done = tauraft(processes, 0, "migrate", "--yes")
+    done = tauraft(processes, 0, "migrate", "--yes", *NO_WAIT)
     assert content_of(Path(done["old_data"])) == before
     assert tauraft(processes, 0, "migrate", "--yes")["old_data"] == ""  # a second time, there is nothing to do
 
@@ -140,10 +141,10 @@ def test_a_migration_that_is_killed_at_any_moment_can_be_run_again(processes: Pr
     assert processes.start([*target, "migrate", "--dry-run"]).process.wait(100) == 0
     whole_s = time.monotonic() - began
     for part in (0.5, 0.7, 0.9, 1.0):
-        killed = processes.start([*target, "migrate", "--yes"])
+        killed = processes.start([*target, "migrate", "--yes", *NO_WAIT])
         time.sleep(whole_s * part)
         killed.kill()
-    assert "old_data" in tauraft(processes, 0, "migrate", "--yes")
+    assert "old_data" in tauraft(processes, 0, "migrate", "--yes", *NO_WAIT)
     member = begin(processes, 0)
     member.answer(60)
     assert member.ask(WHAT_IS_MISSING) == []
@@ -172,13 +173,13 @@ def test_the_released_code_ends_with_the_migration_that_has_started_it(processes
     site = processes.directory / "site"
     (site / "slow.py").write_text(SLOW_WITH_THE_FIRST_RELEASE)
     target = ["-m", "tauraft", "-n", KEPT, "--data-dir", str(processes.directory / "d0")]
-    killed = processes.start([*target, "migrate", "--yes", "--plugin", "slow"])
+    killed = processes.start([*target, "migrate", "--yes", *NO_WAIT, "--plugin", "slow"])
     eventually((site / "begun").exists, "the released code has not loaded the plugin")
     killed.process.kill()  # kill only the parent process, as the kernel's OOM killer would
     with open(site / "held") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
     assert not (site / "went on").exists()
-    assert "old_data" in tauraft(processes, 0, "migrate", "--yes")
+    assert "old_data" in tauraft(processes, 0, "migrate", "--yes", *NO_WAIT)
 
 
 def test_snapshots_in_a_directory_of_their_own_are_read_there(processes: Processes) -> None:
@@ -217,7 +218,7 @@ def test_a_plugin_whose_annotations_are_lazy_is_migrated(processes: Processes) -
         ROOT / "examples/acme_counter/v1/src/acme_counter", processes.directory / "site/acme_counter"
     )
     (copy / "fsm.py").write_text((copy / "fsm.py").read_text().replace("from __future__ import annotations", ""))
-    assert "old_data" in tauraft(processes, 0, "migrate", "--yes")
+    assert "old_data" in tauraft(processes, 0, "migrate", "--yes", *NO_WAIT)
     member = begin(processes, 0)
     member.answer(60)
     assert member.ask(WHAT_IS_MISSING) == []
@@ -228,9 +229,9 @@ def test_a_plugin_that_is_missing_is_named_and_nothing_is_changed(processes: Pro
     before = content_of(processes.directory / "d1" / "raft-kept")
     installed = processes.directory / "site" / "acme_counter-1.dist-info" / "entry_points.txt"
     installed.write_text("")
-    assert "runs acme.counter version 1" in tauraft(processes, 1, "migrate", "--yes")
+    assert "runs acme.counter version 1" in tauraft(processes, 1, "migrate", "--yes", *NO_WAIT)
     assert content_of(processes.directory / "d1" / "raft-kept") == before
     # A plugin without an entry point can be passed by its module name.
     assert len(tauraft(processes, 1, "migrate", "--dry-run", "--plugin", "acme_counter.fsm")["members"]) == 3
-    other = tauraft(processes, 1, "migrate", "--yes", "--plugin", "acme_counter.fsm", namespace=OTHER)
+    other = tauraft(processes, 1, "migrate", "--yes", *NO_WAIT, "--plugin", "acme_counter.fsm", namespace=OTHER)
     assert Path(other["old_data"]).name == "raft-_4fther_5f1.old-1"

@@ -578,9 +578,10 @@ class AsyncQueue:
             if command.wait and left is not None and left <= 0:
                 command = replace(command, wait=False)
             try:
-                # With ``timeout=0`` the claim is an ordinary command, so the cluster object's timeout applies.
+                # A timeout of 0 waits for the cluster's answer as an ordinary command does, but not for the end of a
+                # restored cluster's hold-off.
                 taken = await holder.submit(
-                    command, timeout=left if command.wait else ELECTION_S if wait_timeout else None
+                    command, timeout=left if command.wait else ELECTION_S if wait_timeout else 0
                 )
                 if not taken:
                     raise self._empty()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from random import Random
@@ -25,9 +25,9 @@ SESSION_TTLS_S: Final = (4, 10, 10, 30)
 class Program:
     """A process that uses the cluster: inside a member, through the socket of a member's host, or from another host."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: World, random: Random, ttls_s: Sequence[float] = SESSION_TTLS_S) -> None:
         node, place = random.choice(world.nodes), random.choice(("member", "host", "elsewhere"))
-        self._world, self._random = world, random
+        self._world, self._random, self._ttls_s = world, random, ttls_s
         self.home = node if place == "member" else None
         # This client never runs. It provides the program's name, its clock and its route to the nodes.
         self._route = world.client(home=self.home, host=node if place == "host" else None)
@@ -57,7 +57,7 @@ class Program:
     async def _live(self, main: Main) -> None:
         self.task = trio.lowlevel.current_task()
         engine = SimulatedEngine((self.home or self._route).clock, Random(self._random.getrandbits(64)).randbytes)
-        ttl_s = self._random.choice(SESSION_TTLS_S)
+        ttl_s = self._random.choice(self._ttls_s)
         # A killed program is never closed, so it could not restore this process's switch interval.
         cluster = AsyncClient(
             self._world.namespace,

@@ -39,7 +39,8 @@ class Backup:
         """Wait for a while, and then try until a backup is complete."""
         await trio.sleep(random.uniform(2, 10))
         while not self.data:
-            await Program(workload.world, random).run(self._download)
+            # The hold-off covers only the TTLs that the backup shows (SAFETY 55), so this program uses the longest one.
+            await Program(workload.world, random, [max(SESSION_TTLS_S)]).run(self._download)
             await trio.sleep(0.5)
 
     async def _download(self, cluster: AsyncClient, random: Random) -> None:
@@ -52,7 +53,6 @@ class Backup:
         """Wipe all disks, and restore the main namespace on the first node. The other namespaces begin empty."""
         for node in world.nodes:
             await node.lose_disk()
-        await trio.sleep(max(SESSION_TTLS_S))  # as docs/recovery.md says, so that nobody relies on an old lock
         everybody = tuple(Member(node.peer_id, node.incarnation) for node in world.nodes)
         for namespace in world.namespaces:
             founders = everybody[:1] if namespace == world.namespace else everybody
