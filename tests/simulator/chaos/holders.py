@@ -30,6 +30,7 @@ from tauraft.simulator.clock import SimulatedClock
 from tauraft.simulator.world import CLOCK_RATES
 from tauraft_primitives.counters.messages import Add
 from tauraft_primitives.locks.messages import Acquire, Release
+from tests.simulator.chaos.programs import SESSION_TTLS_S
 from tests.simulator.chaos.workload import Workload
 
 LOCK: Final = "guarded"
@@ -53,6 +54,15 @@ async def hold_the_lock(workload: Workload, cluster: AsyncClient, random: Random
         with suppress(errors.TauraftError):
             await hold.release()
         await trio.sleep(random.uniform(0, workload.think_s))
+
+
+def leave_a_holder_behind(workload: Workload, token: int) -> None:
+    """Stand in for a program that gets the lock now and is cut off, so that it relies on the lock for its whole TTL."""
+    ttl_ns = max(SESSION_TTLS_S) * SECOND_NS
+    until_s = trio.current_time() + (ttl_ns - margin_ns(ttl_ns)) / SECOND_NS
+    # A killed program may still have the old cluster's lock, so the stand-in competes only with later holders.
+    checks, earlier = workload.checks, workload.checks.holds + 1
+    checks.acquired(token, lambda: checks.holds > earlier and trio.current_time() < until_s)
 
 
 def _passes_check(hold: AsyncHold) -> bool:

@@ -55,6 +55,7 @@ MECHANISMS: Final = (
     Mechanism("large snapshot installed", SnapshotMover, "replace_state"),
     Mechanism("backup served", Backups, "read"),
     Mechanism("cluster restored from a backup", new_cluster, "write_first_state"),
+    Mechanism("command deferred until a hold-off ended", Machine, "_run_deferred"),
     Mechanism("shared heartbeat accepted", Quiescence, "hear_heartbeat", lambda call: call.result != REFUSED),
     Mechanism(
         "handover from a slow disk", SlowLeaderPolicy, "decide", lambda call: call.result and call.result.successor

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -25,7 +26,7 @@ from tests.simulator.chaos.checkers.cluster_time import checking_cluster_time
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.hazards import Hazards
-from tests.simulator.chaos.holders import DetachedCaller, hold_the_lock
+from tests.simulator.chaos.holders import DetachedCaller, hold_the_lock, leave_a_holder_behind
 from tests.simulator.chaos.mechanisms import MECHANISMS
 from tests.simulator.chaos.plans import AWKWARD, Plan, draw_plan
 from tests.simulator.chaos.reach import counting
@@ -105,13 +106,16 @@ async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str]) -> 
     workloads = _workloads(world, plan)
     await _work(world, plan, nemesis, workloads, faults, backup)
     if backup is not None:
+        old = (await world.wait_for_leader()).replica
+        assert old is not None
+        leave_a_holder_behind(workloads[0], old.machine.revision + 1)
         await backup.restore(world)
         await nemesis.admit_all()
         restored = _workloads(world, plan)
         async with world.client() as client:
             await restored[0].continue_from(workloads[0], client, backup.began_s, backup.ended_s)
         check_linearizable(workloads[0].history)
-        await _work(world, plan, nemesis, restored, partial(nemesis.torment, 1))
+        await _work(world, plan, nemesis, restored, partial(_torment_restored, nemesis))
         workloads += restored
     leader = await world.wait_for_leader()
     assert leader.replica is not None
@@ -120,6 +124,18 @@ async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str]) -> 
     trace = hashlib.sha256(repr((histories, machine.tables.digest(), machine.revision, trio.current_time())).encode())
     holds = main.exclusion.holds + main.checks.holds
     return Outcome(main.acknowledged, main.counted, holds, tuple(nemesis.done), trace.hexdigest(), {})
+
+
+async def _torment_restored(nemesis: Nemesis) -> None:
+    """Inject faults into a restored cluster, and wait until it grants holds. Only the lock's users work meanwhile."""
+    await nemesis.torment(1)
+    await nemesis.peace()
+    await nemesis.world.wait_for_leader()
+    with ExitStack() as spells:
+        for workload in nemesis.workloads:
+            spells.enter_context(workload.idle("held lock"))
+        while any(node.replica and node.replica.machine.hold_off_ends_ns for node in nemesis.world.nodes):
+            await trio.sleep(0.5)
 
 
 def _fork(world: World) -> Random:
