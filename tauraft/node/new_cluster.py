@@ -48,6 +48,7 @@ from tauraft.node import directory_swap
 from tauraft.node.fatal_entries import OfflineReplay
 from tauraft.node.host import NodeHost
 from tauraft.node.records import Records, incarnation_of, open_log
+from tauraft.node.restored_size import size_warnings
 from tauraft.protocol.system import Close
 from tauraft.records import dataclass
 from tauraft.replica import Progress, SnapshotMover, run_at_once
@@ -100,7 +101,7 @@ class NewCluster:
     cluster_id: str
     old_folder: str  # the path to which the namespace's old folder was moved, or empty if there was none
     floor: int  # fencing tokens continue above this
-    warnings: tuple[str, ...]  # warnings about tokens or ids that may repeat
+    warnings: tuple[str, ...]  # about tokens or ids that may repeat, and about a state that is too large
     hold_off_s: float  # how long the cluster grants no hold after it has started
 
 
@@ -118,6 +119,7 @@ def stopped_node(options: ClusterOptions) -> Iterator[NodeHost]:
         )
     engine = Engine()
     node = NodeHost(options.node(), load_plugins(options.plugins), engine.clock, Random(engine.entropy(16)), engine)
+    node.memory_limit_bytes = engine.memory_limit()
     try:
         node.prepare(options.namespace)
         node.must_be_stopped()
@@ -339,6 +341,7 @@ async def begin_cluster(
         Records(_files, paths).save_genesis(genesis)
         save_member(_files, paths.path, MemberRecord(peer_id, me.incarnation, cluster_id, (me,)))
         old_folder = directory_swap.put_in_place(_files, path)
+    warnings += size_warnings(machine, node.memory_limit_bytes)
     return NewCluster(cluster_id.hex(), old_folder, floor.revision, tuple(warnings), left_s)
 
 

@@ -29,6 +29,7 @@ from tauraft.replica.leaderless import name_of, unavailable_reason, voters_runni
 from tauraft.replica.opening import open_replica
 from tauraft.replica.pacer import Timing
 from tauraft.replica.progress import Progress
+from tauraft.replica.quota_keeper import MAX_AUTOMATIC_BYTES, capacity_bytes
 from tauraft.replica.reads import confirm_read
 from tauraft.replica.replica import Replica
 from tauraft.replica.replica_config import ReplicaConfig
@@ -40,5 +41,5 @@ from tauraft.replica.upkeep import Whereabouts
 __all__ = [
     "Authority", "Clock", "Coalescer", "HealthState", "LeaderInfo", "ObservedHealth", "Progress", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
     "Whereabouts", "confirm_read", "name_of", "open_replica", "refusal", "refused_to", "run_at_once", "spare_voters", "unavailable_reason", "voters_running",
-    "refused_to_delegate", "watch_refusal",
+    "refused_to_delegate", "watch_refusal", "MAX_AUTOMATIC_BYTES", "capacity_bytes",
 ]  # fmt: skip
