@@ -220,6 +220,15 @@ def may_vote(situation: Situation, expect: int, known: tuple[str, ...]) -> bool:
     return ours <= set(known) if known else len(ours) <= expect
 
 
+def waiting_for_voters(chosen: Genesis) -> str:
+    """Return the reason why a node waits after a genesis was chosen in which it is not a voter."""
+    voters = ", ".join(voter.peer_id for voter in chosen.voters)
+    return (
+        f"waiting for the cluster's first voters ({voters}), which may already have formed it. Start them, or repair the "
+        "network. If they are gone for good, stop all waiting nodes, run `tauraft set-aside` on each, and start them again"
+    )
+
+
 def live_undecided(situation: Situation) -> list[PeerReport]:
     """Return the reports of the reachable peers that are not in a cluster yet, sorted by peer id."""
     reports = [

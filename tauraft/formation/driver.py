@@ -180,6 +180,7 @@ class Formation:
         self._refusal = ""  # the reason why a peer refused to talk to this node
         self._wrong_key: WrongKey | None = None  # set if a peer that this node contacted has a different key
         self._round = 0
+        self._chosen: Genesis | None = None  # a chosen genesis in which this node is not a voter
         self._membership: Membership | None = None
         self._heard = trio.Event()
         self._announced: tuple[str, ...] | None = None
@@ -352,6 +353,8 @@ class Formation:
             if formed is not None:
                 return formed
             reason = getattr(step, "reason", "")
+            if self._chosen is not None and isinstance(step, steps.Propose):
+                reason = steps.waiting_for_voters(self._chosen)
             if self._age_s() - began_s >= SPEAK_AFTER_S and reason != said:
                 said = reason
                 self._waiting(reason)
@@ -437,6 +440,7 @@ class Formation:
         # Other nodes chose this genesis, and the node that proposed it may be gone. One of the chosen voters may be
         # deferring to this node, and would wait forever. Notify the voters in each round, until they report the state
         # "member".
+        self._chosen = chosen
         for voter in chosen.voters:
             await self._call(voter.peer_id, messages.Chosen(chosen))
         return None
@@ -550,7 +554,7 @@ class Formation:
                 tasks.start_soon(self._hello, peer_id, known)
 
     def _live_members(self) -> list[str]:
-        now_s, silent_after_s = self._active_age_s(), 3 * max(steps.SILENT_AFTER_S, 3 * self._least_round_s())
+        now_s, silent_after_s = self._active_age_s(), 3 * self._silent_after_s()
         reports = [peer.report for peer in self._peers.values() if peer.report is not None]
         followed = steps.successors(self._dissolved, reports)
         return sorted(
@@ -563,15 +567,16 @@ class Formation:
         )
 
     async def _greet_new(self) -> None:
-        """Keep sending Hellos to the peers that have never answered.
+        """Keep sending Hellos to the peers that have never answered, and to the addresses at which nobody answers.
 
         This runs in its own task, so that waiting for silent peers does not delay the regular exchange of reports. Such
         a delay would make the responsive peers appear to have gone silent too.
         """
         pause_s, at_once = ROUND_S, GREETINGS_AT_ONCE
         while True:
-            now_s = self._active_age_s()
-            unheard: list[tuple[str, _Peer | Place]] = [("", place) for place in self._places.unheard()]
+            now_s, lost_s = self._active_age_s(), self._lost_s
+            places = self._places.unheard(self._silent_peers(now_s))
+            unheard: list[tuple[str, _Peer | Place]] = [("", place) for place in places]
             unheard += [(peer_id, peer) for peer_id, peer in sorted(self._peers.items()) if peer.report is None]
             to_greet = sorted(unheard, key=lambda one: one[1].asked_at_s or 0.0)
             if len(to_greet) > at_once:
@@ -587,7 +592,10 @@ class Formation:
                     for peer_id, peer in to_greet:
                         peer.asked_at_s = now_s
                         tasks.start_soon(self._hello, peer_id or None, peer.addresses)
-            if self._active_age_s() - now_s >= ANSWER_TIMEOUT_S:
+            # With ``expect``, no ballot succeeds until every address has been tried. Backing off would cost several
+            # seconds for each dead one, so do that only if this process is short of CPU time.
+            is_urgent = self._options.expect is not None and not all(peer.was_tried for _, peer in unheard)
+            if self._active_age_s() - now_s >= ANSWER_TIMEOUT_S and (not is_urgent or self._lost_s > lost_s):
                 pause_s, at_once = min(pause_s * 2, LONGEST_PAUSE_S), max(1, at_once // 2)
             else:
                 pause_s, at_once = ROUND_S, min(at_once + 1, GREETINGS_AT_ONCE)
@@ -801,16 +809,17 @@ class Formation:
             dissolved=dissolved,
         )
 
+    def _silent_after_s(self) -> float:
+        return max(steps.SILENT_AFTER_S, 3 * self._least_round_s())
+
+    def _silent_peers(self, now_s: float) -> set[str]:
+        since_s = now_s - self._silent_after_s()
+        return {peer_id for peer_id, peer in self._peers.items() if peer.report is None or peer.answered_at_s < since_s}
+
     def _situation(self) -> steps.Situation:
         given_s = self._active_age_s()
-        silent_after_s = max(steps.SILENT_AFTER_S, 3 * self._least_round_s())
-        silent = {
-            peer_id
-            for peer_id, peer in self._peers.items()
-            if peer.report is None or given_s - peer.answered_at_s > silent_after_s
-        }
         running: set[str | None] = set()
-        if silent and given_s < RUNNING_TIMEOUT_S:
+        if given_s < RUNNING_TIMEOUT_S and self._silent_peers(given_s):
             running = {found.peer_id for one in self._discoverers for found in one.look() if found.is_running}
         return steps.Situation(
             self._transport.peer_id,
@@ -832,7 +841,7 @@ class Formation:
             ),
             tuple(steps.DiscovererView(one.name, one.minimum_s) for one in self._discoverers),
             self._defers_to,
-            silent_after_s,
+            self._silent_after_s(),
             tuple(self._places.silent()),
             self._dissolved,
             self._began_s,

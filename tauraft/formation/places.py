@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from typing import Final
 
 import trio
@@ -92,8 +92,10 @@ class Places:
         for place in places:
             self._places.setdefault(place, Place((place,), self._age_s()))
 
-    def unheard(self) -> list[Place]:
-        return [place for _, place in sorted(self._places.items()) if place.owner is None]
+    def unheard(self, silent_peers: Container[str]) -> list[Place]:
+        """Return the places at which no node has answered, or whose node is silent and may have been replaced."""
+        places = (place for _, place in sorted(self._places.items()))
+        return [place for place in places if place.owner is None or place.owner in silent_peers]
 
     def was_tried(self, address: str) -> None:
         self._places[address].was_tried = True

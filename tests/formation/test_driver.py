@@ -76,6 +76,7 @@ class World:
         self.stores: dict[str, Store] = {}
         self.formed: dict[str, Formed] = {}
         self.formations: dict[str, Formation] = {}
+        self.reasons: dict[str, str] = {}  # the latest reason that each node gave for waiting
 
     async def node(
         self,
@@ -86,13 +87,14 @@ class World:
         options: Options | None = None,
         discoverer: type[StaticDiscoverer] = StaticDiscoverer,
         has_other_key: bool = False,
+        listen: str | None = None,
     ) -> None:
         """Run one node until it is cancelled. Each of ``seeds`` is a peer's name, or an address without a peer id."""
         await anyio.sleep(after_s)
         started = trio.current_time()
         if has_other_key:
             self.network.with_other_key.add(name)
-        async with self.network.transport(name) as transport:
+        async with self.network.transport(name, address=listen) as transport:
             known = [
                 address
                 for seed in seeds
@@ -108,6 +110,7 @@ class World:
                 discoverers=[discoverer(known)],
                 random=Random(self.random.random()),
                 age_s=lambda: trio.current_time() - started,
+                waiting=partial(self.reasons.__setitem__, name),
             )
             formed = await formation.form()
             self.formed[name], self.formations[name] = formed, formation
@@ -518,3 +521,49 @@ def test_a_node_with_expect_looks_up_every_name_before_it_forms_a_cluster(monkey
         partial(world.node, "b", ["/dns/app.internal/tcp/4001"], options=options, after_s=1),
     )
     assert world.formed["a"].genesis == world.formed["b"].genesis
+
+
+def test_a_waiting_node_finds_the_node_that_replaced_its_seed() -> None:
+    """Only b lists the other's address, and the replacement has another peer id."""
+    world, options = World(), Options(expect=3)
+
+    async def replaced_seed() -> None:
+        with anyio.move_on_after(2):
+            await world.node("gone", [], options=options, listen="seed")
+        await world.node("a", [], options=options, listen="seed")
+
+    form(
+        world,
+        replaced_seed,
+        partial(world.node, "b", ["/memory/seed"], options=options),
+        partial(world.node, "c", ["/memory/seed"], options=options, after_s=3),
+        patience_s=20,
+    )
+    assert set(world.formed) == set("abc")
+
+
+def test_dead_addresses_in_dns_delay_nodes_with_expect_only_briefly() -> None:
+    world, name, dead = World(), "/dns/app.internal/tcp/4001", [f"x{number}" for number in range(16)]
+    world.network.names[name] = tuple(f"/memory/{one}" for one in (*"abc", *dead))
+
+    async def with_dead_addresses() -> None:
+        async with anyio.create_task_group() as tasks:
+            for one in dead:  # a running node behind a cut link makes a call time out, as a vanished host does
+                tasks.start_soon(partial(world.node, one, [], options=Options(expect=99)))
+            world.network.partition("abc", dead)
+            await world.node("a", [name], options=Options(expect=3))
+
+    others = (partial(world.node, one, [name], options=Options(expect=3)) for one in "bc")
+    form(world, with_dead_addresses, *others, patience_s=20)
+    assert set(world.formed) == set("abc")
+
+
+def test_nodes_name_the_dead_voter_of_a_genesis_that_they_cannot_replace() -> None:
+    """a died after b had accepted its genesis, so it may have founded that cluster."""
+    world, ballot = World(), Ballot(1, "a")
+    world.stores["b"] = Store()
+    genesis = Genesis(bytes(16), NAMESPACE, (Voter("a", 1),), "a")
+    world.stores["b"].acceptor = AcceptorRecord(ballot, AcceptedGenesis(ballot, genesis))
+    form(world, *(partial(world.node, name, ["b", "c"], options=Options(expect=2)) for name in "bc"), patience_s=10)
+    assert not world.formed
+    assert "first voters (a)" in world.reasons["b"] and "tauraft set-aside" in world.reasons["b"]
