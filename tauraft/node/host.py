@@ -358,8 +358,6 @@ class NodeHost:
 
     def identify(self) -> str:
         """Return the node's peer id, creating its identity if necessary. This also sets ``snapshot_secret``."""
-        # A copy that is recovered becomes a cluster of its own, and may run beside the original.
-        copies.forget(self.data_dir)
         peer_id: str = self._make_transport(()).peer_id
         return peer_id
 

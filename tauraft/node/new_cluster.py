@@ -44,7 +44,7 @@ from tauraft.machine import (
     read_header,
 )
 from tauraft.names import SYSTEM
-from tauraft.node import directory_swap
+from tauraft.node import copies, directory_swap
 from tauraft.node.fatal_entries import OfflineReplay
 from tauraft.node.host import NodeHost
 from tauraft.node.records import Records, incarnation_of, open_log
@@ -341,6 +341,7 @@ async def begin_cluster(
         Records(_files, paths).save_genesis(genesis)
         save_member(_files, paths.path, MemberRecord(peer_id, me.incarnation, cluster_id, (me,)))
         old_folder = directory_swap.put_in_place(_files, path)
+    copies.forget(node.data_dir)  # a recovered copy is a cluster of its own, and may run beside the original
     warnings += size_warnings(machine, node.memory_limit_bytes)
     return NewCluster(cluster_id.hex(), old_folder, floor.revision, tuple(warnings), left_s)
 

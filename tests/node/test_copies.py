@@ -120,3 +120,12 @@ def test_a_recovered_copy_runs_beside_the_original(nodes: Nodes) -> None:
     done = CliRunner().invoke(root, ["-n", NAMESPACE, "--data-dir", str(nodes.directory / "copy"), "recover", "--yes"])
     assert done.exit_code == 0, done.output
     assert nodes.start("copy").kv.get("kept").value == b"yes"
+
+
+@pytest.mark.parametrize("flags", [["--dry-run"], []])
+def test_a_copy_is_still_refused_after_a_recovery_that_did_nothing(nodes: Nodes, flags: list[str]) -> None:
+    nodes.start("a").kv.put("kept", "yes")
+    nodes.copy("a")
+    CliRunner().invoke(root, ["-n", NAMESPACE, "--data-dir", str(nodes.directory / "copy"), "recover", *flags])
+    with pytest.raises(DataDirectoryError, match="is a copy"):
+        nodes.start("copy")
