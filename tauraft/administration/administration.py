@@ -21,6 +21,7 @@ from tauraft.administration.examination import Examination
 from tauraft.administration.healing import Healing
 from tauraft.administration.lookup import member_named
 from tauraft.administration.membership import MembershipChanges
+from tauraft.administration.removal_watch import RemovalWatch
 from tauraft.administration.reservations import Reservations
 from tauraft.administration.stopping import Stopping
 from tauraft.administration.surroundings import Surroundings
@@ -82,7 +83,9 @@ class Administration:
 
     async def run(self) -> None:
         """Do the background work until this task is cancelled."""
-        await self.backups.run()
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(self.backups.run)
+            tasks.start_soon(RemovalWatch(self._replica, self._around).run)
 
     def close(self) -> None:
         self.backups.close()
@@ -94,6 +97,8 @@ class Administration:
                 raise InvalidCommand(
                     f"the request {method} has an argument of the wrong type, {name}={arguments.get(name)!r:.50}; nothing was done"
                 )
+        if method == "remove_server" and arguments.get("is_leaving") and self._has_nothing_to_leave(arguments):
+            return None
         if rule.runs_on is RunsOn.LEADER and not self._replica.is_leader and self._around.forward is not None:
             leader = self._replica.leader
             if leader is None:
@@ -101,6 +106,18 @@ class Administration:
             if FORWARDED not in arguments:
                 return await self._forward(leader, method, arguments)
         return await self._handlers[method](arguments)
+
+    def _has_nothing_to_leave(self, arguments: dict[str, Any]) -> bool:
+        """Return whether this is the leaving member, and it is already removed or is the last member, which stays.
+
+        A replica that has just started has an outdated member list, so it must first lead or have heard from a leader.
+        """
+        replica, raft = self._replica, self._replica.raft
+        if arguments["peer_id"] != replica.peer_id:
+            return False
+        if raft.is_leader:
+            return raft.membership.all_members() == {replica.me} and not raft.has_pending_change
+        return raft.leader is None and replica.has_heard_leader.is_set() and replica.is_removed
 
     async def _forward(self, leader: LeaderInfo, method: str, arguments: dict[str, Any]) -> Any:
         """Forward a request to the leader, and return its answer once the effect is visible on this replica too."""

@@ -2,7 +2,8 @@
 
 A change of the voters is refused if it would not leave a working quorum (``roll_call`` checks which members work). A
 request with ``force`` skips that check. A change is complete when the leader has applied it. A removal also waits until
-a majority of the remaining voters know that it is committed. Automatic changes are decided in ``replica.upkeep``.
+a majority of the remaining voters know that it is committed. A member that leaves on its own hands over
+its vote (``departures``). Automatic changes are decided in ``replica.membership_upkeep``.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from typing import Any, Final
 
 import trio
 
+from tauraft.administration.departures import plan_departure
 from tauraft.administration.lookup import member_named
 from tauraft.administration.quorum_safety import Objection, Standings, objection_to_change
 from tauraft.administration.reservations import Reservations
@@ -31,11 +33,13 @@ from tauraft.core import (
     apply_change,
 )
 from tauraft.errors import NotLeader, Refused, Unavailable
+from tauraft.limits import SECOND_NS
 from tauraft.replica import LeaderInfo, Replica, name_of
 
 INVITE_TIMEOUT_S: Final = 8.0
 SETTLE_TIMEOUT_S: Final = 5.0
 KNOWN_TIMEOUT_S: Final = 10.0
+HEIR_TIMEOUT_NS: Final = 8 * SECOND_NS  # the last voter does not wait for a learner that has been dead for this long
 
 
 class IdentityInUse(Refused):
@@ -211,26 +215,71 @@ class MembershipChanges:
         return None
 
     async def remove_server(self, arguments: dict[str, Any]) -> Any:
-        """Remove the member that ``peer_id`` names. Do nothing if there is no such member."""
+        """Remove the member that ``peer_id`` names. Do nothing if there is no such member.
+
+        With ``is_leaving``, the member has asked for this itself, and is about to stop whatever the answer is.
+        """
         self._leaving &= self._replica.raft.membership.all_members()
         if (named := member_named(self._replica, arguments["peer_id"])) is not None:
             self._leaving.add(named)
         await self._settle(SETTLE_TIMEOUT_S)  # the change in progress may add or remove the same member
         me, member = self._replica.me, member_named(self._replica, arguments["peer_id"])
         if member is None:
+            if arguments.get("is_leaving"):
+                await self._wait_until_known()  # an earlier attempt may have ended before this wait
             return None
-        step = Step(StepKind.REMOVE, member)
-        if not arguments.get("force"):
-            await self._refuse_if_unsafe(step, f"{name_of(self._replica, member)} was not removed")
+        change = MembershipChange((Step(StepKind.REMOVE, member),))
+        if arguments.get("is_leaving"):
+            change = await self._plan_departure(member)
+            if Step(StepKind.REMOVE, member) not in change.steps:
+                await self._change(change)  # this leader needs a successor first
+        elif not arguments.get("force"):
+            await self._refuse_if_unsafe(change.steps[0], f"{name_of(self._replica, member)} was not removed")
         if member == me and self._around.forward is not None and self._replica.raft.membership.voters > {me}:
             # A removed leader may be shut down as soon as the call returns, before the others know of the removal. It
             # therefore transfers leadership first, and the new leader removes it.
             arguments = {**arguments, "peer_id": me.peer_id}
             return await self._around.forward(await self._step_down(), "remove_server", arguments)
-        await self._change(MembershipChange((step,)))
+        await self._change(change)
+        if len(change.steps) > 1:
+            await self._settle(SETTLE_TIMEOUT_S)  # the member keeps its vote until the joint configuration has ended
         if member != me:
             await self._wait_until_known()
         return None
+
+    async def _plan_departure(self, member: Member) -> MembershipChange:
+        """Return a change that lets ``member`` leave and has just passed a roll call, or raise ``Refused``.
+
+        As with ``_refuse_if_unsafe``, propose the change without awaiting anything in between.
+        """
+        replica, raft = self._replica, self._replica.raft
+        change = MembershipChange()
+
+        def judge(standings: Standings) -> Objection | None:
+            nonlocal change
+            membership = raft.membership
+            if raft.has_pending_change or membership.is_joint:
+                return Objection("another membership change is in progress")
+            heirs = [one for one in sorted(membership.learners) if replica.membership_upkeep.may_vote(one)]
+            last_resorts = self._leaving.union(filter(replica.quota_keeper.is_too_small, heirs))
+            # Just after a start, a healthy member may not be connected yet, so brief absences do not count.
+            dead = replica.absences.dead_for(int(replica.timing.election_s * SECOND_NS))
+            change = plan_departure(membership, member, standings, heirs, last_resorts, dead)
+            try:
+                return objection_to_change(membership, apply_change(membership, change), standings)
+            except InvalidChange:
+                is_final = membership.learners.issubset(replica.absences.dead_for(HEIR_TIMEOUT_NS))
+                return Objection("it is the only voter, and no learner is ready to take over", is_final=is_final)
+
+        learners = raft.membership.learners if member in raft.membership.voters else ()
+        objection = await RollCall(replica, self._around, self._reservations, learners).objection(judge)
+        if objection is not None:
+            raise Refused(
+                "quorum-at-risk",
+                f"{name_of(replica, member)} was not removed, because {objection.reason}",
+                retry_after=None if objection.is_final else 0.1,
+            )
+        return change
 
     async def _wait_until_known(self) -> None:
         """Wait until a majority of the remaining voters know, durably, that the removal is committed.

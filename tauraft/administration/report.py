@@ -58,6 +58,8 @@ def members(replica: Replica) -> list[dict[str, Any]]:
     healths = replica.health.members()
     found = []
     for member in sorted(membership.all_members()):
+        if member == replica.me and replica.is_removed:
+            continue
         row, health = replica.machine.system.replicas.get(member.peer_id), healths[member]
         found.append(
             {
@@ -100,7 +102,7 @@ def warnings(replica: Replica) -> list[str]:
     membership = replica.raft.membership
     rows = replica.machine.system.replicas
     voters = sorted(membership.voters)
-    if replica.me not in membership.all_members():
+    if replica.is_removed:
         said.append("this node is no longer a member of the cluster: restart it to rejoin, or stop it")
     said += _out_of_reach(replica)
     disks = [(row.machine_id, row.disk) for member in voters if (row := rows.get(member.peer_id)) is not None]

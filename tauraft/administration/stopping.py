@@ -126,7 +126,7 @@ class Stopping:
         replica, leader = self._replica, self._replica.leader
         if leader is None:
             membership = replica.raft.membership
-            if member not in membership.voters | membership.outgoing:
+            if member not in membership.voters | membership.outgoing or (member == replica.me and replica.is_removed):
                 return self._verdict(member, None)
             return self._verdict(member, Objection(f"no leader is known ({replica.unavailable_reason or 'election'})"))
         try:

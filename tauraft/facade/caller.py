@@ -68,7 +68,7 @@ class AsyncCaller(CallerCore):
             return
         try:
             reply = self._tell(AsyncPending, self._begin_close)
-            await reply.comes_within(None if timeout is None else max(timeout, CLOSE_GRACE_S))
+            await reply.comes_within(None if timeout is None else max(timeout, CLOSE_GRACE_S) + self._leaving_s)
             if reply.error is not None:
                 raise reply.error
         except BaseException:

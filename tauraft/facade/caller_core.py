@@ -7,7 +7,8 @@ Each cluster object (*facade*) has one task in the engine, ``_serve``. That task
 knows how to reach a replica. The replica may be in this process, behind a local socket, or on the network.
 
 While the cluster object runs, a ``Connector`` keeps its session connected. On closing, the task first closes the
-session, which releases its holds at once, and then closes the host.
+session, which releases its holds at once. It then removes the member from the cluster if that is wanted, and closes the
+host.
 
 ``caller.py`` implements the waiting, and ``tenure.py`` decides how long a hold may be relied on.
 """
@@ -26,6 +27,7 @@ import trio
 
 from tauraft import errors
 from tauraft.client.connector import Connector, Dialer
+from tauraft.client.departure import LEAVE_TIMEOUT_S, depart
 from tauraft.client.session import Session
 from tauraft.client.waiters import NEVER, Request, Submission
 from tauraft.client.watch import WINDOW_BYTES, Subscription, WatchRequest
@@ -86,6 +88,16 @@ class Host(Protocol):
         """The reason why no replica is serving, for use in an error message. Empty if there is no known problem."""
 
 
+class LeavingHost(Host, Protocol):
+    """The host of a cluster object with ``on_close="leave"``."""
+
+    @property
+    def peer_id(self) -> str: ...
+
+    def stop_sharing(self) -> bool:
+        """Declare that the cluster object is closing. Return whether no other one, in any process, uses this member."""
+
+
 class Life:
     """The per-session part of a cluster object's state. Each new session gets a new ``Life``."""
 
@@ -123,6 +135,7 @@ class CallerCore(OfThisProcess):
         self.only_reads = only_reads
         # If True, a node that lacks a plugin starts anyway and only votes, instead of raising ``PluginMissing``.
         self.waits_for_plugins = False
+        self.leaves = False  # if True, the host is a ``LeavingHost``, and its member leaves when its last user closes
         self.host: Host | None = None
         self.phase = _NEW
         self.failure: BaseException | None = None
@@ -207,7 +220,7 @@ class CallerCore(OfThisProcess):
             label=self._hello.label,
             only_reads=self.only_reads,
         )
-        made.namespace, made.on_session = self.namespace, self.on_session
+        made.namespace, made.on_session, made.leaves = self.namespace, self.on_session, self.leaves
         made.own_engine, made.waits_for_plugins = self.own_engine, self.waits_for_plugins
         found: Self = self.__dict__.setdefault("_successor", made)
         return found
@@ -532,6 +545,21 @@ class CallerCore(OfThisProcess):
                     await self.bodies.have_ended()
                 await self._end_session()
                 nursery.cancel_scope.cancel()
+            if self.leaves and self.phase == _RUNNING:
+                await self._leave(cast(LeavingHost, host), random)
+
+    async def _leave(self, host: LeavingHost, random: Random) -> None:
+        if host.stop_sharing():
+            problem = await depart(host.dialer, host.peer_id, self.now_ns, random, self._hello)
+            if problem:
+                logger.warning(
+                    "%s: this node could not leave the cluster, and stays a member: %s", self.namespace, problem
+                )
+
+    @property
+    def _leaving_s(self) -> float:
+        """How much longer than its timeout a close may take, because the member leaves."""
+        return LEAVE_TIMEOUT_S if self.leaves else 0.0
 
     def _make_session(self, reschedule: Callable[[], None]) -> Session:
         assert self._engine is not None
@@ -761,7 +789,7 @@ class CallerCore(OfThisProcess):
         if resting is not None:
             resting.wait_blocking(WORK_TIMEOUT_S)
         if not self._is_closed_already():
-            self._tell(Pending, self._begin_close).comes_within(CLOSE_TIMEOUT_S)
+            self._tell(Pending, self._begin_close).comes_within(CLOSE_TIMEOUT_S + self._leaving_s)
             self._release()
 
 

@@ -29,7 +29,6 @@ from tauraft.facade.status import quota_of, stop_verdict_of
 from tauraft.fsm import Command
 from tauraft.handle import AsyncSignal, check_name, check_patience, check_timeout
 from tauraft.limits import MAX_QUOTA_BYTES
-from tauraft.logs import get_logger
 from tauraft.types import Examination, Member, MemberKeys, Quota, Sample, StopVerdict
 
 R = TypeVar("R")
@@ -46,13 +45,9 @@ class _Unset:
 
 
 UNSET: Final[Any] = _Unset()  # typed so that signatures show the option's own type
-LEAVE_TIMEOUT_S: Final = 5.0
 LEADER_WAIT_S: Final = 10.0  # how long the Raft leader may wait for other members before it answers a request
 CAN_STOP_PAUSE_S: Final = 0.5
-LEAVE_PAUSE_S: Final = 0.1
 HEAL_TIMEOUT_S: Final = 40.0  # healing a split brain takes several commits in both clusters
-
-logger = get_logger("tauraft.cluster")
 
 
 def _given(local: dict[str, Any]) -> dict[str, Any]:
@@ -377,8 +372,8 @@ class AsyncCluster(AsyncAdministration):
     - ``history_bytes`` and ``sql_memory_bytes`` limit the disk space and the memory that SQL uses. The default memory
       limit is 1 GiB, or half of the machine's or cgroup's memory if that is less.
     - ``plugins`` lists modules or state machines to run in addition to the installed ones.
-    - ``on_close="leave"`` removes the member from the cluster when it closes. The member stays if it is the last one,
-      or if the remaining voters would have no working quorum.
+    - ``on_close="leave"`` removes the member from the cluster when the last process of its data directory closes. The
+      member first hands its vote to a healthy learner, if there is one. The last member of a cluster stays.
 
     Options for discovery and security:
 
@@ -463,6 +458,7 @@ class AsyncCluster(AsyncAdministration):
             label=self.options.label,
             switch_interval_s=self.options.switch_interval,
         )
+        caller.leaves = self.options.on_close == "leave"
         super().__init__(self.options.namespace, caller, on_session, signals)
 
     def _enter_node(self, engine: Engine) -> HostManager:
@@ -544,31 +540,6 @@ class AsyncCluster(AsyncAdministration):
         await AsyncSignal(self._caller.has_stopped).wait()
         if self._caller.failure is not None:
             raise self._caller.failure
-
-    async def _leave(self) -> None:
-        """With ``on_close="leave"``, remove this member, provided that the remaining voters have a working quorum.
-
-        The request is idempotent, and is repeated if it collides with an election or with the departure of another
-        member.
-        """
-        is_ours = self.options.on_close == "leave" and not self._caller.is_forked
-        if not is_ours or self.state not in ("leader", "follower", "learner", "candidate"):
-            return
-        left_s = LEAVE_TIMEOUT_S
-        until_s = self._caller.now_ns() / 1e9 + left_s
-        while True:
-            try:
-                await self._caller.call("remove_server", {"peer_id": self.peer_id}, left_s)
-                return
-            except errors.TauraftError as error:
-                left_s = until_s - self._caller.now_ns() / 1e9 - LEAVE_PAUSE_S
-                may_pass = isinstance(error, errors.Unavailable) or error.retry_after is not None
-                if not may_pass or left_s <= 0:
-                    logger.warning(
-                        "%s: this node could not leave the cluster, and stays a member: %s", self.namespace, error
-                    )
-                    return
-            await AsyncSignal(self._caller.has_stopped).wait(LEAVE_PAUSE_S)
 
     async def apply(self, command: Command[R], *, timeout: float | timedelta | None = None, forward: bool = True) -> R:
         """Run a command like ``submit``, but with a ``timeout`` of at most 60 seconds.

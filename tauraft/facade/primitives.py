@@ -183,7 +183,7 @@ class AsyncPrimitives(AsyncWith):
         self._background.drain()
         try:
             has_ended = await self._caller.rest(wait_timeout)
-            await self._leave()
+            await self._before_session_ends()
         finally:  # also if this task is cancelled
             self._background.stop()
             await self._caller.close(
@@ -191,7 +191,7 @@ class AsyncPrimitives(AsyncWith):
             )
         await self._background.wait(CUT_OFF_S if wait_timeout is None else min(wait_timeout, CUT_OFF_S))
 
-    async def _leave(self) -> None:
+    async def _before_session_ends(self) -> None:
         """Let a subclass act during ``close()``, after running work has finished and before the session ends."""
 
     async def __aenter__(self) -> Self:

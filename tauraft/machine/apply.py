@@ -85,6 +85,7 @@ from tauraft.protocol.system import (
     ForgetMember,
     Keep,
     KeepAlive,
+    NoteAbsence,
     Open,
     ReportMemory,
     Rest,
@@ -485,6 +486,8 @@ class Machine(DelegationRunner):
                 self._events.append(SessionEvent("announced", 0))
             case ForgetMember():
                 self._in_own_scope(lambda: self.system.forget_member(message.peer_id))
+            case NoteAbsence():
+                self._in_own_scope(lambda: self.system.note_absence(message, self.now_ns))
             case UseToken():
                 self.revision += 1
                 self._in_own_scope(lambda: self.system.note_token(message, self.wall_ns // 1_000_000_000))

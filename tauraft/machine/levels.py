@@ -43,6 +43,7 @@ IGNORES_THREAD_STATE: Final = 4  # handlers get a standard decimal context, and 
 EVICTS_HISTORY: Final = 4  # history gives way at the quota, and the command ``EvictHistory``
 LIMITS_UPDATES: Final = 4  # small updates may use only a quarter of the quota's reserve
 HOLDS_OFF: Final = 4  # a restored cluster defers the commands that take holds (``hold_off``)
+NOTES_ABSENCES: Final = 4  # the command ``NoteAbsence``
 NEWEST: Final = 4
 
 DIGEST: Final = b""  # levels have no digest, unlike plugin versions

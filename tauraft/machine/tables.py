@@ -13,7 +13,7 @@ from tauraft.addresses import Contacts
 from tauraft.fsm import FSM, Table
 from tauraft.machine import levels
 from tauraft.names import SYSTEM
-from tauraft.protocol.system import Announce, UseToken, VersionTried
+from tauraft.protocol.system import Announce, NoteAbsence, UseToken, VersionTried
 from tauraft.records import dataclass
 
 MAX_WALL_STEPS: Final = 100  # how many backward steps of the wall clock are kept for operators to see
@@ -189,6 +189,14 @@ class MemoryRow:
     namespaces: int
 
 
+@dataclass(frozen=True, slots=True)
+class Absence:
+    """The cluster time since which a member has been dead."""
+
+    incarnation: int
+    since_ns: int
+
+
 class System(FSM, name=SYSTEM, version=1):
     timers: Table[tuple[int, int], TimerRow]
     wall_timers: Table[tuple[int, int], TimerRow]
@@ -209,6 +217,7 @@ class System(FSM, name=SYSTEM, version=1):
     # One row with key 0. It is absent below level 3, and in an upgraded cluster until an operator sets a quota.
     quotas: Table[int, QuotaRow]
     memory: Table[str, MemoryRow]  # by peer id; empty below level 3
+    absences: Table[str, Absence]  # by peer id; empty below level 4
 
     @property
     def quota(self) -> QuotaRow | None:
@@ -240,7 +249,19 @@ class System(FSM, name=SYSTEM, version=1):
         """
         self.replicas.pop(peer_id, None)
         self.memory.pop(peer_id, None)
+        self.absences.pop(peer_id, None)
         self.forget_retired()
+
+    def note_absence(self, command: NoteAbsence, now_ns: int) -> None:
+        if command.is_over:
+            self.absences.pop(command.peer_id, None)
+        elif self.absent_since_ns(command.peer_id, command.incarnation) is None:
+            self.absences[command.peer_id] = Absence(command.incarnation, now_ns)
+
+    def absent_since_ns(self, peer_id: str, incarnation: int) -> int | None:
+        """Return the cluster time since which a member is recorded as dead, or None if it is not."""
+        row = self.absences.get(peer_id)
+        return row.since_ns if row is not None and row.incarnation == incarnation else None
 
     def forget_retired(self) -> None:
         """Remove the records of retired plugins that are no longer installed on any member."""

@@ -297,12 +297,24 @@ class NodeHost:
         if found is None or found.has_failed.is_set():
             found = self._open(options)
         found.users += 1
+        if self._presence is not None:
+            self._presence.share(options.namespace)
         return found
 
     async def leave(self, namespace: Namespace) -> None:
         namespace.users -= 1
         if namespace.users == 0:
+            if self._namespaces.get(namespace.options.namespace) is namespace:
+                self.stop_sharing(namespace.options.namespace)
             await self._end(namespace)
+
+    def stop_sharing(self, namespace: str) -> bool:
+        """Declare that this process no longer needs ``namespace``, and return whether it was the last one that did.
+
+        Where the system cannot tell, the process that runs the node counts as the last.
+        """
+        is_last = None if self._presence is None else self._presence.stop_sharing(namespace)
+        return self.is_holder if is_last is None else is_last
 
     def _open(self, options: ClusterOptions) -> Namespace:
         earlier = self._last.get(options.namespace)

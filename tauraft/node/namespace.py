@@ -149,7 +149,7 @@ class Namespace:
         if replica is None:
             return "starting" if self.node.is_holder else "standby"
         raft = replica.raft
-        if replica.me in raft.membership.learners or replica.me not in raft.membership.all_members():
+        if replica.me in raft.membership.learners or replica.is_removed:
             return "learner"
         match raft.role:
             case Role.LEADER:
@@ -235,6 +235,10 @@ class Namespace:
 
     def stop(self) -> None:
         self._scope.cancel()
+
+    def stop_sharing(self) -> bool:
+        """Declare that the calling cluster object is closing. Return whether no other one uses this member."""
+        return self.users == 1 and self.node.stop_sharing(self.options.namespace)
 
     async def end(self) -> None:
         replica, check = self.replica, self._replay_check
@@ -379,6 +383,7 @@ class Namespace:
             ),
             lambda why: save_halted(files, paths.path, why),
             max_voters=options.max_voters,
+            expect=options.expect,
             forget_after_s=options.forget_after,
             max_level=options.max_level,
             history_directory=None if node.is_in_memory else paths.history,

@@ -93,7 +93,9 @@ CALLS: Final[Mapping[str, CallRule]] = {
     "add_voter": CallRule(
         Access.OPERATOR, RunsOn.LEADER, takes={"peer_id": str, "address": str | None, "force": bool | None}
     ),
-    "remove_server": CallRule(Access.OPERATOR, RunsOn.LEADER, takes={"peer_id": str, "force": bool | None}),
+    "remove_server": CallRule(
+        Access.OPERATOR, RunsOn.LEADER, takes={"peer_id": str, "force": bool | None, "is_leaving": bool | None}
+    ),
     "transfer_leadership": CallRule(Access.OPERATOR, RunsOn.LEADER, takes={"to": str | None}),
     "can_stop": CallRule(Access.OPERATOR, is_idempotent=True, takes={"member": str | None, "reserve": bool | None}),
     "judge_stop": CallRule(Access.OPERATOR, takes={"member": str, "request_id": str | None}),

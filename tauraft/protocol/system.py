@@ -270,6 +270,15 @@ class ForgetMember(Command[None], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
+class NoteAbsence(Command[None], fsm=SYSTEM):
+    """Records that a member is dead from now on or, if ``is_over``, that it has returned. Requires cluster level 4."""
+
+    peer_id: str
+    incarnation: int
+    is_over: bool
+
+
+@dataclass(frozen=True, slots=True)
 class UseToken(Command[None], fsm=SYSTEM):
     """Records that ``peer_id`` has used a join token (SAFETY 35).
 
@@ -366,6 +375,7 @@ UNATTENDED = (
     Dissolve,
     Announce,
     ForgetMember,
+    NoteAbsence,
     UseToken,
     SetQuota,
     AdaptQuota,

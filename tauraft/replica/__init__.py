@@ -16,7 +16,8 @@ delegates to these modules:
 - The members' health: ``health``, ``health_monitor``, ``health_of_cluster``, ``health_of_follower``, ``health_frames``,
   ``lag``.
 - Diagnostics: ``leaderless``, ``progress``, ``durations``, ``disk_speed``.
-- Periodic maintenance: ``upkeep``, ``replacement``, ``quota_keeper``.
+- Periodic maintenance: ``upkeep``, ``quota_keeper``.
+- Keeping live members as voters: ``membership_upkeep``, ``absences``, ``replacement``.
 - Opening and configuring a replica: ``opening``, ``replica_config``.
 - The interface that ``tauraft.service`` uses: ``served``.
 """

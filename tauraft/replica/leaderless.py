@@ -23,7 +23,7 @@ def unavailable_reason(replica: Replica) -> str:
     if replica.suspension is not None:
         return replica.suspension.reason
     membership = replica.raft.membership
-    if replica.me not in membership.all_members():
+    if replica.is_removed:
         return "waiting: this node is no longer a member; it was removed from the cluster and has not been readmitted"
     running = sorted(membership.voters.difference(_voters_away(replica)))
     return voters_running(replica) + _possible_blockers(replica, running)

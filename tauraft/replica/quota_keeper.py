@@ -15,6 +15,7 @@ from tauraft.limits import MIB, QUOTA_URGENT_PERCENT, QUOTA_WARN_PERCENT, SECOND
 from tauraft.logs import get_logger
 from tauraft.machine import Machine, MemoryRow, levels, reserve_bytes
 from tauraft.protocol.system import AdaptQuota, EvictHistory, ReportMemory
+from tauraft.replica import replacement
 from tauraft.replica.clock import Clock
 from tauraft.user_input import format_size
 
@@ -160,15 +161,31 @@ class QuotaKeeper:
     def automatic_bytes(self) -> int:
         """Return the quota that fits the member with the least memory, or 0 if no member's memory is known.
 
-        A learner whose memory is already too small for the current state is ignored. Refusing all writes would not help
-        that learner, and the cluster works without it. ``tauraft status`` warns about such a learner.
+        A learner is ignored if it is dead, or if its memory is already too small for the current state. Refusing all
+        writes would not help that learner, and the cluster works without it. ``tauraft status`` warns about it.
 
         Only current members count, so the quota adapts to the new members after ``tauraft restore`` or ``recover``.
         """
         quota, learners = self._machine.system.quota, self._raft.membership.learners
         needed_bytes = 0 if quota is None or not learners else min(quota.size_bytes, self._machine.tables.size_bytes())
-        counted = [size for member, size in self.capacities().items() if member not in learners or size >= needed_bytes]
+        counted = [
+            size
+            for member, size in self.capacities().items()
+            if member not in learners or (size >= needed_bytes and not self._is_dead(member))
+        ]
         return min(*counted, MAX_AUTOMATIC_BYTES) if counted else 0
+
+    def _is_dead(self, member: Member) -> bool:
+        since_ns = self._machine.system.absent_since_ns(member.peer_id, member.incarnation)
+        return since_ns is not None and self._machine.now_ns - since_ns >= replacement.DEAD_AFTER_NS
+
+    def is_too_small(self, learner: Member) -> bool:
+        """Return whether ``learner`` cannot safely hold the state, and also has less memory than every voter."""
+        capacities, voters = self.capacities(), self._raft.membership.voters
+        size = capacities.get(learner)
+        if size is None or any(size >= other for member, other in capacities.items() if member in voters):
+            return False
+        return size < self._machine.tables.size_bytes()
 
     def _log_usage(self) -> None:
         quota, memory = self._machine.system.quota, self.own_memory()

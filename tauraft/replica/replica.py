@@ -48,6 +48,7 @@ from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine import BatchError, Item, Machine, Outcome, SessionEvent, Trials, Verdict, pack_item, unpack_items
 from tauraft.replica import heartbeats, leaderless, wire
+from tauraft.replica.absences import Absences
 from tauraft.replica.admission import Admission
 from tauraft.replica.applying import Applying
 from tauraft.replica.clock import ClusterClock
@@ -61,6 +62,7 @@ from tauraft.replica.heartbeats import LeaderSays, MemberSays
 from tauraft.replica.leadership import Leadership
 from tauraft.replica.lost_tail import LostTail
 from tauraft.replica.member_filter import MemberFilter
+from tauraft.replica.membership_upkeep import MembershipUpkeep
 from tauraft.replica.pacer import Pacer
 from tauraft.replica.proposer import Proposer
 from tauraft.replica.quiescence import Quiescence
@@ -147,10 +149,12 @@ class Replica:
         self.health = HealthMonitor(self, log, self._boot, channel)
         self.quota_keeper = QuotaKeeper(parts.namespace, raft, machine, clock, parts.memory)
         recorder.budget_bytes = self.quota_keeper.history_budget_bytes
+        self.absences = Absences(raft, machine, self.health, election_ns, partial(self.now_of_reads_ns, 0))
         self.upkeep = Upkeep(
-            me, raft, machine, self.trials, self.quota_keeper, self.health, parts.whereabouts, self.admission.fields, parts.max_voters, parts.forget_after_s,
-            parts.max_level,
+            me, raft, machine, self.trials, self.quota_keeper, self.absences, parts.whereabouts, self.admission.fields, parts.max_level
         )  # fmt: skip
+        self.membership_upkeep = MembershipUpkeep(self, parts)
+        self.removed_at: Index = 0  # another member did not list this one at that index (``is_removed``)
         self.refusals = Refusals(clock.monotonic_ns)
         self.rivals = Rivals(cluster_id, clock.monotonic_ns)
         self._member_filter = MemberFilter(me.peer_id, raft.membership)
@@ -183,6 +187,7 @@ class Replica:
         self.leaderless_since_ns = clock.monotonic_ns()
         self.has_heard_leader = trio.Event()
         self.leader_known = trio.Event()  # set at each change of leader, and then replaced by a new event
+        self.leader_lost = trio.Event()  # set each time that no leader is known any more, and then replaced
         self.members_changed = trio.Event()  # set at each membership change, and then replaced by a new event
         self.stopped = trio.Event()  # see ``missing_plugin``
         self.dissolved = trio.Event()  # see ``Machine.ending``
@@ -236,6 +241,13 @@ class Replica:
     @property
     def is_leader(self) -> bool:
         return self.raft.is_leader
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether this replica knows that it is not a member, from its own log or from another member."""
+        if self.raft.leader is None and self.removed_at > self.machine.applied_index:
+            return True
+        return self.me not in self.raft.membership.all_members()
 
     @property
     def leader(self) -> LeaderInfo | None:
@@ -522,7 +534,7 @@ class Replica:
         if not self.is_leader:
             return
         now = self.clock.monotonic_ns()
-        due = self.upkeep.change(now)
+        due = self.membership_upkeep.change(now)
         if due is not None:
             try:
                 self.propose_change(due.change)
@@ -530,7 +542,7 @@ class Replica:
                 # Leadership is being transferred, or too many bytes are uncommitted. A later tick tries again.
                 _log.debug("the membership change is postponed: %s", refused)
             else:
-                self.upkeep.has_begun(due, now)
+                self.membership_upkeep.has_begun(due, now)
         if self.upkeep.settles():
             self.wake()
 
@@ -823,6 +835,8 @@ class Replica:
         self._leader = change.leader
         if change.leader is None:
             self.leaderless_since_ns = self.clock.monotonic_ns()
+            self.leader_lost.set()
+            self.leader_lost = trio.Event()
         else:
             self.leader_changes += 1
             self.has_heard_leader.set()

@@ -60,7 +60,8 @@ class ReplicaConfig:
     whereabouts: Whereabouts
     mark_halted: Callable[[str], object]
     max_voters: int = 5
-    forget_after_s: float = 0.0  # see ``Upkeep``
+    expect: int | None = None  # see ``MembershipUpkeep``
+    forget_after_s: float = 0.0  # see ``MembershipUpkeep``
     max_level: int | None = None
     snapshot_commands: int = 10_000  # see ``Compaction``; applying this many takes 0.2 s
     history_directory: str | None = None  # for SQL history; if None, history is kept in memory from the first query on

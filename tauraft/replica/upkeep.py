@@ -1,12 +1,12 @@
 """Decides which periodic maintenance a replica has to do. It is consulted at each tick.
 
 Every replica announces its addresses and supported plugins, and takes part in trial upgrades. The leader also activates
-the plugins that every voter can run, promotes learners that have caught up, replaces dead voters, removes members
-that have been unreachable for a long time, and deletes the rows of former members.
+the plugins that every voter can run, records which members are dead, and deletes the rows of former members.
+``membership_upkeep`` decides on changes of the membership.
 
-This module does no I/O. Its methods ``commands`` and ``change`` read the applied state and Raft's state, and return the
-commands and membership changes that are due. The replica then proposes them. A task stays due until the applied state
-shows that it is done, so a lost proposal is retried.
+This module does no I/O. Its method ``commands`` reads the applied state and Raft's state, and returns the commands that
+are due. The replica then proposes them. A task stays due until the applied state shows that it is done, so a lost
+proposal is retried.
 """
 
 from __future__ import annotations
@@ -14,26 +14,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from tauraft.core import Member, Membership, MembershipChange, Raft, Step, StepKind
+from tauraft.core import Member, Membership, Raft
 from tauraft.fsm import Message
-from tauraft.limits import SECOND_NS
-from tauraft.logs import get_logger
 from tauraft.machine import AWAITED, Machine, ReplicaRow, Trials, TrialState, encode_fields, judge, levels
 from tauraft.names import SYSTEM
 from tauraft.protocol.system import Activate, Announce, Describe, ForgetMember, Resume, TryVersion
 from tauraft.records import dataclass
-from tauraft.replica.health import HealthState
-from tauraft.replica.health_monitor import HealthMonitor
+from tauraft.replica.absences import Absences
 from tauraft.replica.quota_keeper import QuotaKeeper
-from tauraft.replica.replacement import DeadVoters, Domain, Replacement
 
-_log = get_logger("tauraft.node")
 REPEAT_TICKS: Final = 10  # ticks before a proposal is retried
 FIRST_ACTIVATION_TICKS: Final = 50  # how long a new cluster waits for a founder that has not announced its plugins
 SETTLE_TICKS: Final = 10  # how long a new leader of an existing cluster delays commands while a plugin is activated
 STOPPED_ANNOUNCEMENT_TICKS: Final = 600  # how often a replica that has stopped applying repeats its announcement
-RUNG_SIZES: Final = (1, 3, 5)  # voters grow 1 -> 3 -> 5, each in one joint change
-STOPPED_NS: Final = 5 * SECOND_NS  # if this process was paused for this long, it restarts timing the members' silence
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,23 +40,8 @@ class Whereabouts:
     label: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class DueChange:
-    """A membership change that the leader should propose.
-
-    ``replacement`` is set if a learner replaces a dead voter. ``gone`` is set if an unreachable member is removed.
-    """
-
-    change: MembershipChange
-    replacement: Replacement | None = None
-    gone: Member | None = None
-
-
 class Upkeep:
-    """Decides which maintenance commands and membership changes one replica should propose.
-
-    ``forget_after_s`` is how long a learner may be unreachable before the leader removes it. This keeps replaced hosts
-    from remaining members forever. A value of 0 turns the removal off.
+    """Decides which maintenance commands one replica should propose.
 
     ``max_level`` is the highest cluster level (the version of the replicated behaviour) that this member offers to run.
     The cluster cannot move to a higher level than that.
@@ -76,20 +54,17 @@ class Upkeep:
         machine: Machine,
         trials: Trials,
         quota_keeper: QuotaKeeper,
-        health: HealthMonitor,
+        absences: Absences,
         whereabouts: Whereabouts,
         fields: Iterable[bytes],
-        max_voters: int,
-        forget_after_s: float = 0.0,
         max_level: int | None = None,
     ) -> None:
         self.whereabouts = whereabouts
         self.is_settled = False  # for a leader: its plugins are active, and commands are accepted
         self.caught_up_at = -1  # the revision at which this process finished catching up after its start
         self._me, self._raft, self._machine, self._trials = me, raft, machine, trials
-        self._registry, self._health, self._quota_keeper = machine.registry, health, quota_keeper
+        self._registry, self._absences, self._quota_keeper = machine.registry, absences, quota_keeper
         self._fields = encode_fields(fields)
-        self._max_voters, self._forget_after_ns = max_voters, int(forget_after_s * SECOND_NS)
         self._max_level = max_level or machine.registry.newest_level
         self._ticks = self._leading_since = self._stopped_at = 0
         self._proposed_at: dict[Message[Any], int] = {}
@@ -100,8 +75,6 @@ class Upkeep:
         # (applied index, is leader) at the last check that found no schema to store.
         self._none_to_describe_at: tuple[int, bool] | None = None
         self._awaits_plugins = False
-        self._dead_voters: DeadVoters | None = None  # while leading, if there are learners
-        self._looked_ns = 0  # when this leader last checked for unreachable members
 
     def tick(self) -> None:
         self._ticks += 1
@@ -110,12 +83,10 @@ class Upkeep:
         self._leading_since = self._ticks
         self._proposed_at.clear()
         self.is_settled = False
-        self._dead_voters = None
+        self._absences.reset()
 
     def stop_applying(self) -> None:
         self._stopped_at = self._ticks
-
-    # Commands.
 
     def commands(self) -> list[Message[Any]]:
         """Return the maintenance commands to propose now.
@@ -131,6 +102,7 @@ class Upkeep:
             self._awaits_plugins |= any(isinstance(step, Activate | Resume) for step in activations)
             due += activations
             due += self._former_members()
+            due += self._absences.commands()
         descriptions = self._due_descriptions()
         self._awaits_plugins |= bool(descriptions)
         # Until an entry of this term is applied, the log may already contain these commands.
@@ -185,10 +157,18 @@ class Upkeep:
             self._announced = present
         return True
 
+    @property
+    def _offered_level(self) -> int:
+        return max(min(self._max_level, self._registry.newest_level), self._machine.level)
+
+    def _row_of(self, member: Member) -> ReplicaRow | None:
+        """Return what ``member`` has announced. The row of an earlier incarnation may describe other software."""
+        row = self._machine.system.replicas.get(member.peer_id)
+        return row if row is not None and row.incarnation == member.incarnation else None
+
     def announcement(self) -> Announce:
         at, me = self.whereabouts, self._me
-        level = max(min(self._max_level, self._registry.newest_level), self._machine.level)
-        supported = self._registry.supported() + levels.announced(level)
+        supported = self._registry.supported() + levels.announced(self._offered_level)
         label = at.label if self._machine.level >= levels.HAS_LABELS else ""
         return Announce(
             me.peer_id, me.incarnation, at.addresses, at.host, at.machine_id, at.disk, supported, self._fields, label,
@@ -247,7 +227,11 @@ class Upkeep:
         if machine.level < levels.FORGETS_MEMBERS:
             return []
         members = self._raft.membership.all_members() | machine.membership.all_members()
-        known = machine.system.replicas.rows.keys() | machine.system.memory.rows.keys()
+        known = (
+            machine.system.replicas.rows.keys()
+            | machine.system.memory.rows.keys()
+            | machine.system.absences.rows.keys()
+        )
         return [ForgetMember(peer_id) for peer_id in sorted(known - {member.peer_id for member in members})]
 
     def _due_descriptions(self) -> list[Describe]:
@@ -279,15 +263,16 @@ class Upkeep:
     def _due_level(self) -> list[Activate]:
         """Return a command that raises the cluster level, if all members support a higher one.
 
-        Learners count too, because a learner that could not run the new level would stop serving its clients.
+        Learners count too, because a learner that could not run the new level would stop serving its clients. This
+        replica's own row may be that of an earlier process, which supported more.
         """
-        rows = [self._machine.system.replicas.get(m.peer_id) for m in self._raft.membership.all_members()]
-        level = min(1 if row is None else levels.newest_of(row.supported) for row in rows)
+        rows = [self._row_of(member) for member in self._raft.membership.all_members()]
+        level = min(self._offered_level, *(1 if row is None else levels.newest_of(row.supported) for row in rows))
         return [Activate(SYSTEM, level, levels.DIGEST, "tauraft")] if level > self._machine.level else []
 
     def _due_versions(self, has_waited: bool) -> list[Activate | TryVersion]:
         active = {name: row for name, row in self._machine.system.manifest.items() if name != SYSTEM}
-        rows = [self._machine.system.replicas.get(m.peer_id) for m in self._voters]
+        rows = [self._row_of(member) for member in self._voters]
         offers = [frozenset(row.supported) for row in rows if row is not None]
         if len(offers) < len(rows) and not (not active and has_waited and len(offers) > len(rows) // 2):
             return []
@@ -338,90 +323,6 @@ class Upkeep:
             return False
         self.is_settled = not self._awaits_plugins or self._ticks - self._leading_since > SETTLE_TICKS
         return self.is_settled
-
-    # Membership changes, for a leader.
-
-    def change(self, now_ns: int) -> DueChange | None:
-        """Return the membership change that is due, if any. Call ``has_begun`` after proposing it."""
-        raft = self._raft
-        membership = raft.membership
-        if not membership.learners:
-            # Without a learner no voter can be replaced, so silence is only timed once a learner exists.
-            self._dead_voters = None
-            return None
-        health = self._health.members()
-        looked_ns, self._looked_ns = self._looked_ns, now_ns
-        if self._dead_voters is None or now_ns - looked_ns > STOPPED_NS:
-            self._dead_voters = DeadVoters(now_ns)
-        for member, seen in health.items():
-            # A voter that answers but stores nothing counts as dead. A learner counts as dead only if it does not
-            # answer at all.
-            if seen.is_progressing or (member in membership.learners and seen.state is not HealthState.UNREACHABLE):
-                self._dead_voters.heard(member, self._health.last_heard_ns(member))
-        if membership.is_joint or raft.has_pending_change:
-            return None
-        caught_up = [member for member in sorted(membership.learners) if self._may_vote(member)]
-        caught_up.sort(key=lambda member: health[member].state is not HealthState.HEALTHY)  # slow disks come last
-        return (
-            self._promotion(membership, caught_up)
-            or self._replacement(now_ns, membership, caught_up)
-            or self._removal(now_ns, membership)
-        )
-
-    def _promotion(self, membership: Membership, caught_up: list[Member]) -> DueChange | None:
-        """Return a change that promotes caught-up learners to reach the next odd number of voters, if there are enough.
-
-        An even number of voters would need a larger majority without tolerating more failures.
-        """
-        voters = len(membership.voters)
-        for size in RUNG_SIZES:
-            if voters < size <= self._max_voters and voters + len(caught_up) >= size:
-                return DueChange(
-                    MembershipChange(tuple(Step(StepKind.ADD_VOTER, m) for m in caught_up[: size - voters]))
-                )
-        return None
-
-    def _replacement(self, now_ns: int, membership: Membership, caught_up: list[Member]) -> DueChange | None:
-        """Return a change in which a learner replaces a voter that has been silent or stuck for 30 s (SAFETY 26)."""
-        assert self._dead_voters is not None
-        found = self._dead_voters.choose(now_ns, self._me, membership.voters, caught_up, self._domain_of)
-        if found is None:
-            return None
-        steps = (Step(StepKind.ADD_VOTER, found.by), Step(StepKind.ADD_LEARNER, found.dead))
-        return DueChange(MembershipChange(steps), found)
-
-    def _removal(self, now_ns: int, membership: Membership) -> DueChange | None:
-        assert self._dead_voters is not None
-        silent = [(self._dead_voters.heard_ns(member), member) for member in membership.learners if member != self._me]
-        if not self._forget_after_ns or not silent or now_ns - min(silent)[0] < self._forget_after_ns:
-            return None
-        _, gone = min(silent)
-        return DueChange(MembershipChange((Step(StepKind.REMOVE, gone),)), gone=gone)
-
-    def has_begun(self, due: DueChange, now_ns: int) -> None:
-        if due.gone is not None:
-            _log.warning(
-                "removed member %s, which was unreachable for %.0f hours; it will rejoin if it is restarted",
-                due.gone.peer_id,
-                self._forget_after_ns / SECOND_NS / 3600,
-            )
-        found = due.replacement
-        if found is not None and self._dead_voters is not None:
-            self._dead_voters.replaced(now_ns)
-            _log.warning(
-                "voter %s is unreachable or stores nothing: %s votes in its place", found.dead.peer_id, found.by.peer_id
-            )
-
-    def _domain_of(self, member: Member) -> Domain:
-        row = self._machine.system.replicas.get(member.peer_id)
-        return (member.peer_id, "") if row is None else (row.machine_id, row.disk)
-
-    def _may_vote(self, member: Member) -> bool:
-        return (
-            self._health.is_stable(member)
-            and member.peer_id not in self._machine.system.lasting_learners
-            and self.runs_all(member)
-        )
 
     def runs_all(self, member: Member) -> bool:
         """Return whether ``member`` supports the active version of every plugin.

@@ -273,6 +273,7 @@ class SimulatedNode:
             world.timing,
             Whereabouts(transport.addresses, self.peer_id, self.peer_id, "disk"),
             lambda why: save_halted(self.disk, folder, why),
+            max_voters=world.max_voters,
             snapshot_commands=world.snapshot_commands,
             memory=lambda: self.memory,
             authority=self.authority,
@@ -338,6 +339,7 @@ class World:
         self.network = MemoryNetwork(Random(self.random.getrandbits(64)), delay_s=NEAR_S, make_alarm=make_alarm)
         self.nodes = [SimulatedNode(self, number) for number in range(replicas)]
         self.timing = TIMING
+        self.max_voters = 5
         self.snapshot_commands = 200
         self.segment_bytes = 1 << 16
         # The number of additional namespaces that each node runs. If it is not 0, idle namespaces share the node's

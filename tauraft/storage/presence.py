@@ -12,11 +12,15 @@ whatever reason, and never earlier.
 ``has_ended`` returns True only if it can prove that the process has exited. It returns False if the ``format`` file now
 has a different inode, as after a restore from a copy. Only Linux has these locks. On other systems, a dead process's
 sessions end when their ttl expires.
+
+A process also holds a shared lock on one byte for each namespace that it uses. This *share* tells a process that closes
+whether it is the last one (docs/internals/changing-members.md).
 """
 
 from __future__ import annotations
 
 import fcntl
+import hashlib
 import os
 import struct
 import weakref
@@ -28,6 +32,7 @@ from tauraft import forks
 
 _FILE: Final = "format"  # created durably with the directory, and never changed
 _FIRST: Final = 1 << 32
+_FIRST_SHARE: Final = 1 << 62
 _SET: Final[int | None] = getattr(fcntl, "F_OFD_SETLK", None)
 _GET: Final[int | None] = getattr(fcntl, "F_OFD_GETLK", None)
 
@@ -41,27 +46,45 @@ class Presence:
     def __init__(self, path: str, random: Random) -> None:
         self.name = ""
         self._descriptor: int | None = None
-        self._place, self._process = 0, os.getpid()
+        self._process = os.getpid()
         _all.add(self)
         if _SET is None:
             return
         try:
             self._descriptor = _open(path)
-            self._place = place = random.randrange(_FIRST, 1 << 62)
+            place = random.randrange(_FIRST, _FIRST_SHARE)
             fcntl.fcntl(self._descriptor, _SET, _byte(fcntl.F_RDLCK, place))
         except OSError:  # the directory does not exist yet, or the file system has no locks
             self.close()
         else:
             self.name = f"{os.fstat(self._descriptor).st_ino:x}.{place:x}"
 
+    def share(self, namespace: str) -> None:
+        """Show other processes that this one uses ``namespace``."""
+        if self._descriptor is not None and _SET is not None:
+            with suppress(OSError):
+                fcntl.fcntl(self._descriptor, _SET, _byte(fcntl.F_RDLCK, _place_of_share(namespace)))
+
+    def stop_sharing(self, namespace: str) -> bool | None:
+        """Undo ``share``. Return whether no other process uses ``namespace``, or None if that cannot be checked."""
+        if self._descriptor is None or _SET is None:
+            return None
+        place = _place_of_share(namespace)
+        try:
+            # Unlock first, so that at least one of several processes that do this at once finds no other.
+            fcntl.fcntl(self._descriptor, _SET, _byte(fcntl.F_UNLCK, place))
+            return _is_free(self._descriptor, place)
+        except OSError:
+            return None
+
     def close(self) -> None:
-        """Release the lock. This method is idempotent."""
+        """Release all locks. This method is idempotent."""
         descriptor, self._descriptor = self._descriptor, None
         if descriptor is not None:
             # Unlock explicitly, because a child forked from C code may have a copy of the descriptor.
             if _SET is not None and self._process == os.getpid():
                 with suppress(OSError):
-                    fcntl.fcntl(descriptor, _SET, _byte(fcntl.F_UNLCK, self._place))
+                    fcntl.fcntl(descriptor, _SET, _byte(fcntl.F_UNLCK, _FIRST, length=0))
             os.close(descriptor)
 
 
@@ -78,23 +101,31 @@ def has_ended(path: str, name: str) -> bool:
     except (OSError, ValueError):
         return False
     try:
-        if os.fstat(descriptor).st_ino != inode:
-            return False
-        found = fcntl.fcntl(descriptor, _GET, _byte(fcntl.F_WRLCK, place))
-        return bool(struct.unpack_from("h", found)[0] == fcntl.F_UNLCK)
+        return os.fstat(descriptor).st_ino == inode and _is_free(descriptor, place)
     except (OSError, struct.error):
         return False
     finally:
         os.close(descriptor)
 
 
+def _is_free(descriptor: int, place: int) -> bool:
+    """Return whether no other open file has a lock on the byte at offset ``place``."""
+    assert _GET is not None
+    found = fcntl.fcntl(descriptor, _GET, _byte(fcntl.F_WRLCK, place))
+    return bool(struct.unpack_from("h", found)[0] == fcntl.F_UNLCK)
+
+
+def _place_of_share(namespace: str) -> int:
+    return _FIRST_SHARE + int.from_bytes(hashlib.sha256(namespace.encode()).digest()[:7], "big")
+
+
 def _open(path: str) -> int:
     return os.open(os.path.join(path, _FILE), os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
 
 
-def _byte(kind: int, place: int) -> bytes:
-    """Pack a ``struct flock`` (type, whence, start, length, pid) for the single byte at offset ``place``."""
-    return struct.pack("hhqqi", kind, os.SEEK_SET, place, 1, 0)
+def _byte(kind: int, place: int, length: int = 1) -> bytes:
+    """Pack a ``struct flock`` for the byte at offset ``place``. A ``length`` of 0 includes all later bytes."""
+    return struct.pack("hhqqi", kind, os.SEEK_SET, place, length, 0)
 
 
 _all: weakref.WeakSet[Presence] = weakref.WeakSet()

@@ -53,9 +53,8 @@ class MemoryCluster(Cluster):
         if self._stepped is not None:
             self._stepped.stop()
 
-    def _leave(self) -> None:
+    def _before_session_ends(self) -> None:
         """Let simulated time pass while the cluster closes, because ending a session with many locks takes time."""
-        super()._leave()
         if self._stepped is not None and not self._caller.is_forked:
             self._stepped.begin_closing()
 

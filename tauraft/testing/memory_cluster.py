@@ -52,9 +52,8 @@ class AsyncMemoryCluster(AsyncCluster):
         if self._stepped is not None:
             self._stepped.stop()
 
-    async def _leave(self) -> None:
+    async def _before_session_ends(self) -> None:
         """Let simulated time pass while the cluster closes, because ending a session with many locks takes time."""
-        await super()._leave()
         if self._stepped is not None and not self._caller.is_forked:
             self._stepped.begin_closing()
 

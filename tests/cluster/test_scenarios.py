@@ -7,7 +7,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -257,13 +257,39 @@ def test_a_node_that_leaves_on_close_is_no_member_any_more(nodes: Nodes) -> None
     follower.set("k", "v")
 
 
-def test_a_node_stays_a_member_if_its_leaving_would_cost_the_quorum(nodes: Nodes) -> None:
-    leader, leaving, down = nodes.voters("a", "b", "c", on_close="leave")
-    down.options = replace(down.options, on_close="stay")
+def test_a_node_that_leaves_while_another_is_down_demotes_that_one(nodes: Nodes) -> None:
+    down, leaving, staying = nodes.make("a", expect=3), *(nodes.make(n, expect=3, on_close="leave") for n in "bc")
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(lambda node: node.start(40), (down, leaving, staying)))
+    eventually(lambda: roles(staying) == ["voter"] * 3, "all are voters")
     down.close()
     leaving.close()
-    nodes.again(down).set("k", "v")
-    assert len(leader.members()) == 3
+    staying.set("k", "v")
+    assert roles(staying) == ["voter", "learner"]
+    assert nodes.again(down).get("k") == staying.get("k")
+
+
+def test_a_leaving_leader_releases_its_lock_before_it_leaves(nodes: Nodes) -> None:
+    (old,), (new,) = (nodes.start(name, on_close="leave", session_ttl=60) for name in "ab")
+    old.lock("x").acquire()
+    old.close(0)
+    assert roles(new) == ["voter"]
+    assert new.lock("x").acquire(timeout=10)
+
+
+@pytest.mark.parametrize("order", ["holder first", "standby first", "at once"])
+def test_a_node_with_a_standby_leaves_when_the_last_of_them_closes(nodes: Nodes, order: str) -> None:
+    (holder,), (standby,), (new,) = (nodes.start(name, on_close="leave") for name in "aab")
+    if order == "at once":
+        with ThreadPoolExecutor(2) as threads:
+            list(threads.map(lambda node: node.close(), (holder, standby)))
+    else:
+        first, last = (holder, standby) if order == "holder first" else (standby, holder)
+        first.close()
+        assert len(new.members()) == 2
+        last.close()
+    new.set("k", "v")
+    assert [member.peer_id for member in new.members()] == [new.peer_id]
 
 
 def test_nodes_that_close_at_once_all_leave(nodes: Nodes) -> None:

@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 from tauraft.administration import report
+from tauraft.core import Member, MembershipChange, Step, StepKind
 from tauraft.machine import levels
-from tests.replica.cluster import Cluster
+from tests.replica.cluster import Cluster, Node
+
+
+def restart(node: Node) -> None:
+    node.replica.close()
+    node.start()
 
 
 def levels_of(cluster: Cluster) -> set[int]:
@@ -44,3 +50,35 @@ def test_a_level_that_was_raised_is_kept_by_a_member_that_would_not_have_let_it_
     cluster.tick(40)
     assert levels_of(cluster) == {levels.NEWEST}
     assert all(cluster["b"].upkeep.runs_all(node.me) for node in cluster.nodes.values()), "it may lead"
+
+
+def test_a_leader_does_not_raise_the_level_that_its_previous_process_announced() -> None:
+    cluster = Cluster("a")
+    node = cluster.nodes["a"]
+    node.max_level = 1
+    cluster.start().tick(40)
+    node.max_level = None
+    restart(node)
+    node.replica.upkeep._due_level = list  # this process stops between announcing the level and raising it
+    cluster.tick(40)
+    assert levels.newest_of(node.replica.machine.system.replicas["a"].supported) == levels.NEWEST
+    node.max_level = 1
+    restart(node)
+    cluster.tick(40)
+    assert node.replica.is_leader and levels_of(cluster) == {1}
+
+
+def test_the_level_that_an_earlier_incarnation_announced_does_not_count() -> None:
+    cluster = Cluster("abc")
+    cluster.nodes["b"].max_level = 1
+    leader = cluster.start().elect("a")
+    cluster.tick(40)
+    cluster.nodes.pop("c").replica.close()
+    steps = Step(StepKind.REMOVE, Member("c", 1)), Step(StepKind.ADD_LEARNER, Member("c", 2))
+    leader.propose_change(MembershipChange(steps))
+    cluster.tick(10)
+    cluster.nodes["b"].max_level = None
+    restart(cluster.nodes["b"])
+    cluster.tick(40)
+    assert levels.newest_of(leader.machine.system.replicas["b"].supported) == levels.NEWEST
+    assert levels_of(cluster) == {1}

@@ -1,4 +1,4 @@
-"""Dead voters are replaced, one at a time, by learners that have caught up (SAFETY 26)."""
+"""Dead voters are replaced by learners that have caught up, or demoted, and dead learners are removed (SAFETY 26)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from tauraft.core.membership import MembershipChange, Step, StepKind
 from tauraft.core.messages import Member
 from tauraft.replica.health_of_cluster import ELECTIONS_AFTER_RELAPSE
-from tauraft.replica.replacement import DEAD_AFTER_NS, DeadVoters, Replacement
+from tauraft.replica.replacement import DEAD_AFTER_NS, Replacement, choose_demotions, choose_replacement
 from tauraft.replica.replica import Replica
 from tauraft.replica.upkeep import Whereabouts
 from tests.replica.cluster import TIMING, Cluster
@@ -19,10 +19,11 @@ DEAD_AFTER = int(DEAD_AFTER_NS / 1e9 / TIMING.heartbeat_s)  # in heartbeats
 def with_learners(*learners: Member, voters: str = "abc") -> tuple[Cluster, Replica]:
     cluster = Cluster(voters, "".join(member.peer_id for member in learners)).start()
     for node in cluster.nodes.values():
-        node.replica.upkeep._max_voters = len(voters)
+        node.replica.membership_upkeep._max_voters = len(voters)
     leader = cluster.elect("a")
     cluster.tick(3)
-    leader.propose_change(MembershipChange(tuple(Step(StepKind.ADD_LEARNER, one) for one in learners)))
+    if learners:
+        leader.propose_change(MembershipChange(tuple(Step(StepKind.ADD_LEARNER, one) for one in learners)))
     cluster.tick(20)
     assert leader.raft.membership.learners == frozenset(learners)
     return cluster, leader
@@ -60,7 +61,7 @@ def test_a_voter_that_is_heard_now_and_then_stays_one() -> None:
 def test_a_member_without_a_vote_that_nobody_hears_is_removed_in_the_end() -> None:
     cluster, leader = with_learners(D, E)
     for node in cluster.nodes.values():
-        node.replica.upkeep._forget_after_ns = 2 * DEAD_AFTER_NS
+        node.replica.membership_upkeep._forget_after_ns = 2 * DEAD_AFTER_NS
     without(cluster, "d", "c")
     cluster.tick(DEAD_AFTER + 30)
     assert leader.raft.membership.voters == {A, B, E}, "first its vote goes to a learner"
@@ -73,8 +74,8 @@ def test_a_member_without_a_vote_that_nobody_hears_is_removed_in_the_end() -> No
 def test_a_leader_that_was_stopped_does_not_take_the_others_for_silent() -> None:
     cluster, leader = with_learners(D)
     for node in cluster.nodes.values():
-        node.replica.upkeep._forget_after_ns = 2 * DEAD_AFTER_NS
-    upkeep, now_ns = leader.upkeep, cluster.clock.now_ns
+        node.replica.membership_upkeep._forget_after_ns = 2 * DEAD_AFTER_NS
+    upkeep, now_ns = leader.membership_upkeep, cluster.clock.now_ns
     without(cluster, "d")
     cluster.tick(30)
     assert upkeep.change(now_ns + 3 * DEAD_AFTER_NS) is None
@@ -124,8 +125,80 @@ def test_who_shares_no_disk_with_the_other_voters_is_preferred() -> None:
 @pytest.mark.parametrize(("heard", "is_replaced"), [((B, C), True), ((B,), False)])
 def test_without_a_live_majority_nothing_is_changed(heard: tuple[Member, ...], is_replaced: bool) -> None:
     voters = [A, B, C, Member("f", 1), Member("g", 1)]
-    dead = DeadVoters(0)
-    for member in heard:
-        dead.heard(member, DEAD_AFTER_NS)
-    found = dead.choose(DEAD_AFTER_NS, A, voters, [D], lambda member: (member.peer_id, ""))
+    dead = [member for member in voters if member not in (A, *heard)]
+    found = choose_replacement(voters, dead, [D], lambda member: (member.peer_id, ""))
     assert found == (Replacement(Member("f", 1), D) if is_replaced else None)
+
+
+def test_two_dead_voters_of_five_are_demoted_and_vote_again_when_they_return() -> None:
+    cluster, leader = with_learners(voters="abcde")
+    without(cluster, "d", "e")
+    cluster.tick(DEAD_AFTER - 30)
+    assert len(leader.raft.membership.voters) == 5
+    cluster.tick(90)
+    assert (leader.raft.membership.voters, leader.raft.membership.learners) == ({A, B, C}, {D, E})
+    assert leader.health.failures_tolerated() == 1
+    without(cluster)
+    cluster.tick(DEAD_AFTER // 2)
+    assert leader.raft.membership.voters == {A, B, C, D, E}
+
+
+@pytest.mark.parametrize(
+    ("voters", "working", "dead", "expect", "demoted"),
+    [
+        (5, 3, 2, None, 2),
+        (5, 3, 2, 4, 2),
+        (5, 3, 2, 5, 0),
+        (5, 2, 2, None, 0),
+        (5, 4, 1, None, 0),
+        (4, 3, 1, 3, 1),
+        (3, 2, 1, None, 0),
+        (7, 4, 3, None, 2),
+    ],
+)
+def test_dead_voters_are_demoted_only_to_tolerate_more_failures(
+    voters: int, working: int, dead: int, expect: int | None, demoted: int
+) -> None:
+    assert len(choose_demotions(voters, working, [A, B, C][:dead], expect)) == demoted
+
+
+def test_a_dead_voter_does_not_count_towards_five_voters() -> None:
+    cluster, leader = with_learners(D, E)
+    without(cluster, "c")
+    cluster.tick(60)
+    leader.membership_upkeep._max_voters = 5
+    cluster.tick(DEAD_AFTER)
+    assert leader.raft.membership.voters == {A, B, D}
+
+
+def alternate_leaders(cluster: Cluster, ticks: int) -> Replica:
+    """Pass leadership between a and b every 3 s, and return the last leader."""
+    for _ in range(ticks // 30):
+        leader, other = sorted((cluster["a"], cluster["b"]), key=lambda replica: not replica.is_leader)
+        leader.raft.transfer(other.me)
+        cluster.tick(30)
+        assert other.is_leader
+    return other
+
+
+def test_dead_members_are_replaced_and_forgotten_on_time_although_the_leader_keeps_changing() -> None:
+    cluster, _ = with_learners(D)
+    for node in cluster.nodes.values():
+        node.replica.membership_upkeep._forget_after_ns = 2 * DEAD_AFTER_NS
+    without(cluster, "c")
+    assert alternate_leaders(cluster, DEAD_AFTER).raft.membership.voters == {A, B, C}
+    assert alternate_leaders(cluster, DEAD_AFTER).raft.membership.learners == {C}
+    leader = alternate_leaders(cluster, DEAD_AFTER // 2)
+    assert leader.raft.membership.all_members() == {A, B, D}
+    assert not leader.machine.system.absences
+
+
+def test_an_absence_that_has_ended_does_not_count_under_the_next_leader() -> None:
+    cluster, leader = with_learners(D)
+    without(cluster, "c")
+    cluster.tick(DEAD_AFTER - 60)
+    assert "c" in leader.machine.system.absences
+    without(cluster)
+    cluster.tick(30)
+    without(cluster, "c")
+    assert alternate_leaders(cluster, DEAD_AFTER - 60).raft.membership.voters == {A, B, C}

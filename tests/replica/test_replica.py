@@ -184,10 +184,10 @@ def test_learners_that_catch_up_during_a_transfer_are_promoted_after_it() -> Non
     cluster = Cluster("abc", "de").start()
     leader = cluster.elect("a")
     # Limit the voters, so that no learner is promoted before the leadership transfer begins.
-    leader.upkeep._max_voters = 3
+    leader.membership_upkeep._max_voters = 3
     leader.propose_change(learners(D, E))
     cluster.tick(12)
-    leader.upkeep._max_voters = 5
+    leader.membership_upkeep._max_voters = 5
     cluster.drops = lambda sender, to, frame: "c" in (sender, to)
     leader.raft.transfer(C)
     cluster.tick()

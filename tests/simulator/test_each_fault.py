@@ -54,6 +54,8 @@ FAULTS: dict[str, tuple[int, int]] = {
     "roll_out": (1, 1),
     "kill_all_workers": (1, 1),
     "downgrade": (1, 2),
+    "leave": (1, 2),
+    "remove_unnoticed": (1, 1),
 }
 # Pairs of (hazard, seed). With seed 1, go_to_the_limits requests an answer above the size limit. With seed 10, it sends
 # several large commands at once while there is no leader.

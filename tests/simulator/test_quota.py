@@ -37,7 +37,7 @@ def change(cluster: SimulatedCluster, kind: StepKind, number: int) -> None:
     async def propose() -> None:
         leader, node = cluster.world.leader, cluster.world.nodes[number]
         assert leader is not None and leader.replica is not None
-        leader.replica.upkeep._max_voters = 1  # prevents the automatic promotion of a learner
+        leader.replica.membership_upkeep._max_voters = 1  # prevents the automatic promotion of a learner
         leader.replica.propose_change(MembershipChange((Step(kind, Member(node.peer_id, node.incarnation)),)))
 
     cluster._do(propose)
@@ -304,3 +304,30 @@ def test_doctor_reports_a_full_quota_and_one_that_does_not_protect_the_members(
     found = list(quota_findings([{"peer_id": "of an earlier release"}, {"peer_id": "a", "quota": facts}]).values())
     for finding, (is_urgent, text) in zip(found, expected, strict=True):
         assert finding.is_urgent == is_urgent and text in finding.text
+
+
+def test_a_dead_learner_stops_limiting_the_automatic_quota() -> None:
+    with SimulatedCluster() as cluster:
+        small = (cluster.leader + 1) % 3
+        client = cluster.client(cluster.leader)
+        give_memory(cluster, *(memory_for(50 if number == small else 100) for number in range(3)))
+        change(cluster, StepKind.ADD_LEARNER, small)
+        cluster._do(cluster.world.nodes[small].kill)
+        cluster.advance(25)
+        assert client.quota().quota_bytes == 50 * MIB
+        cluster.advance(15)
+        assert client.quota().quota_bytes == 100 * MIB
+
+
+def test_a_learner_that_is_too_small_for_the_state_is_promoted_only_once_it_has_more_memory() -> None:
+    with SimulatedCluster() as cluster:
+        small, leader = (cluster.leader + 1) % 3, cluster.world.leader.replica
+        give_memory(cluster, *[memory_for(100)] * 3)
+        fill(cluster.client(), 9)
+        change(cluster, StepKind.ADD_LEARNER, small)
+        give_memory(cluster, *(memory_for(8 if number == small else 100) for number in range(3)))
+        leader.membership_upkeep._max_voters = 3
+        cluster.advance(5)
+        assert len(leader.raft.membership.voters) == 2
+        give_memory(cluster, *[memory_for(100)] * 3)
+        assert len(leader.raft.membership.voters) == 3

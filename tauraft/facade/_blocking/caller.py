@@ -69,7 +69,7 @@ class Caller(CallerCore):
             return
         try:
             reply = self._tell(Pending, self._begin_close)
-            reply.comes_within(None if timeout is None else max(timeout, CLOSE_GRACE_S))
+            reply.comes_within(None if timeout is None else max(timeout, CLOSE_GRACE_S) + self._leaving_s)
             if reply.error is not None:
                 raise reply.error
         except BaseException:

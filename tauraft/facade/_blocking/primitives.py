@@ -184,7 +184,7 @@ class Primitives(With):
         self._background.drain()
         try:
             has_ended = self._caller.rest(wait_timeout)
-            self._leave()
+            self._before_session_ends()
         finally:  # also if this task is cancelled
             self._background.stop()
             self._caller.close(
@@ -192,7 +192,7 @@ class Primitives(With):
             )
         self._background.wait(CUT_OFF_S if wait_timeout is None else min(wait_timeout, CUT_OFF_S))
 
-    def _leave(self) -> None:
+    def _before_session_ends(self) -> None:
         """Let a subclass act during ``close()``, after running work has finished and before the session ends."""
 
     def __enter__(self) -> Self:

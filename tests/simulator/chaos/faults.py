@@ -8,7 +8,8 @@ It has four groups of faults:
   a wall clock.
 - The network: it creates partitions, isolates the leader, cuts one link in one or both directions, makes a link flap,
   and slows down one follower. It also drops, duplicates and delays messages.
-- The cluster: it transfers leadership once or repeatedly, removes a member and adds it again, and upgrades or
+- The cluster: it transfers leadership once or repeatedly, removes a member and adds it again, lets members leave
+  while another may be dead, removes a paused member, keeps a minority away until it loses its votes, and upgrades or
   downgrades members.
 - Clients: it kills one client, which may hold a lock, or all clients that run in the members' own processes. It pauses a
   program, or cuts it off from all members.
@@ -28,9 +29,12 @@ from typing import TypeAlias
 import trio
 
 from tauraft.administration.administration import Administration
-from tauraft.core import Member
+from tauraft.client.departure import depart
+from tauraft.core import Member, MembershipChange, MembershipChangeRefused, Step, StepKind
 from tauraft.errors import MemberExists, TauraftError
 from tauraft.machine import levels
+from tauraft.protocol import Hello
+from tauraft.replica import replacement
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft.storage.file_system import SECTOR_BYTES
 from tauraft_primitives.groups.messages import Join
@@ -58,6 +62,18 @@ def draw_sync_times(random: Random) -> Callable[[], float]:
 
 def _calling(method: str, **arguments: object) -> Act:
     return lambda administration: administration.call(method, arguments)
+
+
+def _changing(kind: StepKind, node: SimulatedNode) -> Act:
+    """Propose a change of ``node``'s membership without any check, unless that node is the leader."""
+
+    async def propose(administration: Administration) -> None:
+        replica, step = administration._replica, Step(kind, Member(node.peer_id, node.incarnation))
+        if step.member != replica.me and step.member in replica.raft.membership.voters:
+            with suppress(MembershipChangeRefused):
+                replica.propose_change(MembershipChange((step,)))
+
+    return propose
 
 
 class Nemesis:
@@ -94,6 +110,7 @@ class Nemesis:
                 self._cut_power_while_writing, self._cut_power_of_all_while_writing, self._fail_sync,
                 self._fail_all_syncs, self._fill_disk, self._lose_disk, self._take_out_and_in,
                 self._restart_again_and_again, self._stay_away, self._roll_out, self._kill_all_workers, self._downgrade,
+                self._leave, self._lose_minority, self._remove_unnoticed,
             ),
             (
                 self._halves, self._isolate_leader, self._one_way, self._flap, self._bad_network, self._cut_a_mesh,
@@ -417,6 +434,57 @@ class Nemesis:
         await node.lose_disk()
         node.start()
         await self._add(node)
+
+    async def _leave(self) -> None:
+        """Let one or two members leave at once, and stop each when it has its answer. Another member may be dead.
+
+        They return with their disks, because a departure may fail, and a member may be the last to have the data.
+        """
+        nodes = self._random.sample(self.world.nodes, len(self.world.nodes))
+        leaving, dead = nodes[: self._random.choice((1, 1, 2))], nodes[2:][: self._random.choice((0, 1))]
+        if self._random.random() < 0.5:
+            await self._try_at_leader(self.world.namespace, _changing(StepKind.ADD_LEARNER, nodes[1]))
+            await trio.sleep(0.5)  # that learner can then get the vote of a member that leaves
+        for node in dead:
+            await node.kill()
+        async with trio.open_nursery() as nursery:
+            for node in leaving:
+                nursery.start_soon(self._depart, node, Random(self._random.getrandbits(64)))
+        await trio.sleep(self._pause())
+        await self._bring_back([*leaving, *dead])
+
+    async def _depart(self, node: SimulatedNode, random: Random) -> None:
+        dialer = self.world.client(has_choice=False, host=node).dialer
+        async with self.world.network.transport(f"{node.peer_id} leaves") as transport:
+            await depart(dialer(transport), node.peer_id, node.clock.boottime_ns, random, Hello(1, "", "", 1))
+        await node.kill()
+
+    async def _remove_unnoticed(self) -> None:
+        """Remove a member while it is paused, so that it can only learn of that from the others."""
+        node = self._random.choice(self.world.nodes)
+        node.pause()
+        await trio.sleep(self._pause())
+        with trio.move_on_after(1):  # the paused member may still count as the leader
+            await self._try_at_leader(self.world.namespace, _changing(StepKind.REMOVE, node))
+        await trio.sleep(self._pause())
+        node.resume()
+        await trio.sleep(2 + self._pause())
+        await self._bring_back([])
+
+    async def _lose_minority(self) -> None:
+        """Keep a minority down for so long that the leader may demote it, if the run has shortened that time."""
+        nodes = self._random.sample(self.world.nodes, len(self.world.nodes) // 2)
+        for node in nodes:
+            await node.kill()
+        await trio.sleep(min(replacement.DEAD_AFTER_NS / 1e9, 5) + self._pause())
+        await self._bring_back(nodes)
+
+    async def _bring_back(self, nodes: Sequence[SimulatedNode]) -> None:
+        """Start ``nodes``, and make all members voters again, so that the next fault may destroy any one disk."""
+        for node in nodes:
+            node.start()
+        for node in self.world.nodes:
+            await self._add(node)
 
     async def _add(self, node: SimulatedNode) -> None:
         """Add a node as formation does: first as a learner, then as a voter, retrying each step at the leader."""

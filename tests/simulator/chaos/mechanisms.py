@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from tauraft.administration.backups import Backups
+from tauraft.administration.membership import MembershipChanges
+from tauraft.administration.removal_watch import RemovalWatch
+from tauraft.core import StepKind
 from tauraft.errors import StaleToken
 from tauraft.facade.caller_core import CallerCore
 from tauraft.facade.tenure import EngineTenure
 from tauraft.machine import Machine, levels
+from tauraft.machine.tables import System
 from tauraft.node import new_cluster
 from tauraft.replica.applying import Applying
 from tauraft.replica.coalescer import REFUSED
 from tauraft.replica.handover import SlowLeaderPolicy
+from tauraft.replica.membership_upkeep import MembershipUpkeep
 from tauraft.replica.quiescence import Quiescence
 from tauraft.replica.snapshots import SnapshotMover
 from tauraft.replica.upkeep import Upkeep
@@ -25,6 +31,10 @@ from tests.simulator.chaos.reach import Call, Mechanism
 
 def _returned(call: Call) -> bool:
     return bool(call.result)
+
+
+def _has(kind: StepKind) -> Callable[[Call], bool]:
+    return lambda call: any(step.kind is kind for step in call.result.steps)
 
 
 def _revision(machine: Machine) -> int:
@@ -60,6 +70,11 @@ MECHANISMS: Final = (
     Mechanism(
         "handover from a slow disk", SlowLeaderPolicy, "decide", lambda call: call.result and call.result.successor
     ),
+    Mechanism("vote handed over by a leaving member", MembershipChanges, "_plan_departure", _has(StepKind.ADD_VOTER)),
+    Mechanism("dead voter demoted for a departure", MembershipChanges, "_plan_departure", _has(StepKind.ADD_LEARNER)),
+    Mechanism("dead voters demoted", MembershipUpkeep, "has_begun", lambda call: call.arguments[1].demoted),
+    Mechanism("absence recorded", System, "note_absence"),
+    Mechanism("removal learned from another member", RemovalWatch, "_ask", changes=lambda one: one._replica.is_removed),
     Mechanism("lock with its own TTL renewed", EngineTenure, "was_renewed"),
     Mechanism("session lost by a program", CallerCore, "_session_was_lost"),
     Mechanism("write with a stale token refused", StaleToken, "__init__"),

@@ -36,6 +36,7 @@ class Plan:
         knows_memory: Whether the members report their memory, which gives the cluster an automatic quota.
         delegates: Whether a caller with a detached session takes part.
         idle_spell: What the clients do during the run's idle spell, or None if it has no such spell.
+        max_voters: The limit for automatic promotions. A low one lets a demoted member stay a learner.
         restores: Whether all disks are lost after the faults, so that the cluster is restored from a backup.
         favourites: The faults that this run injects much more often than the others.
     """
@@ -50,6 +51,7 @@ class Plan:
     knows_memory: bool
     delegates: bool
     idle_spell: IdleSpell | None
+    max_voters: int
     restores: bool
     hazards: tuple[str, ...]
     favourites: tuple[str, ...]
@@ -82,6 +84,8 @@ def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | No
         hazards=chosen,
         favourites=(
             random.choice(("", "", "bring_old_leader_back", "cut_from_leader")),
+            random.choice(("", "", "", "", "leave", "lose_minority")),
             "squeeze_quota" if "finish_queue_items" in chosen else "",
         ),
+        max_voters=random.choice((1, 5)),
     )

@@ -145,7 +145,7 @@ def _fork(world: World) -> Random:
 def _configure(world: World, plan: Plan) -> None:
     world.other_namespaces, world.fickle = plan.other_namespaces, frozenset((FICKLE,))
     world.snapshot_commands, world.segment_bytes = plan.snapshot_commands, plan.segment_bytes
-    world.timing = replace(world.timing, heartbeat_s=plan.heartbeat_s)
+    world.timing, world.max_voters = replace(world.timing, heartbeat_s=plan.heartbeat_s), plan.max_voters
     world.nodes[0].is_far = "far_member" in plan.hazards and len(world.nodes) > 1
     for node in world.nodes if plan.knows_memory else ():
         node.memory = MemoryRow(world.random.choice((2_048, 4_096)) * MIB, len(world.namespaces))

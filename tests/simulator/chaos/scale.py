@@ -2,7 +2,8 @@
 
 A run has about a thousandth of the load of a busy cluster. This module therefore scales down the number of
 unacknowledged answers per session, the size of the leader's log cache, the speed of snapshot transfers, the size
-from which a snapshot is large, and how long a slow leader waits before it hands over. The seed chooses most values.
+from which a snapshot is large, how long a slow leader waits before it hands over, and how long a dead voter keeps its
+vote. The seed chooses most values.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from tauraft.core import log
 from tauraft.engine import bridge
 from tauraft.limits import KEPT_LOG_BYTES, SECOND_NS
 from tauraft.machine import apply
-from tauraft.replica import handover, quota_keeper, retention, snapshot_rows, snapshot_transfer
+from tauraft.replica import handover, quota_keeper, replacement, retention, snapshot_rows, snapshot_transfer
 
 MAX_OUTSTANDING: Final = 64
 
@@ -39,6 +40,7 @@ def scaled_down(random: Random, *, has_far_member: bool = False) -> Iterator[Non
         retention: {"KEPT_LOG_BYTES": random.choice((0, 0, KEPT_LOG_BYTES))},
         handover: {"PERSISTENT_NS": random.choice((1, 1, 5)) * SECOND_NS},
         quota_keeper: {"SPARED_RECORDS": random.choice((0, 3, quota_keeper.SPARED_RECORDS))},
+        replacement: {"DEAD_AFTER_NS": random.choice((2, 4, 30)) * SECOND_NS},
         # These counters end up in commands, so a run would otherwise depend on the runs before it.
         holds: {"_attempts": count(1)},
         bridge: {"_numbers": count(1 << 40)},

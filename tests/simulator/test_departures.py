@@ -1,0 +1,236 @@
+"""Members that leave never stop those that stay, and a member that was removed finds out.
+
+Covers: SAFETY 57.
+"""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+import trio
+
+from tauraft.client.departure import LEAVE_TIMEOUT_S, depart
+from tauraft.core import Member, MembershipChange, Step, StepKind
+from tauraft.limits import MIB
+from tauraft.machine import MemoryRow
+from tauraft.protocol import Hello
+from tauraft.simulator.world import SimulatedNode, World, run_world
+from tauraft_primitives.kv.messages import Get, Put
+
+
+def member(node: SimulatedNode) -> Member:
+    return Member(node.peer_id, node.incarnation)
+
+
+async def form(world: World, voters: int) -> list[SimulatedNode]:
+    """Start a cluster that has a key and ``voters`` voters. Return the leader, the other voters, and the learners."""
+    cluster_id, founders = world.clusters[world.namespace]
+    world.clusters[world.namespace] = cluster_id, founders[:voters]
+    world.max_voters = voters
+    world.start_all()
+    leader = await world.wait_for_leader()
+    for node in world.nodes[voters:]:
+        await leader.administration.add(member(node), is_voter=False, timeout_s=5)
+    async with world.client() as client:
+        await client.opened()
+        await client.submit(Put("before", b"1"))
+    await trio.sleep(2)
+    return sorted(world.nodes, key=lambda node: node is not leader)
+
+
+async def leave(world: World, *nodes: SimulatedNode) -> list[str]:
+    """Let ``nodes`` leave at once, and stop each one as soon as it has its answer. Return their problems."""
+    problems = []
+
+    async def leave_one(node: SimulatedNode) -> None:
+        dialer = world.client(home=node).dialer(None)
+        problems.append(await depart(dialer, node.peer_id, node.clock.boottime_ns, Random(1), Hello(1, "", "", 1)))
+        await node.kill()
+
+    async with trio.open_nursery() as nursery:
+        for node in nodes:
+            nursery.start_soon(leave_one, node)
+    return problems
+
+
+async def roles_after_a_write(world: World) -> tuple[set[str], set[str]]:
+    """Check that the cluster has kept its key and accepts a write at once. Return its voters and its learners."""
+    with trio.fail_after(2):
+        async with world.client() as client:
+            await client.opened()
+            await client.submit(Put("after", b"1"))
+            assert await client.query(Get("before")) is not None
+    membership = world.leader.replica.raft.membership
+    return {one.peer_id for one in membership.voters}, {one.peer_id for one in membership.learners}
+
+
+def names(*nodes: SimulatedNode) -> set[str]:
+    return {node.peer_id for node in nodes}
+
+
+def test_the_last_voter_hands_its_vote_to_a_learner() -> None:
+    async def story(world: World) -> None:
+        old, new = await form(world, 1)
+        assert await leave(world, old) == [""]
+        assert await roles_after_a_write(world) == (names(new), set())
+
+    run_world(1, story, replicas=2)
+
+
+@pytest.mark.parametrize("leaver", [0, 1], ids=["voter", "learner"])
+def test_a_member_that_has_just_restarted_does_not_trust_its_outdated_member_list(leaver: int) -> None:
+    async def story(world: World) -> None:
+        nodes = await form(world, 1)
+        leaving = nodes.pop(leaver)
+        await leaving.cut_power()
+        leaving.start()
+        assert await leave(world, leaving) == [""]
+        assert await roles_after_a_write(world) == (names(*nodes), set())
+
+    run_world(1, story, replicas=2)
+
+
+def test_the_last_voter_waits_for_a_learner_that_returns_just_in_time() -> None:
+    async def story(world: World) -> None:
+        old, new = await form(world, 1)
+        new.pause()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(leave, world, old)
+            await trio.sleep(1.5)
+            new.resume()
+        assert await roles_after_a_write(world) == (names(new), set())
+
+    run_world(1, story, replicas=2)
+
+
+@pytest.mark.parametrize("leaver", [0, 1], ids=["leader", "follower"])
+@pytest.mark.parametrize("has_learner", [True, False])
+def test_a_voter_leaves_while_another_is_dead(leaver: int, has_learner: bool) -> None:
+    async def story(world: World) -> None:
+        *alive, dead = (nodes := await form(world, 3))[:3]
+        await dead.kill()
+        assert await leave(world, alive.pop(leaver)) == [""]
+        expected = (names(*alive, dead, nodes[3]), set()) if has_learner else (names(*alive), names(dead))
+        assert await roles_after_a_write(world) == expected
+
+    run_world(1, story, replicas=3 + has_learner)
+
+
+def test_a_dead_voter_keeps_its_vote_if_the_others_have_a_majority_without_it() -> None:
+    async def story(world: World) -> None:
+        *staying, leaving, dead = await form(world, 5)
+        await dead.kill()
+        await trio.sleep(3)
+        assert await leave(world, leaving) == [""]
+        assert await roles_after_a_write(world) == (names(*staying, dead), set())
+
+    run_world(1, story, replicas=5)
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("staying", [1, 3])
+def test_all_voters_and_some_learners_leave_at_once(staying: int, seed: int) -> None:
+    async def story(world: World) -> None:
+        nodes = await form(world, 3)
+        assert set(await leave(world, *nodes[:-staying])) == {""}
+        await trio.sleep(0.3)
+        assert await roles_after_a_write(world) == (names(*nodes[-staying:]), set())
+
+    run_world(seed, story, replicas=7)
+
+
+def test_if_all_members_leave_at_once_the_last_one_keeps_the_data() -> None:
+    async def story(world: World) -> None:
+        assert set(await leave(world, *await form(world, 3))) == {""}
+        world.start_all()
+        last = await world.wait_for_leader()
+        for node in world.nodes:
+            if node is not last:
+                await node.kill()
+        assert await roles_after_a_write(world) == (names(last), set())
+
+    run_world(1, story, replicas=4)
+
+
+@pytest.mark.parametrize("voters", [1, 3])
+def test_a_learner_that_is_too_small_gets_a_vote_only_from_the_last_voter(voters: int) -> None:
+    async def story(world: World) -> None:
+        for node in world.nodes:
+            node.memory = MemoryRow((4_096 if node.number < voters else 128) * MIB, 1)
+        *staying, leaving, small = await form(world, voters)
+        world.leader.replica.machine.tables.size_bytes = lambda: 9 * MIB
+        assert await leave(world, leaving) == [""]
+        expected = (names(*staying), names(small)) if staying else (names(small), set())
+        assert await roles_after_a_write(world) == expected
+
+    run_world(1, story, replicas=voters + 1)
+
+
+def test_the_last_voter_stays_at_once_if_its_only_learner_has_long_been_dead() -> None:
+    async def story(world: World) -> None:
+        old, dead = await form(world, 1)
+        await dead.kill()
+        await trio.sleep(10)
+        began_s = trio.current_time()
+        (problem,) = await leave(world, old)
+        assert "it is the only voter" in problem
+        assert trio.current_time() - began_s < 1
+
+    run_world(1, story, replicas=2)
+
+
+def test_a_member_without_a_majority_gives_up_and_stays_a_voter() -> None:
+    async def story(world: World) -> None:
+        leaving, *others = await form(world, 3)
+        for node in others:
+            await node.kill()
+        with trio.fail_after(LEAVE_TIMEOUT_S + 1):
+            assert await leave(world, leaving) != [""]
+        world.start_all()
+        await world.wait_for_leader()
+        assert await roles_after_a_write(world) == (names(*world.nodes), set())
+
+    run_world(1, story)
+
+
+@pytest.mark.parametrize("number", [2, 3], ids=["voter", "learner"])
+def test_a_member_that_missed_its_removal_learns_of_it_and_can_be_stopped(number: int) -> None:
+    async def story(world: World) -> None:
+        nodes = await form(world, 3)
+        removed = nodes.pop(number)
+        world.network.partition([removed.peer_id], list(names(*nodes)))
+        nodes[0].replica.propose_change(MembershipChange((Step(StepKind.REMOVE, member(removed)),)))
+        await trio.sleep(3)
+        assert not removed.replica.is_removed
+        world.network.heal()
+        await world.wait_until(lambda: removed.replica.is_removed, 10)
+        status = await removed.administration.call("status", {})
+        assert {one["peer_id"] for one in status["members"]} == names(*nodes)
+        assert "no longer a member" in " ".join(status["warnings"])
+        assert (await removed.administration.call("can_stop", {}))["can_stop"]
+
+        await nodes[0].administration.add(member(removed), is_voter=False, timeout_s=5)
+        await world.wait_until(lambda: not removed.replica.is_removed, 5)
+
+    run_world(1, story, replicas=4)
+
+
+def test_a_new_member_does_not_take_an_outdated_member_list_for_its_removal() -> None:
+    async def story(world: World) -> None:
+        cluster_id, founders = world.clusters[world.namespace]
+        world.clusters[world.namespace] = cluster_id, founders[:3]
+        world.start_all()
+        leader, new = await world.wait_for_leader(), world.nodes[3]
+        outdated, other = (node for node in world.nodes[:3] if node is not leader)
+        await trio.sleep(2)
+        world.network.partition([outdated.peer_id], list(names(leader, other)))
+        await leader.administration.add(member(new), is_voter=False, timeout_s=5)
+        await trio.sleep(2)
+        await leader.kill()
+        await other.kill()
+        await trio.sleep(20)
+        assert member(new) not in outdated.replica.raft.membership.all_members()
+        assert new.replica.raft.leader is None and not new.replica.is_removed
+
+    run_world(1, story, replicas=4)
