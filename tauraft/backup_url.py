@@ -1,0 +1,60 @@
+"""Validates the option ``backup_url``, and keeps the credentials that it may contain out of messages."""
+
+from __future__ import annotations
+
+import os
+import re
+from urllib.parse import unquote
+
+
+def checked_url(text: str) -> str:
+    """Return ``text`` as a URL for fsspec. A plain path becomes a ``file://`` URL.
+
+    Raises ``ValueError`` if fsspec or the package for the URL's scheme is missing, or if the URL cannot be used.
+    """
+    scheme, is_url, place = text.partition("://")
+    if not is_url:
+        if re.match(r"\w+:/", text):
+            raise ValueError("expected a directory or a URL such as s3://bucket/folder, with two slashes")
+        scheme, place = "file", os.path.expanduser(text)
+    if "::" in scheme:
+        raise ValueError("chained URLs are not supported, because a cache would hide changes; use a plain URL")
+    if not re.fullmatch(r"[\w+.-]+", scheme) or not place:
+        raise ValueError("expected a directory or a URL such as s3://bucket/folder")
+    try:
+        import fsspec
+
+        fsspec.get_filesystem_class(scheme)
+    except (ImportError, ValueError) as error:
+        raise ValueError(
+            f"{scheme}:// needs fsspec and the package for that scheme, such as s3fs for s3:// ({error})"
+        ) from None
+    return f"file://{os.path.abspath(place)}" if scheme == "file" else text
+
+
+def shown_url(url: str) -> str:
+    """Return ``url`` without its user, password and query."""
+    scheme, _, place = url.partition("://")
+    return url if scheme == "file" else f"{scheme}://{_split(place)[1]}"
+
+
+def without_secrets(text: str, url: str) -> str:
+    """Replace the credentials of ``url`` in ``text``, which is usually the message of another library's error."""
+    scheme, _, place = url.partition("://")
+    if scheme == "file":
+        return text
+    login, _, query = _split(place)
+    # A library may cut a secret at any of the characters that separate the parts of a URL.
+    secrets = {login, query, *re.split("[:/@?#]", login), *(part.partition("=")[2] for part in query.split("&"))}
+    for secret in sorted(secrets | set(map(unquote, secrets)), key=len, reverse=True):
+        if secret:
+            text = re.sub(rf"(?<![A-Za-z0-9]){re.escape(secret)}(?![A-Za-z0-9])", "***", text, flags=re.IGNORECASE)
+    return text
+
+
+def _split(place: str) -> tuple[str, str, str]:
+    """Split the part of a URL after its scheme into the login, the location and the query."""
+    login, _, rest = place.rpartition("@")
+    location, _, query = rest.partition("?")
+    # If a "?" precedes the last "@", that "@" may be part of the query, and so may the text after it.
+    return (login, "***", rest) if "?" in login else (login, location, query)

@@ -1,0 +1,119 @@
+"""Describes the files in a namespace's backup folder, and decides which backup is the newest and which may be deleted.
+
+These are pure functions of a listing. Files with other names are ignored, and never deleted.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from hashlib import blake2b
+from typing import Final, TypeAlias
+
+from tauraft.machine import Machine
+from tauraft.names import SYSTEM
+from tauraft.records import dataclass
+
+SIGN_FILE: Final = "alive.json"
+PROBE_FILE: Final = "probe"
+DIGEST_BYTES: Final = 8
+_TIME: Final = "%Y%m%dT%H%M%SZ"
+_NAME: Final = re.compile(
+    r"(\d{20})-(\d{12,20})-(\d{8}T\d{6}Z)-([0-9a-f]{32})-([0-9a-f]{16})-(\d{1,20})-([0-9a-f]{16})\.tar"
+)
+
+Listing: TypeAlias = Mapping[str, int]  # the size of each file, by name
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class StoredBackup:
+    """What the name of a backup says. A newer backup compares as greater (SAFETY NB)."""
+
+    revision: int
+    index: int
+    taken_at: datetime
+    cluster_id: str
+    fingerprint: str
+    size_bytes: int
+    checksum: str
+
+    @property
+    def name(self) -> str:
+        return (
+            f"{self.revision:020}-{self.index:012}-{self.taken_at:{_TIME}}-{self.cluster_id}-{self.fingerprint}-"
+            f"{self.size_bytes}-{self.checksum}.tar"
+        )
+
+    def is_complete(self, listing: Listing) -> bool:
+        return listing.get(self.name) == self.size_bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Sign:
+    """A cluster's sign of life. ``nonce`` makes each one differ from all earlier ones."""
+
+    cluster_id: str = ""
+    host: str = "an unknown host"
+    revision: int = 0
+    is_stopped: bool = False
+    nonce: str = ""
+
+    def encode(self) -> bytes:
+        return json.dumps({name: getattr(self, name) for name in _SIGN_FIELDS}).encode() + b"\n"
+
+    @classmethod
+    def decode(cls, data: bytes | None) -> Sign:
+        """Decode a sign of life. One that is missing, damaged or half written belongs to an unknown cluster."""
+        try:
+            found = json.loads(data or b"")
+            values = [found[name] for name in _SIGN_FIELDS]
+        except (ValueError, TypeError, KeyError, RecursionError):
+            return cls()
+        return cls(*values) if list(map(type, values)) == list(_SIGN_FIELDS.values()) else cls()
+
+
+_SIGN_FIELDS: Final = {"cluster_id": str, "host": str, "revision": int, "is_stopped": bool, "nonce": str}
+
+
+def all_backups(listing: Listing) -> list[StoredBackup]:
+    """Return the backups in ``listing``, including incomplete ones, with the newest first."""
+    found = []
+    for match in filter(None, map(_NAME.fullmatch, listing)):
+        revision, index, at, cluster_id, fingerprint, size, checksum = match.groups()
+        try:
+            taken_at = datetime.fromisoformat(at).astimezone(UTC)
+        except ValueError:
+            continue
+        found.append(StoredBackup(int(revision), int(index), taken_at, cluster_id, fingerprint, int(size), checksum))
+    return sorted(found, reverse=True)
+
+
+def complete_backups(listing: Listing) -> list[StoredBackup]:
+    """Return the backups whose upload has finished, with the newest first."""
+    return [backup for backup in all_backups(listing) if backup.is_complete(listing)]
+
+
+def obsolete_backups(listing: Listing, written: StoredBackup, keep: int, *, only_own: bool) -> list[StoredBackup]:
+    """Return the backups that may be deleted now that ``written`` is complete.
+
+    These are all older backups, except the complete ones that are needed to have ``keep`` in all. With ``only_own``,
+    the backups of other clusters neither count nor are deleted.
+    """
+    older = [
+        backup
+        for backup in all_backups(listing)
+        if backup < written and (not only_own or backup.cluster_id == written.cluster_id)
+    ]
+    kept = [backup for backup in older if backup.is_complete(listing)][: keep - 1]
+    return [backup for backup in older if backup not in kept]
+
+
+def fingerprint_of(machine: Machine) -> str:
+    """Return a digest that changes with everything that is worth a backup, but not with sessions, members or time."""
+    system = machine.system
+    rows = sorted((name, digest) for name, digest in machine.row_digests().items() if name != SYSTEM)
+    settings = [table.digest for table in (system.manifest, system.retired, system.tokens)]
+    quota = None if system.quota is None or system.quota.is_automatic else system.quota.size_bytes
+    return blake2b(repr((machine.user_commands, rows, settings, quota)).encode(), digest_size=DIGEST_BYTES).hexdigest()

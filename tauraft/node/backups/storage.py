@@ -1,0 +1,172 @@
+"""Reads and writes the files of one namespace's backup folder.
+
+``BackupStorage`` is the interface, and ``FsspecStorage`` implements it for a URL. fsspec's calls block, and may hang for
+minutes. Each call therefore runs in a worker thread, which is abandoned if the caller is cancelled or the call stalls.
+"""
+
+from __future__ import annotations
+
+import os
+import posixpath
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
+
+import trio
+
+from tauraft.backup_url import shown_url, without_secrets
+from tauraft.engine.worker_threads import run_in_thread
+from tauraft.limits import BACKUP_PIECE_BYTES
+from tauraft.node.backups.catalog import SIGN_FILE, Listing
+from tauraft.storage.data_dir import encode_namespace
+
+R = TypeVar("R")
+InLoop: TypeAlias = Callable[[Callable[[], Any]], Any]  # lets a worker thread call a function in the event loop
+
+STALL_S: Final = 60.0  # a transfer fails if it makes no progress for this long
+SHORT_STALL_S: Final = 10.0  # the same for listings and the sign of life
+BLOCK_BYTES: Final = 8 << 20  # the size of one request; S3 needs at least 5 MiB
+MOST_THREADS: Final = 8  # including the abandoned ones
+
+
+class StorageProblem(Exception):
+    """Raised when an operation on the storage has failed. It may still have taken effect, wholly or in part."""
+
+
+class BackupStorage(Protocol):
+    """One folder. The methods are called in the engine's event loop, may be cancelled, and raise ``StorageProblem``."""
+
+    @property
+    def url(self) -> str:
+        """The folder's URL for messages, without credentials."""
+
+    async def list(self) -> Listing:
+        """Return the files. A folder that does not exist has none, so an empty result does not prove much."""
+
+    async def read(self, name: str, sink: Callable[[bytes], object]) -> bool:
+        """Pass a file to ``sink`` in pieces. Return False if there is no such file."""
+
+    async def write(self, name: str, pieces: Iterable[bytes]) -> None:
+        """Create or replace a file, which is durable when this returns."""
+
+    async def delete(self, name: str) -> None:
+        """Delete a file, if it exists."""
+
+
+async def read_sign(storage: BackupStorage) -> bytes | None:
+    """Return the encoded sign of life, or None if there is none."""
+    pieces: list[bytes] = []
+    return b"".join(pieces) if await storage.read(SIGN_FILE, pieces.append) else None
+
+
+class FsspecStorage:
+    """The ``BackupStorage`` of ``namespace`` under ``url``.
+
+    The bucket or directory that ``url`` names is never created, so a typo or a missing volume is an error.
+    """
+
+    def __init__(self, url: str, namespace: str) -> None:
+        self._url, self._folder_name = url, encode_namespace(namespace)
+        self.url = f"{shown_url(url).rstrip('/')}/{self._folder_name}"
+        self._is_local = url.startswith("file://")
+        self._threads = trio.CapacityLimiter(MOST_THREADS)
+        self._opened: tuple[Any, str] | None = None
+
+    async def list(self) -> Listing:
+        def work(files: Any, folder: str, in_loop: InLoop) -> Listing:
+            try:
+                found = files.ls(folder, detail=True)
+            except FileNotFoundError:
+                return {}
+            return {posixpath.basename(one["name"]): one["size"] for one in found if one["type"] == "file"}
+
+        return await self._run("list", work, SHORT_STALL_S)
+
+    async def read(self, name: str, sink: Callable[[bytes], object]) -> bool:
+        def work(files: Any, folder: str, in_loop: InLoop) -> bool:
+            try:
+                if name == SIGN_FILE:  # one request, because the file may be replaced at any moment
+                    in_loop(partial(sink, files.cat_file(f"{folder}/{name}")))
+                    return True
+                with files.open(f"{folder}/{name}", "rb", block_size=BLOCK_BYTES) as file:
+                    while piece := file.read(BACKUP_PIECE_BYTES):
+                        in_loop(partial(sink, piece))
+            except FileNotFoundError:
+                return False
+            return True
+
+        return await self._run("read from", work, _stall_s(name))
+
+    async def write(self, name: str, pieces: Iterable[bytes]) -> None:
+        next_piece = partial(next, iter(pieces), None)
+
+        def work(files: Any, folder: str, in_loop: InLoop) -> None:
+            create = partial(files.open, f"{folder}/{name}", "wb", block_size=BLOCK_BYTES)
+            try:
+                file = create()
+            except FileNotFoundError:  # only a storage with real directories needs the folder
+                with suppress(FileExistsError):
+                    files.mkdir(folder, create_parents=False, **({"mode": 0o700} if self._is_local else {}))
+                file = create()
+            with file:
+                while (piece := in_loop(next_piece)) is not None:
+                    file.write(piece)
+            if self._is_local:
+                for path in (f"{folder}/{name}", folder, posixpath.dirname(folder)):
+                    _sync(path)
+
+        await self._run("write to", work, _stall_s(name))
+
+    async def delete(self, name: str) -> None:
+        def work(files: Any, folder: str, in_loop: InLoop) -> None:
+            with suppress(FileNotFoundError):
+                files.rm_file(f"{folder}/{name}")
+
+        await self._run("delete from", work, SHORT_STALL_S)
+
+    def _open(self) -> tuple[Any, str]:
+        """Return the file system and the folder's path in it. Call this in a worker thread, because it may connect."""
+        if self._opened is None:
+            import fsspec
+
+            files, path = fsspec.core.url_to_fs(self._url, skip_instance_cache=True, use_listings_cache=False)
+            self._opened = files, f"{path.rstrip('/')}/{self._folder_name}"
+        return self._opened
+
+    async def _run(self, verb: str, work: Callable[[Any, str, InLoop], R], stall_s: float) -> R:
+        scope, is_over = trio.move_on_after(stall_s), False
+
+        def step(call: Callable[[], Any]) -> Any:
+            # An abandoned thread must not touch the caller's files, which may have been closed.
+            if is_over:
+                raise StorageProblem("the transfer was abandoned")
+            scope.deadline = trio.current_time() + stall_s
+            return call()
+
+        def in_thread() -> R:
+            return work(*self._open(), partial(trio.from_thread.run_sync, step))
+
+        why = f"no answer within {stall_s:g} s"
+        try:
+            with scope:
+                return await run_in_thread(in_thread, abandon_on_cancel=True, limiter=self._threads)
+        except Exception as error:  # each of fsspec's backends raises its own types
+            why = without_secrets(f"{type(error).__name__}: {error}", self._url)
+            if not getattr(self._opened and self._opened[0], "async_impl", False):
+                self._opened = None  # a backend with a single connection, such as SFTP, does not reconnect
+        finally:
+            is_over = True
+        raise StorageProblem(f"could not {verb} {self.url} ({why})")  # not chained, because the cause may have secrets
+
+
+def _stall_s(name: str) -> float:
+    return STALL_S if name.endswith(".tar") else SHORT_STALL_S
+
+
+def _sync(path: str) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

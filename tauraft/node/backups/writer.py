@@ -1,0 +1,282 @@
+"""Writes one member's automatic backups and signs of life (docs/internals/automatic-backups.md).
+
+``run`` works beside the replica, and ``finish`` after the replica has stopped. Neither raises because of the storage.
+They log each problem, and note it in the replica's ``BackupReport``.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from datetime import UTC, datetime
+from functools import partial
+from hashlib import blake2b
+from random import Random
+from typing import Final
+
+import trio
+
+from tauraft.administration.backups import ASK_AGAIN_S, Backups
+from tauraft.limits import BACKUP_PIECE_BYTES, FINAL_BACKUP_S, SECOND_NS
+from tauraft.logs import get_logger
+from tauraft.machine import read_header
+from tauraft.node.backups import catalog
+from tauraft.node.backups.catalog import Listing, Sign, StoredBackup
+from tauraft.node.backups.storage import BackupStorage, StorageProblem, read_sign
+from tauraft.replica import BackupReport, Replica
+from tauraft.storage.backup_file import BackupSource
+from tauraft.storage.log_store import StorageFull
+from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotNotFound, SnapshotReader
+
+SIGN_EVERY_S: Final = 10.0
+LOOK_AGAIN_S: Final = 2.0  # how often a member without a duty checks whether it has lost its leader
+RETRY_S: Final = 10.0
+QUICK_RETRY_S: Final = 1.0  # for the sign of life and the final backup
+RIVAL_S: Final = 60.0  # how long another cluster counts as running after its last sign of life
+_FAILURES: Final = (StorageProblem, StorageFull, SnapshotNotFound, SnapshotCorrupt, OSError)
+_log = get_logger("tauraft.node")
+
+
+class BackupWriter:
+    def __init__(
+        self,
+        replica: Replica,
+        backups: Backups,
+        storage: BackupStorage,
+        random: Random,
+        *,
+        interval_s: float,
+        keep: int,
+    ) -> None:
+        self._replica, self._backups, self._storage, self._random = replica, backups, storage, random
+        self._interval_s, self._keep = interval_s, keep
+        self._cluster_id = replica.cluster_id.hex()
+        self._report = replica.backup_report = BackupReport(replica.clock)
+        self._has_signed = False
+        self._rival_until_s = -math.inf
+
+    async def run(self) -> None:
+        """Write backups and signs of life whenever that is this member's duty, until cancelled."""
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(self._keep_signing)
+            tasks.start_soon(self._keep_backing_up)
+
+    async def finish(self, *, is_last_process: bool) -> None:
+        """Write the final backup. Call this after the replica has stopped, so that it acknowledges nothing more.
+
+        ``is_last_process`` says that no standby is about to run the node again.
+        """
+        replica, is_saved = self._replica, False
+        problem = f"{self._storage.url} did not take it within {FINAL_BACKUP_S:g} s"
+        if not self._is_state_sound:
+            _log.warning("%s: this member writes no final backup, because its state is unusable", replica.namespace)
+            return
+        with trio.move_on_after(FINAL_BACKUP_S):
+            while not is_saved:
+                try:
+                    listing = await self._list()
+                    written = await self._back_up(is_final=True) if self._is_due(listing) else None
+                    is_saved = True
+                except _FAILURES as error:
+                    problem = str(error)
+                    await trio.sleep(QUICK_RETRY_S)
+            raft = replica.raft
+            is_alone = raft.membership.voters | raft.membership.outgoing == {replica.me}
+            if is_last_process and is_alone and replica.applied_index == raft.last_index and not self._has_rival:
+                with suppress(StorageProblem):  # the next cluster then waits a little longer
+                    await self._sign(is_stopped=True)
+            if written is not None:
+                await self._prune(written)
+        if not is_saved:
+            _log.error(
+                "%s: the final backup failed, so the latest writes may be only on the members' disks: %s",
+                replica.namespace,
+                problem,
+            )
+
+    # Signs of life.
+
+    async def _keep_signing(self) -> None:
+        replica = self._replica
+        while True:
+            if not self._has_rival:
+                self._resolve("rival")
+            if replica.is_leader or (replica.raft.leader is None and not replica.is_removed):
+                await trio.sleep(SIGN_EVERY_S if await self._try_to_sign() else QUICK_RETRY_S)
+            else:
+                self._report.problems.pop("sign", None)
+                with trio.move_on_after(LOOK_AGAIN_S):
+                    await replica.leader_known.wait()
+
+    async def _try_to_sign(self) -> bool:
+        try:
+            found = Sign.decode(await read_sign(self._storage))
+            if self._has_signed and found.cluster_id not in ("", self._cluster_id):
+                self._rival_until_s = trio.current_time() + RIVAL_S
+                self._warn(
+                    "rival",
+                    f"another cluster, {found.cluster_id}, also writes to {self._storage.url}, and a restore would "
+                    "bring back only one of the two; stop one cluster, or give each its own backup_url",
+                )
+            await self._sign(is_stopped=False)
+        except StorageProblem as problem:
+            self._fail(
+                "sign",
+                f"the backup storage does not show that this cluster runs, so new nodes that cannot find the cluster "
+                f"may restore a second one: {problem}",
+            )
+            return False
+        self._has_signed = True
+        self._resolve("sign")
+        return True
+
+    async def _sign(self, *, is_stopped: bool) -> None:
+        replica, nonce = self._replica, self._random.randbytes(8).hex()
+        sign = Sign(self._cluster_id, replica.upkeep.whereabouts.host, replica.machine.revision, is_stopped, nonce)
+        await self._storage.write(catalog.SIGN_FILE, [sign.encode()])
+
+    @property
+    def _has_rival(self) -> bool:
+        return trio.current_time() < self._rival_until_s
+
+    # Backups.
+
+    async def _keep_backing_up(self) -> None:
+        """Check the storage at each interval. A follower does so too, to report the age and to notice bad credentials."""
+        replica = self._replica
+        while True:
+            pause_s, was_leader, leader_known = self._interval_s, replica.is_leader, replica.leader_known
+            try:
+                listing = await self._list()
+                if was_leader and self._is_state_sound and self._is_due(listing):
+                    await self._prune(await self._back_up(is_final=False))
+                self._resolve("backup")
+            except _FAILURES as error:
+                pause_s = min(pause_s, RETRY_S)
+                self._fail("backup", f"automatic backups are failing: {error}")
+            with trio.move_on_after(pause_s):
+                # A new leader checks at once. Otherwise frequent elections could postpone the backup forever.
+                await (trio.sleep_forever() if was_leader else leader_known.wait())
+
+    @property
+    def _is_state_sound(self) -> bool:
+        replica, machine = self._replica, self._replica.machine
+        return not (replica.applying.is_in_doubt or replica.missing_plugin or machine.tables.in_scope or machine.ending)
+
+    def _is_due(self, listing: Listing) -> bool:
+        """Return whether this member has a change that the storage lacks."""
+        machine, newest = self._replica.machine, self._newest_own(listing)
+        if not machine.has_data:
+            return False
+        if newest is None:
+            return True
+        return machine.applied_index > newest.index and catalog.fingerprint_of(machine) != newest.fingerprint
+
+    def _newest_own(self, listing: Listing) -> StoredBackup | None:
+        return next((one for one in catalog.complete_backups(listing) if one.cluster_id == self._cluster_id), None)
+
+    async def _list(self) -> Listing:
+        """List the storage, and update the report."""
+        listing = await self._storage.list()
+        own, newest = self._newest_own(listing), next(iter(catalog.complete_backups(listing)), None)
+        self._report.newest_at_s = None if own is None else own.taken_at.timestamp()
+        is_foreign = newest is not None and newest.cluster_id != self._cluster_id
+        if newest is not None and is_foreign and newest.revision > self._replica.machine.revision and self._is_leading:
+            self._warn(
+                "outranked",
+                f"new nodes would not restore this cluster, because {self._storage.url} has a backup of the cluster "
+                f"{newest.cluster_id} with a higher revision; move that cluster's backups away, or use another "
+                "backup_url",
+            )
+        else:
+            self._resolve("outranked")
+        return listing
+
+    @property
+    def _is_leading(self) -> bool:
+        """Whether this member leads and has applied its term's first entry, so that its revision is up to date."""
+        replica = self._replica
+        return replica.is_leader and replica.machine.applied_term == replica.raft.term
+
+    async def _back_up(self, *, is_final: bool) -> StoredBackup:
+        """Upload the current state, and return the backup once the listing shows it as complete."""
+        # The snapshot may include later changes. They then cause one more backup, whereas a fingerprint that was taken
+        # after the snapshot could hide them.
+        fingerprint = catalog.fingerprint_of(self._replica.machine)
+        reader = await self._snapshot(is_final=is_final)
+        # The nonce gives each upload its own checksum, and so its own name.
+        with closing(self._backups.source(reader, {"upload": self._random.randbytes(8).hex()})) as source:
+            header, checksum = read_header(reader.manifest.extra), await self._checksum(source)
+            taken_at = datetime.fromtimestamp(header.wall_ns // SECOND_NS, UTC)
+            backup = StoredBackup(
+                header.revision, reader.meta.index, taken_at, self._cluster_id, fingerprint, source.size_bytes, checksum
+            )
+            try:
+                await self._storage.write(backup.name, _pieces(source))
+            except StorageProblem:
+                await self._discard_if_incomplete(backup)
+                raise
+        if not backup.is_complete(await self._list()):
+            raise StorageProblem(f"{self._storage.url} accepted {backup.name}, but does not list it at its full size")
+        _log.info("%s: wrote the backup %s/%s", self._replica.namespace, self._storage.url, backup.name)
+        return backup
+
+    async def _snapshot(self, *, is_final: bool) -> SnapshotReader:
+        replica = self._replica
+        if is_final:  # the replica's tasks have ended
+            return replica.snapshots.open(await replica.snapshots.take(replica.machine, lambda: True))
+        index = replica.applied_index
+        while True:
+            try:
+                return await replica.compaction.snapshot_from(index, ASK_AGAIN_S)
+            except SnapshotNotFound:
+                if not replica.compaction.is_taking:
+                    raise SnapshotNotFound("this member could not take a snapshot; its disk may be full") from None
+
+    async def _checksum(self, source: BackupSource) -> str:
+        digest = blake2b(digest_size=catalog.DIGEST_BYTES)
+
+        def add(offset: int) -> None:
+            digest.update(source.read(offset, BACKUP_PIECE_BYTES))
+
+        for offset in range(0, source.size_bytes, BACKUP_PIECE_BYTES):
+            await self._replica.snapshots.run_in_worker(partial(add, offset))
+        return digest.hexdigest()
+
+    async def _discard_if_incomplete(self, backup: StoredBackup) -> None:
+        """Free the space of a failed upload. If it arrived after all, it stays, because another member may rely on it."""
+        with suppress(StorageProblem):
+            listing = await self._storage.list()
+            if backup.name in listing and not backup.is_complete(listing):
+                await self._storage.delete(backup.name)
+
+    async def _prune(self, written: StoredBackup) -> None:
+        try:
+            listing = await self._storage.list()
+            for backup in catalog.obsolete_backups(listing, written, self._keep, only_own=self._has_rival):
+                await self._storage.delete(backup.name)
+        except StorageProblem as problem:
+            self._fail("prune", f"old backups are not being deleted: {problem}")
+        else:
+            self._resolve("prune")
+
+    # Reporting.
+
+    def _fail(self, subject: str, text: str) -> None:
+        self._report.failures += 1
+        self._warn(subject, text)
+
+    def _warn(self, subject: str, text: str) -> None:
+        if subject not in self._report.problems:
+            _log.warning("%s: %s", self._replica.namespace, text)
+        self._report.problems[subject] = text
+
+    def _resolve(self, subject: str) -> None:
+        if (text := self._report.problems.pop(subject, None)) is not None:
+            _log.info("%s: this problem has ended: %s", self._replica.namespace, text)
+
+
+def _pieces(source: BackupSource) -> Iterator[bytes]:
+    for offset in range(0, source.size_bytes, BACKUP_PIECE_BYTES):
+        yield source.read(offset, BACKUP_PIECE_BYTES)
