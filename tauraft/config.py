@@ -25,6 +25,7 @@ from functools import cache
 from typing import Any, Final, Literal, TypeVar
 
 from tauraft.addresses import is_loopback, is_name, meant_address, meant_peer, plain
+from tauraft.backup_url import checked_url, shown_url
 from tauraft.discovery.ways import check_way, leads_elsewhere, needs_key
 from tauraft.errors import InvalidOption
 from tauraft.keys import Invitation, Key, Rank, parse_keys, read_key_file
@@ -43,6 +44,7 @@ _KEYS = frozenset({"encryption_key", "key_file"})
 OTHER_VARIABLES = frozenset({"TAURAFT_STATE_DIR", "TAURAFT_NAMESPACE", "TAURAFT_PLUGIN_AUTOLOAD", "TAURAFT_TOKEN"})
 # These options decide which node or cluster a process ends up in.
 _LOCATING = _KEYS | {"data_dir", "addresses", "listen", "libp2p", "peers", "discovery", "expect", "join_token"}
+_LOCATING |= {"backup_url"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +60,8 @@ class Preset:
 
 
 SWITCH_INTERVAL_S: Final = 0.0005  # see ``engine.switch_interval``
+BACKUP_INTERVAL_S: Final = 60.0
+BACKUP_KEEP: Final = 10
 PRESETS: Mapping[str, Preset] = {
     "local": Preset(0.15, 1.0, 2.0),
     "regional": Preset(0.15, 1.5, 10.0),
@@ -101,6 +105,9 @@ class ClusterOptions:
     host: Any = None
     host_discovery: Any = None
     libp2p: tuple[str, ...] = ()
+    backup_url: str | None = None
+    backup_interval: float = BACKUP_INTERVAL_S
+    backup_keep: int = BACKUP_KEEP
 
     @property
     def timing(self) -> Preset:
@@ -112,7 +119,9 @@ class ClusterOptions:
         return NodeOptions(**{**shared, "data_dir": self.data_dir or ""})
 
     def __repr__(self) -> str:
-        shown = [f"{f.name}={getattr(self, f.name)!r}" for f in fields(self) if f.name != "encryption_key"]
+        values = {field.name: getattr(self, field.name) for field in fields(self) if field.name != "encryption_key"}
+        values["backup_url"] = self.backup_url and shown_url(self.backup_url)
+        shown = [f"{name}={value!r}" for name, value in values.items()]
         return f"ClusterOptions({', '.join(shown)}, encryption_key={'set' if self.encryption_key else 'none'})"
 
 
@@ -139,6 +148,9 @@ class NodeOptions:
     host: Any = None
     host_discovery: Any = None
     libp2p: tuple[str, ...] = ()
+    backup_url: str | None = None
+    backup_interval: float = BACKUP_INTERVAL_S
+    backup_keep: int = BACKUP_KEEP
 
     @property
     def is_on_mesh(self) -> bool:
@@ -201,6 +213,7 @@ def cluster_options(namespace: object, given: Mapping[str, Any]) -> ClusterOptio
     _check_keys(options.encryption_key)
     _check_mesh(options)
     _check_network(options)
+    _check_backups(options)
     return options
 
 
@@ -215,6 +228,7 @@ def node_options(given: Mapping[str, Any]) -> NodeOptions:
     _check_keys(options.encryption_key)
     _check_mesh(options)
     _check_network(options)
+    _check_backups(options)
     return options
 
 
@@ -235,6 +249,15 @@ def _check_keys(keys: Sequence[Key]) -> None:
                 "tauraft.Client(namespace, addresses, encryption_key=...)",
                 option="encryption_key",
             )
+
+
+def _check_backups(options: ClusterOptions | NodeOptions) -> None:
+    if options.backup_url is not None and options.storage == "memory":
+        raise InvalidOption(
+            'backup_url= cannot be used with storage="memory", because a restore needs a data directory; remove '
+            "storage=, or pass backup_url=None",
+            option="backup_url",
+        )
 
 
 def _check_mesh(options: ClusterOptions | NodeOptions) -> None:
@@ -525,6 +548,11 @@ def _path(where: str, value: Any) -> str:
     return text if meant_path != text and os.path.exists(text) and not os.path.exists(meant_path) else meant_path
 
 
+def _backup_url(where: str, value: Any) -> str:
+    text = _text(where, os.fspath(value) if isinstance(value, os.PathLike) else value)
+    return _converted(where, clean(text), checked_url)
+
+
 def _boolean(where: str, value: Any) -> bool:
     if isinstance(value, _Text):
         return _converted(where, value, boolean)
@@ -719,9 +747,13 @@ _CHECKS: Mapping[str, Callable[[str, Any], Any]] = {
     "host": _optional(_of_libp2p),
     "host_discovery": _optional(_of_libp2p),
     "libp2p": _libp2p,
+    "backup_url": _optional(_backup_url),
+    "backup_interval": _number(1, MAX_DURATION_S),
+    "backup_keep": _whole(1, 10_000),
 }
 # For these options, an empty environment variable means "none" instead of "use the default".
 _MAY_BE_EMPTY: Final = frozenset(
     {"data_dir", "listen", "peers", "addresses", "discovery", "expect", "max_level", "bootstrap_timeout"}
     | {"encryption_key", "key_file", "allow", "join_token", "snapshot_dir", "label", "switch_interval", "libp2p"}
+    | {"backup_url"}
 )

@@ -103,6 +103,9 @@ SNAPSHOT_PIECE_BYTES: Final = 60 * KIB
 # The size of one chunk of a backup that a client requests. It fits in an answer, and is large enough that the round
 # trip time does not matter.
 BACKUP_PIECE_BYTES: Final = MIB
+# How long a closing member tries to write its final backup. Together with the time for leaving the cluster, this fits
+# into Kubernetes' default grace period of 30 s.
+FINAL_BACKUP_S: Final = 15.0
 MAX_BULK_FRAME_BYTES: Final = 64 * KIB + 1024
 
 # ---- what one command may run ----

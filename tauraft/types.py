@@ -147,6 +147,7 @@ class Status:
     used_bytes: int | None = None  # the size of the state (see ``Quota``), or None if an older node does not report it
     quota_bytes: int | None = None  # None if there is no quota
     stop_reserved_s: float = 0.0
+    backup_age_s: float | None = None  # the age of the newest automatic backup, or None if the node knows of none
 
     @property
     def plugins_of_others(self) -> dict[str, int]:
@@ -288,6 +289,7 @@ class MemberHealth:
     sync_ms: float | None
     free_bytes: int | None
     clock_off_s: float | None
+    backup_age_s: float | None = None  # as in ``Status``
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,7 +70,7 @@ class Backups:
                 f"this node is already serving {MAX_AT_ONCE} backups; try again later", retry_after=IDLE_NS / 1e9
             )
         else:
-            self._open[identifier] = self._source(reader), 0
+            self._open[identifier] = self.source(reader), 0
             self._has_opened.set()
         source = self._use(identifier)
         return {"id": identifier, "size": source.size_bytes, "about": self._about(reader), "peer_id": replica.peer_id}
@@ -123,7 +123,7 @@ class Backups:
         replica = self._replica
         while True:
             try:
-                source = self._source(await replica.compaction.snapshot_from(replica.applied_index, ASK_AGAIN_S))
+                source = self.source(await replica.compaction.snapshot_from(replica.applied_index, ASK_AGAIN_S))
                 break
             except SnapshotNotFound:
                 pass  # the snapshot is still being written
@@ -143,10 +143,12 @@ class Backups:
         self._open[identifier] = found[0], self._replica.clock_ns()
         return found[0]
 
-    def _source(self, reader: SnapshotReader) -> BackupSource:
+    def source(self, reader: SnapshotReader, **more: str) -> BackupSource:
+        """Present an open snapshot as a backup, and add ``more`` to its description."""
         from tauraft.storage.backup_file import BackupSource
 
-        return BackupSource(reader, self._about(reader), read_header(reader.manifest.extra).wall_ns // 1_000_000_000)
+        taken_at_s = read_header(reader.manifest.extra).wall_ns // 1_000_000_000
+        return BackupSource(reader, self._about(reader) | more, taken_at_s)
 
     def _about(self, reader: SnapshotReader) -> dict[str, Any]:
         header = read_header(reader.manifest.extra)

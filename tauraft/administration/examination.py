@@ -52,6 +52,7 @@ class Examination:
             "level": replica.machine.level,
             "topics": report.topics(replica),
             "stop_reserved_s": self._reservations.remaining_s(),
+            "backup_age_s": report.backup_age_s(replica),
             "quota": quota.facts(replica),
             "slow_handlers": [
                 {"plugin": plugin, "handler": handler, "calls": calls.count, "longest_s": calls.longest_ns / 1e9}

@@ -50,6 +50,11 @@ def measurements(replica: Replica) -> Iterator[Sample]:
     yield from replica.disk_speed.histogram.samples("tauraft_log_fsync_seconds", labels)
     yield from replica.snapshots.taking.samples("tauraft_snapshot_seconds", labels)
     yield from quota.measurements(replica)
+    if (backups := replica.backup_report) is not None:
+        yield Sample("tauraft_backup_problems", "gauge", float(len(backups.problems)), labels)
+        yield Sample("tauraft_backup_failures_total", "counter", float(backups.failures), labels)
+        if (age_s := backups.age_s) is not None:
+            yield Sample("tauraft_backup_age_seconds", "gauge", age_s, labels)
     yield from _of_health("tauraft", own, labels)
     if replica.is_leader and replica.leadership is not None:
         for member, health in sorted(replica.health.members().items()):

@@ -48,7 +48,17 @@ def status(replica: Replica) -> dict[str, Any]:
         "used_bytes": replica.machine.tables.size_bytes(),
         "quota_bytes": quota.quota_bytes(replica),
         "failures_tolerated": failures_tolerated(replica),
+        "backup_age_s": backup_age_s(replica),
     }
+
+
+def backup_age_s(replica: Replica) -> float | None:
+    """Return the age of the cluster's newest automatic backup, or None if this member knows of none."""
+    return None if replica.backup_report is None else replica.backup_report.age_s
+
+
+def backup_problems(replica: Replica) -> list[str]:
+    return [] if replica.backup_report is None else list(replica.backup_report.problems.values())
 
 
 def members(replica: Replica) -> list[dict[str, Any]]:
@@ -117,6 +127,7 @@ def warnings(replica: Replica) -> list[str]:
     for member in sorted(membership.all_members()):
         said += _lacks(replica, member)
     said += quota.warnings(replica).values()
+    said += backup_problems(replica)
     said += replica.refusals.texts(with_age=True)
     said += replica.rivals.texts()
     said += [
@@ -139,6 +150,7 @@ def topics(replica: Replica) -> dict[str, str]:
     a peer id if it concerns one member.
     """
     found = {text: topic for topic, text in quota.warnings(replica).items()}
+    found |= dict.fromkeys(backup_problems(replica), "backup")
     for member in replica.raft.membership.all_members():
         found |= dict.fromkeys(_lacks(replica, member), f"missing-plugin {member.peer_id}")
     if replica.health.own().state is HealthState.DISK_FULL and replica.suspension is not None:

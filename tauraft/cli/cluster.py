@@ -84,6 +84,7 @@ def status(target: Target) -> None:
         *([] if found.failures_tolerated is None else [f"health    {_health_in_words(found)}"]),
         f"commit    {found.commit_index}  applied {found.applied_index}  revision {found.revision}  level {found.level}",
         *([] if found.used_bytes is None else [f"state     {format_size(found.used_bytes)}  quota {quota}"]),
+        *([] if found.backup_age_s is None else [f"backup    the newest is {found.backup_age_s:,.0f} s old"]),
         *([f"plugins   {theirs}"] if theirs else []),
         *(f"warning   {warning}" for warning in found.warnings),
     ]

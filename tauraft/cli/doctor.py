@@ -36,6 +36,8 @@ def doctor(client: Client) -> Output:
     findings = sorted([*found.findings, *_plugin_findings(client)], key=lambda finding: not finding.is_urgent)
     found = replace(found, findings=tuple(findings))
     lines = [_line(member) for member in found.members]
+    if ages_s := [member.backup_age_s for member in found.members if member.backup_age_s is not None]:
+        lines.append(f"the newest backup is {min(ages_s):,.0f} s old")
     for finding in found.findings:
         lines += ["", f"{'URGENT  ' if finding.is_urgent else ''}{finding.text}"]
         lines += [f"    {finding.advice}"] * bool(finding.advice)

@@ -52,6 +52,7 @@ from tauraft.fsm.checks import one_of
 from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.handle import RaftStanding, Recall, Reminder
 from tauraft.limits import MAX_COMMAND_BYTES, MAX_PARTS
+from tauraft.limits import FINAL_BACKUP_S
 from tauraft.logs import get_logger
 from tauraft.protocol import PROTOCOLS, Hello
 from tauraft.protocol.system import Transaction
@@ -97,6 +98,9 @@ class LeavingHost(Host, Protocol):
     def stop_sharing(self) -> bool:
         """Declare that the cluster object is closing. Return whether no other one, in any process, uses this member."""
 
+    def note_departure(self) -> None:
+        """Record that the cluster has removed this member."""
+
 
 class Life:
     """The per-session part of a cluster object's state. Each new session gets a new ``Life``."""
@@ -136,6 +140,7 @@ class CallerCore(OfThisProcess):
         # If True, a node that lacks a plugin starts anyway and only votes, instead of raising ``PluginMissing``.
         self.waits_for_plugins = False
         self.leaves = False  # if True, the host is a ``LeavingHost``, and its member leaves when its last user closes
+        self.backs_up = False  # if True, closing the host may include a final backup
         self.host: Host | None = None
         self.phase = _NEW
         self.failure: BaseException | None = None
@@ -221,7 +226,7 @@ class CallerCore(OfThisProcess):
             only_reads=self.only_reads,
         )
         made.namespace, made.on_session, made.leaves = self.namespace, self.on_session, self.leaves
-        made.own_engine, made.waits_for_plugins = self.own_engine, self.waits_for_plugins
+        made.own_engine, made.waits_for_plugins, made.backs_up = self.own_engine, self.waits_for_plugins, self.backs_up
         found: Self = self.__dict__.setdefault("_successor", made)
         return found
 
@@ -555,11 +560,13 @@ class CallerCore(OfThisProcess):
                 logger.warning(
                     "%s: this node could not leave the cluster, and stays a member: %s", self.namespace, problem
                 )
+            else:
+                host.note_departure()
 
     @property
     def _leaving_s(self) -> float:
-        """How much longer than its timeout a close may take, because the member leaves."""
-        return LEAVE_TIMEOUT_S if self.leaves else 0.0
+        """How much longer than its timeout a close may take, because the member leaves or writes a final backup."""
+        return (LEAVE_TIMEOUT_S if self.leaves else 0.0) + (FINAL_BACKUP_S if self.backs_up else 0.0)
 
     def _make_session(self, reschedule: Callable[[], None]) -> Session:
         assert self._engine is not None

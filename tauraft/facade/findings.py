@@ -62,6 +62,7 @@ def _health(facts: Facts) -> MemberHealth:
         sync_ms=facts.get("sync_ms"),
         free_bytes=facts.get("free_bytes"),
         clock_off_s=_clock_off_s(facts),
+        backup_age_s=facts.get("backup_age_s"),
     )
 
 
@@ -232,4 +233,5 @@ def _of_warnings(told: Sequence[Facts], reported: Collection[str]) -> Iterator[F
                 said.setdefault(re.sub(_CHANGING_FIGURES, "", text), (text, []))[1].append(one["name"])
     answering = sum("error" not in one for one in told)
     for text, names in said.values():
-        yield Finding(False, text if len(names) == answering else f"{', '.join(names)}: {text}", "")
+        is_urgent = topics.get(text) == "backup"  # the cluster works, but its data is not protected as configured
+        yield Finding(is_urgent, text if len(names) == answering else f"{', '.join(names)}: {text}", "")

@@ -9,6 +9,7 @@ The *genesis* is the record that founds a cluster. These are the rules in order 
 - A node with a membership on disk never founds a cluster. It searches indefinitely for the other members.
 - If a node's cluster was dissolved into another cluster, the node joins only that other cluster, or a successor of it.
 - If a peer is already in a cluster, the node asks to join that cluster. A node with a join token does nothing else.
+- The node waits while it can reach a new node that differs from it in having a ``backup_url``.
 - With ``expect=N``, the node waits for at least N nodes, and then uses Paxos to choose one genesis. All new nodes that
   it can reach must agree, and fewer than N of the nodes that it knows may be missing. If a peer that is not in a cluster
   yet runs without ``expect``, the node lets that peer found the cluster, and then joins.
@@ -27,6 +28,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import TypeAlias
 
 from tauraft.formation.genesis import Dissolved, Genesis, Voter, choose_voters
@@ -49,6 +51,14 @@ class Options:
     force_bootstrap: bool = False
     max_voters: int = 5
     must_join: bool = False  # the node has a join token, so a cluster already exists
+
+
+@dataclass(frozen=True, slots=True)
+class BackupVerdict:
+    """What the backup storage means for a node that is about to found a cluster."""
+
+    obstacle: str = ""  # why the node must not found a cluster now
+    must_restore: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +113,7 @@ class Situation:
     # Unlike ``silent_addresses``, this has each silent address behind a name, even if a node answered at another one.
     silent_places: tuple[SilentAddress, ...] = ()
     uses_dns: bool = False
+    has_backup_url: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,16 +216,38 @@ def decide(situation: Situation) -> Step:
         return cluster
     if options.must_join:
         return Wait(None, "the cluster that issued the join token has not been found or has not admitted this node yet")
+    if differing := _differing_in_backups(situation):
+        has, lacks = ("this node", differing) if situation.has_backup_url else (differing, "this node")
+        return Wait(
+            None,
+            f"backup_url is set on {has}, but not on {lacks}, so the new cluster might begin empty instead of being "
+            "restored; start all nodes with the same backup_url",
+        )
     if options.expect is not None:
         return _with_expect(situation, options.expect, own)
     return _without_expect(situation, own)
+
+
+def with_backups(step: WriteGenesis | StartAlone | Propose, verdict: BackupVerdict, own: Voter) -> Step:
+    """Adapt a step that founds a cluster to the state of the backup storage (SAFETY NB)."""
+    if verdict.obstacle:
+        return Wait(None, verdict.obstacle)
+    if verdict.must_restore and isinstance(step, Propose):
+        return replace(step, voters=(own,))  # other first voters would begin without the data, and could elect a leader
+    return step
+
+
+def _differing_in_backups(situation: Situation) -> str:
+    """Name the new nodes that have a ``backup_url`` although this node has none, or the other way round."""
+    reports = live_undecided(situation)
+    return ", ".join(one.peer_id for one in reports if (one.is_pristine is False) != situation.has_backup_url)
 
 
 def may_vote(situation: Situation, expect: int, known: tuple[str, ...]) -> bool:
     """Return whether this node may take part in a ballot whose messages have the fields ``expect`` and ``known``."""
     if situation.genesis_on_disk is not None or situation.options.must_join or _cluster_to_join(situation):
         return False
-    if expect != situation.options.expect or _awaited(situation):
+    if expect != situation.options.expect or _awaited(situation) or _differing_in_backups(situation):
         return False
     ours = _known(situation)
     return ours <= set(known) if known else len(ours) <= expect

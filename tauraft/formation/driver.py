@@ -150,6 +150,7 @@ class Formation:
         dissolved: tuple[Dissolved, ...] = (),
         admits: Callable[[str], bool] = lambda peer_id: True,
         keep_keys: Callable[[tuple[bytes, ...]], object] = lambda keys: None,
+        ask_backups: Callable[[], steps.BackupVerdict] | None = None,
     ) -> None:
         """Prepare formation for one namespace, and start answering formation messages.
 
@@ -161,6 +162,7 @@ class Formation:
         - ``admits`` returns whether a peer may belong to the cluster. Once this node is a member, it greets only such
           peers, because a peer takes a greeting (``Hello``) as a sign that it can join.
         - ``keep_keys`` is called with the member keys after a join token has admitted this node.
+        - ``ask_backups`` is called each time before the node tries to found a cluster, if it has a ``backup_url``.
         """
         self._transport = transport
         self._namespace = namespace
@@ -172,6 +174,7 @@ class Formation:
         self._random = random
         self._age_s = age_s
         self._waiting, self._keep_keys = waiting, keep_keys
+        self._ask_backups = ask_backups
         self._peers: dict[str, _Peer] = {}
         self._places = Places(namespace, transport.resolve, self._active_age_s)
         self._genesis = store.load_genesis()
@@ -349,6 +352,9 @@ class Formation:
                 # A configured peer refuses this node. Founding a second cluster with the same name beside that peer is
                 # never what the user wants.
                 raise FormationRefused(self._refusal)
+            if self._ask_backups is not None and isinstance(step, steps.StartAlone | steps.WriteGenesis | steps.Propose):
+                own = Voter(self._request.peer_id, self._request.incarnation)
+                step = steps.with_backups(step, self._ask_backups(), own)
             formed = await self._perform(step)
             if formed is not None:
                 return formed
@@ -806,6 +812,7 @@ class Formation:
             self._defers_to,
             self._options.expect,
             tuple(KnownPeer(peer_id, peer.addresses) for peer_id, peer in self._met().items()),
+            is_pristine=False if state is State.UNDECIDED and self._ask_backups is not None else None,
             dissolved=dissolved,
         )
 
@@ -847,4 +854,5 @@ class Formation:
             self._began_s,
             tuple(self._places.silent_places()),
             self._places.has_names,
+            self._ask_backups is not None,
         )

@@ -39,8 +39,9 @@ class PeerReport:
     """A node's description of itself, sent in a ``Hello`` and in the answer to one.
 
     ``is_pristine`` says whether the node's cluster has never been written to. The field is set only in answers to
-    members of other clusters. A majority of the node's own cluster must have just confirmed the value. In all other
-    cases, the field is None.
+    members of other clusters. A majority of the node's own cluster must have just confirmed the value. A node without
+    a cluster sets the field to False if it has a ``backup_url``, because a cluster that it founds may begin with data. In
+    all other cases, the field is None.
 
     ``dissolved`` lists the clusters that the node was in before, most recent last.
     """

@@ -34,7 +34,7 @@ from tauraft.discovery.rendezvous import PROTOCOL as RENDEZVOUS
 from tauraft.discovery.ways import Ways
 from tauraft.engine.engine import Engine
 from tauraft.engine.worker_threads import run_in_thread
-from tauraft.errors import DataDirectoryError, PluginMissing, TauraftError
+from tauraft.errors import DataDirectoryError, InvalidOption, PluginMissing, TauraftError
 from tauraft.formation import formation_namespace, formation_protocol
 from tauraft.hookspecs import DiscoveryConfig, NodeInfo, TransportConfig
 from tauraft.keys import Key, Rank
@@ -42,7 +42,7 @@ from tauraft.logs import get_logger
 from tauraft.machine import HandlerMonitor, MemoryRow, Registry, load_plugins
 from tauraft.node import copies, directory_swap, join_tokens, needed, reach
 from tauraft.node.hook_calls import HookCalls
-from tauraft.node.namespace import ASKED_OPTIONS, Namespace, only
+from tauraft.node.namespace import ASKED_OPTIONS, BACKUP_OPTIONS, Namespace, only
 from tauraft.replica import Clock, Coalescer, Timing
 from tauraft.storage import first_release, machine, presence
 from tauraft.storage.data_dir import (
@@ -587,7 +587,17 @@ class NodeHost:
         found = self._namespaces.get(namespace)
         if found is not None and not found.may_relay:
             return found.fatal_error  # the namespace has failed, or it lacks a plugin and can only vote
+        if found is None:
+            try:
+                self._options_for_another(namespace, wants)
+            except InvalidOption as error:  # for example, this process lacks the package for the backup_url
+                return error
         return None
+
+    def _options_for_another(self, namespace: str, wants: Mapping[str, Any]) -> ClusterOptions:
+        names = ASKED_OPTIONS + BACKUP_OPTIONS
+        asked = {name: value for name, value in wants.get("options", {}).items() if name in names}
+        return cluster_options(namespace, shared_options(self.options) | asked)
 
     async def _open_for_another(self, stream: LocalStream, namespace: str, wants: Mapping[str, Any]) -> None:
         """Serve another local process that asks for ``namespace``, and open the namespace first if necessary.
@@ -599,8 +609,7 @@ class NodeHost:
         if found is None:
             if self.is_closing:
                 return
-            asked = {name: value for name, value in wants.get("options", {}).items() if name in ASKED_OPTIONS}
-            found = self._open(cluster_options(namespace, shared_options(self.options) | asked))
+            found = self._open(self._options_for_another(namespace, wants))
         await found.serve_local(stream)
 
     def _own_keys(self) -> tuple[Key, ...]:

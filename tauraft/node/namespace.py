@@ -25,7 +25,7 @@ import os
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
 
 import trio
@@ -90,6 +90,9 @@ from tauraft.transport.transport import (
 from tauraft.types import Member, Sample
 
 if TYPE_CHECKING:
+    from tauraft.node.backups.restorer import Restorer
+    from tauraft.node.backups.storage import BackupStorage
+    from tauraft.node.backups.writer import BackupWriter
     from tauraft.node.host import NodeHost
 
 State: TypeAlias = Literal["stopped", "starting", "leader", "follower", "candidate", "learner", "standby"]
@@ -102,6 +105,7 @@ DIAL_TIMEOUT_S = 4.0  # shorter than a client's timeout for the replica's ``Welc
 LOOK_AGAIN_S = 0.1
 # If the holder opens a namespace on behalf of a standby, it uses the standby's values of these options.
 ASKED_OPTIONS = ("expect", "max_voters", "bootstrap_timeout", "bootstrap_threshold", "force_bootstrap")
+BACKUP_OPTIONS = ("backup_url", "backup_interval", "backup_keep")  # the same, if the standby has a ``backup_url``
 _log = get_logger("tauraft.node")
 
 
@@ -124,6 +128,8 @@ class Namespace:
         self.service: CommandService | None = None
         self._formation: Formation | None = None
         self._replay_check: ReplayCheck | None = None  # None if the node stores its data in memory
+        self._backup_writer: BackupWriter | None = None  # of the current or last replica
+        self._has_left = False
         self.has_failed = trio.Event()
         self.has_ended = trio.Event()
         self.has_ended.set()
@@ -228,6 +234,7 @@ class Namespace:
             with self._scope, self.node.hook_calls.naming_transport():
                 while True:
                     await self._take_part(transport)
+            await self._write_final_backup()
         except Exception as error:  # only this namespace ends, and the others continue
             self.fail(only(error))
         finally:
@@ -239,6 +246,21 @@ class Namespace:
     def stop_sharing(self) -> bool:
         """Declare that the calling cluster object is closing. Return whether no other one uses this member."""
         return self.users == 1 and self.node.stop_sharing(self.options.namespace)
+
+    def note_departure(self) -> None:
+        """Record that the cluster has removed this member, which the replica itself may never hear."""
+        self._has_left = True
+
+    async def _write_final_backup(self) -> None:
+        """Write a final backup, unless another member or process answers for this member's writes (SAFETY NB)."""
+        writer, self._backup_writer = self._backup_writer, None
+        if writer is None or self._has_left or (self._replay_check is not None and self._replay_check.has_differed):
+            return
+        name = self.options.namespace
+        is_last = name not in self.node.namespaces and self.node.stop_sharing(name)
+        # With "leave", the last process to close takes over the node. With "stay", it may close as a standby.
+        if is_last or self.options.on_close == "stay":
+            await writer.finish(is_last_process=is_last)
 
     async def end(self) -> None:
         replica, check = self.replica, self._replay_check
@@ -295,6 +317,7 @@ class Namespace:
         records = Records(files, paths)
         before = records.load_dissolved()
         record = load_member(files, paths.path)
+        restorer = self._restorer(paths) if record is None else None
         formation = Formation(
             transport,
             options.namespace,
@@ -320,10 +343,15 @@ class Namespace:
             dissolved=before,
             admits=lambda peer_id: node.admits(peer_id, options.namespace),
             keep_keys=node.keep_keys,
+            ask_backups=None if restorer is None else restorer.verdict,
         )
         self._formation = formation
         try:
-            formed = await formation.form()
+            async with trio.open_nursery() as nursery:
+                if restorer is not None:
+                    nursery.start_soon(restorer.watch)
+                formed = await formation.form()
+                nursery.cancel_scope.cancel()
             for member in formed.members:
                 transport.learn(member.peer_id, member.addresses)
             if record is None:
@@ -334,6 +362,16 @@ class Namespace:
                 store.close()
                 if is_new:
                     _set_aside_snapshots(files, paths)
+                    me = RaftMember(transport.peer_id, incarnation)
+                    if restorer is not None and formed.genesis.members == (me,):
+                        await restorer.restore(
+                            me,
+                            formed.genesis.cluster_id,
+                            socket.gethostname(),
+                            self._snapshot_mover(files, paths),
+                            partial(open_log, node.hook_calls, options, files, paths, must_exist=False),
+                            self._waits_for,
+                        )
                 record = MemberRecord(
                     transport.peer_id, incarnation, formed.genesis.cluster_id, tuple(formed.genesis.members)
                 )
@@ -343,6 +381,7 @@ class Namespace:
             self._formation = None
             with trio.CancelScope(shield=True):
                 await formation.aclose()
+        self._backup_writer = None
         aside = leave_cluster(files, paths, ended)
         _log.warning(
             "%s: this node's cluster %s was dissolved into %s, which the node joins now%s",
@@ -351,6 +390,41 @@ class Namespace:
             ended.into.hex(),
             f"; the old data is in {aside}" if aside else "",
         )
+
+    def _snapshot_mover(self, files: FileSystem, paths: NamespacePaths) -> SnapshotMover:
+        snapshots = SnapshotStore(paths.snapshots, files=files, secret=self.node.snapshot_secret)
+        return SnapshotMover(snapshots, self.node.clock, self.node.run_in_thread, self.options.namespace)
+
+    @cached_property
+    def _backup_storage(self) -> BackupStorage | None:
+        if self.options.backup_url is None:
+            return None
+        from tauraft.node.backups.storage import FsspecStorage
+
+        return FsspecStorage(self.options.backup_url, self.options.namespace)
+
+    def _restorer(self, paths: NamespacePaths) -> Restorer | None:
+        if self._backup_storage is None:
+            return None
+        from tauraft.node.backups.restorer import Restorer
+
+        node, name, scratch = self.node, self.options.namespace, f"{paths.path}/restoring"
+        return Restorer(self._backup_storage, name, node.registry, node.clock, node.random, node.run_in_thread, scratch)
+
+    def _start_backups(self, nursery: trio.Nursery, replica: Replica, administration: Administration) -> None:
+        if self._backup_storage is None:
+            return
+        from tauraft.node.backups.writer import BackupWriter
+
+        self._backup_writer = BackupWriter(
+            replica,
+            administration.backups,
+            self._backup_storage,
+            self.node.random,
+            interval_s=self.options.backup_interval,
+            keep=self.options.backup_keep,
+        )
+        nursery.start_soon(self._backup_writer.run)
 
     def _waits_for(self, reason: str) -> None:
         self._waiting_for = reason
@@ -369,8 +443,7 @@ class Namespace:
         """Run the replica and serve clients. Return when the cluster is dissolved."""
         options, node, genesis = self.options, self.node, formed.genesis
         timing = options.timing
-        snapshots = SnapshotStore(paths.snapshots, files=files, secret=node.snapshot_secret)
-        mover = SnapshotMover(snapshots, node.clock, node.run_in_thread, options.namespace)
+        mover = self._snapshot_mover(files, paths)
         parts = ReplicaConfig(
             options.namespace,
             node.clock,
@@ -444,6 +517,7 @@ class Namespace:
                         nursery.start_soon(_keep_learning, discoverer, transport)
                     nursery.start_soon(self._ask_to_be_let_in_again, replica, formation, detector, discoverers)
                     nursery.start_soon(detector.run)
+                    self._start_backups(nursery, replica, administration)
                     if node.mesh is not None and node.taubyte is not None:
                         from tauraft.mesh.taubyte.gateway import Gateway  # needs the extra tauraft[libp2p]
 
@@ -581,9 +655,10 @@ class HostDialer:
         options = namespace.options
 
         async def open_stream(leader: LeaderIs | None) -> MessageStream:
+            asked = ASKED_OPTIONS + (BACKUP_OPTIONS if options.backup_url else ())
             wants = {
                 "plugins": node.required_plugins,
-                "options": {name: getattr(options, name) for name in ASKED_OPTIONS},
+                "options": {name: getattr(options, name) for name in asked},
             }
             self._refusal = None
             try:

@@ -15,7 +15,7 @@ delegates to these modules:
 - Detecting untrustworthy peers and disks: ``member_filter``, ``disk_trust``, ``lost_tail``, ``refusals``, ``rivals``.
 - The members' health: ``health``, ``health_monitor``, ``health_of_cluster``, ``health_of_follower``, ``health_frames``,
   ``lag``.
-- Diagnostics: ``leaderless``, ``progress``, ``durations``, ``disk_speed``.
+- Diagnostics: ``leaderless``, ``progress``, ``durations``, ``disk_speed``, ``backup_report``.
 - Periodic maintenance: ``upkeep``, ``quota_keeper``.
 - Keeping live members as voters: ``membership_upkeep``, ``absences``, ``replacement``.
 - Opening and configuring a replica: ``opening``, ``replica_config``.
@@ -23,6 +23,7 @@ delegates to these modules:
 """
 
 from tauraft.replica.authority import Authority, refusal, refused_to, refused_to_delegate, watch_refusal
+from tauraft.replica.backup_report import BackupReport
 from tauraft.replica.clock import Clock
 from tauraft.replica.coalescer import Coalescer
 from tauraft.replica.health import HealthState, ObservedHealth, spare_voters
@@ -40,7 +41,7 @@ from tauraft.replica.snapshots import SnapshotMover, run_at_once
 from tauraft.replica.upkeep import Whereabouts
 
 __all__ = [
-    "Authority", "Clock", "Coalescer", "HealthState", "LeaderInfo", "ObservedHealth", "Progress", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
+    "Authority", "BackupReport", "Clock", "Coalescer", "HealthState", "LeaderInfo", "ObservedHealth", "Progress", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
     "Whereabouts", "confirm_read", "name_of", "open_replica", "refusal", "refused_to", "run_at_once", "spare_voters", "unavailable_reason", "voters_running",
     "refused_to_delegate", "watch_refusal", "MAX_AUTOMATIC_BYTES", "capacity_bytes",
 ]  # fmt: skip

@@ -51,6 +51,7 @@ from tauraft.replica import heartbeats, leaderless, wire
 from tauraft.replica.absences import Absences
 from tauraft.replica.admission import Admission
 from tauraft.replica.applying import Applying
+from tauraft.replica.backup_report import BackupReport
 from tauraft.replica.clock import ClusterClock
 from tauraft.replica.coalescer import Coalescer
 from tauraft.replica.compaction import Compaction
@@ -194,6 +195,7 @@ class Replica:
         # Called with the peer id of any sender that acts as a member but is not known as one.
         self.heard_unknown_member: Callable[[str], object] = lambda peer_id: None
         self.on_disk_full: Callable[[], object] = lambda: None
+        self.backup_report: BackupReport | None = None  # None without automatic backups
         self.relayed_through = ""  # the member that serves this host's clients instead (``service.relay``), if any
 
         raft.withhold_from_all_but(frozenset())

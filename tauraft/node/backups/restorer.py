@@ -25,21 +25,22 @@ from tauraft.errors import TauraftError
 from tauraft.formation import BackupVerdict
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
-from tauraft.machine import Machine, Registry, choose_floor
+from tauraft.machine import Machine, Registry, RunInWorker, choose_floor
 from tauraft.node import new_cluster
 from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import Listing, Sign, StoredBackup
 from tauraft.node.backups.storage import BackupStorage, StorageProblem, read_sign
-from tauraft.node.backups.writer import SIGN_EVERY_S
+from tauraft.node.backups.writer import SIGN_EVERY_S, SILENCE_S
 from tauraft.records import dataclass
-from tauraft.replica import Clock, RunInWorker, SnapshotMover
+from tauraft.replica import Clock, SnapshotMover
 from tauraft.storage.backup_file import BackupFile
-from tauraft.storage.log_store import LogStore, StorageFailed, StorageFull
+from tauraft.storage.log_store import LogStore, StorageError
 from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotStore
 
 POLL_S: Final = 1.0
-SILENT_POLLS: Final = 30  # three signs of life must be missing
+SILENT_POLLS: Final = round(SILENCE_S / POLL_S)
 FRESH_S: Final = 3.0  # how long a verdict holds after the poll that produced it
+ASKED_S: Final = 15.0  # how long a node counts as a founder after it has asked for a verdict
 CLAIM_S: Final = 1.0
 LOAD_AGAIN_S: Final = 60.0  # how long to wait before downloading a backup again that could not be loaded
 _UNREACHABLE: Final = "this node forms no cluster until it can see whether there is a backup to restore"
@@ -81,7 +82,7 @@ class Restorer:
     def verdict(self) -> BackupVerdict:
         """Return whether this node may found a cluster now. Only a node that asks downloads a backup."""
         now_s = trio.current_time()
-        if now_s - self._asked_at_s > FRESH_S:
+        if now_s - self._asked_at_s > ASKED_S:
             self._wanted.set()
         self._asked_at_s = now_s
         if not self._verdict.obstacle and now_s - self._judged_at_s > FRESH_S:
@@ -92,7 +93,7 @@ class Restorer:
         """Keep the verdict up to date, until cancelled."""
         while True:
             self._wanted = trio.Event()
-            await self._poll("", is_founder=trio.current_time() - self._asked_at_s <= 2 * FRESH_S)
+            await self._poll("", is_founder=trio.current_time() - self._asked_at_s <= ASKED_S)
             with trio.move_on_after(POLL_S):
                 await self._wanted.wait()
 
@@ -215,14 +216,14 @@ class Restorer:
         return has_stopped or (bool(own) and sign.cluster_id == own) or self._silent_polls >= SILENT_POLLS
 
     def _why_waiting_for_silence(self, sign: Sign) -> str:
-        url, silence_s = self._storage.url, SILENT_POLLS * POLL_S
+        url = self._storage.url
         if self._has_seen_life:
             return (
                 f"a cluster on {sign.host} still writes to {url}, so this node does not form a second one. Let this "
                 f"node reach that cluster (check peers, discovery and the key), or stop that cluster and wait "
-                f"{silence_s:g} s, or give this node another backup_url"
+                f"{SILENCE_S:g} s, or give this node another backup_url"
             )
-        return f"watching {url} for {silence_s:g} s, to make sure that the cluster which wrote there has stopped"
+        return f"watching {url} for {SILENCE_S:g} s, to make sure that the cluster which wrote there has stopped"
 
     async def _judge_backup(self, backup: StoredBackup) -> BackupVerdict:
         if self._loaded is not None and self._loaded.backup == backup:
@@ -233,7 +234,7 @@ class Restorer:
         self._verdict = BackupVerdict(f"this node is loading the backup {where}")
         try:
             machine = await self._load(backup)
-        except (TauraftError, SnapshotCorrupt, StorageFailed, StorageFull, OSError) as error:
+        except (TauraftError, StorageError, OSError) as error:
             obstacle = (
                 f"this node cannot restore the newest backup, {where}, and does not fall back to an older one: {error}. "
                 "Remove the cause, or move that backup away"
@@ -244,8 +245,8 @@ class Restorer:
             shutil.rmtree(self._scratch, ignore_errors=True)
         if machine is not None:
             self._loaded = _Loaded(backup, machine)
+            self._wanted.set()
         # The download may have taken long, so only the next poll can show that the old cluster is still gone.
-        self._wanted.set()
         return self._verdict
 
     async def _load(self, backup: StoredBackup) -> Machine | None:

@@ -24,17 +24,18 @@ from tauraft.machine import read_header
 from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import Listing, Sign, StoredBackup
 from tauraft.node.backups.storage import BackupStorage, StorageProblem, read_sign
-from tauraft.replica import BackupReport, Replica
+from tauraft.replica import BackupReport, Replica, confirm_read
 from tauraft.storage.backup_file import BackupSource
-from tauraft.storage.log_store import StorageFull
-from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotNotFound, SnapshotReader
+from tauraft.storage.log_store import StorageError
+from tauraft.storage.snapshot_store import SnapshotReader
 
 SIGN_EVERY_S: Final = 10.0
+SILENCE_S: Final = 3 * SIGN_EVERY_S  # a cluster that writes no sign of life for this long counts as gone
 LOOK_AGAIN_S: Final = 2.0  # how often a member without a duty checks whether it has lost its leader
 RETRY_S: Final = 10.0
 QUICK_RETRY_S: Final = 1.0  # for the sign of life and the final backup
 RIVAL_S: Final = 60.0  # how long another cluster counts as running after its last sign of life
-_FAILURES: Final = (StorageProblem, StorageFull, SnapshotNotFound, SnapshotCorrupt, OSError)
+_FAILURES: Final = (StorageProblem, StorageError, OSError)
 _log = get_logger("tauraft.node")
 
 
@@ -54,6 +55,7 @@ class BackupWriter:
         self._cluster_id = replica.cluster_id.hex()
         self._report = replica.backup_report = BackupReport(replica.clock)
         self._has_signed = False
+        self._leaders_sign: tuple[bytes | None, float] | None = None  # with the time at which it was first read
         self._rival_until_s = -math.inf
 
     async def run(self) -> None:
@@ -146,11 +148,15 @@ class BackupWriter:
         """Check the storage at each interval. A follower does so too, to report the age and to notice bad credentials."""
         replica = self._replica
         while True:
+            if not self._is_current:
+                with trio.move_on_after(RETRY_S):
+                    await confirm_read(replica)
             pause_s, was_leader, leader_known = self._interval_s, replica.is_leader, replica.leader_known
             try:
                 listing = await self._list()
                 if was_leader and self._is_state_sound and self._is_due(listing):
                     await self._prune(await self._back_up(is_final=False))
+                await self._check_leader()
                 self._resolve("backup")
             except _FAILURES as error:
                 pause_s = min(pause_s, RETRY_S)
@@ -181,8 +187,7 @@ class BackupWriter:
         listing = await self._storage.list()
         own, newest = self._newest_own(listing), next(iter(catalog.complete_backups(listing)), None)
         self._report.newest_at_s = None if own is None else own.taken_at.timestamp()
-        is_foreign = newest is not None and newest.cluster_id != self._cluster_id
-        if newest is not None and is_foreign and newest.revision > self._replica.machine.revision and self._is_leading:
+        if newest is not None and newest != own and newest.revision > self._replica.machine.revision and self._is_current:
             self._warn(
                 "outranked",
                 f"new nodes would not restore this cluster, because {self._storage.url} has a backup of the cluster "
@@ -194,10 +199,25 @@ class BackupWriter:
         return listing
 
     @property
-    def _is_leading(self) -> bool:
-        """Whether this member leads and has applied its term's first entry, so that its revision is up to date."""
+    def _is_current(self) -> bool:
+        """Whether this member has applied an entry of the current term, and so everything from earlier terms."""
         replica = self._replica
-        return replica.is_leader and replica.machine.applied_term == replica.raft.term
+        return replica.raft.leader is not None and replica.machine.applied_term == replica.raft.term
+
+    async def _check_leader(self) -> None:
+        """On a follower, warn if the leader writes nothing. A leader without ``backup_url`` cannot know that it should."""
+        replica, now_s = self._replica, trio.current_time()
+        is_following = self._is_current and not replica.is_leader
+        sign = await read_sign(self._storage) if is_following else None
+        if not is_following or self._leaders_sign is None or sign != self._leaders_sign[0]:
+            self._leaders_sign = (sign, now_s) if is_following else None
+            self._resolve("leader")
+        elif now_s - self._leaders_sign[1] >= SILENCE_S:
+            self._warn(
+                "leader",
+                f"the leader does not write to {self._storage.url}, so there are no new backups; give every member "
+                "the same backup_url, and see the leader's log",
+            )
 
     async def _back_up(self, *, is_final: bool) -> StoredBackup:
         """Upload the current state, and return the backup once the listing shows it as complete."""
@@ -206,7 +226,7 @@ class BackupWriter:
         fingerprint = catalog.fingerprint_of(self._replica.machine)
         reader = await self._snapshot(is_final=is_final)
         # The nonce gives each upload its own checksum, and so its own name.
-        with closing(self._backups.source(reader, {"upload": self._random.randbytes(8).hex()})) as source:
+        with closing(self._backups.source(reader, upload=self._random.randbytes(8).hex())) as source:
             header, checksum = read_header(reader.manifest.extra), await self._checksum(source)
             taken_at = datetime.fromtimestamp(header.wall_ns // SECOND_NS, UTC)
             backup = StoredBackup(
@@ -226,13 +246,7 @@ class BackupWriter:
         replica = self._replica
         if is_final:  # the replica's tasks have ended
             return replica.snapshots.open(await replica.snapshots.take(replica.machine, lambda: True))
-        index = replica.applied_index
-        while True:
-            try:
-                return await replica.compaction.snapshot_from(index, ASK_AGAIN_S)
-            except SnapshotNotFound:
-                if not replica.compaction.is_taking:
-                    raise SnapshotNotFound("this member could not take a snapshot; its disk may be full") from None
+        return await replica.compaction.snapshot_from(await replica.compaction.take(), ASK_AGAIN_S)
 
     async def _checksum(self, source: BackupSource) -> str:
         digest = blake2b(digest_size=catalog.DIGEST_BYTES)
