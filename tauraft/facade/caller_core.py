@@ -51,8 +51,7 @@ from tauraft.fsm import Command, Query
 from tauraft.fsm.checks import one_of
 from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.handle import RaftStanding, Recall, Reminder
-from tauraft.limits import MAX_COMMAND_BYTES, MAX_PARTS
-from tauraft.limits import FINAL_BACKUP_S
+from tauraft.limits import FINAL_BACKUP_S, MAX_COMMAND_BYTES, MAX_PARTS
 from tauraft.logs import get_logger
 from tauraft.protocol import PROTOCOLS, Hello
 from tauraft.protocol.system import Transaction

@@ -352,7 +352,9 @@ class Formation:
                 # A configured peer refuses this node. Founding a second cluster with the same name beside that peer is
                 # never what the user wants.
                 raise FormationRefused(self._refusal)
-            if self._ask_backups is not None and isinstance(step, steps.StartAlone | steps.WriteGenesis | steps.Propose):
+            if self._ask_backups is not None and isinstance(
+                step, steps.StartAlone | steps.WriteGenesis | steps.Propose
+            ):
                 own = Voter(self._request.peer_id, self._request.incarnation)
                 step = steps.with_backups(step, self._ask_backups(), own)
             formed = await self._perform(step)

@@ -35,6 +35,8 @@ from tauraft.fsm import Command, Message, Query
 from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.machine import Machine, MemoryRow, Registry, levels
 from tauraft.node.assembly import Assembly, assemble
+from tauraft.node.backups.storage import BackupStorage
+from tauraft.node.backups.writer import BackupWriter
 from tauraft.plugin_finder import find_plugins
 from tauraft.protocol import Hello, LeaderIs, Link, LinkUser
 from tauraft.replica import (
@@ -101,6 +103,7 @@ class SimulatedNode:
         self.is_paused = False
         self._is_syncing = False  # a slow sync blocks its process
         self._worker_sync_s: float | None = None  # while a worker thread's work runs, the total time of its syncs
+        self._backup_writer: BackupWriter | None = None  # of the main namespace, in the current life
         self._scope: trio.CancelScope | None = None
         self._task: trio.lowlevel.Task | None = None
         self._ended = trio.Event()
@@ -137,6 +140,14 @@ class SimulatedNode:
     async def kill(self) -> None:
         """Simulate ``kill -9``. The machine stays up, so the next process sees all writes, even unsynced ones."""
         await self._stop()
+        self.disk.restart_process()
+
+    async def stop_gracefully(self) -> None:
+        """Stop the node as ``kill`` does, except that it then writes its final backup."""
+        writer = self._backup_writer
+        await self._stop()
+        if writer is not None:
+            await writer.finish(is_last_process=True)
         self.disk.restart_process()
 
     async def cut_power(self) -> None:
@@ -313,6 +324,16 @@ class SimulatedNode:
                         assemblies[namespace].start(nursery)
                     self.assemblies, main = assemblies, assemblies[world.namespace]
                     self.replica, self.administration, self.service = main.replica, main.administration, main.service
+                    if world.backup_storage is not None:
+                        self._backup_writer = BackupWriter(
+                            main.replica,
+                            main.administration.backups,
+                            world.backup_storage,
+                            Random(world.random.getrandbits(64)),
+                            interval_s=world.backup_interval_s,
+                            keep=world.backup_keep,
+                        )
+                        nursery.start_soon(self._backup_writer.run)
         except BaseException as error:
             if not isinstance(error, trio.Cancelled):
                 self.stopped_by = error
@@ -321,7 +342,7 @@ class SimulatedNode:
             else:
                 raise
         finally:
-            self.replica = self._task = None
+            self.replica = self._task = self._backup_writer = None
             self.assemblies = {}
             self._ended.set()
 
@@ -345,6 +366,8 @@ class World:
         # The number of additional namespaces that each node runs. If it is not 0, idle namespaces share the node's
         # heartbeat timer.
         self.other_namespaces = 0
+        self.backup_storage: BackupStorage | None = None  # for the main namespace's automatic backups
+        self.backup_interval_s, self.backup_keep = 60.0, 10
         self.plugins: Sequence[object] = ()
         self.fickle: frozenset[str] = frozenset()  # nondeterministic plugins, whose rows are not compared
         self.may_stop: Callable[[SimulatedNode, BaseException], bool] = lambda node, error: node.is_doomed

@@ -34,7 +34,13 @@ class MemoryCluster(Cluster):
         label: str | None = None,
     ) -> None:
         super().__init__(
-            namespace, storage="memory", plugins=plugins, session_ttl=session_ttl, timeout=timeout, label=label
+            namespace,
+            storage="memory",
+            plugins=plugins,
+            session_ttl=session_ttl,
+            timeout=timeout,
+            label=label,
+            backup_url=None,  # a test must not use the backups that the application's configuration names
         )
         self._stepped: SteppedEngine | None = None
 

@@ -372,6 +372,9 @@ class Cluster(Administration):
     - ``snapshot_dir`` is where snapshots are stored, if not in ``data_dir``.
     - ``history_bytes`` and ``sql_memory_bytes`` limit the disk space and the memory that SQL uses. The default memory
       limit is 1 GiB, or half of the machine's or cgroup's memory if that is less.
+    - ``backup_url`` is a directory or an fsspec URL, such as ``s3://bucket/folder``. The cluster writes a backup there
+      every ``backup_interval`` seconds (60) if something has changed, and keeps the newest ``backup_keep`` (10). New
+      nodes restore the newest backup instead of forming an empty cluster.
     - ``plugins`` lists modules or state machines to run in addition to the installed ones.
     - ``on_close="leave"`` removes the member from the cluster when the last process of its data directory closes. The
       member first hands its vote to a healthy learner, if there is one. The last member of a cluster stays.
@@ -446,6 +449,9 @@ class Cluster(Administration):
         host: object = UNSET,
         host_discovery: object = UNSET,
         libp2p: Sequence[str] = UNSET,
+        backup_url: Path | None = UNSET,
+        backup_interval: float | timedelta = UNSET,
+        backup_keep: int = UNSET,
         on_session: Callable[[Session], object] | None = None,
         signals: bool = False,
         _open_host: OpenHost | None = None,
@@ -460,6 +466,7 @@ class Cluster(Administration):
             switch_interval_s=self.options.switch_interval,
         )
         caller.leaves = self.options.on_close == "leave"
+        caller.backs_up = self.options.backup_url is not None
         super().__init__(self.options.namespace, caller, on_session, signals)
 
     def _enter_node(self, engine: Engine) -> HostManager:
@@ -564,7 +571,8 @@ class Node:
 
     If another process already runs the node of this directory, this object is its standby and uses that node.
     ``data_dir``, ``preset``, ``listen``, ``peers``, ``discovery``, ``encryption_key``, ``key_file``, ``insecure``,
-    ``plugins``, ``switch_interval``, ``host``, ``host_discovery`` and ``libp2p`` are as for ``Cluster``.
+    ``plugins``, ``switch_interval``, ``host``, ``host_discovery`` and ``libp2p`` are as for ``Cluster``. So are
+    ``backup_url``, ``backup_interval`` and ``backup_keep``, and each namespace gets its own folder under the URL.
     """
 
     def __init__(
@@ -583,6 +591,9 @@ class Node:
         host: object = UNSET,
         host_discovery: object = UNSET,
         libp2p: Sequence[str] = UNSET,
+        backup_url: Path | None = UNSET,
+        backup_interval: float | timedelta = UNSET,
+        backup_keep: int = UNSET,
     ) -> None:
         self.options = config.node_options(_given(locals()))
         _prepare_mesh(self.options)

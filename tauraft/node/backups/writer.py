@@ -187,7 +187,12 @@ class BackupWriter:
         listing = await self._storage.list()
         own, newest = self._newest_own(listing), next(iter(catalog.complete_backups(listing)), None)
         self._report.newest_at_s = None if own is None else own.taken_at.timestamp()
-        if newest is not None and newest != own and newest.revision > self._replica.machine.revision and self._is_current:
+        if (
+            newest is not None
+            and newest != own
+            and newest.revision > self._replica.machine.revision
+            and self._is_current
+        ):
             self._warn(
                 "outranked",
                 f"new nodes would not restore this cluster, because {self._storage.url} has a backup of the cluster "

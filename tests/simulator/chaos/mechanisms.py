@@ -15,6 +15,8 @@ from tauraft.facade.tenure import EngineTenure
 from tauraft.machine import Machine, levels
 from tauraft.machine.tables import System
 from tauraft.node import new_cluster
+from tauraft.node.backups.restorer import Restorer
+from tauraft.node.backups.writer import BackupWriter
 from tauraft.replica.applying import Applying
 from tauraft.replica.coalescer import REFUSED
 from tauraft.replica.handover import SlowLeaderPolicy
@@ -66,6 +68,9 @@ MECHANISMS: Final = (
     Mechanism("backup served", Backups, "read"),
     Mechanism("cluster restored from a backup", new_cluster, "write_first_state"),
     Mechanism("command deferred until a hold-off ended", Machine, "_run_deferred"),
+    Mechanism("automatic backup written", BackupWriter, "_back_up"),
+    Mechanism("automatic backup failed", BackupWriter, "_fail", lambda call: call.arguments[1] == "backup"),
+    Mechanism("cluster restored automatically", Restorer, "restore"),
     Mechanism("shared heartbeat accepted", Quiescence, "hear_heartbeat", lambda call: call.result != REFUSED),
     Mechanism(
         "handover from a slow disk", SlowLeaderPolicy, "decide", lambda call: call.result and call.result.successor

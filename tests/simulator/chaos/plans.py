@@ -39,6 +39,8 @@ class Plan:
         max_voters: The limit for automatic promotions. A low one lets a demoted member stay a learner.
         restores: Whether all disks are lost after the faults, so that the cluster is restored from a backup.
         favourites: The faults that this run injects much more often than the others.
+        backs_up: Whether the members write automatic backups, and the cluster is later restored from the newest. This
+            overrides ``restores``.
     """
 
     replicas: int
@@ -55,6 +57,7 @@ class Plan:
     restores: bool
     hazards: tuple[str, ...]
     favourites: tuple[str, ...]
+    backs_up: bool = False
 
 
 def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | None = None) -> Plan:
@@ -88,4 +91,5 @@ def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | No
             "squeeze_quota" if "finish_queue_items" in chosen else "",
         ),
         max_voters=random.choice((1, 5)),
+        backs_up=not is_narrow and seed % 10 == 3,
     )

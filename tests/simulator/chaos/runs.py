@@ -22,6 +22,7 @@ from tauraft.records import dataclass
 from tauraft.simulator.world import SeedFailed, World, run_world
 from tauraft_primitives.kv.messages import Get, Put
 from tauraft_primitives.locks.messages import Info
+from tests.simulator.chaos.automatic_backups import AutomaticBackups
 from tests.simulator.chaos.checkers.cluster_time import checking_cluster_time
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.faults import Nemesis
@@ -93,8 +94,8 @@ async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str]) -> 
     ]
     _configure(world, plan)
     nemesis = Nemesis(world, _fork(world), only, releases, plan.first_release, plan.favourites)
+    backup = AutomaticBackups(world, _fork(world)) if plan.backs_up else Backup() if plan.restores else None
     world.start_all()
-    backup = Backup() if plan.restores else None
 
     async def faults() -> None:
         before = world.random.randint(0, rounds) if plan.idle_spell else rounds
@@ -111,6 +112,8 @@ async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str]) -> 
         leave_a_holder_behind(workloads[0], old.machine.revision + 1)
         await backup.restore(world)
         await nemesis.admit_all()
+        if isinstance(backup, AutomaticBackups):
+            await backup.check_restored(world)
         restored = _workloads(world, plan)
         async with world.client() as client:
             await restored[0].continue_from(workloads[0], client, backup.began_s, backup.ended_s)
@@ -180,7 +183,7 @@ async def _work(
     nemesis: Nemesis,
     workloads: Sequence[Workload],
     faults: Callable[[], Awaitable[None]],
-    backup: Backup | None = None,
+    backup: Backup | AutomaticBackups | None = None,
 ) -> None:
     """Run the clients during ``faults``, heal the cluster, and judge the result."""
     nemesis.workloads = workloads

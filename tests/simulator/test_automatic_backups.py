@@ -1,0 +1,407 @@
+"""The writer and the restorer of automatic backups, on simulated nodes and a storage in memory."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+import trio
+
+from tauraft.administration import report
+from tauraft.administration.measurements import measurements
+from tauraft.core import Member
+from tauraft.errors import TauraftError
+from tauraft.facade.findings import _of_warnings
+from tauraft.formation import BackupVerdict
+from tauraft.limits import FINAL_BACKUP_S, SECOND_NS
+from tauraft.node.backups import catalog
+from tauraft.node.backups.catalog import SIGN_FILE, Sign, StoredBackup
+from tauraft.node.backups.restorer import Restorer
+from tauraft.node.backups.writer import SILENCE_S
+from tauraft.replica import run_at_once
+from tauraft.simulator.backup_storage import MemoryBackupStorage
+from tauraft.simulator.world import SimulatedNode, World, run_world
+from tauraft_primitives.kv.messages import Get, Put
+from tests.simulator.chaos.automatic_backups import restore_on
+from tests.simulator.chaos.stopwatch import Stopwatch
+
+INTERVAL_S = 5
+OTHER = "f" * 32
+
+
+def play(story: Callable[[World, MemoryBackupStorage], Awaitable[None]], *, replicas: int = 1, seed: int = 1) -> None:
+    async def with_backups(world: World) -> None:
+        storage = world.backup_storage = MemoryBackupStorage()
+        world.backup_interval_s, world.backup_keep = INTERVAL_S, 2
+        world.plugins = (Stopwatch,)
+        world.start_all()
+        await world.wait_for_leader()
+        await story(world, storage)
+
+    run_world(seed, with_backups, replicas=replicas)
+
+
+def stored(storage: MemoryBackupStorage) -> list[StoredBackup]:
+    return catalog.complete_backups(storage.sizes)
+
+
+def warnings(node: SimulatedNode) -> str:
+    assert node.replica is not None
+    return "\n".join(report.backup_problems(node.replica))
+
+
+async def put(world: World, value: bytes) -> None:
+    async with world.client() as client:
+        await client.submit(Put("key", value))
+
+
+async def back_up(world: World, storage: MemoryBackupStorage, value: bytes) -> StoredBackup:
+    await put(world, value)
+    await trio.sleep(INTERVAL_S + 1)
+    return stored(storage)[0]
+
+
+async def replace_cluster(world: World) -> None:
+    """Wipe all disks, and make the first node the only founder of the next cluster."""
+    for node in world.nodes:
+        await node.lose_disk()
+    first = world.nodes[0]
+    world.clusters[world.namespace] = world.random.randbytes(16), (Member(first.peer_id, first.incarnation),)
+
+
+async def restored_value(world: World, key: str = "key") -> bytes | None:
+    await replace_cluster(world)
+    await restore_on(world.nodes[0])
+    world.nodes[0].start()
+    async with world.client() as client:
+        entry = await client.query(Get(key), timeout_s=30)
+    return None if entry is None else bytes(entry.value)
+
+
+@asynccontextmanager
+async def new_node(
+    world: World, scratch: Path, plugins: tuple[object, ...] | None = None
+) -> AsyncIterator[Callable[[float], Awaitable[BackupVerdict]]]:
+    """Run a restorer. The result asks it for up to some seconds, and returns the first verdict without an obstacle."""
+    assert world.backup_storage is not None
+    clock, registry = world.nodes[0].clock, world.registry(plugins)
+    restorer = Restorer(world.backup_storage, world.namespace, registry, clock, Random(0), run_at_once, f"{scratch}/x")
+
+    async def ask(seconds: float) -> BackupVerdict:
+        until_s = trio.current_time() + seconds
+        while (verdict := restorer.verdict()).obstacle and trio.current_time() < until_s:
+            await trio.sleep(0.5)
+        return verdict
+
+    async with trio.open_nursery() as tasks:
+        tasks.start_soon(restorer.watch)
+        yield ask
+        tasks.cancel_scope.cancel()
+
+
+def test_sessions_and_a_change_of_leader_cause_no_backup() -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        first = await back_up(world, storage, b"1")
+        async with world.client(ttl_s=2) as client:
+            await client.opened()
+            await (await world.wait_for_leader()).kill()
+            await trio.sleep(3 * INTERVAL_S)
+        assert stored(storage) == [first]
+        assert await back_up(world, storage, b"2") > first
+
+    play(story, replicas=3)
+
+
+def test_a_cluster_without_data_writes_no_backup() -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        await trio.sleep(2 * INTERVAL_S)
+        await world.nodes[0].stop_gracefully()
+        assert list(storage.files) == [SIGN_FILE]
+
+    play(story)
+
+
+def test_only_the_newest_backups_are_kept_and_other_files_stay() -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        storage.files["mine.tar"] = b"an operator's file"
+        written = [await back_up(world, storage, b"%d" % number) for number in range(4)]
+        assert set(storage.files) == {"mine.tar", SIGN_FILE, written[2].name, written[3].name}
+
+    play(story)
+
+
+@pytest.mark.parametrize("fault", ["outage", "full"])
+def test_a_failing_storage_is_reported_and_keeps_its_backups(fault: str) -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        node, first = world.nodes[0], await back_up(world, storage, b"1")
+        storage.is_down, storage.capacity_bytes = fault == "outage", first.size_bytes * 1.7
+        assert await back_up(world, storage, b"2") == first
+        assert node.replica is not None and "automatic backups are failing" in warnings(node)
+        metrics = {sample.name: sample.value for sample in measurements(node.replica)}
+        assert metrics["tauraft_backup_problems"] and metrics["tauraft_backup_failures_total"]
+        assert metrics["tauraft_backup_age_seconds"] == report.status(node.replica)["backup_age_s"] > INTERVAL_S
+        facts = {"name": "a", "warnings": report.warnings(node.replica), "topics": report.topics(node.replica)}
+        assert {one.is_urgent for one in _of_warnings([facts], ()) if "backups are failing" in one.text} == {True}
+
+        storage.is_down, storage.capacity_bytes = False, math.inf
+        await trio.sleep(INTERVAL_S + 1)
+        assert not warnings(node) and catalog.all_backups(storage.sizes) == stored(storage)
+        assert await restored_value(world) == b"2"
+
+    play(story)
+
+
+def test_an_upload_that_the_storage_silently_truncates_prunes_nothing() -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        before = [await back_up(world, storage, b"%d" % number) for number in range(2)]
+        write = storage.write
+        storage.write = lambda name, pieces: write(name, [b"".join(pieces)[:1000]])  # type: ignore[method-assign]
+        await back_up(world, storage, b"lost")
+        assert stored(storage) == before[::-1] and "full size" in warnings(world.nodes[0])
+
+    play(story)
+
+
+def test_a_backup_that_a_crash_cut_off_is_not_restored() -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        await back_up(world, storage, b"1")
+        storage.delay_s = lambda: 0.5
+        await put(world, b"2")
+        await world.wait_until(lambda: len(catalog.all_backups(storage.sizes)) == 2)
+        assert await restored_value(world) == b"1"
+
+    play(story)
+
+
+def test_a_damaged_backup_is_skipped_and_its_revisions_are_not_reused() -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        await back_up(world, storage, b"1")
+        newest = await back_up(world, storage, b"2")
+        del storage.files[newest.name]
+        ahead = replace(newest, revision=1 << 60)  # as after a restore on a host whose clock was far ahead
+        storage.files[ahead.name] = bytes(newest.size_bytes)
+        assert await restored_value(world) == b"1"
+        assert (await back_up(world, storage, b"3")).revision > ahead.revision
+
+    play(story)
+
+
+def test_the_newest_backup_is_restored_although_the_clock_went_back() -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        old = await back_up(world, storage, b"old")
+        clock = world.nodes[0].clock
+        right_ns = clock.wall_ns
+        clock.wall_ns = lambda: right_ns() - 86_400 * SECOND_NS  # type: ignore[method-assign]
+        assert await restored_value(world) == b"old"
+        await trio.sleep(30)
+        assert (await back_up(world, storage, b"new")).taken_at < old.taken_at
+        assert await restored_value(world) == b"new"
+
+    play(story)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_graceful_stop_under_load_loses_no_acknowledged_write(seed: int) -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        acknowledged = 0
+
+        async def count() -> None:
+            nonlocal acknowledged
+            async with world.client() as client:
+                while True:
+                    with suppress(TauraftError):
+                        await client.submit(Put("key", b"%d" % (acknowledged + 1)))
+                        acknowledged += 1
+                    await trio.sleep(0.05)
+
+        async def stop(node: SimulatedNode) -> None:
+            await trio.sleep(world.random.uniform(0, (0.01, 3)[seed % 2]))
+            await node.stop_gracefully()
+
+        async with trio.open_nursery() as load:
+            load.start_soon(count)
+            await world.wait_until(lambda: acknowledged > 10)
+            async with trio.open_nursery() as stops:
+                for node in world.nodes:
+                    stops.start_soon(stop, node)
+            load.cancel_scope.cancel()
+        assert int(await restored_value(world) or 0) >= acknowledged
+
+    play(story, replicas=3, seed=seed)
+
+
+def test_a_new_node_need_not_wait_after_the_only_voter_has_stopped(tmp_path: Path) -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        await put(world, b"1")
+        await world.nodes[0].stop_gracefully()
+        async with new_node(world, tmp_path) as ask:
+            assert await ask(2) == BackupVerdict(must_restore=True)
+
+    play(story)
+
+
+def test_one_of_several_voters_does_not_mark_the_cluster_as_stopped() -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        await put(world, b"1")
+        await (await world.wait_for_leader()).stop_gracefully()
+        assert stored(storage) and not Sign.decode(storage.files[SIGN_FILE]).is_stopped
+
+    play(story, replicas=3)
+
+
+def test_a_failed_final_backup_ends_in_time_and_does_not_mark_the_cluster_as_stopped() -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        await put(world, b"1")
+        storage.capacity_bytes = 1_000
+        with trio.fail_after(FINAL_BACKUP_S + 0.1):
+            await world.nodes[0].stop_gracefully()
+        assert not Sign.decode(storage.files[SIGN_FILE]).is_stopped
+
+    play(story)
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_a_new_node_waits_while_a_member_of_the_old_cluster_runs(tmp_path: Path, has_quorum: bool) -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        await back_up(world, storage, b"1")
+        for node in () if has_quorum else world.nodes[1:]:
+            await node.kill()
+        async with new_node(world, tmp_path) as ask:
+            assert "still writes to" in (await ask(2 * SILENCE_S)).obstacle
+            for node in world.nodes:
+                await node.kill()
+            assert await ask(SILENCE_S + 5) == BackupVerdict(must_restore=True)
+
+    play(story, replicas=3)
+
+
+def test_an_outage_does_not_count_as_silence(tmp_path: Path) -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        await back_up(world, storage, b"1")
+        await world.nodes[0].kill()
+        async with new_node(world, tmp_path) as ask:
+            assert (await ask(SILENCE_S - 5)).obstacle
+            storage.is_down = True
+            assert "cannot be reached" in (await ask(SILENCE_S)).obstacle
+            storage.is_down = False
+            assert (await ask(SILENCE_S - 5)).obstacle
+            assert (await ask(10)).must_restore
+
+    play(story)
+
+
+def test_a_storage_counts_as_empty_only_if_it_shows_a_write(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        storage = world.backup_storage = MemoryBackupStorage()
+        listing = storage.list
+
+        async def nothing() -> catalog.Listing:
+            return {}
+
+        async with new_node(world, tmp_path) as ask:
+            storage.is_down = True
+            assert "cannot be reached" in (await ask(2 * SILENCE_S)).obstacle
+            storage.is_down, storage.list = False, nothing  # type: ignore[method-assign]
+            assert "does not show" in (await ask(2 * SILENCE_S)).obstacle
+            storage.list = listing  # type: ignore[method-assign]
+            assert await ask(2) == BackupVerdict()
+
+    run_world(1, story, replicas=1)
+
+
+def test_a_new_node_waits_if_every_backup_is_damaged(tmp_path: Path) -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        only = await back_up(world, storage, b"1")
+        await world.nodes[0].stop_gracefully()
+        storage.files[only.name] = bytes(only.size_bytes)
+        async with new_node(world, tmp_path) as ask:
+            assert "incomplete or damaged" in (await ask(2 * SILENCE_S)).obstacle
+
+    play(story)
+
+
+def test_a_new_node_waits_if_the_newest_backup_needs_a_missing_plugin(tmp_path: Path) -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        await put(world, b"1")
+        await world.nodes[0].stop_gracefully()
+        async with new_node(world, tmp_path, plugins=()) as ask:
+            obstacle = (await ask(2 * SILENCE_S)).obstacle
+        assert "cannot restore the newest backup" in obstacle and Stopwatch.fsm_name in obstacle
+
+    play(story)
+
+
+def test_a_stopped_cluster_does_not_vouch_for_one_with_a_newer_backup(tmp_path: Path) -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        await put(world, b"1")
+        await world.nodes[0].stop_gracefully()
+        own = stored(storage)[0]
+        storage.files[replace(own, cluster_id=OTHER, revision=own.revision + 1).name] = storage.files[own.name]
+        async with new_node(world, tmp_path) as ask:
+            assert "to make sure" in (await ask(5)).obstacle
+
+    play(story)
+
+
+def test_only_one_of_two_groups_that_found_a_cluster_at_once_restores() -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        await back_up(world, storage, b"1")
+        restored: list[SimulatedNode] = []
+        for node in world.nodes:
+            await node.lose_disk()
+
+        async def found(node: SimulatedNode) -> None:
+            world.clusters[world.namespace] = world.random.randbytes(16), (Member(node.peer_id, node.incarnation),)
+            await restore_on(node)
+            restored.append(node)
+            node.start()
+
+        with trio.move_on_after(3 * SILENCE_S):
+            async with trio.open_nursery() as groups:
+                for node in world.nodes[:2]:
+                    groups.start_soon(found, node)
+        assert len(restored) == 1
+
+    play(story, replicas=3)
+
+
+def test_a_cluster_warns_of_another_one_under_its_url_and_spares_its_backups() -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        own = await back_up(world, storage, b"0")
+        theirs = replace(own, cluster_id=OTHER, revision=1)
+        storage.files |= {theirs.name: bytes(own.size_bytes), SIGN_FILE: Sign(OTHER).encode()}
+        await world.wait_until(lambda: f"another cluster, {OTHER}" in warnings(world.nodes[0]))
+        written = [await back_up(world, storage, b"%d" % number) for number in (1, 2)]
+        assert stored(storage) == [*written[::-1], theirs]
+
+    play(story)
+
+
+def test_a_superseded_cluster_warns_and_spares_the_newer_backups() -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        own = await back_up(world, storage, b"0")
+        theirs = [replace(own, cluster_id=OTHER, revision=(1 << 50) - number) for number in range(3)]
+        storage.files |= {one.name: bytes(own.size_bytes) for one in theirs}
+        await back_up(world, storage, b"1")
+        assert stored(storage)[:3] == theirs
+        assert all("would not restore this cluster" in warnings(node) for node in world.nodes)
+
+    play(story, replicas=3)
+
+
+def test_a_follower_warns_if_the_leader_lacks_the_option() -> None:
+    async def story(world: World) -> None:
+        world.start_all()
+        leader = await world.wait_for_leader()
+        follower = next(node for node in world.nodes if node is not leader)
+        await follower.kill()
+        world.backup_storage, world.backup_interval_s = MemoryBackupStorage(), INTERVAL_S
+        follower.start()
+        await world.wait_until(lambda: follower.is_up and "the leader does not write" in warnings(follower), 60)
+
+    run_world(1, story)
