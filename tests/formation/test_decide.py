@@ -163,3 +163,12 @@ def test_a_node_votes_only_if_it_knows_of_no_rival(situation: Situation, known: 
 def test_a_wait_that_may_not_end_by_itself_names_the_remedy(situation: Situation, advice: str) -> None:
     step = decide(situation)
     assert isinstance(step, Wait | JoinCluster) and advice in step.reason
+
+
+def test_a_node_with_a_backup_url_does_not_vote_beside_a_node_without_one() -> None:
+    situation = at(peer("a"), expect=2)
+    assert may_vote(situation, 2, ())
+    with_url = replace(situation, has_backup_url=True)
+    step = decide(with_url)
+    assert not may_vote(with_url, 2, ())
+    assert isinstance(step, Wait) and "backup_url is set on this node, but not on a" in step.reason

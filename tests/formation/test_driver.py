@@ -15,7 +15,7 @@ from tauraft.discovery.discovery import Found
 from tauraft.discovery.static import StaticDiscoverer
 from tauraft.errors import WrongKey
 from tauraft.formation import messages
-from tauraft.formation.decide import Options
+from tauraft.formation.decide import BackupVerdict, Options
 from tauraft.formation.driver import Formation, Formed, formation_protocol
 from tauraft.formation.genesis import AcceptedGenesis, AcceptorRecord, Ballot, Genesis, Voter
 from tauraft.limits import MAX_MET
@@ -88,6 +88,7 @@ class World:
         discoverer: type[StaticDiscoverer] = StaticDiscoverer,
         has_other_key: bool = False,
         listen: str | None = None,
+        ask_backups: Callable[[], BackupVerdict] | None = None,
     ) -> None:
         """Run one node until it is cancelled. Each of ``seeds`` is a peer's name, or an address without a peer id."""
         await anyio.sleep(after_s)
@@ -111,6 +112,7 @@ class World:
                 random=Random(self.random.random()),
                 age_s=lambda: trio.current_time() - started,
                 waiting=partial(self.reasons.__setitem__, name),
+                ask_backups=ask_backups,
             )
             formed = await formation.form()
             self.formed[name], self.formations[name] = formed, formation
@@ -567,3 +569,38 @@ def test_nodes_name_the_dead_voter_of_a_genesis_that_they_cannot_replace() -> No
     form(world, *(partial(world.node, name, ["b", "c"], options=Options(expect=2)) for name in "bc"), patience_s=10)
     assert not world.formed
     assert "first voters (a)" in world.reasons["b"] and "tauraft set-aside" in world.reasons["b"]
+@pytest.mark.parametrize("expect", [None, 3])
+def test_new_nodes_wait_for_the_backup_storage_and_then_have_one_first_voter(expect: int | None) -> None:
+    async def story() -> None:
+        world, names = World(), list("abcde")
+
+        def verdict() -> BackupVerdict:
+            return BackupVerdict("unreachable") if trio.current_time() < 40 else BackupVerdict(must_restore=True)
+
+        async with anyio.create_task_group() as tasks:
+            for name in names:
+                tasks.start_soon(partial(world.node, name, names, options=Options(expect=expect), ask_backups=verdict))
+            await anyio.sleep(39)
+            assert not world.formed
+            await anyio.sleep(10)
+            tasks.cancel_scope.cancel()
+        (genesis,) = {world.formed[name].genesis for name in names}
+        assert len(genesis.voters) == 1
+
+    run(story)
+
+
+@pytest.mark.parametrize("expect", [None, 2])
+@pytest.mark.parametrize("lacking", ["a", "c", "ab"])
+def test_new_nodes_form_no_cluster_if_only_some_have_a_backup_url(expect: int | None, lacking: str) -> None:
+    async def story() -> None:
+        world, names = World(), list("abc")
+        async with anyio.create_task_group() as tasks:
+            for name in names:
+                ask = None if name in lacking else partial(BackupVerdict, must_restore=True)
+                tasks.start_soon(partial(world.node, name, names, options=Options(expect=expect), ask_backups=ask))
+            await anyio.sleep(20)
+            tasks.cancel_scope.cancel()
+        assert not world.formed
+
+    run(story)

@@ -30,6 +30,8 @@ from tauraft_primitives.kv.messages import Get, Put
 from tests.simulator.chaos.automatic_backups import restore_on
 from tests.simulator.chaos.stopwatch import Stopwatch
 
+pytestmark = pytest.mark.middle
+
 INTERVAL_S = 5
 OTHER = "f" * 32
 

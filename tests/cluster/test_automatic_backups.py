@@ -1,0 +1,126 @@
+"""Automatic backups and restores of real nodes, with a local directory as the storage."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tauraft
+from tauraft.errors import DataDirectoryError, NoLeader
+from tauraft.node import namespace
+from tauraft.node.backups import restorer
+from tauraft.storage.segment_log import SegmentLog
+from tests.cluster.harness import eventually
+from tests.cluster.nodes import NAMESPACE, Nodes
+
+pytestmark = pytest.mark.middle
+
+
+@pytest.fixture
+def url(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr(restorer, "CLAIM_S", 0.01)
+    (tmp_path / "backups").mkdir()
+    return tmp_path / "backups"
+
+
+def value(cluster: tauraft.Cluster) -> bytes | None:
+    entry = cluster.kv.get("key")
+    return None if entry is None else entry.value
+
+
+def leave_a_backup(nodes: Nodes, url: Path, content: bytes = b"old") -> None:
+    with nodes.make("old", backup_url=url) as cluster:
+        cluster.kv.put("key", content)
+
+
+def close_at_once(clusters: Sequence[tauraft.Cluster]) -> None:
+    with ThreadPoolExecutor(len(clusters)) as threads:
+        list(threads.map(tauraft.Cluster.close, clusters))
+
+
+@pytest.mark.parametrize("expect", [3, None])
+def test_new_nodes_restore_everything_after_all_members_have_left(
+    nodes: Nodes, url: Path, expect: int | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    options: dict[str, Any] = {"backup_url": url, "expect": expect, "on_close": "leave"}
+    old = nodes.voters("a", "b", "c", **options)
+    old[1].kv.put("key", b"last")
+    before = old[0].status()
+    close_at_once(old)
+    new = nodes.start("d", "e", "f", "g", patience_s=25, **options)  # less than the wait for an unmarked cluster
+    assert [value(cluster) for cluster in new] == [b"last"] * 4
+    assert len({cluster.status().cluster_id for cluster in new} - {before.cluster_id}) == 1
+    assert new[0].status().revision > before.revision
+    assert caplog.text.count("restored the backup") == 1
+    eventually(lambda: any(one.status().backup_age_s is not None for one in new), "the new cluster has a backup")
+
+
+def test_a_node_with_data_does_not_restore(nodes: Nodes, url: Path) -> None:
+    with nodes.make("own") as cluster:
+        cluster.kv.put("key", b"own")
+    leave_a_backup(nodes, url)
+    with nodes.make("own", backup_url=url) as cluster:
+        assert value(cluster) == b"own"
+
+
+def test_a_node_that_has_a_log_but_no_member_record_does_not_restore(nodes: Nodes, url: Path) -> None:
+    with nodes.make("own") as cluster:
+        cluster.kv.put("key", b"own")
+    leave_a_backup(nodes, url)
+    (nodes.directory / "own" / "raft-test" / "member").unlink()
+    with nodes.make("own", backup_url=url) as cluster:
+        assert value(cluster) == b"own"
+
+
+@pytest.mark.parametrize(
+    ("owner", "step"), [(restorer.Restorer, "restore"), (SegmentLog, "reset_at"), (namespace, "save_member")]
+)
+def test_a_restore_that_is_interrupted_continues_at_the_next_start(
+    nodes: Nodes, url: Path, monkeypatch: pytest.MonkeyPatch, owner: object, step: str
+) -> None:
+    def crash(*arguments: object) -> None:
+        raise OSError("the process dies here")
+
+    leave_a_backup(nodes, url)
+    with monkeypatch.context() as patched:
+        patched.setattr(owner, step, crash)
+        with pytest.raises(DataDirectoryError, match="dies here"):
+            nodes.make("new", backup_url=url).start(timeout=25)
+    assert value(nodes.make("new", backup_url=url).start(timeout=25)) == b"old"
+
+
+def test_a_missing_directory_does_not_count_as_empty(nodes: Nodes, url: Path) -> None:
+    leave_a_backup(nodes, url)
+    away = url.rename(url.with_name("away"))
+    with pytest.raises(NoLeader):
+        nodes.make("new", backup_url=url, force_bootstrap=True).start(timeout=1)
+    away.rename(url)
+    assert value(nodes.make("new", backup_url=url, force_bootstrap=True).start(timeout=25)) == b"old"
+
+
+def test_a_standby_that_closes_last_writes_the_final_backup(nodes: Nodes, url: Path) -> None:
+    holder, standby = (nodes.make("a", backup_url=url, on_close="leave").start(timeout=25) for _ in range(2))
+    standby.kv.put("key", b"last")
+    close_at_once([holder, standby])
+    assert value(nodes.make("new", backup_url=url).start(timeout=25)) == b"last"
+
+
+def test_the_namespaces_of_a_node_are_restored_separately(nodes: Nodes, url: Path) -> None:
+    def each_namespace(work: Callable[[tauraft.Cluster], object]) -> list[object]:
+        with tauraft.Node(data_dir=nodes.directory / "node", preset="local", backup_url=url) as node:
+            return [work(node.cluster(name).start(timeout=25)) for name in (NAMESPACE, f"{NAMESPACE}/b")]
+
+    each_namespace(lambda cluster: cluster.kv.put("key", cluster.namespace.encode()))
+    shutil.rmtree(nodes.directory / "node")
+    assert each_namespace(value) == [b"/raft/test", b"/raft/test/b"]
+
+
+def test_a_namespace_that_is_opened_for_a_standby_uses_its_backup_url(nodes: Nodes, url: Path) -> None:
+    leave_a_backup(nodes, url)
+    nodes.make("new", "/raft/another").start(timeout=25)
+    assert value(nodes.make("new", backup_url=url).start(timeout=25)) == b"old"

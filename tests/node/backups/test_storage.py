@@ -1,0 +1,129 @@
+"""The fsspec storage and the option ``backup_url``."""
+
+from __future__ import annotations
+
+import stat
+import threading
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import fsspec
+import pytest
+import trio
+from fsspec.implementations.memory import MemoryFileSystem
+
+from tauraft.backup_url import shown_url, without_secrets
+from tauraft.config import cluster_options
+from tauraft.errors import InvalidOption
+from tauraft.node.backups import catalog, storage as storage_module
+from tauraft.node.backups.storage import FsspecStorage, StorageProblem, read_sign
+from tauraft.testing import MemoryCluster
+
+
+class Broken(MemoryFileSystem):  # type: ignore[misc]
+    """A file system whose errors quote the URL, and whose reads hang until ``released`` is set."""
+
+    protocol = "broken"
+    released = threading.Event()
+
+    def ls(self, path: str, **options: Any) -> None:
+        raise RuntimeError(f"bad address {path}")
+
+    def cat_file(self, path: str, **options: Any) -> bytes:
+        self.released.wait()
+        return b"late"
+
+
+@pytest.fixture
+def broken() -> Iterator[None]:
+    fsspec.register_implementation("broken", Broken, clobber=True)
+    Broken.released.clear()
+    yield
+    Broken.released.set()
+
+
+@pytest.mark.parametrize("scheme", ["file", "memory"])
+def test_each_namespace_has_its_own_files(tmp_path: Path, scheme: str) -> None:
+    async def story() -> None:
+        one, nested = (FsspecStorage(f"{scheme}://{tmp_path}/", name) for name in ("/raft/a", "/raft/a/b"))
+        assert await one.list() == {} and await read_sign(one) is None
+        await one.write("x.tar", [b"ab", b"c"])
+        await nested.write("y.tar", [b"d"])
+        pieces: list[bytes] = []
+        assert await one.read("x.tar", pieces.append) and pieces == [b"abc"]
+        assert (await one.list(), await nested.list()) == ({"x.tar": 3}, {"y.tar": 1})
+        for _ in range(2):
+            await one.delete("x.tar")
+        assert not await one.read("x.tar", pieces.append)
+
+    trio.run(story)
+
+
+def test_a_local_folder_is_private(tmp_path: Path) -> None:
+    trio.run(FsspecStorage(f"file://{tmp_path}", "/raft/a").write, "x", [b""])
+    assert stat.S_IMODE((tmp_path / "raft-a").stat().st_mode) == 0o700
+
+
+def test_a_missing_directory_is_not_created(tmp_path: Path) -> None:
+    with pytest.raises(StorageProblem, match=r"could not write to file://.*/typo/raft-a"):
+        trio.run(FsspecStorage(f"file://{tmp_path}/typo", "/raft/a").write, "x", [b""])
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.usefixtures("broken")
+def test_a_call_that_hangs_fails_without_blocking_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(storage_module, "SHORT_STALL_S", 0.05)
+    with pytest.raises(StorageProblem, match="no answer within"):
+        trio.run(read_sign, FsspecStorage("broken://bucket", "/raft/a"))
+
+
+@pytest.mark.usefixtures("broken")
+def test_errors_and_options_do_not_show_credentials() -> None:
+    url = "broken://" + "alice:hunter2@bucket/folder?token=" + "opensesame"
+    with pytest.raises(StorageProblem, match="bad address") as raised:
+        trio.run(FsspecStorage(url, "/raft/a").list)
+    shown = "".join(traceback.format_exception(raised.value)) + repr(cluster_options("/raft/a", {"backup_url": url}))
+    assert "broken://bucket/folder/raft-a" in shown
+    assert not [secret for secret in ("alice", "hunter2", "opensesame") if secret in shown]
+
+
+@pytest.mark.parametrize(
+    "url",
+    ["s3://key:SE/CR+ET@bucket", "sftp://me:SE@CR%2FET@host/x", "ftp://me:SE?CR#ET@host", "az://box?sig=SE@CR&b=ET"],
+)
+def test_credentials_with_separators_in_them_are_hidden(url: str) -> None:
+    shown = f"{shown_url(url)} {without_secrets(url, url)} {without_secrets(url.split('/')[2], url)}"
+    assert not [part for part in ("SE", "CR", "ET") if part in shown]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"backup_url": "nowhere://me:hunter2@x"}, "nowhere:// needs fsspec and the package"),
+        ({"backup_url": "simplecache::s3://bucket"}, "chained URLs"),
+        ({"backup_url": "s3:/bucket"}, "two slashes"),
+        ({"backup_url": "file://"}, "expected a directory"),
+        ({"backup_url": "/backups", "storage": "memory"}, "needs a data directory"),
+        ({"backup_keep": 0}, "between 1 and"),
+        ({"backup_interval": 0}, "between 1 and"),
+    ],
+)
+def test_unusable_options_are_refused(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(InvalidOption, match=message) as raised:
+        cluster_options("/raft/a", options)
+    assert "hunter2" not in str(raised.value)
+
+
+def test_the_variables_set_the_options_except_for_a_memory_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"URL": "/backups", "INTERVAL": "5m", "KEEP": "3"}.items():
+        monkeypatch.setenv(f"TAURAFT_BACKUP_{name}", value)
+    options = cluster_options("/raft/a", {})
+    assert (options.backup_url, options.backup_interval, options.backup_keep) == ("file:///backups", 300, 3)
+    assert MemoryCluster().options.backup_url is None
+
+
+@pytest.mark.parametrize("data", [None, b"", b'{"cluster_id": "a', b"[1]", b'{"is_stopped": true}', b"\xff"])
+def test_a_damaged_sign_of_life_does_not_say_that_the_cluster_has_stopped(data: bytes | None) -> None:
+    assert catalog.Sign.decode(data) == catalog.Sign(is_stopped=False)
