@@ -98,7 +98,7 @@ class LeavingHost(Host, Protocol):
         """Declare that the cluster object is closing. Return whether no other one, in any process, uses this member."""
 
     def note_departure(self) -> None:
-        """Record that the cluster has removed this member."""
+        """Record that the request to leave has succeeded."""
 
 
 class Life:

@@ -248,8 +248,10 @@ class Namespace:
         return self.users == 1 and self.node.stop_sharing(self.options.namespace)
 
     def note_departure(self) -> None:
-        """Record that the cluster has removed this member, which the replica itself may never hear."""
-        self._has_left = True
+        """Record that the request to leave has succeeded. The replica itself may never hear of its removal."""
+        replica = self.replica
+        # The request also succeeds for the last member, which stays.
+        self._has_left = replica is not None and replica.raft.membership.voters != {replica.me}
 
     async def _write_final_backup(self) -> None:
         """Write a final backup, unless another member or process answers for this member's writes (SAFETY NB)."""

@@ -103,8 +103,12 @@ def test_a_missing_directory_does_not_count_as_empty(nodes: Nodes, url: Path) ->
     assert value(nodes.make("new", backup_url=url, force_bootstrap=True).start(timeout=25)) == b"old"
 
 
-def test_a_standby_that_closes_last_writes_the_final_backup(nodes: Nodes, url: Path) -> None:
+@pytest.mark.parametrize("is_at_once", [True, False])
+def test_the_last_process_of_the_last_member_writes_the_final_backup(nodes: Nodes, url: Path, is_at_once: bool) -> None:
     holder, standby = (nodes.make("a", backup_url=url, on_close="leave").start(timeout=25) for _ in range(2))
+    if not is_at_once:
+        holder.close()
+        standby.kv.put("key", b"earlier")
     standby.kv.put("key", b"last")
     close_at_once([holder, standby])
     assert value(nodes.make("new", backup_url=url).start(timeout=25)) == b"last"
