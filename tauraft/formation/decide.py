@@ -229,7 +229,7 @@ def decide(situation: Situation) -> Step:
 
 
 def with_backups(step: WriteGenesis | StartAlone | Propose, verdict: BackupVerdict, own: Voter) -> Step:
-    """Adapt a step that founds a cluster to the state of the backup storage (SAFETY NB)."""
+    """Adapt a step that founds a cluster to the state of the backup storage (SAFETY 56)."""
     if verdict.obstacle:
         return Wait(None, verdict.obstacle)
     if verdict.must_restore and isinstance(step, Propose):

@@ -254,7 +254,7 @@ class Namespace:
         self._has_left = replica is not None and replica.raft.membership.voters != {replica.me}
 
     async def _write_final_backup(self) -> None:
-        """Write a final backup, unless another member or process answers for this member's writes (SAFETY NB)."""
+        """Write a final backup, unless another member or process answers for this member's writes (SAFETY 56)."""
         writer, self._backup_writer = self._backup_writer, None
         if writer is None or self._has_left or (self._replay_check is not None and self._replay_check.has_differed):
             return

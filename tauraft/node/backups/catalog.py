@@ -29,7 +29,7 @@ Listing: TypeAlias = Mapping[str, int]  # the size of each file, by name
 
 @dataclass(frozen=True, slots=True, order=True)
 class StoredBackup:
-    """What the name of a backup says. A newer backup compares as greater (SAFETY NB)."""
+    """What the name of a backup says. A newer backup compares as greater (SAFETY 56)."""
 
     revision: int
     index: int
