@@ -314,6 +314,8 @@ def _cluster_to_join(situation: Situation) -> JoinCluster | None:
             "member, run `tauraft recover` on its data directory, and start it again. This node then joins it, but "
             "writes that only the lost voters had are lost"
         )
+        if situation.has_backup_url:
+            reason = f"{via} may still be restoring a backup, which its log would show. Otherwise, {reason}"
     else:
         reason = f"the leader of the cluster that {via} belongs to has not admitted this node yet; it must be reachable"
     return JoinCluster(via, cluster_id, reason)

@@ -11,6 +11,7 @@ import shutil
 import socket
 import subprocess
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -229,3 +230,25 @@ def test_an_outage_is_reported_and_new_nodes_wait_for_its_end(processes: Process
     assert not list(processes.directory.glob("d*/raft-test/genesis"))
     server.start()
     assert values(started(new)) == {"saved"}
+
+
+def test_a_program_that_exits_without_closing_writes_the_final_backup(processes: Processes, server: Server) -> None:
+    # With a host name, each new connection needs a lookup in a thread, which is hard to get while Python exits.
+    endpoint = server.endpoint.replace("127.0.0.1", "localhost")
+    processes.environment |= {"AWS_ENDPOINT_URL": endpoint, "FSSPEC_S3_ENDPOINT_URL": endpoint}
+    processes.environment["TAURAFT_BACKUP_INTERVAL"] = "1h"
+    source = """
+import sys, tauraft
+cluster = tauraft.Cluster("/raft/test", data_dir="old", preset="local").start()
+print("started", flush=True)
+sys.stdin.read()
+cluster.kv.put("key", b"last")
+"""
+    # The option makes this an ordinary process, which exits as usual.
+    program = processes.start(["-X", "utf8", "-c", source])
+    program.line(PATIENCE_S)
+    eventually((server.folder / catalog.SIGN_FILE).exists, "the cluster has used the storage")
+    time.sleep(12)  # aiohttp caches a lookup for 10 s
+    server.start()  # closes the open connections
+    assert (program.end(PATIENCE_S), program.errors) == (0, "")
+    assert values(started([processes.begin(data_dir="new")])) == {"last"}

@@ -14,6 +14,9 @@ DOCS = Path(__file__).parent.parent.parent / "docs"
 PAGE = (DOCS / "hooks.md").read_text(encoding="utf-8")
 # The metrics that a healthy cluster of one member does not report.
 ELSEWHERE = {
+    ("tauraft_backup_problems", "gauge"),  # tests/simulator/test_automatic_backups.py checks these three
+    ("tauraft_backup_failures_total", "counter"),
+    ("tauraft_backup_age_seconds", "gauge"),
     ("tauraft_peer_round_trip_seconds", "gauge"),
     ("tauraft_measurements_left_out", "gauge"),
     ("tauraft_quota_capacity_bytes", "gauge"),  # the test kit does not report a memory size

@@ -91,6 +91,7 @@ class Restorer:
 
     async def watch(self) -> None:
         """Keep the verdict up to date, until cancelled."""
+        shutil.rmtree(self._scratch, ignore_errors=True)  # a crash may have left a download behind
         while True:
             self._wanted = trio.Event()
             await self._poll("", is_founder=trio.current_time() - self._asked_at_s <= ASKED_S)

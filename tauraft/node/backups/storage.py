@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 import trio
 
 from tauraft.backup_url import shown_url, without_secrets
+from tauraft.engine.exit_loop import exit_loop, is_exiting
 from tauraft.engine.worker_threads import run_in_thread
 from tauraft.limits import BACKUP_PIECE_BYTES
 from tauraft.node.backups.catalog import SIGN_FILE, Listing
@@ -127,12 +128,18 @@ class FsspecStorage:
 
     def _open(self) -> tuple[Any, str]:
         """Return the file system and the folder's path in it. Call this in a worker thread, because it may connect."""
-        if self._opened is None:
-            import fsspec
+        import fsspec
 
-            files, path = fsspec.core.url_to_fs(self._url, skip_instance_cache=True, use_listings_cache=False)
-            self._opened = files, f"{path.rstrip('/')}/{self._folder_name}"
-        return self._opened
+        opened = self._opened
+        options: dict[str, Any] = {"skip_instance_cache": True, "use_listings_cache": False}
+        if is_exiting() and fsspec.get_filesystem_class(self._url.partition("://")[0]).async_impl:
+            options["loop"] = exit_loop()
+            if opened is not None and opened[0].loop is not options["loop"]:
+                opened = None
+        if opened is None:
+            files, path = fsspec.core.url_to_fs(self._url, **options)
+            opened = self._opened = files, f"{path.rstrip('/')}/{self._folder_name}"
+        return opened
 
     async def _run(self, verb: str, work: Callable[[Any, str, InLoop], R], stall_s: float) -> R:
         scope, is_over = trio.move_on_after(stall_s), False

@@ -1,0 +1,41 @@
+"""Provides an asyncio loop that still works while the interpreter exits, for the final backup.
+
+Python shuts all thread pools down when the main thread ends, and only later runs the ``atexit`` handler that closes the
+cluster. An ordinary asyncio loop looks up host names in such a pool, so s3fs and similar libraries can no longer connect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import cache
+from typing import Any
+
+
+def is_exiting() -> bool:
+    return not threading.main_thread().is_alive()
+
+
+@cache
+def exit_loop() -> asyncio.AbstractEventLoop:
+    """Return a loop that runs in a daemon thread until the process ends."""
+    loop = _LoopWithoutPool()
+    threading.Thread(target=loop.run_forever, name="tauraft exit", daemon=True).start()
+    return loop
+
+
+class _LoopWithoutPool(asyncio.SelectorEventLoop):
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
+        result: Future[Any] = Future()
+
+        def work() -> None:
+            if result.set_running_or_notify_cancel():
+                try:
+                    result.set_result(func(*args))
+                except Exception as error:
+                    result.set_exception(error)
+
+        threading.Thread(target=work, name="tauraft exit worker", daemon=True).start()
+        return asyncio.wrap_future(result, loop=self)
