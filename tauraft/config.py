@@ -62,6 +62,8 @@ class Preset:
 SWITCH_INTERVAL_S: Final = 0.0005  # see ``engine.switch_interval``
 BACKUP_INTERVAL_S: Final = 60.0
 BACKUP_KEEP: Final = 10
+# The defaults that ``disposable=True`` changes. A dead replica never returns with its data, so it is soon forgotten.
+DISPOSABLE_DEFAULTS: Final = {"on_close": "leave", "forget_after": 120.0}
 PRESETS: Mapping[str, Preset] = {
     "local": Preset(0.15, 1.0, 2.0),
     "regional": Preset(0.15, 1.5, 10.0),
@@ -108,6 +110,7 @@ class ClusterOptions:
     backup_url: str | None = None
     backup_interval: float = BACKUP_INTERVAL_S
     backup_keep: int = BACKUP_KEEP
+    disposable: bool = False
 
     @property
     def timing(self) -> Preset:
@@ -205,7 +208,11 @@ def cluster_options(namespace: object, given: Mapping[str, Any]) -> ClusterOptio
     Raises ``TypeError``, ``InvalidNamespace`` or ``InvalidOption``.
     """
     checked = _gather(ClusterOptions, given)
+    if checked.get("disposable"):
+        checked = DISPOSABLE_DEFAULTS | checked
     options = ClusterOptions(meant_namespace(namespace), **checked)
+    if options.disposable:
+        _check_disposable(options)
     if options.expect is not None and options.force_bootstrap:
         raise InvalidOption(
             "expect= and force_bootstrap= cannot be used together; set only one of them", option="force_bootstrap"
@@ -249,6 +256,41 @@ def _check_keys(keys: Sequence[Key]) -> None:
                 "tauraft.Client(namespace, addresses, encryption_key=...)",
                 option="encryption_key",
             )
+
+
+def _check_disposable(options: ClusterOptions) -> None:
+    """Reject the settings with which replicas that start with empty disks would lose data or form several clusters."""
+
+    def refuse(option: str, problem: str) -> InvalidOption:
+        return InvalidOption(f"disposable=True {problem}", option=option)
+
+    if options.storage == "memory":
+        raise refuse("storage", 'cannot be used with storage="memory"; in tests, pass disposable=False')
+    if options.backup_url is None:
+        raise refuse(
+            "backup_url",
+            "needs backup_url=, because all data would be lost when all replicas stop; name a bucket or a directory "
+            "that outlives them",
+        )
+    if options.expect is None:
+        raise refuse(
+            "expect",
+            "needs expect=, because replicas that start together could otherwise form separate clusters; pass the "
+            "smallest number of replicas that you run",
+        )
+    if options.on_close != "leave":
+        raise refuse(
+            "on_close",
+            'cannot be used with on_close="stay", because stopped replicas would keep their votes, and one deployment '
+            "would leave no majority; remove on_close=",
+        )
+    is_local = all(map(is_loopback, options.listen or options.libp2p))
+    if not is_local and not options.peers and set(options.discovery) <= {"local"}:
+        raise refuse(
+            "discovery",
+            'needs a way to find the replicas on other hosts; pass discovery=["dns:NAME:PORT"] with a name that lists '
+            "all replicas",
+        )
 
 
 def _check_backups(options: ClusterOptions | NodeOptions) -> None:
@@ -750,6 +792,7 @@ _CHECKS: Mapping[str, Callable[[str, Any], Any]] = {
     "backup_url": _optional(_backup_url),
     "backup_interval": _number(1, MAX_DURATION_S),
     "backup_keep": _whole(1, 10_000),
+    "disposable": _boolean,
 }
 # For these options, an empty environment variable means "none" instead of "use the default".
 _MAY_BE_EMPTY: Final = frozenset(

@@ -408,7 +408,8 @@ def _on_stopped_node(
     from tauraft.node.new_cluster import stopped_node
 
     given = {"plugins": loaded(plugins), **({} if target.data_dir is None else {"data_dir": target.data_dir})}
-    options = cluster_options(namespace, given)
+    # The application may pass the other options of a disposable replica as arguments, and none of them matters here.
+    options = cluster_options(namespace, {**given, "disposable": False})
     with stopped_node(options) as node, nullcontext() if target.as_json else progress_shown():
         done: dict[str, Any] = trio.run(work, node, options)
         return done

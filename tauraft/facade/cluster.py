@@ -25,6 +25,7 @@ from tauraft.facade.caller import AsyncCaller, AsyncHostKeeper
 from tauraft.facade.caller_core import Host, HostManager, OpenHost
 from tauraft.facade.findings import examination
 from tauraft.facade.primitives import AsyncPrimitives, AsyncSession
+from tauraft.facade.sigterm import is_sigterm_unhandled
 from tauraft.facade.status import quota_of, stop_verdict_of
 from tauraft.fsm import Command
 from tauraft.handle import AsyncSignal, check_name, check_patience, check_timeout
@@ -371,6 +372,8 @@ class AsyncCluster(AsyncAdministration):
     - ``snapshot_dir`` is where snapshots are stored, if not in ``data_dir``.
     - ``history_bytes`` and ``sql_memory_bytes`` limit the disk space and the memory that SQL uses. The default memory
       limit is 1 GiB, or half of the machine's or cgroup's memory if that is less.
+    - ``disposable=True`` suits replicas that start with an empty disk. It needs ``backup_url`` and ``expect``, and implies
+      ``on_close="leave"`` and a short ``forget_after``. It also implies ``signals=True`` if nothing else handles SIGTERM.
     - ``backup_url`` is a directory or an fsspec URL, such as ``s3://bucket/folder``. The cluster writes a backup there
       every ``backup_interval`` seconds (60) if something has changed, and keeps the newest ``backup_keep`` (10). New
       nodes restore the newest backup instead of forming an empty cluster.
@@ -451,6 +454,7 @@ class AsyncCluster(AsyncAdministration):
         backup_url: Path | None = UNSET,
         backup_interval: float | timedelta = UNSET,
         backup_keep: int = UNSET,
+        disposable: bool = UNSET,
         on_session: Callable[[AsyncSession], object] | None = None,
         signals: bool = False,
         _open_host: OpenHost | None = None,
@@ -467,6 +471,10 @@ class AsyncCluster(AsyncAdministration):
         caller.leaves = self.options.on_close == "leave"
         caller.backs_up = self.options.backup_url is not None
         super().__init__(self.options.namespace, caller, on_session, signals)
+
+    @property
+    def _needs_sigterm(self) -> bool:
+        return self.options.disposable and is_sigterm_unhandled()
 
     def _enter_node(self, engine: Engine) -> HostManager:
         opened: HostManager = import_module("tauraft.node.host").open_host(self.options, engine)

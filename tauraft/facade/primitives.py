@@ -194,8 +194,13 @@ class AsyncPrimitives(AsyncWith):
     async def _before_session_ends(self) -> None:
         """Let a subclass act during ``close()``, after running work has finished and before the session ends."""
 
+    @property
+    def _needs_sigterm(self) -> bool:
+        """Whether a ``with`` block handles SIGTERM even without ``signals=True``."""
+        return False
+
     async def __aenter__(self) -> Self:
-        if not self._heeds_signals:
+        if not (self._heeds_signals or self._needs_sigterm):
             return await self.start()
         guard = AsyncSigtermGuard()
         try:

@@ -19,6 +19,17 @@ from tauraft import errors
 from tauraft.engine import bridge
 
 
+def is_sigterm_unhandled() -> bool:
+    """Return whether SIGTERM would end the process without cleanup, and this thread could install a handler."""
+    if signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
+        return False
+    try:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # changes nothing, but only the main thread may call it
+    except ValueError:
+        return False
+    return True
+
+
 class _Handler:
     def __init__(self) -> None:
         self._has_come = False

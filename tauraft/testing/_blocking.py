@@ -41,6 +41,7 @@ class MemoryCluster(Cluster):
             timeout=timeout,
             label=label,
             backup_url=None,  # a test must not use the backups that the application's configuration names
+            disposable=False,
         )
         self._stepped: SteppedEngine | None = None
 

@@ -40,6 +40,7 @@ class AsyncMemoryCluster(AsyncCluster):
             timeout=timeout,
             label=label,
             backup_url=None,  # a test must not use the backups that the application's configuration names
+            disposable=False,
         )
         self._stepped: SteppedEngine | None = None
 

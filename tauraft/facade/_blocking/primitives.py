@@ -195,8 +195,13 @@ class Primitives(With):
     def _before_session_ends(self) -> None:
         """Let a subclass act during ``close()``, after running work has finished and before the session ends."""
 
+    @property
+    def _needs_sigterm(self) -> bool:
+        """Whether a ``with`` block handles SIGTERM even without ``signals=True``."""
+        return False
+
     def __enter__(self) -> Self:
-        if not self._heeds_signals:
+        if not (self._heeds_signals or self._needs_sigterm):
             return self.start()
         guard = SigtermGuard()
         try:
