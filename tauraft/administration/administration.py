@@ -21,6 +21,7 @@ from tauraft.administration.examination import Examination
 from tauraft.administration.healing import Healing
 from tauraft.administration.lookup import member_named
 from tauraft.administration.membership import MembershipChanges
+from tauraft.administration.recovery import Recovery
 from tauraft.administration.removal_watch import RemovalWatch
 from tauraft.administration.reservations import Reservations
 from tauraft.administration.stopping import Stopping
@@ -52,6 +53,7 @@ class Administration:
         membership = MembershipChanges(replica, around, reservations)
         self.add = membership.add
         healing, examination = Healing(replica, around), Examination(replica, around, reservations)
+        recovery = Recovery(replica, around)
         self._handlers: dict[str, Callable[[dict[str, Any]], Awaitable[Any]]] = {
             "status": self._status,
             "members": self._members,
@@ -77,6 +79,8 @@ class Administration:
             "read_backup": self.backups.read,
             "heal": healing.heal,
             "keep": healing.keep,
+            "recover": recovery.recover,
+            "await_recovery": recovery.await_recovery,
             "examine": examination.examine,
             "examine_all": examination.examine_all,
         }

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 import trio
 
@@ -15,6 +15,14 @@ if TYPE_CHECKING:
     from tauraft.administration.stopping import Stopping
 
 AskMember: TypeAlias = Callable[[LeaderInfo, str, dict[str, Any]], Awaitable[Any]]
+
+
+class Recoverer(Protocol):
+    """The part of a node that begins a new cluster from its own disk (``node.live_recovery``)."""
+
+    def must_be_possible(self) -> None: ...
+    def request(self, successor: bytes, arguments: Mapping[str, Any], description: Mapping[str, Any]) -> None: ...
+    def outcome(self, successor: bytes) -> Mapping[str, Any] | None: ...
 
 
 async def _nothing(addresses: Sequence[str]) -> Mapping[str, Any]:
@@ -33,6 +41,8 @@ class Surroundings:
     - ``look_around`` contacts every node that discovery can find.
     - ``facts_of_node`` describes the node, including which of the given addresses it can reach.
     - ``stopping_of_node`` returns the ``Stopping`` of each namespace that the node runs.
+    - ``recoverer`` carries out `tauraft recover`.
+    - ``await_successor`` makes the node join the cluster with this id when it meets it, unless it finds a leader first.
     """
 
     forward: AskMember | None = None
@@ -43,3 +53,5 @@ class Surroundings:
     look_around: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
     facts_of_node: Callable[[Sequence[str]], Awaitable[Mapping[str, Any]]] = _nothing
     stopping_of_node: Callable[[], Mapping[str, Stopping]] = dict
+    recoverer: Recoverer | None = None
+    await_successor: Callable[[bytes], None] = lambda cluster_id: None

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import closing, nullcontext
+from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +24,8 @@ from tauraft.types import instant
 
 if TYPE_CHECKING:
     from tauraft.node.new_cluster import NewCluster
+
+RECOVERY_S = 2.0 * MAX_SESSION_TTL_S  # below cluster level 4, a recovery waits for the hold-off itself
 
 
 @click.command()
@@ -188,16 +192,23 @@ def recover(
     Use this command when a majority of the voters is lost for good, when a plugin is lost for good, or when a log entry
     crashes the nodes at each start.
 
-    First run this command with --dry-run on each surviving node, which prints a Raft term and a log entry number. Then
-    recover the node with the highest term. If there is a tie, choose the highest entry number. That node has all the
-    data that any survivor has.
+    If this node is running, it checks that no other running member has more data, and those members then join it.
+
+    If the survivors are stopped, first run this command with --dry-run on each, which prints a Raft term and a log entry
+    number. Then recover the node with the highest term. If there is a tie, choose the highest entry number. That node
+    has all the data that any survivor has.
 
     Writes that only the lost nodes had are lost. New fencing tokens and ids start at the current time in microseconds,
     above the old ones, so this host's clock must be right.
     """
+    from tauraft.client.one_call import is_listening
     from tauraft.node import new_cluster
 
-    namespace = target.required_namespace()
+    namespace, directory = target.required_namespace(), data_directory_of(target)
+    if not without and not skip and is_listening(directory):
+        choices = {"keep_ids": keep_ids, "tokens_above": tokens_above, "hold_off_s": hold_off_s}
+        target.show(*_recover_running(replace(target, data_dir=directory, addresses=()), choices, dry_run, yes))
+        return
 
     async def work(node: Any, options: ClusterOptions) -> dict[str, Any]:
         old = await new_cluster.read_disk(node, options, without, skip)
@@ -304,9 +315,7 @@ async def _go_on_with(
     if dry_run:
         return {"found": found, "text": said}
     if not yes:
-        if target.as_json or not sys.stdin.isatty():
-            raise click.UsageError("nothing was done: check the output of --dry-run, then pass --yes")
-        click.confirm(f"{said}\nBegin a new cluster from this, with this node as its only member?", abort=True)
+        _confirm(target, said)
     new = await new_cluster.begin_cluster(
         node, options, old, keep_ids=keep_ids, tokens_above=tokens_above, hold_off_s=hold_off_s
     )
@@ -326,6 +335,39 @@ async def _go_on_with(
         f"Start this node{others}.",
     ]
     return {"found": found, "text": "\n".join(lines)}
+
+
+def _recover_running(target: Target, choices: dict[str, Any], dry_run: bool, yes: bool) -> tuple[dict[str, Any], str]:
+    """Ask for confirmation, let the running node recover itself, and return what to print."""
+    from tauraft.formation import CLUSTER_ID_BYTES
+    from tauraft.node.new_cluster import NewCluster
+
+    with target.client(stale=True) as client:
+        told = client._caller.call("recover", {}, None)
+        last = instant(told["wall_ns"])
+        found = {"namespace": client.namespace, "written_at": last.isoformat(), "is_whole": True, "not_run": 0}
+        found |= {"skipped": [], **{name: told[name] for name in ("term", "entry", "members", "survivors")}}
+        said = _said(found, last, "No running member has more of the log. Writes that only the others had are lost.")
+        if dry_run:
+            return found, said
+        if not yes:
+            _confirm(target, said)
+        told = client._caller.call("recover", {"successor": os.urandom(CLUSTER_ID_BYTES), **choices}, RECOVERY_S)
+    found |= {name: told[name] for name in ("cluster_id", "old_data", "warnings", "hold_off_s", "survivors")}
+    new = NewCluster(told["cluster_id"], told["old_data"], told["floor"], told["warnings"], told["hold_off_s"])
+    lines = [
+        f"{client.namespace} is now a new cluster, which this node leads; its old data is in {new.old_folder}.",
+        *_numbering(new, choices["keep_ids"]),
+        *_hold_off_lines(new),
+        "Running members and waiting nodes join by themselves. Any other host with old data needs `tauraft set-aside`.",
+    ]
+    return found, "\n".join(lines)
+
+
+def _confirm(target: Target, said: str) -> None:
+    if target.as_json or not sys.stdin.isatty():
+        raise click.UsageError("nothing was done: check the output of --dry-run, then pass --yes")
+    click.confirm(f"{said}\nBegin a new cluster from this, with this node as its only member?", abort=True)
 
 
 def _skipped(old: Any) -> list[dict[str, Any]]:

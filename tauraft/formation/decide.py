@@ -310,9 +310,9 @@ def _cluster_to_join(situation: Situation) -> JoinCluster | None:
     elif is_leaderless:
         reason = (
             f"the cluster that {via} belongs to has no leader, so it cannot admit this node. Start more than half of its "
-            "voters with their data; new nodes cannot take their place. If they are gone for good, stop a surviving "
-            "member, run `tauraft recover` on its data directory, and start it again. This node then joins it, but "
-            "writes that only the lost voters had are lost"
+            "voters with their data; new nodes cannot take their place. If they are gone for good, run `tauraft "
+            "recover` on a surviving member's host. This node then joins that member, but writes that only the lost voters "
+            "had are lost"
         )
         if situation.has_backup_url:
             reason = f"{via} may still be restoring a backup, which its log would show. Otherwise, {reason}"

@@ -4,12 +4,13 @@ Every member repeatedly contacts the discovered nodes that are not in its cluste
 without a leader also contacts unknown peers that send it Raft messages. They may be new members, because the whole
 membership may have been replaced during a partition.
 
-The detector acts on what it learns in four ways:
+The detector acts on what it learns in five ways:
 
 - If this cluster is empty and the other cluster takes precedence, the detector proposes ``Dissolve``.
 - If both clusters have data, the detector reports the split brain in the status and the log.
 - If another member says that this cluster was dissolved, the detector stores that news in ``told``, so that the node
   can join the other cluster.
+- If it meets the cluster that a recovering member has announced, the detector sets ``told`` too.
 - While there is no leader, the detector adds newly met members to ``unknown_members``.
 """
 
@@ -25,7 +26,7 @@ import trio
 from tauraft.addresses import is_name, split_address
 from tauraft.discovery.discovery import Discoverer
 from tauraft.errors import TauraftError
-from tauraft.formation import Dissolved, Formation, Outcome, PeerReport, Side, State, meet
+from tauraft.formation import CLUSTER_ID_BYTES, Dissolved, Formation, Outcome, PeerReport, Side, State, meet
 from tauraft.logs import get_logger
 from tauraft.protocol.system import Dissolve
 from tauraft.replica import Replica
@@ -35,6 +36,9 @@ FIRST_PAUSE_S: Final = 1.0
 LONGEST_PAUSE_S: Final = 60.0  # a node may have a thousand namespaces that each poll a dead address
 AT_ONCE: Final = 4
 MOST_OTHERS: Final = 32
+# A node that follows a recovery records this id in place of its old cluster's. Nodes pass their records on, and the old
+# cluster must not dissolve if it has survived after all (SAFETY 58).
+UNNAMED: Final = bytes(CLUSTER_ID_BYTES)
 _log = get_logger("tauraft.node")
 
 
@@ -64,6 +68,7 @@ class ClusterDetector:
         # The addresses of this cluster's members that were met while there was no leader, by peer id.
         self.unknown_members: dict[str, tuple[str, ...]] = {}
         self._unknown_members: set[str] = set()  # peers that acted as members since the leader was lost
+        self._successors: dict[bytes, int] = {}  # the number of leader changes when each id was announced
         formation.met_another = self._was_greeted
         replica.heard_unknown_member = self._heard_unknown_member
 
@@ -76,6 +81,12 @@ class ClusterDetector:
             self._news = trio.Event()
             await self.look_around()
             pause_s = min(pause_s * 1.5, LONGEST_PAUSE_S)
+
+    def await_successor(self, cluster_id: bytes) -> None:
+        """Leave this cluster for ``cluster_id`` on meeting it, provided that this one has had no leader since this call."""
+        if self._replica.raft.leader is None:
+            self._successors[cluster_id] = self._replica.leader_changes
+            self._news.set()
 
     async def look_around(self) -> None:
         """Ask every known peer and address which cluster it belongs to, and wait for the answers."""
@@ -172,6 +183,10 @@ class ClusterDetector:
                 self.was_told.set()
                 return
         other = report.cluster_id
+        if other is not None and self._successors.get(other) == replica.leader_changes:
+            self.told = Dissolved(UNNAMED, other, True, ((report.peer_id, report.addresses),))
+            self.was_told.set()
+            return
         if other is None or other == replica.cluster_id or other in self._before or report.state is not State.MEMBER:
             self._others.pop(report.peer_id, None)
             return

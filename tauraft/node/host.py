@@ -370,6 +370,8 @@ class NodeHost:
 
     def identify(self) -> str:
         """Return the node's peer id, creating its identity if necessary. This also sets ``snapshot_secret``."""
+        if self._transport is not None:
+            return self._transport.peer_id
         peer_id: str = self._make_transport(()).peer_id
         return peer_id
 

@@ -61,6 +61,7 @@ from tauraft.node.cluster_detector import ClusterDetector
 from tauraft.node.facts import NodeFacts
 from tauraft.node.fatal_entries import CrashMarker, naming_out_of_memory
 from tauraft.node.hook_calls import samples
+from tauraft.node.live_recovery import LiveRecovery
 from tauraft.node.records import Records, incarnation_of, leave_cluster, open_log
 from tauraft.node.replay_check import ReplayCheck
 from tauraft.protocol import LeaderIs, Link, LinkUser, encode
@@ -130,6 +131,7 @@ class Namespace:
         self._replay_check: ReplayCheck | None = None  # None if the node stores its data in memory
         self._backup_writer: BackupWriter | None = None  # of the current or last replica
         self._has_left = False
+        self._recovery = LiveRecovery(node, options)
         self.has_failed = trio.Event()
         self.has_ended = trio.Event()
         self.has_ended.set()
@@ -302,7 +304,7 @@ class Namespace:
             replica.refusals.note(peer_id, text, members.__contains__)
 
     async def _take_part(self, transport: Transport) -> None:
-        """Join the namespace's cluster and serve as a member, until the cluster is dissolved into another one."""
+        """Join the namespace's cluster and serve as a member, until the cluster is dissolved or recovered."""
         async with self.node.open_discoverers(self.options.namespace) as discoverers:
             await self._join_and_serve(transport, discoverers)
 
@@ -384,11 +386,16 @@ class Namespace:
             with trio.CancelScope(shield=True):
                 await formation.aclose()
         self._backup_writer = None
+        if ended is None:
+            self._waits_for("this node is beginning a new cluster from its disk")
+            await self._recovery.run()
+            self._waits_for("")
+            return
         aside = leave_cluster(files, paths, ended)
         _log.warning(
             "%s: this node's cluster %s was dissolved into %s, which the node joins now%s",
             options.namespace,
-            ended.cluster_id.hex(),
+            record.cluster_id.hex(),
             ended.into.hex(),
             f"; the old data is in {aside}" if aside else "",
         )
@@ -441,8 +448,8 @@ class Namespace:
         formation: Formation,
         discoverers: Sequence[Discoverer],
         before: Sequence[Dissolved],
-    ) -> Dissolved:
-        """Run the replica and serve clients. Return when the cluster is dissolved."""
+    ) -> Dissolved | None:
+        """Run the replica and serve clients. Return when the cluster is dissolved, or None if it is to be recovered."""
         options, node, genesis = self.options, self.node, formed.genesis
         timing = options.timing
         mover = self._snapshot_mover(files, paths)
@@ -482,6 +489,8 @@ class Namespace:
             stopping_of_node=lambda: {
                 name: one.administration.stopping for name, one in node.namespaces.items() if one.administration
             },
+            recoverer=self._recovery,
+            await_successor=lambda cluster_id: detector.await_successor(cluster_id),
         )
         self._loading = mover
         try:
@@ -528,12 +537,12 @@ class Namespace:
                     self.replica, self.administration = replica, administration
                     self.service = service
                     self.notify_changed()
-                    ended = await _until_dissolved(replica, detector)
-                    service.was_dissolved(had_data=ended.had_data)
+                    ended = await _until_dissolved(replica, detector, self._recovery.is_requested)
+                    service.was_dissolved(had_data=ended is None or ended.had_data)
                     assembly.stop_serving()
                     self.service = None
                     self.notify_changed()
-                    if ended.had_data and replica.machine.ending is not None:
+                    if ended is not None and ended.had_data and replica.machine.ending is not None:
                         await administration.backups.write_archive(files, f"{paths.path}/{ARCHIVE_FILE}")
                     nursery.cancel_scope.cancel()
         finally:
@@ -676,16 +685,22 @@ class HostDialer:
         return await StreamDialer(open_stream, has_choice=False).dial(observer, None, nursery)
 
 
-async def _until_dissolved(replica: Replica, detector: ClusterDetector) -> Dissolved:
-    """Wait until this cluster is dissolved, as shown by an applied entry or by the report of a former member."""
+async def _until_dissolved(replica: Replica, detector: ClusterDetector, recovery: trio.Event) -> Dissolved | None:
+    """Wait until this cluster is dissolved, as shown by an applied entry or by the report of a former member.
+
+    Return None as soon as ``recovery`` is set.
+    """
     async with trio.open_nursery() as nursery:
 
-        async def end_with(event: trio.Event | trio.Event) -> None:
+        async def end_with(event: trio.Event) -> None:
             await event.wait()
             nursery.cancel_scope.cancel()
 
         nursery.start_soon(end_with, replica.dissolved)
         nursery.start_soon(end_with, detector.was_told)
+        nursery.start_soon(end_with, recovery)
+    if recovery.is_set():
+        return None
     ending = replica.machine.ending
     if ending is None:
         told = detector.told

@@ -6,7 +6,8 @@ Commands such as ``tauraft recover`` use this module in three steps:
 - ``read_disk``, ``read_first_release`` or ``read_backup`` loads the old state into memory.
 - ``begin_cluster`` writes that state to disk as a new cluster, whose only voter is this node.
 
-The new cluster runs when the node is next started, and other nodes can then join.
+The new cluster runs when the node is next started, and other nodes can then join. ``live_recovery`` takes the last two
+steps in a running node.
 
 ``read_archive`` loads a backup only to query it. Nothing here uses the network or runs in the background.
 """
@@ -120,6 +121,7 @@ def stopped_node(options: ClusterOptions) -> Iterator[NodeHost]:
     engine = Engine()
     node = NodeHost(options.node(), load_plugins(options.plugins), engine.clock, Random(engine.entropy(16)), engine)
     node.memory_limit_bytes = engine.memory_limit()
+    node.registry.keeps_unknown = True  # the command may lack plugins that the application has
     try:
         node.prepare(options.namespace)
         node.must_be_stopped()
@@ -199,7 +201,7 @@ def _machine(node: NodeHost, without: Collection[str]) -> Machine:
     for name in without:
         if name.startswith("tauraft."):
             raise InvalidOption(f"{name} comes with tauraft and cannot be left out; nothing was done", option="without")
-    node.registry.left_out, node.registry.keeps_unknown = frozenset(without), True
+    node.registry.left_out = frozenset(without)
     return Machine(node.registry)
 
 
@@ -309,6 +311,7 @@ async def begin_cluster(
     keep_ids: bool = False,
     tokens_above: int = 0,
     hold_off_s: float | None = None,
+    cluster_id: bytes | None = None,
 ) -> NewCluster:
     """Write the new cluster to disk.
 
@@ -317,7 +320,7 @@ async def begin_cluster(
     ``write_first_state`` explains ``hold_off_s``.
     """
     path, machine, peer_id = _path(node, options), old.machine, node.identify()
-    cluster_id = os.urandom(CLUSTER_ID_BYTES)
+    cluster_id = cluster_id or os.urandom(CLUSTER_ID_BYTES)
     highest = max(machine.revision, tokens_above, *_revisions_set_aside(node, options))
     floor = choose_floor(highest, node.clock.wall_ns(), machine.wall_ns)
     warnings = [] if floor.is_certain or tokens_above else [WRONG_CLOCK]

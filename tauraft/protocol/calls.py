@@ -116,6 +116,17 @@ CALLS: Final[Mapping[str, CallRule]] = {
     "examine_all": CallRule(Access.OPERATOR, is_idempotent=True),
     "heal": CallRule(Access.OPERATOR),
     "keep": CallRule(Access.OPERATOR),
+    "recover": CallRule(
+        Access.OPERATOR,
+        is_idempotent=True,
+        takes={
+            "successor": bytes | None,
+            "keep_ids": bool | None,
+            "tokens_above": int | None,
+            "hold_off_s": int | float | None,
+        },
+    ),
+    "await_recovery": CallRule(Access.OPERATOR, takes={"cluster_id": bytes, "successor": bytes | None}),
     # Relaying.
     SET_PRESENCE: CallRule(Access.RELAYING_MEMBER),
     HOST_SESSIONS: CallRule(Access.RELAYING_MEMBER),

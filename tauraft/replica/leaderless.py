@@ -10,6 +10,10 @@ if TYPE_CHECKING:
     from tauraft.replica.replica import Replica
 
 SPEAK_AFTER_NS: Final = 3_000_000_000
+ADVISE_AFTER_NS: Final = 30_000_000_000
+MAJORITY_ADVICE: Final = (
+    "; start them with their data, or run `tauraft recover` on a surviving member's host if they are gone for good"
+)
 
 
 def unavailable_reason(replica: Replica) -> str:
@@ -26,6 +30,8 @@ def unavailable_reason(replica: Replica) -> str:
     if replica.is_removed:
         return "waiting: this node is no longer a member; it was removed from the cluster and has not been readmitted"
     running = sorted(membership.voters.difference(_voters_away(replica)))
+    if len(running) <= len(membership.voters) // 2 and replica.clock_ns() - since >= ADVISE_AFTER_NS:
+        return voters_running(replica) + MAJORITY_ADVICE
     return voters_running(replica) + _possible_blockers(replica, running)
 
 

@@ -26,7 +26,7 @@ from typing import Any
 import trio
 
 from tauraft.administration.administration import Administration
-from tauraft.administration.surroundings import Surroundings
+from tauraft.administration.surroundings import Recoverer, Surroundings
 from tauraft.client.connector import Connector, Dialer, LinkFailed, LocalDialer, StreamDialer
 from tauraft.client.session import Session
 from tauraft.core import Member
@@ -93,6 +93,7 @@ class SimulatedNode:
         self.plugins: Sequence[object] | None = None  # None means the world's plugins
         self.newest_level = levels.NEWEST
         self.memory: MemoryRow | None = None  # if None on every member, the cluster gets no automatic quota
+        self.recoverer: Recoverer | None = None
         self.release = self.running_release = 0  # the installed version, and the version that was last started
         # Returns whether the process with the given presence (see ``storage.presence``) has exited.
         self.has_ended: Callable[[str], bool] = lambda presence: (
@@ -297,7 +298,7 @@ class SimulatedNode:
             SnapshotMover(SnapshotStore(f"{folder}/snapshots", files=self.disk), self.clock, self._run_in_worker),
             transport,
             config,
-            Surroundings(),
+            Surroundings(recoverer=self.recoverer),
             members=[node.peer_id for node in world.nodes],
             at_end_of_turn=self.engine.at_end_of_turn,
             has_ended=self.has_ended,

@@ -129,7 +129,8 @@ def test_a_program_goes_on_from_a_backup_that_was_restored_without_its_plugin(pr
 def test_one_survivor_of_three_is_a_new_cluster_and_the_others_join_it(processes: Processes) -> None:
     nodes = processes.nodes(3, expect=3)
     fill(nodes[0])
-    assert "stop it first" in tauraft(processes, "recover", "--dry-run", directory="d0")
+    assert "the cluster has a leader" in tauraft(processes, "recover", "--dry-run", directory="d0")
+    assert "stop it first" in tauraft(processes, "recover", "--without", "acme.halls", directory="d0")
     for node in nodes:
         node.kill()
     found = tauraft(processes, "recover", "--dry-run", directory="d0")

@@ -1,0 +1,128 @@
+"""Decides whether `tauraft recover` may begin a new cluster from a running member (docs/internals/new-clusters.md).
+
+The operator decides that the majority is gone for good. This module only refuses what the running members can disprove
+(SAFETY 58). ``node.live_recovery`` carries the recovery out.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+
+from tauraft.administration.surroundings import Surroundings
+from tauraft.core import Member
+from tauraft.errors import InvalidArgument, InvalidCommand, Refused, TauraftError
+from tauraft.formation import CLUSTER_ID_BYTES
+from tauraft.limits import MAX_SESSION_TTL_S
+from tauraft.protocol import MalformedFrame
+from tauraft.replica import LeaderInfo, Replica, name_of
+from tauraft.transport.transport import TransportError
+
+ANSWER_TIMEOUT_S: Final = 3.0
+GREATEST_TOKEN: Final = 1 << 62
+_NO_ANSWER: Final = (TauraftError, TransportError, MalformedFrame, TimeoutError)
+
+
+class Recovery:
+    def __init__(self, replica: Replica, around: Surroundings) -> None:
+        self._replica, self._around = replica, around
+
+    async def recover(self, arguments: dict[str, Any]) -> Any:
+        """Replace the cluster by one with the id ``successor``, or only describe this member's log if there is no id.
+
+        A recovery stops this replica, and so breaks the caller's link. The caller then repeats the call, and gets the
+        outcome from the next replica. Raises ``Refused`` if the cluster is not lost, or another member has more of it.
+        """
+        recoverer, successor = self._around.recoverer, _successor(arguments)
+        if recoverer is None:
+            raise _refusal("this node cannot be recovered while it runs, so stop it first")
+        if successor is not None and (outcome := recoverer.outcome(successor)) is not None:
+            return outcome
+        _check_limits(arguments)
+        recoverer.must_be_possible()
+        self._must_be_lost({})
+        survivors = await self._ask_members(successor)
+        self._must_be_lost(survivors)
+        if successor is None:
+            return self._description(survivors)
+        recoverer.request(successor, arguments, self._description(survivors))
+        return await trio.sleep_forever()  # the replica now stops, which cancels this call
+
+    async def await_recovery(self, arguments: dict[str, Any]) -> Any:
+        """Tell a recovering member how far this one's log goes. With ``successor``, join that cluster when it appears."""
+        successor = _successor(arguments)
+        if arguments["cluster_id"] != self._replica.cluster_id:
+            raise _refusal("this node belongs to another cluster")
+        if successor is not None:
+            self._around.await_successor(successor)
+        return self._standing()
+
+    def _standing(self) -> dict[str, Any]:
+        raft = self._replica.raft
+        return {"has_leader": raft.leader is not None, "log": (raft.log.last_term, raft.last_index)}
+
+    async def _ask_members(self, successor: bytes | None) -> dict[Member, Any]:
+        """Return the standing of each other member that answers, or None for one that is too old to tell."""
+        replica, ask = self._replica, self._around.ask
+        assert ask is not None
+        arguments = {"cluster_id": replica.cluster_id, "successor": successor}
+        survivors: dict[Member, Any] = {}
+
+        async def ask_one(member: Member) -> None:
+            with trio.move_on_after(ANSWER_TIMEOUT_S), suppress(*_NO_ANSWER):
+                try:
+                    there = LeaderInfo(member.peer_id, replica.addresses_of(member.peer_id))
+                    survivors[member] = await ask(there, "await_recovery", arguments)
+                except InvalidCommand:
+                    survivors[member] = None
+
+        async with trio.open_nursery() as tasks:
+            for member in sorted(replica.raft.membership.all_members()):
+                if member.peer_id != replica.peer_id:
+                    tasks.start_soon(ask_one, member)
+        return survivors
+
+    def _must_be_lost(self, survivors: dict[Member, Any]) -> None:
+        """Raise ``Refused`` unless the cluster cannot continue, and this member has the best log of the ``survivors``."""
+        replica, own = self._replica, self._standing()
+        for member, standing in survivors.items():
+            if standing is None:
+                raise _refusal(f"{name_of(replica, member)} runs an older tauraft, so stop all members first")
+        if own["has_leader"] or any(standing["has_leader"] for standing in survivors.values()):
+            raise _refusal("the cluster has a leader. To begin a new cluster all the same, stop all members first")
+        membership, running = replica.raft.membership, {replica.me, *survivors}
+        if all(len(running & half) > len(half) // 2 for half in (membership.voters, membership.outgoing) if half):
+            raise _refusal("a majority of the voters is running. If they elect no leader, stop all members first")
+        best = max(survivors, key=lambda member: tuple(survivors[member]["log"]), default=None)
+        if best is not None and tuple(survivors[best]["log"]) > own["log"]:
+            raise _refusal(f"{name_of(replica, best)} has more of the log, so run this command there")
+
+    def _description(self, survivors: dict[Member, Any]) -> dict[str, Any]:
+        replica = self._replica
+        term, index = self._standing()["log"]
+        return {
+            "term": term,
+            "entry": index,
+            "wall_ns": replica.machine.wall_ns,
+            "members": [member.peer_id for member in sorted(replica.raft.membership.all_members())],
+            "survivors": sorted(member.peer_id for member in survivors),
+        }
+
+
+def _successor(arguments: dict[str, Any]) -> bytes | None:
+    successor: bytes | None = arguments.get("successor")
+    if successor is not None and len(successor) != CLUSTER_ID_BYTES:
+        raise InvalidArgument(f"a cluster id has {CLUSTER_ID_BYTES} bytes; nothing was done", option="successor")
+    return successor
+
+
+def _check_limits(arguments: dict[str, Any]) -> None:
+    for name, most in (("tokens_above", GREATEST_TOKEN), ("hold_off_s", MAX_SESSION_TTL_S)):
+        if not 0 <= (arguments.get(name) or 0) <= most:
+            raise InvalidArgument(f"{name} must be between 0 and {most}; nothing was done", option=name)
+
+
+def _refusal(reason: str) -> Refused:
+    return Refused("recovery-refused", f"nothing was recovered: {reason}")

@@ -1,0 +1,95 @@
+"""Recovers a namespace whose process keeps running (docs/internals/new-clusters.md).
+
+``administration.recovery`` checks the request. The namespace then stops its replica, calls ``run``, and starts again from
+its folder. The steps on the disk are those of a stopped node, so a crash leaves either the old or the new cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from tauraft.config import ClusterOptions
+from tauraft.errors import Refused, TauraftError
+from tauraft.logs import get_logger
+from tauraft.storage.log_store import StorageError
+
+if TYPE_CHECKING:
+    from tauraft.node.host import NodeHost
+
+_log = get_logger("tauraft.node")
+
+
+class LiveRecovery:
+    """The recovery that an operator has requested, and the outcome of the last one. It outlives the replicas."""
+
+    def __init__(self, node: NodeHost, options: ClusterOptions) -> None:
+        self.is_requested = trio.Event()
+        self._node, self._options = node, options
+        self._successor = b""
+        self._arguments: Mapping[str, Any] = {}
+        self._description: Mapping[str, Any] = {}
+        self._outcome: Mapping[str, Any] | TauraftError | None = None
+
+    def must_be_possible(self) -> None:
+        if self._node.is_in_memory or self._options.snapshot_dir is not None:
+            raise Refused(
+                "recovery-refused", 'nothing was recovered: the node runs with storage="memory" or with a snapshot_dir'
+            )
+
+    def request(self, successor: bytes, arguments: Mapping[str, Any], description: Mapping[str, Any]) -> None:
+        if not self.is_requested.is_set():
+            self._successor, self._arguments, self._description = successor, arguments, description
+            self._outcome = None
+            self.is_requested.set()
+
+    def outcome(self, successor: bytes) -> Mapping[str, Any] | None:
+        """Return the result of the recovery into ``successor``, or raise its error. Return None if it has not run."""
+        outcome = self._outcome if successor == self._successor else None
+        if isinstance(outcome, TauraftError):
+            raise outcome
+        return outcome
+
+    async def run(self) -> None:
+        """Replace the namespace's folder. The replica must have closed. After a failure, the old folder is unchanged."""
+        name = self._options.namespace
+        try:
+            # The thread has its own event loop, because the other namespaces must not wait for the log's replay.
+            outcome = await self._node.run_in_thread(lambda: trio.run(self._recover))
+        except (TauraftError, StorageError, OSError) as error:
+            self._outcome = Refused("recovery-failed", f"the recovery failed, and the old data is unchanged: {error}")
+            _log.error("%s: %s", name, self._outcome)
+        else:
+            self._outcome = outcome
+            _log.warning(
+                "%s: an operator has recovered this node as the new cluster %s; the old data is in %s",
+                name,
+                outcome["cluster_id"],
+                outcome["old_data"],
+            )
+        self.is_requested = trio.Event()
+
+    async def _recover(self) -> dict[str, Any]:
+        from tauraft.node import new_cluster  # it imports the host, which imports this module
+
+        node, options, arguments = self._node, self._options, self._arguments
+        old = await new_cluster.read_disk(node, options)
+        new = await new_cluster.begin_cluster(
+            node,
+            options,
+            old,
+            keep_ids=bool(arguments.get("keep_ids")),
+            tokens_above=arguments.get("tokens_above") or 0,
+            hold_off_s=arguments.get("hold_off_s"),
+            cluster_id=self._successor,
+        )
+        return {
+            **self._description,
+            "cluster_id": new.cluster_id,
+            "old_data": new.old_folder,
+            "floor": new.floor,
+            "warnings": new.warnings,
+            "hold_off_s": new.hold_off_s,
+        }

@@ -1,0 +1,87 @@
+"""Tests `tauraft recover` on a survivor that keeps running. Covers: SAFETY 58."""
+
+from __future__ import annotations
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+import tauraft
+from tauraft.cli.recovery import recover
+from tauraft.errors import Refused
+from tauraft.node import new_cluster
+from tests.cluster.harness import eventually
+from tests.cluster.nodes import NAMESPACE, Nodes, roles
+
+pytestmark = pytest.mark.middle
+
+
+def run_recover(node: tauraft.Cluster, *arguments: str) -> Any:
+    options = ["-n", NAMESPACE, "--data-dir", str(node.options.data_dir), "--json", *arguments]
+    return json.loads(CliRunner().invoke(recover, options, catch_exceptions=False).stdout)
+
+
+def start_three(nodes: Nodes) -> list[tauraft.Cluster]:
+    """Start a voter and two learners, and write a key. Return all three, with the voter first."""
+    members = [nodes.start(name, max_voters=1)[0] for name in "abc"]
+    members[0].kv.put("kept", b"1")
+    return members
+
+
+def stop(voter: tauraft.Cluster, survivors: list[tauraft.Cluster]) -> list[tauraft.Cluster]:
+    """Stop the only voter. Return the survivors once they have noticed, with the longest log first."""
+    voter.close()
+    eventually(lambda: all(node.leader is None for node in survivors), "the survivors have no leader")
+    return sorted(survivors, key=lambda node: -node._caller.host.replica.raft.last_index)
+
+
+def test_running_members_and_a_waiting_node_join_the_recovered_survivor(nodes: Nodes) -> None:
+    voter, *survivors = start_three(nodes)
+    holds = [node.lock(f"of-{node.options.label}").acquire() for node in survivors]
+    survivor, other = stop(voter, survivors)
+    with ThreadPoolExecutor(1) as threads:
+        starting = threads.submit(nodes.make("new").start, 60)
+        assert run_recover(survivor, "--dry-run")["survivors"] == [other.peer_id]
+        assert survivor.leader is None
+        done = run_recover(survivor, "--yes", "--hold-off", "0.5")
+        assert Path(done["old_data"]).is_dir() and done["hold_off_s"] == 0.5
+        new = starting.result()
+    eventually(lambda: other.status().cluster_id == done["cluster_id"], "the other survivor has joined")
+    assert all(hold.lost.wait(5) for hold in holds)
+    for node in (survivor, other, new):
+        assert node.kv.get("kept").value == b"1"
+        with node.lock("of-b") as hold:
+            assert hold.token > 1 << 40
+    assert roles(survivor) == ["voter", "learner", "learner"]
+
+
+def test_a_majority_that_returns_keeps_its_data_and_reports_a_split_brain(nodes: Nodes) -> None:
+    voter, *survivors = start_three(nodes)
+    old_id = voter.status().cluster_id
+    survivor, other = stop(voter, survivors)
+    new_id = run_recover(survivor, "--yes")["cluster_id"]
+    eventually(lambda: other.status().cluster_id == new_id, "the other survivor has joined")
+    voter = nodes.make("a", max_voters=1).start(30)
+    eventually(lambda: old_id[:8] in " ".join(other.status().warnings), "the new cluster reports the old one")
+    voter.kv.put("later", b"1")
+    assert voter.status().cluster_id == old_id
+
+
+def test_a_recovery_that_fails_reports_the_cause_and_can_be_repeated(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fill_disk(*arguments: object, **options: object) -> None:
+        raise OSError(28, "No space left on device")
+
+    voter, *survivors = start_three(nodes)
+    survivor, other = stop(voter, survivors)
+    with monkeypatch.context() as patch, pytest.raises(Refused, match=r"old data is unchanged.*No space left"):
+        patch.setattr(new_cluster, "write_first_state", fill_disk)
+        run_recover(survivor, "--yes")
+    new_id = run_recover(survivor, "--yes")["cluster_id"]
+    eventually(lambda: other.status().cluster_id == new_id, "the other survivor has joined")
+    assert other.kv.get("kept").value == b"1"

@@ -1,0 +1,91 @@
+"""Tests when a running member agrees to be recovered. Covers: SAFETY 58."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import trio
+
+from tauraft.errors import InvalidArgument, Refused
+from tauraft.replica import Replica
+from tauraft.simulator.world import SimulatedNode, World, run_world
+from tauraft_primitives.kv.messages import Put
+
+
+class Recoverer:
+    def must_be_possible(self) -> None:
+        pass
+
+    def outcome(self, successor: bytes) -> None:
+        return None
+
+
+async def start(world: World) -> list[SimulatedNode]:
+    """Start all nodes, and return them with the leader first."""
+    for node in world.nodes:
+        node.recoverer = Recoverer()
+    world.start_all()
+    leader = await world.wait_for_leader()
+    await trio.sleep(2)
+    return sorted(world.nodes, key=lambda node: node is not leader)
+
+
+async def recover(node: SimulatedNode, **arguments: Any) -> Any:
+    return await node.administration.call("recover", arguments)
+
+
+def test_only_the_survivor_with_the_best_log_may_be_recovered() -> None:
+    async def story(world: World) -> None:
+        *lost, ahead, behind = await start(world)
+        await behind.kill()
+        async with world.client() as client:
+            await client.opened()
+            await client.submit(Put("acknowledged", b"1"))
+        await trio.sleep(1)
+        for node in lost:
+            await node.kill()
+        behind.start()
+        await trio.sleep(35)
+        with pytest.raises(Refused, match=f"{ahead.peer_id} has more of the log"):
+            await recover(behind)
+        assert (await recover(ahead))["survivors"] == [behind.peer_id]
+        assert "run `tauraft recover`" in behind.replica.unavailable_reason
+
+    run_world(1, story, replicas=5)
+
+
+def test_a_member_that_is_cut_off_from_its_leader_is_not_recovered() -> None:
+    async def story(world: World) -> None:
+        leader, first, second, _, cut_off = await start(world)
+        for node in (leader, first, second):
+            world.network.cut(node.peer_id, cut_off.peer_id)
+        await trio.sleep(10)
+        assert cut_off.replica.raft.leader is None
+        with pytest.raises(Refused, match="the cluster has a leader"):
+            await recover(cut_off)
+
+    run_world(1, story, replicas=5)
+
+
+def test_a_majority_that_has_not_elected_a_leader_yet_is_not_recovered(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(world: World) -> None:
+        nodes = await start(world)
+        for node in nodes:
+            await node.kill()
+        monkeypatch.setattr(Replica, "frames_received", lambda *arguments: None)  # no vote arrives
+        world.start_all()
+        await trio.sleep(5)
+        with pytest.raises(Refused, match="a majority of the voters is running"):
+            await recover(nodes[0])
+
+    run_world(1, story)
+
+
+@pytest.mark.parametrize("wrong", [{"successor": b"short"}, {"tokens_above": 1 << 63}, {"hold_off_s": float("nan")}])
+def test_an_argument_that_is_out_of_range_is_refused(wrong: dict[str, Any]) -> None:
+    async def story(world: World) -> None:
+        with pytest.raises(InvalidArgument):
+            await recover((await start(world))[0], **wrong)
+
+    run_world(1, story, replicas=1)
