@@ -39,6 +39,7 @@ def examination(told: Sequence[Facts]) -> Examination:
         *of_the_quorum(told),
         *_of_connections(told),
         *_of_nodes(told),
+        *_of_pods(told),
         *of_the_quota.values(),
         *_of_plugins(told),
         *_of_interpreters(told),
@@ -169,6 +170,21 @@ def _of_nodes(told: Sequence[Facts]) -> Iterator[Finding]:
             f"the members run different releases: {which}",
             f"finish the upgrade or the rollback, {ONE_AT_A_TIME}",
         )
+
+
+def _of_pods(told: Sequence[Facts]) -> Iterator[Finding]:
+    """Report what a rollout would do to members whose data directories are deleted together with their pods."""
+    answering = [one for one in told if "release" in one]
+    advice = "put the data directories on persistent volumes, or set disposable=True"
+    if staying := [one["name"] for one in answering if one.get("ends_with_pod") and not one["leaves"]]:
+        yield Finding(
+            True,
+            f"replacing the pod of {', '.join(staying)} leaves a dead member behind, so a rollout can end the quorum",
+            advice,
+        )
+    voters = [one for one in answering if one["is_voter"]]
+    if voters and all(one.get("ends_with_pod") and not one["backs_up"] for one in voters):
+        yield Finding(True, "all data is lost if the voters' pods are replaced at the same time", advice)
 
 
 def _of_plugins(told: Sequence[Facts]) -> Iterator[Finding]:

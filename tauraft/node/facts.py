@@ -19,6 +19,7 @@ import trio
 
 import tauraft
 from tauraft.addresses import end_point, is_address, is_loopback
+from tauraft.config import ClusterOptions
 from tauraft.engine.worker_threads import run_in_thread
 from tauraft.limits import SECOND_NS
 from tauraft.replica import Clock
@@ -35,8 +36,8 @@ MAX_DISK_PROBES: Final = 4  # limits how many threads a hung disk can block
 class NodeFacts:
     """Collects the local node's diagnostics when `tauraft doctor` asks for them."""
 
-    def __init__(self, node: NodeHost) -> None:
-        self._node = node
+    def __init__(self, node: NodeHost, options: ClusterOptions) -> None:
+        self._node, self._options = node, options
         self._disk_probes = trio.CapacityLimiter(MAX_DISK_PROBES)
 
     async def collect(self, others: Sequence[str]) -> dict[str, Any]:
@@ -55,6 +56,9 @@ class NodeFacts:
             "descriptors": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
             "is_open": not node.keys and not all(map(is_loopback, node.addresses)),
             "out_of_reach": out_of_reach,
+            "ends_with_pod": node.ends_with_pod,
+            "leaves": self._options.on_close == "leave",
+            "backs_up": self._options.backup_url is not None,
         }
         async with trio.open_nursery() as nursery:
             for address in filter(is_address, others):  # only TCP can be probed; a libp2p host may also use others

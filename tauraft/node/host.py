@@ -44,7 +44,7 @@ from tauraft.node import copies, directory_swap, join_tokens, needed, reach
 from tauraft.node.hook_calls import HookCalls
 from tauraft.node.namespace import ASKED_OPTIONS, BACKUP_OPTIONS, Namespace, only
 from tauraft.replica import Clock, Coalescer, Timing
-from tauraft.storage import first_release, machine, presence
+from tauraft.storage import first_release, machine, pod_disk, presence
 from tauraft.storage.data_dir import (
     DataDirectory,
     NamespacePaths,
@@ -161,6 +161,7 @@ class NodeHost:
         self._lock_wanted = trio.Event()
         self._stopped_since_ns: int | None = None
         self._has_told_lacking = False
+        self.ends_with_pod = False  # whether Kubernetes deletes the data directory together with this process's pod
         self._began_ns = clock.monotonic_ns()
         self.memory_limit_bytes: int | None = None  # the memory limit of this process, if it is known
 
@@ -390,6 +391,7 @@ class NodeHost:
         self._identity_of_host()  # a standby is checked too, because it may take over
         self._machine_id = machine.whereabouts(self._directory.machine_id)
         self._device = self._directory.device
+        self.ends_with_pod = pod_disk.ends_with_pod(self._directory.path)
         self._presence = presence.Presence(self._directory.path, self.random)
 
     def free_directory(self) -> None:

@@ -233,6 +233,7 @@ class Namespace:
                 # earlier ones.
                 await self._earlier.has_ended.wait()
                 self._earlier = None
+            self._warn_of_pod_disk()
             with self._scope, self.node.hook_calls.naming_transport():
                 while True:
                     await self._take_part(transport)
@@ -241,6 +242,16 @@ class Namespace:
             self.fail(only(error))
         finally:
             self.has_ended.set()
+
+    def _warn_of_pod_disk(self) -> None:
+        options = self.options
+        if self.node.ends_with_pod and (options.on_close == "stay" or options.backup_url is None):
+            _log.warning(
+                "%s: %s is deleted together with this pod, so a rollout can stop the cluster or lose its data; put it on "
+                "a persistent volume, or set disposable=True",
+                options.namespace,
+                self.node.data_dir,
+            )
 
     def stop(self) -> None:
         self._scope.cancel()
@@ -485,7 +496,7 @@ class Namespace:
             key_names=lambda: node.key_names,
             measurements=lambda: samples(node, options.namespace),
             look_around=lambda: detector.look_around(),  # the detector needs the replica, so it is created below
-            facts_of_node=NodeFacts(node).collect,
+            facts_of_node=NodeFacts(node, options).collect,
             stopping_of_node=lambda: {
                 name: one.administration.stopping for name, one in node.namespaces.items() if one.administration
             },

@@ -1,0 +1,50 @@
+"""Tests the warnings about a data directory that Kubernetes deletes together with its pod."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import tauraft
+from tauraft.storage import pod_disk
+
+IN_A_POD = {"KUBERNETES_SERVICE_HOST": "10.0.0.1"}
+MOUNTS = r"""
+28 1 0:40 / / rw - overlay overlay rw
+29 28 254:1 / /srv/claim rw shared:1 - ext4 /dev/vdb rw
+30 28 254:0 /pods/7f/volumes/kubernetes.io~empty-dir/data /srv/scratch rw - ext4 /dev/vda rw
+31 29 0:41 / /srv/claim/memory rw - tmpfs tmpfs rw
+32 28 254:2 / /srv/my\040claim rw - xfs /dev/vdc rw
+"""
+
+
+@pytest.mark.parametrize(
+    ("directory", "expected"),
+    [
+        ("/srv/app", True),
+        ("/srv/claim/app", False),
+        ("/srv/claimed", True),
+        ("/srv/scratch", True),
+        ("/srv/claim/memory/app", True),
+        ("/srv/my claim/app", False),
+    ],
+)
+def test_only_a_persistent_volume_outlives_its_pod(tmp_path: Path, directory: str, expected: bool) -> None:
+    (tmp_path / "proc/self").mkdir(parents=True)
+    (tmp_path / "proc/self/mountinfo").write_text(MOUNTS)
+    assert pod_disk.ends_with_pod(directory, IN_A_POD, f"{tmp_path}/") == expected
+    assert not pod_disk.ends_with_pod(directory, {}, f"{tmp_path}/")
+
+
+@pytest.mark.middle
+@pytest.mark.parametrize("is_disposable", [False, True])
+def test_the_log_and_doctor_warn_unless_the_replica_is_disposable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_disposable: bool
+) -> None:
+    monkeypatch.setattr(pod_disk, "ends_with_pod", lambda directory: True)
+    options = {"disposable": True, "backup_url": tmp_path, "expect": 1} if is_disposable else {}
+    with tauraft.Cluster("/raft/app", data_dir=tmp_path / "node", discovery=[], **options) as cluster:
+        urgent = [one.text for one in cluster.examine().findings if one.is_urgent and "pod" in one.text]
+    assert len(urgent) == (0 if is_disposable else 2)
+    assert ("disposable=True" in caplog.text) != is_disposable
