@@ -22,6 +22,8 @@ def is_exiting() -> bool:
 def exit_loop() -> asyncio.AbstractEventLoop:
     """Return a loop that runs in a daemon thread until the process ends."""
     loop = _LoopWithoutPool()
+    # Callers get their errors anyway. What remains are complaints about connections that end with the process.
+    loop.set_exception_handler(lambda loop, context: None)
     threading.Thread(target=loop.run_forever, name="tauraft exit", daemon=True).start()
     return loop
 

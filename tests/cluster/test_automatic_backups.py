@@ -9,8 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
 import tauraft
+from tauraft.cli.main import root
 from tauraft.errors import DataDirectoryError, NoLeader
 from tauraft.node import namespace
 from tauraft.node.backups import restorer
@@ -128,3 +130,13 @@ def test_a_namespace_that_is_opened_for_a_standby_uses_its_backup_url(nodes: Nod
     leave_a_backup(nodes, url)
     nodes.make("new", "/raft/another").start(timeout=25)
     assert value(nodes.make("new", backup_url=url).start(timeout=25)) == b"old"
+
+
+def test_an_older_backup_that_is_restored_by_hand_becomes_the_newest(nodes: Nodes, url: Path) -> None:
+    leave_a_backup(nodes, url, b"good")
+    good = max(url.glob("*/*.tar"))
+    leave_a_backup(nodes, url, b"mistake")
+    result = CliRunner().invoke(root, ["--data-dir", str(nodes.directory / "by-hand"), "restore", str(good)])
+    assert result.exit_code == 0, result.output
+    nodes.make("by-hand", backup_url=url).start(timeout=25).close()
+    assert value(nodes.make("new", backup_url=url).start(timeout=25)) == b"good"
