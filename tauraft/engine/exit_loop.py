@@ -11,7 +11,9 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import cache
-from typing import Any
+from typing import Any, TypeVarTuple
+
+Ts = TypeVarTuple("Ts")
 
 
 def is_exiting() -> bool:
@@ -29,7 +31,7 @@ def exit_loop() -> asyncio.AbstractEventLoop:
 
 
 class _LoopWithoutPool(asyncio.SelectorEventLoop):
-    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
+    def run_in_executor(self, executor: Any, func: Callable[[*Ts], Any], *args: *Ts) -> asyncio.Future[Any]:
         result: Future[Any] = Future()
 
         def work() -> None:

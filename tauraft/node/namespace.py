@@ -386,6 +386,8 @@ class Namespace:
                             self._snapshot_mover(files, paths),
                             partial(open_log, node.hook_calls, options, files, paths, must_exist=False),
                             self._waits_for,
+                            session_ttl_s=options.session_ttl,
+                            memory_limit_bytes=node.memory_limit_bytes,
                         )
                 record = MemberRecord(
                     transport.peer_id, incarnation, formed.genesis.cluster_id, tuple(formed.genesis.members)

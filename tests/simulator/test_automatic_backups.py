@@ -28,6 +28,7 @@ from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Get, Put
 from tests.simulator.chaos.automatic_backups import restore_on
+from tests.simulator.chaos.programs import SESSION_TTLS_S
 from tests.simulator.chaos.stopwatch import Stopwatch
 
 pytestmark = pytest.mark.middle
@@ -176,6 +177,18 @@ def test_a_backup_that_a_crash_cut_off_is_not_restored() -> None:
         await put(world, b"2")
         await world.wait_until(lambda: len(catalog.all_backups(storage.sizes)) == 2)
         assert await restored_value(world) == b"1"
+
+    play(story)
+
+
+def test_the_hold_off_covers_the_session_ttl_of_the_restoring_node() -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        await back_up(world, storage, b"1")
+        await restored_value(world)
+        replica = world.nodes[0].replica
+        assert replica is not None and replica.machine.hold_off_ends_ns is not None
+        left_s = (replica.machine.hold_off_ends_ns - replica.machine.now_ns) / SECOND_NS
+        assert left_s == pytest.approx(max(SESSION_TTLS_S), abs=3)
 
     play(story)
 

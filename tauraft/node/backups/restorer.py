@@ -31,6 +31,7 @@ from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import Listing, Sign, StoredBackup
 from tauraft.node.backups.storage import BackupStorage, StorageProblem, read_sign
 from tauraft.node.backups.writer import SIGN_EVERY_S, SILENCE_S
+from tauraft.node.restored_size import size_warnings
 from tauraft.records import dataclass
 from tauraft.replica import Clock, SnapshotMover
 from tauraft.storage.backup_file import BackupFile
@@ -44,6 +45,10 @@ ASKED_S: Final = 15.0  # how long a node counts as a founder after it has asked 
 CLAIM_S: Final = 1.0
 LOAD_AGAIN_S: Final = 60.0  # how long to wait before downloading a backup again that could not be loaded
 _UNREACHABLE: Final = "this node forms no cluster until it can see whether there is a backup to restore"
+_WRONG_CLOCK: Final = (
+    "this host's clock is behind the old cluster's data, so one of the clocks is or was wrong. Fencing tokens and ids "
+    "may repeat if another cluster was restored from this data without writing to the backup storage"
+)
 _log = get_logger("tauraft.node")
 
 
@@ -106,11 +111,17 @@ class Restorer:
         snapshots: SnapshotMover,
         make_log: Callable[[], LogStore],
         waiting: Callable[[str], object],
+        *,
+        session_ttl_s: float,
+        memory_limit_bytes: int | None = None,
     ) -> None:
         """Write the newest backup as the first state of the cluster ``cluster_id``, whose only voter is ``me``.
 
         The member's log must be empty. Do nothing if the storage is empty. This waits for as long as the verdict has an
         obstacle, and passes that to ``waiting``. ``watch`` must have ended.
+
+        The hold-off lasts at least ``session_ttl_s``, because the old replicas probably had this node's TTL, even if the
+        backup shows none of their sessions.
         """
         own, has_claimed = cluster_id.hex(), False
         sign = partial(self._write_sign, own, host)
@@ -142,7 +153,8 @@ class Restorer:
             tasks.start_soon(keep_signing)
             waiting(f"this node is restoring the backup {self._storage.url}/{backup.name}")
             old = new_cluster.OldState(machine, backup.cluster_id)
-            await new_cluster.write_first_state(old, me, floor.revision, snapshots, make_log)
+            hold_off_s = max(session_ttl_s, machine.needed_hold_off_ns() / SECOND_NS)
+            await new_cluster.write_first_state(old, me, floor.revision, snapshots, make_log, hold_off_s=hold_off_s)
             tasks.cancel_scope.cancel()
         _log.warning(
             "%s: restored the backup %s/%s, which is %s old (taken at %s). Later writes of the old cluster are lost, if "
@@ -154,8 +166,8 @@ class Restorer:
             backup.taken_at.isoformat(),
             floor.revision,
         )
-        if not floor.is_certain:
-            _log.warning("%s: %s", self._namespace, new_cluster.WRONG_CLOCK)
+        for warning in size_warnings(machine, memory_limit_bytes) + ([] if floor.is_certain else [_WRONG_CLOCK]):
+            _log.warning("%s: %s", self._namespace, warning)
 
     async def _write_sign(self, cluster_id: str, host: str) -> None:
         sign = Sign(cluster_id, host, self._highest, False, self._random.randbytes(8).hex())

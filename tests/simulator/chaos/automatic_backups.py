@@ -25,6 +25,7 @@ from tauraft.storage.member_record import save_member
 from tauraft.storage.segment_log import SegmentLog
 from tauraft.storage.snapshot_store import SnapshotStore
 from tauraft_primitives.kv.messages import Get, Put
+from tests.simulator.chaos.programs import SESSION_TTLS_S
 from tests.simulator.chaos.workload import Workload
 
 LAST_KEY: Final = "written before the stop"
@@ -96,5 +97,6 @@ async def restore_on(node: SimulatedNode) -> None:
             SnapshotMover(SnapshotStore(f"{folder}/snapshots", files=node.disk), node.clock, run_at_once),
             partial(SegmentLog, f"{folder}/log", files=node.disk, segment_bytes=world.segment_bytes),
             lambda reason: None,
+            session_ttl_s=max(SESSION_TTLS_S),
         )
     save_member(node.disk, folder, record)
