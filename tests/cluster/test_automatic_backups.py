@@ -85,7 +85,7 @@ def test_a_node_that_has_a_log_but_no_member_record_does_not_restore(nodes: Node
 def test_a_restore_that_is_interrupted_continues_at_the_next_start(
     nodes: Nodes, url: Path, monkeypatch: pytest.MonkeyPatch, owner: object, step: str
 ) -> None:
-    def crash(*arguments: object) -> None:
+    def crash(*arguments: object, **options: object) -> None:
         raise OSError("the process dies here")
 
     leave_a_backup(nodes, url)
