@@ -19,7 +19,7 @@ from tauraft.administration.reservations import Reservations
 from tauraft.administration.roll_call import RollCall
 from tauraft.administration.surroundings import Surroundings
 from tauraft.administration.transfer import transfer_leadership
-from tauraft.administration.waiting import must_lead, wait_or_raise, wait_until
+from tauraft.administration.waiting import must_lead, poll_until, wait_or_raise, wait_until
 from tauraft.core import (
     Compacted,
     EntryKind,
@@ -57,6 +57,7 @@ class MembershipChanges:
         # The members whose removal was requested. They are avoided as successors, because they would only have to
         # transfer leadership again.
         self._leaving: set[Member] = set()
+        self._removals = 0  # the requests to remove a member that are in progress
 
     async def add(self, member: Member, *, is_voter: bool, timeout_s: float) -> None:
         """Add ``member``, and wait until this replica has applied the change.
@@ -219,6 +220,13 @@ class MembershipChanges:
 
         With ``is_leaving``, the member has asked for this itself, and is about to stop whatever the answer is.
         """
+        self._removals += 1
+        try:
+            return await self._remove(arguments)
+        finally:
+            self._removals -= 1
+
+    async def _remove(self, arguments: dict[str, Any]) -> Any:
         self._leaving &= self._replica.raft.membership.all_members()
         if (named := member_named(self._replica, arguments["peer_id"])) is not None:
             self._leaving.add(named)
@@ -314,7 +322,13 @@ class MembershipChanges:
         )
 
     async def _step_down(self) -> LeaderInfo:
-        """Transfer leadership to another voter, and return that voter."""
+        """Transfer leadership to another voter, and return that voter.
+
+        Other removals go first, because a transfer makes them fail. Two leaving leaders could otherwise pass the
+        leadership back and forth, and neither would remove the other. The wait is limited, because a removal may be
+        impossible until this member has left.
+        """
+        await poll_until(self._replica, lambda: self._removals == 1, self._replica.timing.election_s)
         try:
             return await transfer_leadership(self._replica, None, avoid=self._leaving)
         except Refused as refused:

@@ -140,6 +140,19 @@ def test_all_voters_and_some_learners_leave_at_once(staying: int, seed: int) -> 
     run_world(seed, story, replicas=7)
 
 
+@pytest.mark.parametrize("seed", range(2))
+def test_distant_voters_that_leave_at_once_do_not_pass_the_leadership_back_and_forth(seed: int) -> None:
+    async def story(world: World) -> None:
+        for node in world.nodes:
+            node.is_far = True
+        world.calm_links()
+        *leaving, staying = await form(world, 3)
+        assert set(await leave(world, *leaving)) == {""}
+        assert await roles_after_a_write(world) == (names(staying), set())
+
+    run_world(seed, story, replicas=4)
+
+
 def test_if_all_members_leave_at_once_the_last_one_keeps_the_data() -> None:
     async def story(world: World) -> None:
         assert set(await leave(world, *await form(world, 3))) == {""}
