@@ -52,6 +52,7 @@ class Administration:
         self.stopping = Stopping(replica, around, reservations)
         membership = MembershipChanges(replica, around, reservations)
         self.add = membership.add
+        self.asked_to_leave = trio.Event()  # set after each attempt of this member to leave; its waiter replaces it
         healing, examination = Healing(replica, around), Examination(replica, around, reservations)
         recovery = Recovery(replica, around)
         self._handlers: dict[str, Callable[[dict[str, Any]], Awaitable[Any]]] = {
@@ -101,8 +102,16 @@ class Administration:
                 raise InvalidCommand(
                     f"the request {method} has an argument of the wrong type, {name}={arguments.get(name)!r:.50}; nothing was done"
                 )
-        if method == "remove_server" and arguments.get("is_leaving") and self._has_nothing_to_leave(arguments):
-            return None
+        if method == "remove_server" and arguments.get("is_leaving") and arguments["peer_id"] == self._replica.peer_id:
+            try:
+                return None if self._has_nothing_to_leave() else await self._route(method, arguments)
+            finally:  # a request that fails may still take effect
+                self.asked_to_leave.set()
+        return await self._route(method, arguments)
+
+    async def _route(self, method: str, arguments: dict[str, Any]) -> Any:
+        """Handle a request here, or forward it if it is for the leader."""
+        rule = administration_rule(method)
         if rule.runs_on is RunsOn.LEADER and not self._replica.is_leader and self._around.forward is not None:
             leader = self._replica.leader
             if leader is None:
@@ -111,14 +120,12 @@ class Administration:
                 return await self._forward(leader, method, arguments)
         return await self._handlers[method](arguments)
 
-    def _has_nothing_to_leave(self, arguments: dict[str, Any]) -> bool:
-        """Return whether this is the leaving member, and it is already removed or is the last member, which stays.
+    def _has_nothing_to_leave(self) -> bool:
+        """Return whether this member is already removed, or is the last member, which stays.
 
         A replica that has just started has an outdated member list, so it must first lead or have heard from a leader.
         """
         replica, raft = self._replica, self._replica.raft
-        if arguments["peer_id"] != replica.peer_id:
-            return False
         if raft.is_leader:
             return raft.membership.all_members() == {replica.me} and not raft.has_pending_change
         return raft.leader is None and replica.has_heard_leader.is_set() and replica.is_removed

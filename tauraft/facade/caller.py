@@ -73,8 +73,10 @@ class AsyncCaller(CallerCore):
                 raise reply.error
         except BaseException:
             # Ctrl-C may have interrupted the request itself. Sending it again is safe, because closing is idempotent.
+            # A departure gets its full time, because a voter that stops halfway may cost the others their majority.
             if not self.has_ended:
-                await self._tell(AsyncPending, self._begin_close).comes_within(CLOSE_GRACE_S, is_shielded=True)
+                grace_s = CLOSE_GRACE_S + self._leaving_s
+                await self._tell(AsyncPending, self._begin_close).comes_within(grace_s, is_shielded=True)
             raise
         finally:
             self._release()

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
@@ -122,6 +122,7 @@ class Namespace:
         self._earlier = earlier
         self.options = options
         self.users = 0
+        self.closing_users: set[trio.lowlevel.Task] = set()  # the tasks of the users that have called ``stop_sharing``
         self.fatal_error: TauraftError | None = None
         self.dialer = HostDialer(self)
         self.replica: Replica | None = None
@@ -258,7 +259,12 @@ class Namespace:
 
     def stop_sharing(self) -> bool:
         """Declare that the calling cluster object is closing. Return whether no other one uses this member."""
-        return self.users == 1 and self.node.stop_sharing(self.options.namespace)
+        self.closing_users.add(trio.lowlevel.current_task())
+        return self._is_unused()
+
+    def _is_unused(self) -> bool:
+        """Return whether every cluster object that uses this member, in any process, is closing."""
+        return self.users == len(self.closing_users) and self.node.stop_sharing(self.options.namespace)
 
     def note_departure(self) -> None:
         """Record that the request to leave has succeeded. The replica itself may never hear of its removal."""
@@ -539,7 +545,9 @@ class Namespace:
                     assembly.start(nursery, partial(self._stopped_applying, replica))
                     for discoverer in discoverers:
                         nursery.start_soon(_keep_learning, discoverer, transport)
-                    nursery.start_soon(self._ask_to_be_let_in_again, replica, formation, detector, discoverers)
+                    rejoin = partial(self._ask_to_be_let_in_again, replica, formation, detector, discoverers)
+                    nursery.start_soon(rejoin)
+                    nursery.start_soon(self._rejoin_when_used_again, administration, rejoin)
                     nursery.start_soon(detector.run)
                     self._start_backups(nursery, replica, administration)
                     if node.mesh is not None and node.taubyte is not None:
@@ -602,6 +610,20 @@ class Namespace:
                 await self.changed.wait()
         if self.service is not None:
             await self.service.serve_stream(stream, presence=stream.peer_presence)
+
+    async def _rejoin_when_used_again(
+        self, administration: Administration, rejoin: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Rejoin the cluster if this member has left it, and a new cluster object then uses the same replica.
+
+        The replica outlives a departure if this process runs it for a standby, or if a cluster object starts meanwhile.
+        """
+        while True:
+            await administration.asked_to_leave.wait()
+            administration.asked_to_leave = trio.Event()
+            while self._is_unused():
+                await trio.sleep(self.options.timing.election_s)
+            await rejoin()
 
     async def _ask_to_be_let_in_again(
         self, replica: Replica, formation: Formation, detector: ClusterDetector, discoverers: Sequence[Discoverer]

@@ -74,8 +74,10 @@ class Caller(CallerCore):
                 raise reply.error
         except BaseException:
             # Ctrl-C may have interrupted the request itself. Sending it again is safe, because closing is idempotent.
+            # A departure gets its full time, because a voter that stops halfway may cost the others their majority.
             if not self.has_ended:
-                self._tell(Pending, self._begin_close).comes_within(CLOSE_GRACE_S, is_shielded=True)
+                grace_s = CLOSE_GRACE_S + self._leaving_s
+                self._tell(Pending, self._begin_close).comes_within(grace_s, is_shielded=True)
             raise
         finally:
             self._release()
