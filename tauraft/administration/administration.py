@@ -10,6 +10,7 @@ Failures are raised as ``TauraftError``, whose message says whether anything was
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
 import trio
@@ -27,7 +28,7 @@ from tauraft.administration.reservations import Reservations
 from tauraft.administration.stopping import Stopping
 from tauraft.administration.surroundings import Surroundings
 from tauraft.administration.transfer import await_successor, transfer_leadership
-from tauraft.administration.waiting import must_lead, wait_or_raise
+from tauraft.administration.waiting import ask_while_leading, must_lead, wait_or_raise
 from tauraft.errors import InvalidCommand, NoLeader, Refused, TauraftError
 from tauraft.limits import SQL_TIMEOUT_S
 from tauraft.machine import levels
@@ -137,7 +138,9 @@ class Administration:
         for name in ("peer_id", "to"):  # a leader with tauraft 0.3.0 or earlier accepts only full peer ids
             if isinstance(arguments.get(name), str) and (member := member_named(replica, arguments[name])):
                 arguments = {**arguments, name: member.peer_id}
-        answer = await self._around.forward(leader, method, arguments)
+        ask = partial(self._around.forward, leader, method, arguments)
+        # A leaving member has little time, and repeats its request by itself.
+        answer = await (ask_while_leading(replica, leader, ask) if arguments.get("is_leaving") else ask())
         if method == "transfer_leadership":
             await await_successor(replica, leader.peer_id, arguments.get("to"))
         elif (method, arguments.get("peer_id")) != ("remove_server", replica.peer_id):

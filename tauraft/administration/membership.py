@@ -8,6 +8,7 @@ its vote (``departures``). Automatic changes are decided in ``replica.membership
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final
 
 import trio
@@ -19,7 +20,7 @@ from tauraft.administration.reservations import Reservations
 from tauraft.administration.roll_call import RollCall
 from tauraft.administration.surroundings import Surroundings
 from tauraft.administration.transfer import transfer_leadership
-from tauraft.administration.waiting import must_lead, poll_until, wait_or_raise, wait_until
+from tauraft.administration.waiting import ask_while_leading, must_lead, poll_until, wait_or_raise, wait_until
 from tauraft.core import (
     Compacted,
     EntryKind,
@@ -246,8 +247,9 @@ class MembershipChanges:
         if member == me and self._around.forward is not None and self._replica.raft.membership.voters > {me}:
             # A removed leader may be shut down as soon as the call returns, before the others know of the removal. It
             # therefore transfers leadership first, and the new leader removes it.
-            arguments = {**arguments, "peer_id": me.peer_id}
-            return await self._around.forward(await self._step_down(), "remove_server", arguments)
+            successor = await self._step_down()
+            ask = partial(self._around.forward, successor, "remove_server", {**arguments, "peer_id": me.peer_id})
+            return await (ask_while_leading(self._replica, successor, ask) if arguments.get("is_leaving") else ask())
         await self._change(change)
         if len(change.steps) > 1:
             await self._settle(SETTLE_TIMEOUT_S)  # the member keeps its vote until the joint configuration has ended

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from typing import Any
 
 import trio
 
-from tauraft.errors import NotLeader, Unavailable
-from tauraft.replica import Replica
+from tauraft.errors import NotLeader, TauraftError, Unavailable
+from tauraft.replica import LeaderInfo, Replica
 
 
 def must_lead(replica: Replica) -> None:
@@ -20,6 +21,29 @@ def must_lead(replica: Replica) -> None:
         )
         error.leader = leader
         raise error
+
+
+async def ask_while_leading(replica: Replica, leader: LeaderInfo, ask: Callable[[], Awaitable[Any]]) -> Any:
+    """Return the result of ``ask``, a request to ``leader``. Raise ``Unavailable`` as soon as another member leads.
+
+    A request to a leader that is paused or cut off would otherwise wait for its whole timeout.
+    """
+
+    async def cancel_at_next_leader() -> None:
+        while replica.raft.leader is None or replica.raft.leader.peer_id == leader.peer_id:
+            await replica.leader_known.wait()
+        tasks.cancel_scope.cancel()
+
+    failure: TauraftError = Unavailable(f"the leader changed before {leader.peer_id} answered", outcome="unknown")
+    async with trio.open_nursery() as tasks:
+        tasks.start_soon(cancel_at_next_leader)
+        try:
+            return await ask()
+        except TauraftError as error:  # the nursery would wrap it in an exception group
+            failure = error
+        finally:
+            tasks.cancel_scope.cancel()
+    raise failure
 
 
 async def wait_or_raise(replica: Replica, is_done: Callable[[], bool], timeout_s: float, what: str) -> None:

@@ -117,6 +117,17 @@ def test_a_voter_leaves_while_another_is_dead(leaver: int, has_learner: bool) ->
     run_world(1, story, replicas=3 + has_learner)
 
 
+def test_a_voter_that_has_asked_a_paused_leader_asks_the_next_leader() -> None:
+    async def story(world: World) -> None:
+        paused, leaving, staying = await form(world, 3)
+        paused.pause()
+        assert await leave(world, leaving) == [""]
+        assert staying.replica.raft.membership.voters == {member(staying)}
+        paused.resume()
+
+    run_world(1, story)
+
+
 def test_a_dead_voter_keeps_its_vote_if_the_others_have_a_majority_without_it() -> None:
     async def story(world: World) -> None:
         *staying, leaving, dead = await form(world, 5)
