@@ -103,6 +103,9 @@ class MembershipUpkeep:
     def _demotion(
         self, membership: Membership, dead: list[Member], health: Mapping[Member, ObservedHealth]
     ) -> DueChange | None:
+        most = max(size for size in RUNG_SIZES if size <= self._max_voters)
+        if len(membership.voters) > most + 1:
+            return None  # an operator has added these voters, and promotions would not restore their failure tolerance
         working = sum(health[member].counts_for_quorum for member in membership.voters)
         demoted = choose_demotions(len(membership.voters), working, dead, self._expect)
         steps = tuple(Step(StepKind.ADD_LEARNER, member) for member in demoted)

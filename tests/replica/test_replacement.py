@@ -143,6 +143,16 @@ def test_two_dead_voters_of_five_are_demoted_and_vote_again_when_they_return() -
     assert leader.raft.membership.voters == {A, B, C, D, E}
 
 
+def test_dead_voters_are_not_demoted_if_they_would_not_be_promoted_again() -> None:
+    cluster, leader = with_learners(voters="abcde")
+    leader.membership_upkeep._max_voters = 3
+    without(cluster, "d", "e")
+    cluster.tick(DEAD_AFTER + 60)
+    without(cluster)
+    cluster.tick(DEAD_AFTER // 2)
+    assert leader.raft.membership.voters == {A, B, C, D, E}
+
+
 @pytest.mark.parametrize(
     ("voters", "working", "dead", "expect", "demoted"),
     [
