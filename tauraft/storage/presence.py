@@ -32,7 +32,8 @@ from tauraft import forks
 
 _FILE: Final = "format"  # created durably with the directory, and never changed
 _FIRST: Final = 1 << 32
-_FIRST_SHARE: Final = 1 << 62
+_FIRST_SHARE: Final = 1 << 62  # tauraft 0.4.0 and earlier take no shares, and lock a byte before this one
+_FIRST_PLACE: Final = 3 << 61
 _SET: Final[int | None] = getattr(fcntl, "F_OFD_SETLK", None)
 _GET: Final[int | None] = getattr(fcntl, "F_OFD_GETLK", None)
 
@@ -52,7 +53,7 @@ class Presence:
             return
         try:
             self._descriptor = _open(path)
-            place = random.randrange(_FIRST, _FIRST_SHARE)
+            place = random.randrange(_FIRST_PLACE, (1 << 63) - 1)
             fcntl.fcntl(self._descriptor, _SET, _byte(fcntl.F_RDLCK, place))
         except OSError:  # the directory does not exist yet, or the file system has no locks
             self.close()
@@ -76,6 +77,12 @@ class Presence:
             return _is_free(self._descriptor, place)
         except OSError:
             return None
+
+    def sees_older_release(self) -> bool:
+        """Return whether a process with tauraft 0.4.0 or earlier, which takes no shares, uses the data directory."""
+        with suppress(OSError):
+            return self._descriptor is not None and not _is_free(self._descriptor, _FIRST, _FIRST_SHARE - _FIRST)
+        return False
 
     def close(self) -> None:
         """Release all locks. This method is idempotent."""
@@ -108,10 +115,10 @@ def has_ended(path: str, name: str) -> bool:
         os.close(descriptor)
 
 
-def _is_free(descriptor: int, place: int) -> bool:
-    """Return whether no other open file has a lock on the byte at offset ``place``."""
+def _is_free(descriptor: int, place: int, length: int = 1) -> bool:
+    """Return whether no other open file has a lock on any of the ``length`` bytes at offset ``place``."""
     assert _GET is not None
-    found = fcntl.fcntl(descriptor, _GET, _byte(fcntl.F_WRLCK, place))
+    found = fcntl.fcntl(descriptor, _GET, _byte(fcntl.F_WRLCK, place, length))
     return bool(struct.unpack_from("h", found)[0] == fcntl.F_UNLCK)
 
 
