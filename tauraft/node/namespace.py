@@ -623,6 +623,7 @@ class Namespace:
             administration.asked_to_leave = trio.Event()
             while self._is_unused():
                 await trio.sleep(self.options.timing.election_s)
+            self._has_left = False
             await rejoin()
 
     async def _ask_to_be_let_in_again(
