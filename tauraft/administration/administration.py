@@ -122,13 +122,11 @@ class Administration:
         return await self._handlers[method](arguments)
 
     def _has_nothing_to_leave(self) -> bool:
-        """Return whether this member is already removed, or is the last member, which stays.
+        """Return whether this member is already removed.
 
-        A replica that has just started has an outdated member list, so it must first lead or have heard from a leader.
+        A replica that has just started has an outdated member list, so it must first have heard from a leader.
         """
         replica, raft = self._replica, self._replica.raft
-        if raft.is_leader:
-            return raft.membership.all_members() == {replica.me} and not raft.has_pending_change
         return raft.leader is None and replica.has_heard_leader.is_set() and replica.is_removed
 
     async def _forward(self, leader: LeaderInfo, method: str, arguments: dict[str, Any]) -> Any:

@@ -9,6 +9,7 @@ its vote (``departures``). Automatic changes are decided in ``replica.membership
 from __future__ import annotations
 
 from functools import partial
+import math
 from typing import Any, Final
 
 import trio
@@ -41,6 +42,7 @@ INVITE_TIMEOUT_S: Final = 8.0
 SETTLE_TIMEOUT_S: Final = 5.0
 KNOWN_TIMEOUT_S: Final = 10.0
 HEIR_TIMEOUT_NS: Final = 8 * SECOND_NS  # the last voter does not wait for a learner that has been dead for this long
+STOPPING_S: Final = 30.0  # how long the last member admits nobody, in case it does not stop after all
 
 
 class IdentityInUse(Refused):
@@ -59,6 +61,7 @@ class MembershipChanges:
         # transfer leadership again.
         self._leaving: set[Member] = set()
         self._removals = 0  # the requests to remove a member that are in progress
+        self._stopping_until_s = -math.inf
 
     async def add(self, member: Member, *, is_voter: bool, timeout_s: float) -> None:
         """Add ``member``, and wait until this replica has applied the change.
@@ -70,7 +73,7 @@ class MembershipChanges:
         removal of a member that has lost its disk.
 
         Raises ``NotLeader`` on a follower, ``IdentityInUse`` if the older incarnation is alive, ``Refused`` while
-        another change is in progress, and ``Unavailable`` after the timeout.
+        another change is in progress or the last member is stopping, and ``Unavailable`` after the timeout.
         """
         await self._settle(timeout_s / 2)  # the change in progress may remove the same member
         membership = self._replica.raft.membership
@@ -82,6 +85,9 @@ class MembershipChanges:
         steps = [Step(StepKind.REMOVE, m) for m in older]
         steps.append(Step(StepKind.ADD_VOTER if is_voter else StepKind.ADD_LEARNER, member))
         await self._settle(timeout_s / 2)
+        if trio.current_time() < self._stopping_until_s:
+            # The new member would wait for this one for ever. As a non-member, it can restore the final backup.
+            raise Refused("change-refused", "the cluster's last member is stopping; nothing changed", retry_after=1.0)
         await self._change(MembershipChange(tuple(steps)), timeout_s)
 
     async def _refuse_if_alive(self, member: Member) -> None:
@@ -240,6 +246,8 @@ class MembershipChanges:
         change = MembershipChange((Step(StepKind.REMOVE, member),))
         if arguments.get("is_leaving"):
             change = await self._plan_departure(member)
+            if not change.steps:
+                return None  # the last member stays, and keeps the data
             if Step(StepKind.REMOVE, member) not in change.steps:
                 await self._change(change)  # this leader needs a successor first
         elif not arguments.get("force"):
@@ -260,7 +268,8 @@ class MembershipChanges:
     async def _plan_departure(self, member: Member) -> MembershipChange:
         """Return a change that lets ``member`` leave and has just passed a roll call, or raise ``Refused``.
 
-        As with ``_refuse_if_unsafe``, propose the change without awaiting anything in between.
+        The change is empty for the last member. As with ``_refuse_if_unsafe``, propose the change without awaiting
+        anything in between.
         """
         replica, raft = self._replica, self._replica.raft
         change = MembershipChange()
@@ -270,6 +279,9 @@ class MembershipChanges:
             membership = raft.membership
             if raft.has_pending_change or membership.is_joint:
                 return Objection("another membership change is in progress")
+            if membership.all_members() == {member}:
+                change = MembershipChange()
+                return None
             heirs = [one for one in sorted(membership.learners) if replica.membership_upkeep.may_vote(one)]
             last_resorts = self._leaving.union(filter(replica.quota_keeper.is_too_small, heirs))
             # Just after a start, a healthy member may not be connected yet, so brief absences do not count.
@@ -283,6 +295,8 @@ class MembershipChanges:
 
         learners = raft.membership.learners if member in raft.membership.voters else ()
         objection = await RollCall(replica, self._around, self._reservations, learners).objection(judge)
+        if raft.membership.voters == {member} and (not change.steps if objection is None else objection.is_final):
+            self._stopping_until_s = trio.current_time() + STOPPING_S
         if objection is not None:
             raise Refused(
                 "quorum-at-risk",

@@ -17,7 +17,8 @@ from tauraft.client.session import Session
 from tauraft.limits import SECOND_NS
 from tauraft.protocol import Hello
 
-LEAVE_TIMEOUT_S: Final = 10.0
+LEAVE_TIMEOUT_S: Final = 10.0  # how long a member keeps asking while it knows no leader
+LONGEST_LEAVE_S: Final = 30.0
 PAUSE_S: Final = 0.1
 _TIMEOUT_NS: Final = int(LEAVE_TIMEOUT_S * SECOND_NS)
 
@@ -26,6 +27,7 @@ async def depart(dialer: Dialer, peer_id: str, clock: Callable[[], int], random:
     """Remove the member ``peer_id``, which ``dialer`` reaches. Return why that failed, or an empty string.
 
     The request is idempotent, and is repeated if it collides with an election or with another member's departure.
+    A voter that gives up can cost the cluster its majority for good, so it asks for longer while there is a leader.
     """
 
     def make_session(reschedule: Callable[[], None]) -> Session:
@@ -34,9 +36,9 @@ async def depart(dialer: Dialer, peer_id: str, clock: Callable[[], int], random:
         )
 
     connector = Connector(dialer, make_session=make_session, clock=clock, random=random, hello=hello)
-    problem = f"there was no answer within {LEAVE_TIMEOUT_S:g} s"
+    problem = "there was no answer in time"
     async with trio.open_nursery() as tasks:
-        tasks.cancel_scope.deadline = trio.current_time() + LEAVE_TIMEOUT_S
+        tasks.start_soon(_give_up_in_time, connector.session, tasks.cancel_scope)
         tasks.start_soon(connector.run)
         while (error := await _ask(connector.session, peer_id)) is not None:
             problem = str(error)
@@ -48,6 +50,16 @@ async def depart(dialer: Dialer, peer_id: str, clock: Callable[[], int], random:
         tasks.cancel_scope.cancel()
     connector.session.stop()
     return problem
+
+
+async def _give_up_in_time(session: Session, scope: trio.CancelScope) -> None:
+    """Cancel ``scope`` once no leader has been known for ``LEAVE_TIMEOUT_S``, or after ``LONGEST_LEAVE_S``."""
+    scope.deadline = trio.current_time() + LEAVE_TIMEOUT_S
+    latest_s = trio.current_time() + LONGEST_LEAVE_S
+    while True:
+        await trio.sleep(PAUSE_S)
+        if session.leader is not None and session.leader.peer_id:
+            scope.deadline = min(trio.current_time() + LEAVE_TIMEOUT_S, latest_s)
 
 
 async def _ask(session: Session, peer_id: str) -> BaseException | None:

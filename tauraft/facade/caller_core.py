@@ -27,7 +27,7 @@ import trio
 
 from tauraft import errors
 from tauraft.client.connector import Connector, Dialer
-from tauraft.client.departure import LEAVE_TIMEOUT_S, depart
+from tauraft.client.departure import LONGEST_LEAVE_S, depart
 from tauraft.client.session import Session
 from tauraft.client.waiters import NEVER, Request, Submission
 from tauraft.client.watch import WINDOW_BYTES, Subscription, WatchRequest
@@ -65,6 +65,8 @@ logger: Final = get_logger("tauraft.node")
 CLOSE_TIMEOUT_S: Final = 5.0
 WORK_TIMEOUT_S: Final = 5.0  # how long a close waits for work in progress before it ends the session
 BODIES_TIMEOUT_S: Final = 1.0
+STANDBYS_TIMEOUT_S: Final = 3.0  # how long a process that runs a leaving node waits for its standbys to close too
+STANDBYS_POLL_S: Final = 0.05
 RETRY_PAUSE_S: Final = 0.25
 QUOTA_PAUSE_S: Final = 2.0  # a longer pause, because each attempt that the quota refuses adds a log entry
 START_REMINDER_S: Final = 5.0
@@ -93,6 +95,10 @@ class LeavingHost(Host, Protocol):
 
     @property
     def peer_id(self) -> str: ...
+
+    @property
+    def has_standbys(self) -> bool:
+        """Whether closing the cluster object would make another process take over the node."""
 
     def stop_sharing(self) -> bool:
         """Declare that the cluster object is closing. Return whether no other one, in any process, uses this member."""
@@ -553,6 +559,11 @@ class CallerCore(OfThisProcess):
                 await self._leave(cast(LeavingHost, host), random)
 
     async def _leave(self, host: LeavingHost, random: Random) -> None:
+        # A server stops all its workers at once. If this process went first, a standby would have to restart the node
+        # only to leave, and the cluster would lack this member's vote, and perhaps its leader, meanwhile.
+        with trio.move_on_after(STANDBYS_TIMEOUT_S):
+            while host.has_standbys:
+                await trio.sleep(STANDBYS_POLL_S)
         if host.stop_sharing():
             problem = await depart(host.dialer, host.peer_id, self.now_ns, random, self._hello)
             if problem:
@@ -565,7 +576,8 @@ class CallerCore(OfThisProcess):
     @property
     def _leaving_s(self) -> float:
         """How much longer than its timeout a close may take, because the member leaves or writes a final backup."""
-        return (LEAVE_TIMEOUT_S if self.leaves else 0.0) + (FINAL_BACKUP_S if self.backs_up else 0.0)
+        leaving_s = STANDBYS_TIMEOUT_S + LONGEST_LEAVE_S if self.leaves else 0.0
+        return leaving_s + (FINAL_BACKUP_S if self.backs_up else 0.0)
 
     def _make_session(self, reschedule: Callable[[], None]) -> Session:
         assert self._engine is not None

@@ -44,6 +44,10 @@ class PeerReport:
     all other cases, the field is None.
 
     ``dissolved`` lists the clusters that the node was in before, most recent last.
+
+    ``of_clusters`` names the peers in ``known`` that are members of a cluster, or that only a cluster's members have
+    mentioned, each with that cluster's id. It is sent only to new nodes that have a ``backup_url``, because tauraft 0.4.0
+    and earlier cannot decode it.
     """
 
     peer_id: str
@@ -58,6 +62,7 @@ class PeerReport:
     known: tuple[KnownPeer, ...] = ()
     is_pristine: bool | None = None
     dissolved: tuple[Dissolved, ...] = ()
+    of_clusters: tuple[tuple[str, bytes], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -310,6 +310,10 @@ class NodeHost:
                 self.stop_sharing(namespace.options.namespace)
             await self._end(namespace)
 
+    def has_standbys(self, namespace: str) -> bool:
+        """Return whether this process runs the node, and another process uses ``namespace`` through it."""
+        return self.is_holder and self._presence is not None and self._presence.is_shared(namespace)
+
     def stop_sharing(self, namespace: str) -> bool:
         """Declare that this process no longer needs ``namespace``, and return whether it was the last one that did.
 

@@ -257,6 +257,11 @@ class Namespace:
     def stop(self) -> None:
         self._scope.cancel()
 
+    @property
+    def has_standbys(self) -> bool:
+        """Whether closing the calling cluster object would make another process take over the node."""
+        return self.users == 1 and self.node.has_standbys(self.options.namespace)
+
     def stop_sharing(self) -> bool:
         """Declare that the calling cluster object is closing. Return whether no other one uses this member."""
         self.closing_users.add(trio.lowlevel.current_task())
@@ -365,6 +370,7 @@ class Namespace:
             admits=lambda peer_id: node.admits(peer_id, options.namespace),
             keep_keys=node.keep_keys,
             ask_backups=None if restorer is None else restorer.verdict,
+            stop_mark=(lambda: None) if restorer is None else restorer.stop_mark,
         )
         self._formation = formation
         try:

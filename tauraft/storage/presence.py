@@ -66,6 +66,15 @@ class Presence:
             with suppress(OSError):
                 fcntl.fcntl(self._descriptor, _SET, _byte(fcntl.F_RDLCK, _place_of_share(namespace)))
 
+    def is_shared(self, namespace: str) -> bool:
+        """Return whether another process is known to use ``namespace``."""
+        if self._descriptor is None:
+            return False
+        try:
+            return not _is_free(self._descriptor, _place_of_share(namespace))
+        except OSError:
+            return False
+
     def stop_sharing(self, namespace: str) -> bool | None:
         """Undo ``share``. Return whether no other process uses ``namespace``, or None if that cannot be checked."""
         if self._descriptor is None or _SET is None:

@@ -14,6 +14,7 @@ from click.testing import CliRunner
 import tauraft
 from tauraft.cli.main import root
 from tauraft.errors import DataDirectoryError, NoLeader
+from tauraft.formation import NotLeader
 from tauraft.node import namespace
 from tauraft.node.backups import restorer
 from tauraft.storage.segment_log import SegmentLog
@@ -60,6 +61,25 @@ def test_new_nodes_restore_everything_after_all_members_have_left(
     assert new[0].status().revision > before.revision
     assert caplog.text.count("restored the backup") == 1
     eventually(lambda: any(one.status().backup_age_s is not None for one in new), "the new cluster has a backup")
+
+
+def test_a_node_that_met_the_last_member_restores_once_that_member_has_stopped(
+    nodes: Nodes, url: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests: list[object] = []
+
+    async def admit_nobody(joins: object, request: object) -> NotLeader:
+        requests.append(request)
+        return NotLeader(None)
+
+    monkeypatch.setattr(namespace._Joins, "join", admit_nobody)
+    (old,) = nodes.start("old", backup_url=url, on_close="leave")
+    old.kv.put("key", b"last")
+    with ThreadPoolExecutor(1) as threads:
+        starting = threads.submit(nodes.start, "new", backup_url=url, patience_s=28)
+        eventually(lambda: requests, "the new node has met the old one")
+        old.close()
+        assert [value(cluster) for cluster in starting.result()] == [b"last"]
 
 
 def test_a_node_with_data_does_not_restore(nodes: Nodes, url: Path) -> None:

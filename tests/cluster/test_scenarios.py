@@ -292,6 +292,22 @@ def test_a_node_with_a_standby_leaves_when_the_last_of_them_closes(nodes: Nodes,
     assert [member.peer_id for member in new.members()] == [new.peer_id]
 
 
+def test_a_standby_that_closes_just_after_the_holder_does_not_take_over(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tauraft.facade.caller_core.STANDBYS_TIMEOUT_S", 60.0)
+    (holder,), (standby,), (new,) = (nodes.start(name, on_close="leave") for name in "aab")
+    with ThreadPoolExecutor(1) as threads:
+        closing = threads.submit(holder.close)
+        with pytest.raises(TimeoutError):
+            closing.result(1)
+        standby.set("k", "v")
+        assert standby.state == "standby"
+        standby.close()
+        closing.result(30)
+    assert [member.peer_id for member in new.members()] == [new.peer_id]
+
+
 def test_nodes_that_close_at_once_all_leave(nodes: Nodes) -> None:
     *leaving, last = nodes.voters("a", "b", "c", on_close="leave")
     with ThreadPoolExecutor(2) as threads:

@@ -15,7 +15,7 @@ from tauraft.discovery.discovery import Found
 from tauraft.discovery.static import StaticDiscoverer
 from tauraft.errors import WrongKey
 from tauraft.formation import messages
-from tauraft.formation.decide import BackupVerdict, Options
+from tauraft.formation.decide import BackupVerdict, Options, StopMark
 from tauraft.formation.driver import Formation, Formed, formation_protocol
 from tauraft.formation.genesis import AcceptedGenesis, AcceptorRecord, Ballot, Genesis, Voter
 from tauraft.limits import MAX_MET
@@ -89,6 +89,7 @@ class World:
         has_other_key: bool = False,
         listen: str | None = None,
         ask_backups: Callable[[], BackupVerdict] | None = None,
+        stop_mark: Callable[[], StopMark | None] = lambda: None,
     ) -> None:
         """Run one node until it is cancelled. Each of ``seeds`` is a peer's name, or an address without a peer id."""
         await anyio.sleep(after_s)
@@ -113,6 +114,7 @@ class World:
                 age_s=lambda: trio.current_time() - started,
                 waiting=partial(self.reasons.__setitem__, name),
                 ask_backups=ask_backups,
+                stop_mark=stop_mark,
             )
             formed = await formation.form()
             self.formed[name], self.formations[name] = formed, formation
@@ -604,3 +606,53 @@ def test_new_nodes_form_no_cluster_if_only_some_have_a_backup_url(expect: int | 
         assert not world.formed
 
     run(story)
+
+
+def test_a_new_node_does_not_inherit_the_names_of_all_earlier_members() -> None:
+    async def story() -> None:
+        world, names = World(), list("abcdef")
+        async with anyio.create_task_group() as tasks:
+            for number, name in enumerate(names):
+                tasks.start_soon(partial(world.node, name, names[:number][-1:], after_s=20 * number))
+                if number:
+                    world.network.partition([name], names[: number - 1])
+            await anyio.sleep(20 * len(names))
+            report = await world.formations["e"].meet("f", ["/memory/f"])
+            assert report is not None and [peer.peer_id for peer in report.known] == ["e"]
+            tasks.cancel_scope.cancel()
+
+    run(story)
+
+
+@pytest.mark.parametrize(
+    ("marked", "marked_at_s", "restores"),
+    [("old", 20, True), ("old", 0, False), ("other", 20, False), ("old", 1000, False)],
+    ids=["stopped", "restarted", "another", "silent"],
+)
+def test_new_nodes_that_met_a_cluster_replace_it_only_if_it_is_marked_as_stopped(
+    marked: str, marked_at_s: float, restores: bool
+) -> None:
+    """Only x meets the members, which disappear after 20 s. y and z hear of them from x."""
+    world, old, new, options = World(replica=Leaderless), list("abc"), list("xyz"), Options(expect=3)
+
+    def stop_mark() -> StopMark | None:
+        cluster_id = world.formed["a"].genesis.cluster_id if marked == "old" else bytes(16)
+        return StopMark(cluster_id, "nonce") if trio.current_time() >= marked_at_s else None
+
+    async def story() -> None:
+        node = partial(world.node, options=options, ask_backups=BackupVerdict, stop_mark=stop_mark, after_s=10)
+        world.network.partition(old, new[1:])
+        async with anyio.create_task_group() as tasks:
+            for name in old:
+                tasks.start_soon(partial(world.node, name, old, options=options))
+            for name in new:
+                tasks.start_soon(node, name, ["a"] if name == "x" else new)
+            await anyio.sleep(20)
+            assert set(world.formed) == set(old)
+            world.network.partition(old, new)
+            await anyio.sleep(40)
+            tasks.cancel_scope.cancel()
+
+    run(story)
+    assert set(world.formed) == {*old, *(new if restores else ())}
+    assert len({formed.genesis for formed in world.formed.values()}) == 1 + restores

@@ -5,13 +5,16 @@ Covers: SAFETY 57.
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from random import Random
 
 import pytest
 import trio
 
-from tauraft.client.departure import LEAVE_TIMEOUT_S, depart
+from tauraft.administration.membership import STOPPING_S
+from tauraft.client.departure import LEAVE_TIMEOUT_S, LONGEST_LEAVE_S, depart
 from tauraft.core import Member, MembershipChange, Step, StepKind
+from tauraft.errors import Refused
 from tauraft.limits import MIB
 from tauraft.machine import MemoryRow
 from tauraft.protocol import Hello
@@ -177,6 +180,56 @@ def test_if_all_members_leave_at_once_the_last_one_keeps_the_data() -> None:
     run_world(1, story, replicas=4)
 
 
+@pytest.mark.parametrize("answers", [True, False])
+@pytest.mark.parametrize(("busy_s", "leaves"), [(LEAVE_TIMEOUT_S + 5, True), (LONGEST_LEAVE_S + 5, False)])
+def test_a_member_keeps_asking_while_the_leader_is_busy_with_other_changes(
+    busy_s: float, leaves: bool, answers: bool
+) -> None:
+    async def story(world: World) -> None:
+        leader, leaving, _ = await form(world, 3)
+        handlers, until_s = leader.administration._handlers, trio.current_time() + busy_s
+        remove = handlers["remove_server"]
+
+        async def busy(arguments: dict[str, object]) -> object:
+            if not answers:
+                await trio.sleep_until(until_s)
+            if trio.current_time() < until_s:
+                raise Refused("change-refused", "another membership change is in progress", retry_after=0.5)
+            return await remove(arguments)
+
+        handlers["remove_server"] = busy
+        assert (await leave(world, leaving) == [""]) == leaves
+
+    run_world(1, story)
+
+
+@pytest.mark.parametrize("has_dead_learner", [False, True])
+def test_the_last_member_admits_nobody_while_it_stops(has_dead_learner: bool) -> None:
+    async def story(world: World) -> None:
+        last, *learners = await form(world, 1)
+        for learner in learners:
+            await learner.kill()
+            await trio.sleep(10)
+        with pytest.raises(Refused, match="only voter") if has_dead_learner else nullcontext():
+            await last.administration.call("remove_server", {"peer_id": last.peer_id, "is_leaving": True})
+        with pytest.raises(Refused, match="last member is stopping"):
+            await last.administration.add(Member("new", 1), is_voter=False, timeout_s=5)
+        await trio.sleep(STOPPING_S)
+        await last.administration.add(Member("new", 1), is_voter=False, timeout_s=5)
+
+    run_world(1, story, replicas=1 + has_dead_learner)
+
+
+def test_a_member_that_becomes_the_last_one_while_it_leaves_reports_no_problem() -> None:
+    async def story(world: World) -> None:
+        last, learner = await form(world, 1)
+        last.replica.propose_change(MembershipChange((Step(StepKind.REMOVE, member(learner)),)))
+        with trio.fail_after(1):
+            await last.administration.call("remove_server", {"peer_id": last.peer_id, "is_leaving": True})
+
+    run_world(1, story, replicas=2)
+
+
 @pytest.mark.parametrize("voters", [1, 3])
 def test_a_learner_that_is_too_small_gets_a_vote_only_from_the_last_voter(voters: int) -> None:
     async def story(world: World) -> None:
@@ -209,7 +262,7 @@ def test_a_member_without_a_majority_gives_up_and_stays_a_voter() -> None:
         leaving, *others = await form(world, 3)
         for node in others:
             await node.kill()
-        with trio.fail_after(LEAVE_TIMEOUT_S + 1):
+        with trio.fail_after(LEAVE_TIMEOUT_S + 2 * leaving.replica.timing.election_s + 1):  # it first has to step down
             assert await leave(world, leaving) != [""]
         world.start_all()
         await world.wait_for_leader()

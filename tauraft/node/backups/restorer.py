@@ -22,7 +22,7 @@ import trio
 
 from tauraft.core import Member
 from tauraft.errors import TauraftError
-from tauraft.formation import BackupVerdict
+from tauraft.formation import BackupVerdict, StopMark
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine import Machine, Registry, RunInWorker, choose_floor
@@ -93,6 +93,14 @@ class Restorer:
         if not self._verdict.obstacle and now_s - self._judged_at_s > FRESH_S:
             return BackupVerdict(f"waiting for an answer from the backup storage {self._storage.url}")
         return self._verdict
+
+    def stop_mark(self) -> StopMark | None:
+        """Return the mark of a stopped cluster, if the last read of the storage has found one."""
+        sign = Sign.decode(self._sign)
+        if sign.is_stopped and self._silent_polls >= 0:
+            with suppress(ValueError):  # the file may contain anything
+                return StopMark(bytes.fromhex(sign.cluster_id), sign.nonce)
+        return None
 
     async def watch(self) -> None:
         """Keep the verdict up to date, until cancelled."""
