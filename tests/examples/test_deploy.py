@@ -3,26 +3,41 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import runpy
 import shlex
 import shutil
+import socket
 import subprocess
+import sys
 import tomllib
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
+from tauraft.client.departure import LONGEST_LEAVE_S
+from tauraft.config import cluster_options
+from tauraft.facade.caller_core import CLOSE_TIMEOUT_S, STANDBYS_TIMEOUT_S, WORK_TIMEOUT_S
+from tauraft.limits import FINAL_BACKUP_S
 from tauraft.machine import MemoryRow
 from tauraft.replica.quota_keeper import capacity_bytes
 from tests.docs.test_what_is_named import why_wrong
 from tests.examples.conftest import EXAMPLES
+from tests.hosts.manifest import read_manifest
 
 ROOT = EXAMPLES.parent
 DEPLOY = EXAMPLES / "deploy"
-FILES = sorted(DEPLOY.iterdir())
+FILES = sorted(file for file in DEPLOY.rglob("*") if file.is_file() and "__pycache__" not in file.parts)
+DOCKERFILES = {
+    "Dockerfile": '"/src[http]"',
+    "app/Dockerfile": '"/src[fsspec]" gunicorn s3fs',
+}  # with what each installs
 NUMBERS = set(re.findall(r"`(tauraft_\w+)`", (EXAMPLES.parent / "docs" / "monitoring.md").read_text(encoding="utf-8")))
 
 
@@ -30,8 +45,8 @@ def text_of(name: str) -> str:
     return (DEPLOY / name).read_text(encoding="utf-8")
 
 
-def kubernetes() -> dict[str, Any]:
-    return {one["kind"]: one for one in yaml.safe_load_all(text_of("kubernetes.yaml"))}
+def kubernetes(name: str = "kubernetes.yaml") -> dict[str, Any]:
+    return {one["kind"]: one for one in yaml.safe_load_all(text_of(name))}
 
 
 def started() -> Iterator[tuple[str, list[str]]]:
@@ -64,7 +79,7 @@ def test_a_stop_waits_until_the_cluster_can_spare_the_member_and_has_time_for_th
         assert int(command[command.index("--wait") + 1]) + 30 <= allowed_s
 
 
-@pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
+@pytest.mark.parametrize("file", FILES, ids=lambda file: str(file.relative_to(DEPLOY)))
 def test_commands_that_they_tell_people_exist(file: Path) -> None:
     text = file.read_text(encoding="utf-8")
     told = re.findall(r"`tauraft ([^`]+)`|^#.*?(?<![\w/-])tauraft ((?:-n|key|up) [^)\n|>]+)", text, flags=re.MULTILINE)
@@ -136,25 +151,34 @@ def test_systemd_reads_the_unit(tmp_path: Path) -> None:
     assert (done.returncode, [line for line in done.stderr.splitlines() if unit.name in line]) == (0, [])
 
 
-def test_the_dockerfile_has_only_known_instructions() -> None:
-    lines = re.sub(r"^#.*\n", "", text_of("Dockerfile"), flags=re.MULTILINE).split("\n")
-    words = {"FROM", "RUN", "COPY", "USER", "ENV", "VOLUME", "EXPOSE", "ENTRYPOINT", "CMD"}
+@pytest.mark.parametrize("name", DOCKERFILES)
+def test_the_dockerfile_has_only_known_instructions(name: str) -> None:
+    lines = re.sub(r"^#.*\n", "", text_of(name), flags=re.MULTILINE).split("\n")
+    words = {"FROM", "RUN", "COPY", "USER", "ENV", "VOLUME", "EXPOSE", "ENTRYPOINT", "CMD", "WORKDIR"}
     assert {line.split()[0] for line in lines if line} <= words
 
 
-def test_the_dockerfile_installs_the_source_tree_with_all_that_the_wheel_needs() -> None:
-    dockerfile = text_of("Dockerfile")
-    assert re.findall(r"pip install (?:--\S+ )*(.*)", dockerfile) == ['"/src[http]"']
-    copied = set()
-    for *sources, target in map(str.split, re.findall(r"^COPY (?!--from)(.*)", dockerfile, flags=re.MULTILINE)):
-        for source in sources:
-            assert (ROOT / source).exists()
-            assert target == (f"/src/{source}" if (ROOT / source).is_dir() else "/src/")
-            copied.add(source)
+def copies(name: str) -> dict[str, str]:
+    """Return the target of each path that the Dockerfile ``name`` copies from the repository."""
+    lines = re.findall(r"^COPY (?!--from)(.*)", text_of(name), flags=re.MULTILINE)
+    return {source: target for *sources, target in map(str.split, lines) for source in sources}
+
+
+@pytest.mark.parametrize("name", DOCKERFILES)
+def test_the_dockerfile_installs_the_source_tree_with_all_that_the_wheel_needs(name: str) -> None:
+    assert re.findall(r"pip install (?:--\S+ )*(.*)", text_of(name)) == [DOCKERFILES[name]]
+    copied = {source: target for source, target in copies(name).items() if not source.startswith("examples/")}
+    for source, target in copied.items():
+        assert (ROOT / source).exists()
+        assert target == (f"/src/{source}" if (ROOT / source).is_dir() else "/src/")
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     packages = project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
-    assert {"pyproject.toml", project["project"]["readme"], *(path.split("/")[0] for path in packages)} <= copied
+    assert {"pyproject.toml", project["project"]["readme"], *(path.split("/")[0] for path in packages)} <= set(copied)
+
+
+def test_the_build_context_has_exactly_what_the_dockerfiles_copy() -> None:
     ignored = (ROOT / ".dockerignore").read_text(encoding="utf-8")
+    copied = {source for name in DOCKERFILES for source in copies(name)}
     assert set(re.findall(r"^!(.*)", ignored, flags=re.MULTILINE)) == copied
 
 
@@ -163,7 +187,7 @@ def test_no_deployment_pulls_an_image_that_a_stranger_could_publish() -> None:
         context = (DEPLOY / service["build"]["context"]).resolve()
         assert (context, context / service["build"]["dockerfile"]) == (ROOT.resolve(), DEPLOY.resolve() / "Dockerfile")
         assert "image" not in service
-    images = [name for file in FILES for name in re.findall(r"^ *image: (\S+)", text_of(file.name), flags=re.MULTILINE)]
+    images = [name for file in FILES for name in re.findall(r"(?m)^ *image: (\S+)", file.read_text("utf-8"))]
     assert images and all(name.startswith("registry.example.com/") for name in images)
 
 
@@ -176,10 +200,83 @@ def test_no_page_example_or_message_installs_tauraft_by_name() -> None:
     assert [file for file in files if by_name.search(file.read_text(encoding="utf-8"))] == []
 
 
-def test_a_container_has_a_memory_limit_from_which_the_quota_follows() -> None:
-    (container,) = kubernetes()["StatefulSet"]["spec"]["template"]["spec"]["containers"]
+@pytest.mark.parametrize(("name", "kind"), [("kubernetes.yaml", "StatefulSet"), ("app/deployment.yaml", "Deployment")])
+def test_a_container_has_a_memory_limit_from_which_the_quota_follows(name: str, kind: str) -> None:
+    (container,) = kubernetes(name)[kind]["spec"]["template"]["spec"]["containers"]
     memory = container["resources"]["limits"]["memory"]
     assert container["resources"]["requests"]["memory"] == memory
     quota_bytes = capacity_bytes(MemoryRow(int(memory.removesuffix("Mi")) << 20, 1))
-    assert f"here {quota_bytes >> 20} MiB" in text_of("kubernetes.yaml")
+    assert f"here {quota_bytes >> 20} MiB" in text_of(name)
     assert all(service["mem_limit"] for service in yaml.safe_load(text_of("compose.yaml"))["services"].values())
+
+
+def test_the_parts_of_the_deployment_fit_together() -> None:
+    peers, web, deployment, budget = (one["spec"] for one in yaml.safe_load_all(text_of("app/deployment.yaml")))
+    labels, pod = deployment["template"]["metadata"]["labels"], deployment["template"]["spec"]
+    assert peers["selector"] == web["selector"] == labels
+    assert deployment["selector"]["matchLabels"] == budget["selector"]["matchLabels"] == labels
+    (container,) = pod["containers"]
+    assert {mount["name"] for mount in container["volumeMounts"]} == {volume["name"] for volume in pod["volumes"]}
+    manifest = read_manifest()
+    (port,) = (one["port"] for one in peers["ports"])
+    assert manifest.variables["TAURAFT_DISCOVERY"] == f"dns:{manifest.headless_service}:{port}"
+    assert manifest.variables["TAURAFT_LISTEN"] == f"0.0.0.0:{port}"
+    assert manifest.lists_unready_pods
+    assert manifest.replicas >= manifest.expect
+    assert manifest.max_surge > 0 == manifest.max_unavailable
+
+
+def test_the_image_of_the_application_has_its_files_and_runs_the_command_of_the_deployment() -> None:
+    manifest, dockerfile = read_manifest(), text_of("app/Dockerfile")
+    (directory,) = re.findall(r"^WORKDIR (.*)", dockerfile, flags=re.MULTILINE)
+    files = {ROOT / source for source, target in copies("app/Dockerfile").items() if target == f"{directory}/"}
+    assert files == set((DEPLOY / "app").glob("*.py"))
+    assert f"CMD {json.dumps(manifest.command)}" in dockerfile
+    settings = runpy.run_path(str(DEPLOY / "app" / "gunicorn.conf.py"))
+    assert (settings["bind"], settings["workers"]) == (f"0.0.0.0:{manifest.web_port}", 2)
+
+
+def test_the_variables_of_the_deployment_configure_a_disposable_member(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    manifest = read_manifest()
+    (tmp_path / "key").touch(0o600)
+    (tmp_path / "key").write_bytes(b"k" * 32)
+    here = {"TAURAFT_KEY_FILE": str(tmp_path / "key"), "TAURAFT_BACKUP_URL": str(tmp_path)}  # s3fs may be missing
+    for name, value in (manifest.variables | here).items():
+        monkeypatch.setenv(name, value)
+    options = cluster_options("/raft/app", {})
+    assert (options.disposable, options.on_close) == (True, "leave")
+    assert manifest.variables["TAURAFT_BACKUP_URL"].startswith("s3://")
+    assert all(
+        manifest.variables[name].startswith(manifest.mounts) for name in ("TAURAFT_KEY_FILE", "TAURAFT_DATA_DIR")
+    )
+
+
+def test_the_grace_period_of_the_deployment_covers_leaving_and_the_final_backup() -> None:
+    manifest = read_manifest()
+    graceful_s = runpy.run_path(str(DEPLOY / "app" / "gunicorn.conf.py"))["graceful_timeout"]
+    closing_s = WORK_TIMEOUT_S + CLOSE_TIMEOUT_S + STANDBYS_TIMEOUT_S + LONGEST_LEAVE_S + FINAL_BACKUP_S
+    assert f"Closing can take {closing_s:g} s" in text_of("app/gunicorn.conf.py")
+    assert closing_s < graceful_s < manifest.grace_s - int(manifest.pre_stop[1])
+
+
+@pytest.mark.middle
+def test_the_application_is_alive_but_not_ready_while_it_waits_for_a_quorum(tmp_path: Path) -> None:
+    variables = {"TAURAFT_STATE_DIR": str(tmp_path), "TAURAFT_EXPECT": "3"}
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        command = [sys.executable, "-m", *read_manifest().command, f"--bind=fd://{listener.fileno()}"]
+        server = subprocess.Popen(
+            [*command, "--no-control-socket"],
+            cwd=DEPLOY / "app",
+            env=os.environ | variables,
+            pass_fds=[listener.fileno()],
+        )
+        try:
+            for path, status in (("/livez", 200), ("/readyz", 503)):
+                with closing(HTTPConnection(*listener.getsockname(), timeout=60)) as connection:
+                    connection.request("GET", path)
+                    assert connection.getresponse().status == status
+        finally:
+            server.terminate()
+            assert server.wait(100) == 0

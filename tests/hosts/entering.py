@@ -1,10 +1,14 @@
-"""Moves a process into a test host, with that host's network namespace, name, hosts file, resolver and machine id."""
+"""Moves a process into a test host, with that host's network namespace, name, hosts file, resolver and machine id.
+
+``python -m tests.hosts.entering SPACE NAME DIRECTORY COMMAND...`` runs a command in a test host.
+"""
 
 from __future__ import annotations
 
 import ctypes
 import os
 import socket
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -47,3 +51,8 @@ def enter(space: str, name: str, directory: str) -> None:
     replace(Path("/etc/hosts"), "hosts")
     replace(Path("/etc/resolv.conf").resolve(), "resolver")
     replace(Path("/etc/machine-id"), "machine-id")
+
+
+if __name__ == "__main__":
+    enter(*sys.argv[1:4])
+    os.execvp(sys.argv[4], sys.argv[4:])

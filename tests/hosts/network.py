@@ -92,14 +92,14 @@ class Hosts:
     def move(self, *hosts: Host, by: int = 100) -> None:
         """Give ``hosts`` new IPv4 addresses, and update all hosts files."""
         for host in hosts:
-            _ip("-n", host.space, "addr", "del", f"{host.ip}/24", "dev", "eth0")
+            run_ip("-n", host.space, "addr", "del", f"{host.ip}/24", "dev", "eth0")
             host.ip = f"10.0.0.{int(host.ip.rpartition('.')[2]) + by}"
-            _ip("-n", host.space, "addr", "add", f"{host.ip}/24", "dev", "eth0")
+            run_ip("-n", host.space, "addr", "add", f"{host.ip}/24", "dev", "eth0")
         self._write_names()
 
     def switch_on(self) -> None:
         for host in self.hosts:
-            _ip("netns", "add", host.space)
+            run_ip("netns", "add", host.space)
         self._switch = subprocess.Popen(
             [*SWITCH, *(host.space for host in self.hosts)],
             cwd=ROOT,
@@ -110,37 +110,37 @@ class Hosts:
         )
         self._until_ready()
         for host in self.hosts:
-            _ip("-n", host.space, "addr", "add", f"{host.ip}/24", "dev", "eth0")
-            _ip("-n", host.space, "addr", "add", f"{host.ip6}/64", "dev", "eth0", "nodad")
+            run_ip("-n", host.space, "addr", "add", f"{host.ip}/24", "dev", "eth0")
+            run_ip("-n", host.space, "addr", "add", f"{host.ip6}/64", "dev", "eth0", "nodad")
             for device in ("eth0", "lo"):
-                _ip("-n", host.space, "link", "set", device, "up")
+                run_ip("-n", host.space, "link", "set", device, "up")
 
     def plug_out(self, *hosts: Host) -> None:
         """Take the links of ``hosts`` down and remove their addresses, as during boot."""
         for host in hosts:
-            _ip("-n", host.space, "link", "set", "eth0", "down")
-            _ip("-n", host.space, "addr", "flush", "dev", "eth0")
+            run_ip("-n", host.space, "link", "set", "eth0", "down")
+            run_ip("-n", host.space, "addr", "flush", "dev", "eth0")
 
     def plug_in(self, *hosts: Host) -> None:
         for host in hosts:
-            _ip("-n", host.space, "link", "set", "eth0", "up")
-            _ip("-n", host.space, "addr", "add", f"{host.ip}/24", "dev", "eth0")
+            run_ip("-n", host.space, "link", "set", "eth0", "up")
+            run_ip("-n", host.space, "addr", "add", f"{host.ip}/24", "dev", "eth0")
 
     def have_large_frames(self) -> None:
         """Raise the MTU, so that the switch, which handles each frame in Python, does not limit the throughput."""
         for host in self.hosts:
-            _ip("-n", host.space, "link", "set", "eth0", "mtu", "9000")
+            run_ip("-n", host.space, "link", "set", "eth0", "mtu", "9000")
 
     def have_ipv6_alone(self) -> None:
         for host in self.hosts:
-            _ip("-n", host.space, "addr", "del", f"{host.ip}/24", "dev", "eth0")
+            run_ip("-n", host.space, "addr", "del", f"{host.ip}/24", "dev", "eth0")
 
     def have_containers(self) -> None:
         """Give each host a bridge for containers. As with Docker, it has the same address on every host."""
         for host in self.hosts:
-            _ip("-n", host.space, "link", "add", "docker0", "type", "bridge")
-            _ip("-n", host.space, "addr", "add", "172.17.0.1/16", "dev", "docker0")
-            _ip("-n", host.space, "link", "set", "docker0", "up")
+            run_ip("-n", host.space, "link", "add", "docker0", "type", "bridge")
+            run_ip("-n", host.space, "addr", "add", "172.17.0.1/16", "dev", "docker0")
+            run_ip("-n", host.space, "link", "set", "docker0", "up")
 
     def cut(self, one: Host, other: Host, *, both_ways: bool = True) -> None:
         """Drop all traffic from ``one`` to ``other``, and in the opposite direction too if ``both_ways`` is true."""
@@ -173,6 +173,6 @@ class Hosts:
             subprocess.run(["ip", "netns", "del", host.space], capture_output=True)
 
 
-def _ip(*arguments: str) -> None:
+def run_ip(*arguments: str) -> None:
     done = subprocess.run(["ip", *arguments], capture_output=True, text=True)
     assert done.returncode == 0, f"ip {' '.join(arguments)}: {done.stderr}"

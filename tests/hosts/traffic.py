@@ -1,0 +1,90 @@
+"""Uses the example application through its load balancer, and checks the guarantees against the answers.
+
+One user writes notes, one after another, so a single replica that stalls shows as a pause. Two more users compete for the
+lock, which is therefore held most of the time.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from itertools import count, pairwise
+from typing import Final
+
+from tests.hosts.pods import Pod, Pods, RequestFailed
+
+WRITE_EVERY_S: Final = 0.1
+REQUEST_TIMEOUT_S: Final = 6.0  # longer than the application waits for the lock
+ENDPOINT_LAG_S: Final = 1.0  # how long the load balancer still uses a pod that has been deleted
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Hold:
+    """A time in which a replica relied on the lock. All pods share the machine's clock."""
+
+    began: float
+    ended: float
+    token: int
+
+
+def lock_faults(holds: Iterable[Hold]) -> list[str]:
+    faults = []
+    for earlier, later in pairwise(sorted(holds)):
+        if later.began < earlier.ended:
+            faults.append(f"the lock had two holders: {earlier} and {later}")
+        if later.token <= earlier.token:
+            faults.append(f"the fencing token did not grow: {earlier} and then {later}")
+    return faults
+
+
+def write_faults(acknowledged: Mapping[str, str], stored: Mapping[str, str]) -> list[str]:
+    lost = [key for key, value in acknowledged.items() if stored.get(key) != value]
+    return [f"{len(lost)} acknowledged writes are lost, from {lost[0]} to {lost[-1]}"] if lost else []
+
+
+def longest_pause_s(times_s: Iterable[float], began_s: float, ended_s: float) -> float:
+    """Return the longest part of the time from ``began_s`` to ``ended_s`` that contains none of ``times_s``."""
+    inside = [time_s for time_s in times_s if began_s < time_s < ended_s]
+    return max(later - earlier for earlier, later in pairwise([began_s, *inside, ended_s]))
+
+
+class Traffic:
+    def __init__(self, pods: Pods) -> None:
+        self.notes: dict[str, str] = {}  # the acknowledged writes
+        self.written_at_s: list[float] = []
+        self.failed_writes: list[str] = []
+        self.holds: list[Hold] = []
+        self._pods = pods
+        for user in (self._write, self._lock, self._lock):
+            threading.Thread(target=user, daemon=True).start()
+
+    def _endpoint(self) -> Pod:
+        """Wait for a ready pod. Like kube-proxy, fall back to the pods that are stopping if there is no other."""
+        while True:
+            serving, recent_s = [pod for pod in self._pods.existing if pod.is_ready], time.monotonic() - ENDPOINT_LAG_S
+            if serving:
+                listed = [pod for pod in serving if pod.deleted_at_s is None or pod.deleted_at_s > recent_s]
+                return random.choice(listed or serving)
+            time.sleep(WRITE_EVERY_S)
+
+    def _write(self) -> None:
+        for number in count():
+            key, value = f"notes/{number}", f"value {number}"
+            try:
+                self._endpoint().request("PUT", f"/{key}", value, timeout_s=REQUEST_TIMEOUT_S)
+            except RequestFailed as error:
+                self.failed_writes.append(f"{time.strftime('%X')} {error}")
+            else:
+                self.notes[key] = value
+                self.written_at_s.append(time.monotonic())
+            time.sleep(WRITE_EVERY_S)
+
+    def _lock(self) -> None:
+        while True:
+            try:
+                self.holds.append(Hold(**self._endpoint().request("POST", "/report", timeout_s=REQUEST_TIMEOUT_S)))
+            except RequestFailed:
+                time.sleep(WRITE_EVERY_S)
