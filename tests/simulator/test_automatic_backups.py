@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from random import Random
+from typing import Any, cast
 
 import pytest
 import trio
@@ -383,6 +384,31 @@ def test_only_one_of_two_groups_that_found_a_cluster_at_once_restores() -> None:
         assert len(restored) == 1
 
     play(story, replicas=3)
+
+
+@pytest.mark.parametrize(("request_s", "later_s"), [(0.01, 0), (1, 4.5)])
+def test_only_one_of_two_nodes_that_begin_on_an_empty_folder_at_once_continues(
+    request_s: float, later_s: float
+) -> None:
+    async def story(world: World) -> None:
+        storage, node = MemoryBackupStorage(), world.nodes[0]
+        storage.delay_s = lambda: request_s
+        continued: list[float] = []
+
+        async def found(number: int) -> None:
+            await trio.sleep(number * later_s)
+            restorer = Restorer(storage, "", world.registry(None), node.clock, Random(number), run_at_once, "")
+            me, unused = Member(str(number), b""), cast(Any, None)
+            await restorer.restore(me, bytes([number]), "host", unused, unused, lambda why: None, session_ttl_s=1)
+            continued.append(number)
+
+        with trio.move_on_after(SILENCE_S + 20 * request_s):
+            async with trio.open_nursery() as groups:
+                for number in range(2):
+                    groups.start_soon(found, number)
+        assert len(continued) == 1
+
+    run_world(1, story, replicas=1)
 
 
 def test_a_cluster_warns_of_another_one_under_its_url_and_spares_its_backups() -> None:

@@ -125,8 +125,8 @@ class Restorer:
     ) -> None:
         """Write the newest backup as the first state of the cluster ``cluster_id``, whose only voter is ``me``.
 
-        The member's log must be empty. Do nothing if the storage is empty. This waits for as long as the verdict has an
-        obstacle, and passes that to ``waiting``. ``watch`` must have ended.
+        The member's log must be empty. If the storage has no backup, only claim it. This waits for as long as the verdict
+        has an obstacle, and passes that to ``waiting``. ``watch`` must have ended.
 
         The hold-off lasts at least ``session_ttl_s``, because the old replicas probably had this node's TTL, even if the
         backup shows none of their sessions.
@@ -134,19 +134,21 @@ class Restorer:
         own, has_claimed = cluster_id.hex(), False
         sign = partial(self._write_sign, own, host)
         while True:
+            began_s = trio.current_time()
             await self._poll(own, is_founder=True)
             if self._verdict.obstacle:
                 has_claimed = False
                 waiting(self._verdict.obstacle)
                 await trio.sleep(POLL_S)
-            elif self._loaded is None:
-                return
             elif has_claimed:
                 break
             else:
                 await sign()
                 has_claimed = True
-                await trio.sleep(CLAIM_S)
+                # A rival may have read the sign just before this write, and its own write may be just as slow.
+                await trio.sleep(max(CLAIM_S, 2 * (trio.current_time() - began_s)))
+        if self._loaded is None:
+            return
         backup, machine, self._loaded = self._loaded.backup, self._loaded.machine, None
         now_ns = self._clock.wall_ns()
         floor = choose_floor(max(self._highest, machine.revision), now_ns, machine.wall_ns)
