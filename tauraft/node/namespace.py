@@ -391,7 +391,7 @@ class Namespace:
                     _set_aside_snapshots(files, paths)
                     me = RaftMember(transport.peer_id, incarnation)
                     if restorer is not None and formed.genesis.members == (me,):
-                        await restorer.restore(
+                        has_won = await restorer.restore(
                             me,
                             formed.genesis.cluster_id,
                             socket.gethostname(),
@@ -401,6 +401,9 @@ class Namespace:
                             session_ttl_s=options.session_ttl,
                             memory_limit_bytes=node.memory_limit_bytes,
                         )
+                        if not has_won:
+                            records.delete_genesis()  # its cluster has never run, so this node may join another one
+                            return
                 record = MemberRecord(
                     transport.peer_id, incarnation, formed.genesis.cluster_id, tuple(formed.genesis.members)
                 )

@@ -38,7 +38,7 @@ class Records:
     """The formation records in a namespace's directory. A record is durable when its ``save`` method returns."""
 
     def __init__(self, files: FileSystem, paths: NamespacePaths) -> None:
-        self._files = files
+        self._files, self._folder = files, paths.path
         self._genesis, self._acceptor = f"{paths.path}/genesis", f"{paths.path}/acceptor"
         self._dissolved = f"{paths.path}/dissolved"
 
@@ -47,6 +47,10 @@ class Records:
 
     def save_genesis(self, genesis: Genesis) -> None:
         write_checked(self._files, self._genesis, encode_genesis(genesis))
+
+    def delete_genesis(self) -> None:
+        self._files.unlink(self._genesis)
+        self._files.sync_directory(self._folder)
 
     def load_acceptor(self) -> AcceptorRecord:
         return self._read(self._acceptor, decode_acceptor) or AcceptorRecord()

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 from click.testing import CliRunner
 
 import tauraft
@@ -160,3 +161,19 @@ def test_an_older_backup_that_is_restored_by_hand_becomes_the_newest(nodes: Node
     assert result.exit_code == 0, result.output
     nodes.make("by-hand", backup_url=url).start(timeout=25).close()
     assert value(nodes.make("new", backup_url=url).start(timeout=25)) == b"good"
+
+
+def test_a_founder_that_loses_the_claim_joins_the_winner(
+    nodes: Nodes, url: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    winner = nodes.make("winner", backup_url=url, force_bootstrap=True)
+    write_sign = restorer.Restorer._write_sign
+
+    async def claim_just_before_the_winner(self: restorer.Restorer, cluster_id: str, host: str) -> None:
+        monkeypatch.setattr(restorer.Restorer, "_write_sign", write_sign)
+        await trio.to_thread.run_sync(lambda: winner.start(timeout=25))
+        # The loser's own claim is left out, as if the winner had overwritten it.
+
+    monkeypatch.setattr(restorer.Restorer, "_write_sign", claim_just_before_the_winner)
+    loser = nodes.make("loser", backup_url=url, expect=1).start(timeout=25)
+    assert loser.status().cluster_id == winner.status().cluster_id

@@ -373,9 +373,9 @@ def test_only_one_of_two_groups_that_found_a_cluster_at_once_restores() -> None:
 
         async def found(node: SimulatedNode) -> None:
             world.clusters[world.namespace] = world.random.randbytes(16), (Member(node.peer_id, node.incarnation),)
-            await restore_on(node)
-            restored.append(node)
-            node.start()
+            if await restore_on(node):
+                restored.append(node)
+                node.start()
 
         with trio.move_on_after(3 * SILENCE_S):
             async with trio.open_nursery() as groups:
@@ -393,14 +393,14 @@ def test_only_one_of_two_nodes_that_begin_on_an_empty_folder_at_once_continues(
     async def story(world: World) -> None:
         storage, node = MemoryBackupStorage(), world.nodes[0]
         storage.delay_s = lambda: request_s
-        continued: list[float] = []
+        continued: list[int] = []
 
         async def found(number: int) -> None:
             await trio.sleep(number * later_s)
             restorer = Restorer(storage, "", world.registry(None), node.clock, Random(number), run_at_once, "")
             me, unused = Member(str(number), b""), cast(Any, None)
-            await restorer.restore(me, bytes([number]), "host", unused, unused, lambda why: None, session_ttl_s=1)
-            continued.append(number)
+            if await restorer.restore(me, bytes([number]), "host", unused, unused, lambda why: None, session_ttl_s=1):
+                continued.append(number)
 
         with trio.move_on_after(SILENCE_S + 20 * request_s):
             async with trio.open_nursery() as groups:

@@ -78,6 +78,7 @@ class Restorer:
         self._sign: bytes | None = None
         self._silent_polls = -1  # for how many polls ``_sign`` has been the same; -1 if it is unknown
         self._has_seen_life = False
+        self._has_rival = False  # whether the last listing came with a fresh sign of life of another cluster
         self._highest = 0  # the highest revision that the storage has shown
         self._loaded: _Loaded | None = None
         self._damaged: set[StoredBackup] = set()
@@ -122,11 +123,12 @@ class Restorer:
         *,
         session_ttl_s: float,
         memory_limit_bytes: int | None = None,
-    ) -> None:
+    ) -> bool:
         """Write the newest backup as the first state of the cluster ``cluster_id``, whose only voter is ``me``.
 
         The member's log must be empty. If the storage has no backup, only claim it. This waits for as long as the verdict
-        has an obstacle, and passes that to ``waiting``. ``watch`` must have ended.
+        has an obstacle, and passes that to ``waiting``. ``watch`` must have ended. Return False, without having written
+        any state, if another cluster turns out to be running.
 
         The hold-off lasts at least ``session_ttl_s``, because the old replicas probably had this node's TTL, even if the
         backup shows none of their sessions.
@@ -136,6 +138,8 @@ class Restorer:
         while True:
             began_s = trio.current_time()
             await self._poll(own, is_founder=True)
+            if self._has_rival:
+                return False
             if self._verdict.obstacle:
                 has_claimed = False
                 waiting(self._verdict.obstacle)
@@ -148,7 +152,7 @@ class Restorer:
                 # A rival may have read the sign just before this write, and its own write may be just as slow.
                 await trio.sleep(max(CLAIM_S, 2 * (trio.current_time() - began_s)))
         if self._loaded is None:
-            return
+            return True
         backup, machine, self._loaded = self._loaded.backup, self._loaded.machine, None
         now_ns = self._clock.wall_ns()
         floor = choose_floor(max(self._highest, machine.revision), now_ns, machine.wall_ns)
@@ -178,6 +182,7 @@ class Restorer:
         )
         for warning in size_warnings(machine, memory_limit_bytes) + ([] if floor.is_certain else [_WRONG_CLOCK]):
             _log.warning("%s: %s", self._namespace, warning)
+        return True
 
     async def _write_sign(self, cluster_id: str, host: str) -> None:
         sign = Sign(cluster_id, host, self._highest, False, self._random.randbytes(8).hex())
@@ -208,8 +213,9 @@ class Restorer:
     async def _judge(self, sign: Sign, listing: Listing, own: str) -> BackupVerdict:
         url, backups = self._storage.url, catalog.all_backups(listing)
         self._highest = max([self._highest, sign.revision, *(backup.revision for backup in backups)])
+        self._has_rival = False
         if not self._is_gone(sign, listing, own):
-            self._loaded = None
+            self._loaded, self._has_rival = None, self._has_seen_life
             return BackupVerdict(self._why_waiting_for_silence(sign))
         if not backups:
             self._loaded = None

@@ -80,8 +80,8 @@ class AutomaticBackups:
                 raise AssertionError("the last write before the stop is missing from the restored cluster")
 
 
-async def restore_on(node: SimulatedNode) -> None:
-    """Do what a real node does after formation has made it the only first voter."""
+async def restore_on(node: SimulatedNode) -> bool:
+    """Do what a real node does after formation has made it the only first voter. Return whether it has restored."""
     world = node.world
     assert world.backup_storage is not None
     folder, record = node.make_folder(world.namespace), world.founding_record(node, world.namespace)
@@ -90,7 +90,7 @@ async def restore_on(node: SimulatedNode) -> None:
         restorer = Restorer(
             world.backup_storage, world.namespace, registry, node.clock, world.random, run_at_once, f"{directory}/work"
         )
-        await restorer.restore(
+        has_won = await restorer.restore(
             record.me,
             record.cluster_id,
             node.peer_id,
@@ -99,4 +99,6 @@ async def restore_on(node: SimulatedNode) -> None:
             lambda reason: None,
             session_ttl_s=max(SESSION_TTLS_S),
         )
-    save_member(node.disk, folder, record)
+    if has_won:
+        save_member(node.disk, folder, record)
+    return has_won
