@@ -6,6 +6,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
 from typing import Any, cast
@@ -121,13 +122,33 @@ def test_sessions_and_a_change_of_leader_cause_no_backup() -> None:
     play(story, replicas=3)
 
 
-def test_a_cluster_without_data_writes_no_backup() -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
+def test_a_cluster_without_data_writes_no_backup_beside_another_one() -> None:
+    async def story(world: World) -> None:
+        storage = world.backup_storage = MemoryBackupStorage()
+        world.backup_interval_s = INTERVAL_S
+        theirs = StoredBackup(1, 1, datetime(2020, 1, 1, tzinfo=UTC), OTHER, "0" * 16, 1, "0" * 16)
+        storage.files[theirs.name] = b"x"
+        world.start_all()
         await trio.sleep(2 * INTERVAL_S)
         await world.nodes[0].stop_gracefully()
-        assert list(storage.files) == [SIGN_FILE]
+        assert set(storage.files) == {theirs.name, SIGN_FILE}
 
-    play(story)
+    run_world(1, story, replicas=1)
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_tokens_and_ids_grow_after_a_crash_in_the_first_interval(replicas: int) -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        node = world.nodes[0]
+        await trio.sleep(1)
+        await put(world, b"lost")
+        assert node.replica is not None
+        revision = node.replica.machine.revision
+        assert await restored_value(world) is None
+        assert node.replica.machine.system.id_floor > revision and node.replica.machine.revision > revision
+        assert node.replica.machine.hold_off_ends_ns is not None
+
+    play(story, replicas=replicas)
 
 
 def test_only_the_newest_backups_are_kept_and_other_files_stay() -> None:

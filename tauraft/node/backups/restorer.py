@@ -226,13 +226,16 @@ class Restorer:
             return BackupVerdict()
         for backup in backups:
             if backup.is_complete(listing) and backup not in self._damaged:
-                return await self._judge_backup(backup)
+                verdict = await self._judge_backup(backup)
+                if self._loaded is None or self._loaded.machine.has_data or self._damaged.isdisjoint(backups):
+                    return verdict
+                break  # a backup without data is no substitute for a damaged one
             if not backup.is_complete(listing) and backup not in self._cut_off:
                 self._cut_off.add(backup)
                 _log.warning("%s: skipped %s/%s, because its upload was cut off", self._namespace, url, backup.name)
         return BackupVerdict(
-            f"every backup in {url} is incomplete or damaged. Put an intact one there, or delete them all to begin "
-            "with an empty cluster"
+            f"every backup with data in {url} is incomplete or damaged. Put an intact one there, or delete them all to "
+            "begin with an empty cluster"
         )
 
     def _is_gone(self, sign: Sign, listing: Listing, own: str) -> bool:

@@ -174,7 +174,8 @@ class BackupWriter:
         """Return whether this member has a change that the storage lacks."""
         machine, newest = self._replica.machine, self._newest_own(listing)
         if not machine.has_data:
-            return False
+            # After a crash in the first interval, this backup makes the next cluster raise its tokens and hold off.
+            return self._is_current and not catalog.complete_backups(listing)
         if newest is None:
             return True
         return machine.applied_index > newest.index and catalog.fingerprint_of(machine) != newest.fingerprint
