@@ -444,6 +444,20 @@ def test_a_cluster_warns_of_another_one_under_its_url_and_spares_its_backups() -
     play(story)
 
 
+def test_only_a_restored_cluster_deletes_the_backups_of_another_one() -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        own = await back_up(world, storage, b"0")
+        theirs = replace(own, cluster_id=OTHER, revision=1)  # this cluster began empty, and has since overtaken it
+        storage.files[theirs.name] = bytes(own.size_bytes)
+        await back_up(world, storage, b"1")
+        assert theirs in stored(storage)
+        await restored_value(world)
+        await back_up(world, storage, b"2")
+        assert theirs not in stored(storage)
+
+    play(story)
+
+
 def test_a_superseded_cluster_warns_and_spares_the_newer_backups() -> None:
     async def story(world: World, storage: MemoryBackupStorage) -> None:
         own = await back_up(world, storage, b"0")

@@ -272,9 +272,11 @@ class BackupWriter:
                 await self._storage.delete(backup.name)
 
     async def _prune(self, written: StoredBackup) -> None:
+        # Only a cluster that continues another one has an id floor. Any other cluster lacks the data of foreign backups.
+        only_own = self._has_rival or not self._replica.machine.system.id_floor
         try:
             listing = await self._storage.list()
-            for backup in catalog.obsolete_backups(listing, written, self._keep, only_own=self._has_rival):
+            for backup in catalog.obsolete_backups(listing, written, self._keep, only_own=only_own):
                 await self._storage.delete(backup.name)
         except StorageProblem as problem:
             self._fail("prune", f"old backups are not being deleted: {problem}")
