@@ -17,8 +17,12 @@ def checked_url(text: str) -> str:
         if re.match(r"\w+:/", text):
             raise ValueError("expected a directory or a URL such as s3://bucket/folder, with two slashes")
         scheme, place = "file", os.path.expanduser(text)
-    if "::" in scheme:
-        raise ValueError("chained URLs are not supported, because a cache would hide changes; use a plain URL")
+    if "::" in text:  # fsspec splits there, even in a path or a password
+        raise ValueError('chained URLs are not supported, because a cache would hide changes; use a URL without "::"')
+    if scheme == "memory":
+        raise ValueError("memory:// would lose the backups with this process; use a directory or a bucket")
+    if scheme in ("file", "local") and is_url:
+        scheme, place = "file", os.path.expanduser(place)
     if not re.fullmatch(r"[\w+.-]+", scheme) or not place:
         raise ValueError("expected a directory or a URL such as s3://bucket/folder")
     try:

@@ -103,6 +103,8 @@ def test_credentials_with_separators_in_them_are_hidden(url: str) -> None:
     [
         ({"backup_url": "nowhere://me:hunter2@x"}, "nowhere:// needs fsspec and the package"),
         ({"backup_url": "simplecache::s3://bucket"}, "chained URLs"),
+        ({"backup_url": "/backups/a::b"}, "chained URLs"),
+        ({"backup_url": "memory://backups"}, "would lose the backups"),
         ({"backup_url": "s3:/bucket"}, "two slashes"),
         ({"backup_url": "file://"}, "expected a directory"),
         ({"backup_url": "/backups", "storage": "memory"}, "needs a data directory"),
@@ -114,6 +116,11 @@ def test_unusable_options_are_refused(options: dict[str, Any], message: str) -> 
     with pytest.raises(InvalidOption, match=message) as raised:
         cluster_options("/raft/a", options)
     assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize("url", ["~/backups", "file://~/backups", "local://~/backups"])
+def test_each_spelling_of_a_directory_becomes_a_file_url(url: str) -> None:
+    assert cluster_options("/raft/a", {"backup_url": url}).backup_url == f"file://{Path.home()}/backups"
 
 
 def test_the_variables_set_the_options_except_for_a_memory_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
