@@ -427,8 +427,8 @@ class World:
 
     def calm_links(self) -> None:
         """Remove message loss, duplication and extra delay from all links between nodes."""
-        for node in self.nodes:
-            for other in self.nodes[node.number + 1 :]:
+        for position, node in enumerate(self.nodes):
+            for other in self.nodes[position + 1 :]:
                 delay_s = FAR_S if node.is_far or other.is_far else NEAR_S
                 self.network.set_faults(node.peer_id, other.peer_id, loss=0, duplication=0, delay_s=delay_s)
 

@@ -28,6 +28,8 @@ from tauraft.service.dead_processes import DeadProcesses
 from tauraft.service.lagging_reads import LaggingReads
 from tauraft.service.relayed_link import RelayedLink
 from tests.simulator.chaos import tally
+from tests.simulator.chaos.orchestrator import Orchestrator
+from tests.simulator.chaos.pods import Pod
 from tests.simulator.chaos.reach import Call, Mechanism
 
 
@@ -78,6 +80,17 @@ MECHANISMS: Final = (
     Mechanism("vote handed over by a leaving member", MembershipChanges, "_plan_departure", _has(StepKind.ADD_VOTER)),
     Mechanism("dead voter demoted for a departure", MembershipChanges, "_plan_departure", _has(StepKind.ADD_LEARNER)),
     Mechanism("dead voters demoted", MembershipUpkeep, "has_begun", lambda call: call.arguments[1].demoted),
+    Mechanism("rollout with surge", Orchestrator, "_roll_out_with_surge"),
+    Mechanism("scaled up", Orchestrator, "_scale_up"),
+    Mechanism(
+        "scaled to ten replicas", Orchestrator, "_scale_up", lambda call: len(call.arguments[0].world.nodes) == 10
+    ),
+    Mechanism("scaled down", Orchestrator, "_scale_down"),
+    Mechanism("scaled to one replica", Orchestrator, "_scale_down", lambda call: call.arguments[1] == 1),
+    Mechanism("voter killed for good", Orchestrator, "_kill_voter"),
+    Mechanism("switched from blue to green", Orchestrator, "_switch_to_green"),
+    Mechanism("all replicas stopped and replaced", Orchestrator, "_stop_all"),
+    Mechanism("replica exited without having left", Pod, "terminate", _returned),
     Mechanism("absence recorded", System, "note_absence"),
     Mechanism("removal learned from another member", RemovalWatch, "_ask", changes=lambda one: one._replica.is_removed),
     Mechanism("lock with its own TTL renewed", EngineTenure, "was_renewed"),

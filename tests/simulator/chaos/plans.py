@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from random import Random
 from typing import Final, Literal, TypeAlias
 
@@ -41,6 +42,7 @@ class Plan:
         favourites: The faults that this run injects much more often than the others.
         backs_up: Whether the members write automatic backups, and the cluster is later restored from the newest. This
             overrides ``restores``.
+        is_orchestrated: Whether an orchestrator replaces and scales the members (``orchestrator.py``).
     """
 
     replicas: int
@@ -58,6 +60,7 @@ class Plan:
     hazards: tuple[str, ...]
     favourites: tuple[str, ...]
     backs_up: bool = False
+    is_orchestrated: bool = False
 
 
 def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | None = None) -> Plan:
@@ -71,7 +74,7 @@ def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | No
         drawn.append(AWKWARD)  # so that the first seed of CI has it
     chosen = tuple(drawn if hazards is None else hazards)
     spells: list[IdleSpell | None] = ["no client", "held lock", *[None] * 9]
-    return Plan(
+    plan = Plan(
         replicas=3 if is_narrow else random.choices((1, 3, 5), (10, 78, 12))[0],
         other_namespaces=random.choices((0, 1, 2), (70, 26, 4))[0],
         # The awkward client needs the newest cluster level. The last release simulates a future one.
@@ -93,3 +96,6 @@ def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | No
         max_voters=random.choice((1, 5)),
         backs_up=not is_narrow and seed % 10 == 3,
     )
+    if seed % 6 == 4 and not is_narrow and hazards is None:
+        return replace(plan, is_orchestrated=True, other_namespaces=0, idle_spell=None, restores=False)
+    return plan

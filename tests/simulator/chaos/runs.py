@@ -29,7 +29,9 @@ from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.hazards import Hazards
 from tests.simulator.chaos.holders import DetachedCaller, hold_the_lock, leave_a_holder_behind
 from tests.simulator.chaos.mechanisms import MECHANISMS
+from tests.simulator.chaos.orchestrator import Orchestrator
 from tests.simulator.chaos.plans import AWKWARD, Plan, draw_plan
+from tests.simulator.chaos.pods import assembling_pods
 from tests.simulator.chaos.reach import counting
 from tests.simulator.chaos.replay.awkward_client import awkward_job
 from tests.simulator.chaos.replay.awkward_plugin import Awkward
@@ -75,7 +77,7 @@ def play(seed: int, *, rounds: int = ROUNDS, only: Sequence[str] = (), hazards: 
 
     try:
         with scaled_down(draw, has_far_member="far_member" in plan.hazards):
-            with checking_cluster_time(), recording() as logs, counting(MECHANISMS) as reached:
+            with checking_cluster_time(), recording() as logs, counting(MECHANISMS) as reached, assembling_pods():
                 run_world(seed, story, replicas=plan.replicas)
             reached += check_shadows(logs, seed)
     except SeedFailed as failed:
@@ -93,7 +95,8 @@ async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str]) -> 
         replace(release, plugins=(*release.plugins, Unruly, Fickle, Stopwatch, Awkward)) for release in RELEASES
     ]
     _configure(world, plan)
-    nemesis = Nemesis(world, _fork(world), only, releases, plan.first_release, plan.favourites)
+    kind = Orchestrator if plan.is_orchestrated else Nemesis
+    nemesis = kind(world, _fork(world), only, releases, plan.first_release, plan.favourites)
     backup = AutomaticBackups(world, _fork(world)) if plan.backs_up else Backup() if plan.restores else None
     world.start_all()
 

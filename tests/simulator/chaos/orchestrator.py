@@ -1,0 +1,293 @@
+"""Plays an orchestrator such as Kubernetes, which replaces and scales disposable replicas while faults occur.
+
+It only starts, terminates and kills ``pods.Pod`` objects, and never changes the membership. The clients keep one history
+through all steps, so a write that is lost in a stop of everything fails the check of linearizability.
+
+A pod that cannot leave within ``LEAVE_TIMEOUT_S`` exits anyway, and its vote is then lost for good. No product can
+survive that for a majority, so the orchestrator takes these precautions:
+
+- It terminates an old pod only when the new ones are ready.
+- It kills a voter only when all pods agree on the voters, and a majority of the voters would remain.
+- ``LONG_FAULTS`` can outlast that timeout. They overlap a departure only if the cluster would survive its failure, or
+  if all pods stop. The other faults overlap everything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack, ExitStack
+from itertools import count
+from random import Random
+from typing import Final
+
+import trio
+
+from tauraft.addresses import normal
+from tauraft.limits import MIB
+from tauraft.machine import MemoryRow
+from tauraft.simulator.backup_storage import MemoryBackupStorage
+from tauraft.simulator.world import World
+from tests.simulator.chaos.faults import Nemesis
+from tests.simulator.chaos.pods import SERVICE, Pod
+
+STEPS: Final = ("roll_out_with_surge", "scale", "kill_voter", "switch_to_green", "stop_all")
+MOST_PODS: Final = 10
+WAIT_S: Final = 120.0  # for anything that the product must do by itself
+NETWORK_FAULTS: Final = (
+    "halves", "isolate_leader", "one_way", "flap", "bad_network", "cut_a_mesh", "slow_follower",
+    "bring_old_leader_back", "cut_off_program", "cut_from_leader",
+)  # fmt: skip
+OTHER_FAULTS: Final = (
+    "step_wall", "transfer", "elect_again_and_again", "pause_leader", "slow_disk", "slow_leader", "kill_client",
+    "pause_program", "fill_disk", "fail_backup_storage",
+)  # fmt: skip
+LONG_FAULTS: Final = frozenset(("pause_leader", "slow_disk", "slow_leader", "slow_follower", "cut_from_leader"))
+
+
+class Orchestrator(Nemesis):
+    """A nemesis whose steps take the place of the faults that stop and start machines.
+
+    ``world.nodes`` holds the current pods. Create the orchestrator before the nodes start, because it replaces them.
+    """
+
+    def __init__(self, world: World, random: Random, *arguments: object) -> None:
+        super().__init__(world, random, *arguments)  # type: ignore[arg-type]
+        self._storage = world.backup_storage = MemoryBackupStorage()
+        self._storage.delay_s = lambda: random.uniform(0.001, 0.05)
+        world.backup_interval_s, world.backup_keep = random.choice((5, 60, 60)), random.choice((1, 3))
+        world.max_voters = random.choice((3, 5, 5))
+        self._release, self._knows_memory = world.nodes[0].release, world.nodes[0].memory is not None
+        self._numbers = count()
+        self._leaving: list[Pod] = []
+        self._long_fault = trio.Lock()  # held by a long fault, or by departures that must not fail
+        self._expect = 1
+        size, self._pods = len(world.nodes), list[Pod]()
+        world.nodes = self._pods  # type: ignore[assignment]
+        self._create_cluster(size)
+
+    async def torment(self, rounds: int) -> None:
+        """Take ``rounds`` random steps, each under faults."""
+        await self._until_ready()
+        async with trio.open_nursery() as background:
+            background.start_soon(self._evict_clients)
+            for _ in range(rounds):
+                is_done = trio.Event()
+                async with trio.open_nursery() as faults:
+                    for lane in (NETWORK_FAULTS, OTHER_FAULTS):
+                        if self._random.random() < 0.8:
+                            faults.start_soon(self._keep_injecting, lane, is_done)
+                    await self._inject(getattr(self, f"_{self._random.choice(STEPS)}"), self._random.uniform(0.1, 2))
+                    is_done.set()
+            with self._resting():
+                await self._until("the cluster tolerates no failure", self._has_recovered)
+            await trio.sleep(1)
+            background.cancel_scope.cancel()
+
+    # The steps.
+
+    async def _roll_out_with_surge(self) -> None:
+        """Replace the pods one or two at a time. New ones start first, and may do so while old ones are leaving."""
+        old, surge, overlaps = self._shuffled(), self._random.choice((1, 1, 2)), self._random.random() < 0.5
+        surge = max(surge, len(old) // 3)
+        self._choose_release()
+        async with trio.open_nursery() as departures, AsyncExitStack() as protection:
+            if overlaps:
+                await protection.enter_async_context(self._long_fault)
+            while old:
+                batch, old = old[:surge], old[surge:]
+                await self._add_pods(len(batch))
+                if overlaps:
+                    self._leaving += batch
+                    departures.start_soon(self._terminate, batch)
+                else:
+                    await self._remove_pods(batch)
+            if overlaps:
+                await self._until("a pod has not exited", lambda: not self._leaving)
+
+    async def _scale(self) -> None:
+        """Scale to a random size. Half of the time, first scale up, so that many pods then leave at once."""
+        if len(self._pods) == 1 or self._random.random() < 0.5:
+            await self._scale_up(self._random.choice((2, 3, 4, 5, 5, 6, 7, MOST_PODS)))
+        if len(self._pods) > 1 and (len(self._pods) > 5 or self._random.random() < 0.8):
+            await self._scale_down(self._random.randint(1, min(4, len(self._pods) - 1)))
+
+    async def _scale_up(self, size: int) -> None:
+        await self._add_pods(min(MOST_PODS - len(self._pods), max(1, size - len(self._pods))))
+
+    async def _scale_down(self, size: int) -> None:
+        await self._remove_pods(self._shuffled()[size:])
+
+    async def _kill_voter(self) -> None:
+        """Kill one of three or more voters, and start a pod in its place."""
+        if len(self._pods) < 3:
+            await self._scale_up(3)
+        await self._until("the cluster tolerates no failure", self._tolerates_a_failure)
+        voters = [pod for pod in self._pods if pod.peer_id in self._voters()]
+        victim = self._random.choice([*voters, *(pod for pod in voters if pod is self.world.leader)])
+        await victim.kill()
+        self._forget(victim)
+        await trio.sleep(self._pause())
+        await self._add_pods(1)
+
+    async def _switch_to_green(self) -> None:
+        """Start as many new pods as there are old ones, and then terminate all old ones at once."""
+        blue = self._shuffled()
+        self._choose_release()
+        await self._add_pods(min(len(blue), MOST_PODS // 2))
+        await self._remove_pods(blue)
+
+    async def _stop_all(self) -> None:
+        """Terminate all pods while the clients write, and then start new ones, which must restore the final backup."""
+        await self._terminate(self._shuffled())
+        with self._resting():
+            await trio.sleep(self._pause())
+            self._choose_release()
+            stopped = list(self._pods)
+            self._create_cluster(self._random.choice((1, 2, 3, 3, 5)))
+            for pod in stopped:
+                self._forget(pod)
+            self.world.start_all()
+            await self._until_ready()
+
+    # Pods.
+
+    def _choose_release(self) -> None:
+        if self._random.random() < 0.5:
+            self._release = min(self._release + 1, len(self._releases) - 1)
+
+    def _create_cluster(self, size: int) -> None:
+        """Create pods that expect a majority of themselves. With fewer, a partition could lead to two clusters."""
+        self._expect = size // 2 + 1
+        for _ in range(size):
+            self._create()
+
+    def _create(self) -> Pod:
+        pod = Pod(self.world, next(self._numbers), self._expect)
+        self._install(pod, self._release)
+        if self._knows_memory:
+            pod.memory = MemoryRow(self._random.choice((2_048, 4_096)) * MIB, 1)
+        self._pods.append(pod)
+        self._publish()
+        return pod
+
+    def _forget(self, pod: Pod) -> None:
+        if len(self._pods) > 1:  # clients need a node to try, even if it has stopped
+            self._pods.remove(pod)
+        self._publish()
+
+    def _publish(self) -> None:
+        self.world.network.names[normal(SERVICE)] = tuple(f"/memory/{pod.peer_id}" for pod in self._pods)
+
+    def _shuffled(self) -> list[Pod]:
+        return self._random.sample(self._pods, len(self._pods))
+
+    async def _add_pods(self, number: int) -> None:
+        for _ in range(number):
+            self._create().start()
+        await self._until_ready()
+
+    async def _remove_pods(self, pods: Sequence[Pod]) -> None:
+        async with AsyncExitStack() as protection:
+            if len(pods) > 1 or not self._tolerates_a_failure():
+                await protection.enter_async_context(self._long_fault)
+            await self._terminate(pods)
+
+    async def _terminate(self, pods: Sequence[Pod]) -> None:
+        """Send SIGTERM to ``pods`` at about the same time, and wait until they have exited."""
+        spread_s = self._random.choice((0, 0.01, 0.3))
+
+        async def terminate(pod: Pod) -> None:
+            await trio.sleep(self._random.uniform(0, spread_s))
+            if problem := await pod.terminate():
+                self.done.append(f"{trio.current_time():.2f} {pod.peer_id} stays a member ({problem})")
+            self._forget(pod)
+            self._leaving = [one for one in self._leaving if one is not pod]
+
+        async with trio.open_nursery() as tasks:
+            for pod in pods:
+                tasks.start_soon(terminate, pod)
+
+    async def _evict_clients(self) -> None:
+        """Kill the clients that can only reach the socket of a pod that is gone."""
+        while True:
+            await trio.sleep(0.5)
+            for workload in self.workloads:
+                routes = [(one, one) for one in workload.clients] + [(one, one._route) for one in workload.programs]
+                for process, route in routes:
+                    if route._host is not None and route._host not in self._pods:
+                        process.kill()
+
+    # Waiting.
+
+    def _resting(self) -> ExitStack:
+        """Let only the lock's users work during the block, which may last for half a minute. This saves CPU time."""
+        spells = ExitStack()
+        for workload in self.workloads:
+            spells.enter_context(workload.idle("held lock"))
+        return spells
+
+    async def _until(self, problem: str, condition: Callable[[], bool]) -> None:
+        with trio.move_on_after(WAIT_S):
+            while not condition():
+                await trio.sleep(0.1)
+            return
+        reasons = {pod.peer_id: pod.namespace and pod.namespace.unavailable_reason for pod in self._pods}
+        raise AssertionError(
+            f"{problem} after {WAIT_S:g} s: voters {self._voters()}, pods {reasons}, after {self.done}"
+        )
+
+    async def _until_ready(self) -> None:
+        await self._until("a pod is not ready", lambda: all(pod.is_ready or pod in self._leaving for pod in self._pods))
+
+    def _voters(self) -> list[str]:
+        """Return the voters, or an empty list while they are changing or the pods disagree about them."""
+        replicas = [pod.replica for pod in self._pods if pod.replica is not None]
+        views = [view for one in replicas for view in (one.raft.membership, one.machine.membership)]
+        if not views or any(view.is_joint or view.voters != views[0].voters for view in views):
+            return []
+        return sorted(voter.peer_id for voter in views[0].voters)
+
+    def _tolerates_a_failure(self) -> bool:
+        voters = self._voters()
+        return sum(pod.peer_id in voters for pod in self._pods) - 1 > len(voters) // 2
+
+    def _has_recovered(self) -> bool:
+        """Return whether the cluster grants holds, and tolerates a failure if it has enough pods for that."""
+        is_held_off = any(pod.replica and pod.replica.machine.hold_off_ends_ns for pod in self._pods)
+        return not is_held_off and (len(self._pods) < 3 or self._tolerates_a_failure())
+
+    # Faults.
+
+    async def _keep_injecting(self, lane: Sequence[str], is_done: trio.Event) -> None:
+        """Inject a few faults one after another, until the step is done."""
+        for _ in range(3):
+            await trio.sleep(self._random.uniform(0.1, 2))
+            if is_done.is_set():
+                return
+            name = self._random.choice(lane)
+            if lane is NETWORK_FAULTS and len(self._pods) < 2:
+                continue
+            if name not in LONG_FAULTS:
+                await self._inject_now(name)
+            elif not self._long_fault.locked():
+                self._long_fault.acquire_nowait()
+                await self._inject_now(name)
+                self._long_fault.release()
+
+    async def _inject_now(self, name: str) -> None:
+        """Inject a fault without a checkpoint before it, at which the pods might change."""
+        self.done.append(f"{trio.current_time():.2f} {name}")
+        await getattr(self, f"_{name}")()
+
+    async def _fill_disk(self) -> None:
+        """Fill the disk of a pod that has started. One that cannot write its first files exits with an error."""
+        if pods := [pod for pod in self._pods if pod.is_ready]:
+            disk = self._random.choice(pods).disk
+            disk.set_capacity(disk.used_bytes + self._random.randrange(2_000))
+            await trio.sleep(self._pause())
+            disk.set_capacity(1 << 40)
+
+    async def _fail_backup_storage(self) -> None:
+        self._storage.is_down = True
+        await trio.sleep(self._pause())
+        self._storage.is_down = False

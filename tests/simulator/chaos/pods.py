@@ -1,0 +1,171 @@
+"""Provides the disposable replicas, or *pods*, that ``orchestrator.py`` starts and stops.
+
+Unlike other simulated nodes, a pod runs the product's whole ``Namespace``. It finds the others through simulated DNS,
+founds, joins or restores a cluster, and writes its final backup with the code that ships. This module only stands in
+for ``NodeHost``, which needs real sockets, threads and file locks.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+from random import Random
+from types import SimpleNamespace
+from typing import Any, Final
+from unittest.mock import patch
+
+import trio
+
+from tauraft.client.departure import depart
+from tauraft.config import DISPOSABLE_DEFAULTS, ClusterOptions
+from tauraft.discovery.dns import DnsDiscoverer
+from tauraft.node import namespace as product
+from tauraft.node.assembly import Assembly, assemble
+from tauraft.node.backups.restorer import Restorer
+from tauraft.protocol import Hello
+from tauraft.replica import Coalescer, ReplicaConfig
+from tauraft.simulator.engine import SimulatedEngine
+from tauraft.simulator.host_socket import SOCKET, serve_socket
+from tauraft.simulator.world import SimulatedNode, World
+from tauraft.storage.data_dir import NamespacePaths
+from tauraft.transport.transport import Transport
+
+SERVICE: Final = "app:4001"  # the DNS name and port of all pods
+
+
+class Pod(SimulatedNode):
+    """A replica with a new identity and an empty disk. It runs once, and has only the main namespace."""
+
+    def __init__(self, world: World, number: int, expect: int) -> None:
+        super().__init__(world, number)
+        self._random = Random(world.random.getrandbits(64))
+        self._options = ClusterOptions(
+            world.namespace,
+            expect=expect,
+            max_voters=world.max_voters,
+            bootstrap_timeout=2.0,
+            backup_interval=world.backup_interval_s,
+            backup_keep=world.backup_keep,
+            **DISPOSABLE_DEFAULTS,
+        )
+        self.namespace: product.Namespace | None = None
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether this pod has a leader, and has applied the log up to its own admission."""
+        replica = self.replica
+        return bool(replica and replica.raft.leader and replica.me in replica.machine.membership.all_members())
+
+    async def terminate(self) -> str:
+        """Close as a process does on SIGTERM, and exit. Return why the pod could not leave, or an empty string."""
+        problem: str = await self.engine.perform(self._close)
+        await self.kill()
+        return problem
+
+    async def _close(self) -> str:
+        """Do what ``CallerCore._leave`` and ``NodeHost._end`` do."""
+        namespace, hello = self.namespace, Hello(1, "", "", 1)
+        assert namespace is not None
+        problem = await depart(namespace.dialer, self.peer_id, self.clock.boottime_ns, self._random, hello)
+        if not problem:
+            namespace.note_departure()
+        await namespace.end()
+        return problem
+
+    async def _live(self, scope: trio.CancelScope) -> None:
+        self._task = trio.lowlevel.current_task()
+        try:
+            with scope, tempfile.TemporaryDirectory() as scratch:
+                async with self.world.network.transport(self.peer_id) as transport, trio.open_nursery() as tasks:
+                    self.engine = _Engine(self.clock, self._random.randbytes)
+                    self.engine.pod = self
+                    await tasks.start(self.engine.run)
+                    host = self._host()
+                    tasks.start_soon(host.coalescer.run)
+                    self.namespace = namespace = _Namespace(host, self._options, None)
+                    namespace._backup_storage, namespace.scratch = self.world.backup_storage, f"{scratch}/restoring"
+                    namespace.has_ended = trio.Event()
+                    await namespace.run(transport)
+                    self.replica, self.assemblies = None, {}
+                    if namespace.has_failed.is_set():
+                        raise AssertionError(
+                            f"{self.peer_id} has failed: {namespace.fatal_error}"
+                        ) from namespace.fatal_error
+        finally:
+            self.replica = self._task = None
+            self.assemblies = {}
+            self._ended.set()
+
+    def _host(self) -> Any:
+        """Return what a ``Namespace`` uses of the ``NodeHost`` of a process that has its data directory to itself."""
+        began_ns = self.clock.monotonic_ns()
+        return SimpleNamespace(
+            is_in_memory=True,  # this turns off the crash marker, the replay check and the history, which use real files
+            is_holder=True,
+            clock=self.clock,
+            engine=self.engine,
+            random=self._random,
+            coalescer=Coalescer(self.clock, self.world.timing),
+            registry=self.world.registry(self.plugins, self.newest_level),
+            presence=self.presence,
+            machine_id=self.peer_id,
+            device=1,
+            snapshot_secret=b"",
+            namespaces={},
+            memory=lambda: self.memory,
+            run_in_thread=self._run_in_worker,
+            age_s=lambda: (self.clock.monotonic_ns() - began_ns) / 1e9,
+            disk=lambda name: (self.disk, NamespacePaths(self.make_folder(name))),
+            open_discoverers=lambda name: nullcontext([DnsDiscoverer(SERVICE)]),
+            stop_sharing=lambda name: True,
+            admits=lambda peer_id, name: True,
+            join_proof=lambda peer_id: (b"", b""),
+            hook_calls=SimpleNamespace(
+                naming_transport=nullcontext, authority=lambda name: None, leadership_listener=lambda replica: None
+            ),
+            **dict.fromkeys(("keep_keys", "mesh", "copy_check")),
+        )
+
+
+class _Engine(SimulatedEngine):
+    pod: Pod
+
+
+class _Namespace(product.Namespace):
+    scratch: str  # a real directory, because a restorer downloads to real files
+
+    def _restorer(self, paths: NamespacePaths) -> Restorer:
+        node, name = self.node, self.options.namespace
+        assert self._backup_storage is not None
+        return Restorer(
+            self._backup_storage, name, node.registry, node.clock, node.random, node.run_in_thread, self.scratch
+        )
+
+
+@contextmanager
+def assembling_pods() -> Iterator[None]:
+    """Give each pod's replica the world's settings, and show it to the clients and the checkers."""
+    with patch.object(product, "assemble", _assemble):
+        yield
+
+
+async def _assemble(
+    record: Any, open_log: Any, snapshots: Any, transport: Transport, config: ReplicaConfig, around: Any, **options: Any
+) -> Assembly:
+    assert isinstance(config.engine, _Engine)
+    pod = config.engine.pod
+    config = replace(
+        config,
+        timing=pod.world.timing,
+        snapshot_commands=pod.world.snapshot_commands,
+        whereabouts=replace(config.whereabouts, host=pod.peer_id),
+    )
+    options["has_ended"] = pod.has_ended
+    assembly = await assemble(record, open_log, snapshots, transport, config, around, **options)
+    transport.serve(config.namespace + SOCKET, partial(serve_socket, assembly.service))
+    pod.assemblies, pod.incarnation = {config.namespace: assembly}, record.incarnation
+    pod.replica, pod.administration, pod.service = assembly.replica, assembly.administration, assembly.service
+    return assembly
