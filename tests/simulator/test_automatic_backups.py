@@ -282,6 +282,22 @@ def test_a_new_node_need_not_wait_after_the_only_voter_has_stopped(tmp_path: Pat
     play(story)
 
 
+@pytest.mark.parametrize("is_outdated", [False, True])
+def test_a_leaderless_member_keeps_the_mark_of_a_stop_unless_it_has_newer_data(is_outdated: bool) -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        await back_up(world, storage, b"1")
+        leader = await world.wait_for_leader()
+        left_over, other = (node for node in world.nodes if node is not leader)
+        revision = left_over.replica.machine.revision - 1 if is_outdated else leader.replica.machine.revision
+        await leader.kill()
+        await other.kill()
+        storage.files[SIGN_FILE] = Sign(left_over.replica.cluster_id.hex(), "", revision, True).encode()
+        await trio.sleep(SILENCE_S)
+        assert Sign.decode(storage.files[SIGN_FILE]).is_stopped != is_outdated
+
+    play(story, replicas=3)
+
+
 def test_one_of_several_voters_does_not_mark_the_cluster_as_stopped() -> None:
     async def story(world: World, storage: MemoryBackupStorage) -> None:
         await put(world, b"1")

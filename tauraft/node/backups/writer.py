@@ -121,7 +121,8 @@ class BackupWriter:
                     f"another cluster, {found.cluster_id}, also writes to {self._storage.url}, and a restore would "
                     "bring back only one of the two; stop one cluster, or give each its own backup_url",
                 )
-            await self._sign(is_stopped=False)
+            if not self._is_left_over(found):
+                await self._sign(is_stopped=False)
         except StorageProblem as problem:
             self._fail(
                 "sign",
@@ -132,6 +133,16 @@ class BackupWriter:
         self._has_signed = True
         self._resolve("sign")
         return True
+
+    def _is_left_over(self, found: Sign) -> bool:
+        """Return whether ``found`` shows that the last voter has stopped, and has saved all that this member knows.
+
+        A sign of life from this member would then only delay the next cluster. A member that has not heard from a
+        leader since its start cannot tell, because its log may be ahead of its state.
+        """
+        replica = self._replica
+        is_saved = found.cluster_id == self._cluster_id and found.revision >= replica.machine.revision
+        return found.is_stopped and is_saved and not replica.is_leader and replica.has_heard_leader.is_set()
 
     async def _sign(self, *, is_stopped: bool) -> None:
         replica, nonce = self._replica, self._random.randbytes(8).hex()
