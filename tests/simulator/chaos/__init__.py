@@ -5,5 +5,7 @@ restores a backup. ``workload.py``, ``holders.py`` and ``hazards.py`` play the c
 they saw. ``mechanisms.py`` lists what the runs must reach. ``runs.py`` combines all these. The simulated cluster itself
 is in ``tauraft.simulator``.
 
+In some runs, ``orchestrator.py`` replaces and scales the members, which are then the disposable replicas of ``pods.py``.
+
 ``operations.py`` is a second kind of run, in which a scripted operator works on the cluster during the faults.
 """

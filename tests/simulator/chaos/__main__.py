@@ -20,6 +20,7 @@ from tests.simulator.chaos.runs import ROUNDS, Outcome
 @click.command()
 @click.argument("seed", type=int)
 @click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="How many, from SEED on.")
+@click.option("--stride", type=click.IntRange(1), default=1, show_default=True, help="The distance between seeds.")
 @click.option(
     "--rounds", type=click.IntRange(1), default=ROUNDS, show_default=True, help="The rounds of faults in a run."
 )
@@ -36,6 +37,7 @@ from tests.simulator.chaos.runs import ROUNDS, Outcome
 def main(
     seed: int,
     count: int,
+    stride: int,
     rounds: int,
     only: tuple[str, ...],
     hazard: tuple[str, ...],
@@ -46,7 +48,8 @@ def main(
     hazards = [name for name in hazard if name != "none"] if hazard else None
     passed: list[Outcome] = []
     cpu_s = 0.0
-    for played in play_all(range(seed, seed + count), jobs, logs=log, rounds=rounds, only=only, hazards=hazards):
+    seeds = range(seed, seed + count * stride, stride)
+    for played in play_all(seeds, jobs, logs=log, rounds=rounds, only=only, hazards=hazards):
         cpu_s += played.cpu_s
         if (outcome := played.outcome) is None:
             click.echo(f"FAILED {played.failure}" if go_on else played.traceback)
