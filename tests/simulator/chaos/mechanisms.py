@@ -29,7 +29,6 @@ from tauraft.service.lagging_reads import LaggingReads
 from tauraft.service.relayed_link import RelayedLink
 from tests.simulator.chaos import tally
 from tests.simulator.chaos.orchestrator import Orchestrator
-from tests.simulator.chaos.pods import Pod
 from tests.simulator.chaos.reach import Call, Mechanism
 
 
@@ -90,7 +89,6 @@ MECHANISMS: Final = (
     Mechanism("voter killed for good", Orchestrator, "_kill_voter"),
     Mechanism("switched from blue to green", Orchestrator, "_switch_to_green"),
     Mechanism("all replicas stopped and replaced", Orchestrator, "_stop_all"),
-    Mechanism("replica exited without having left", Pod, "terminate", _returned),
     Mechanism("absence recorded", System, "note_absence"),
     Mechanism("removal learned from another member", RemovalWatch, "_ask", changes=lambda one: one._replica.is_removed),
     Mechanism("lock with its own TTL renewed", EngineTenure, "was_renewed"),

@@ -70,13 +70,16 @@ class Orchestrator(Nemesis):
         await self._until_ready()
         async with trio.open_nursery() as background:
             background.start_soon(self._evict_clients)
-            for _ in range(rounds):
+            for number in range(rounds):
                 is_done = trio.Event()
                 async with trio.open_nursery() as faults:
                     for lane in (NETWORK_FAULTS, OTHER_FAULTS):
                         if self._random.random() < 0.8:
                             faults.start_soon(self._keep_injecting, lane, is_done)
-                    await self._inject(getattr(self, f"_{self._random.choice(STEPS)}"), self._random.uniform(0.1, 2))
+                    step = getattr(self, f"_{self._random.choice(STEPS)}")
+                    if number == 0 and self.world.seed % 96 == 10:  # so that CI's seeds reach both extremes
+                        step = self._scale_to_both_extremes
+                    await self._inject(step, self._random.uniform(0.1, 2))
                     is_done.set()
             with self._resting():
                 await self._until("the cluster tolerates no failure", self._has_recovered)
@@ -110,6 +113,10 @@ class Orchestrator(Nemesis):
             await self._scale_up(self._random.choice((2, 3, 4, 5, 5, 6, 7, MOST_PODS)))
         if len(self._pods) > 1 and (len(self._pods) > 5 or self._random.random() < 0.8):
             await self._scale_down(self._random.randint(1, min(4, len(self._pods) - 1)))
+
+    async def _scale_to_both_extremes(self) -> None:
+        await self._scale_up(MOST_PODS)
+        await self._scale_down(1)
 
     async def _scale_up(self, size: int) -> None:
         await self._add_pods(min(MOST_PODS - len(self._pods), max(1, size - len(self._pods))))

@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, cast
 from unittest.mock import patch
 
 import trio
@@ -49,7 +49,7 @@ class Pod(SimulatedNode):
             bootstrap_timeout=2.0,
             backup_interval=world.backup_interval_s,
             backup_keep=world.backup_keep,
-            **DISPOSABLE_DEFAULTS,
+            **cast(dict[str, Any], DISPOSABLE_DEFAULTS),
         )
         self.namespace: product.Namespace | None = None
 
