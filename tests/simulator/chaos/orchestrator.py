@@ -6,7 +6,8 @@ through all steps, so a write that is lost in a stop of everything fails the che
 A pod that cannot leave within ``LEAVE_TIMEOUT_S`` exits anyway, and its vote is then lost for good. No product can
 survive that for a majority, so the orchestrator takes these precautions:
 
-- It terminates an old pod only when the new ones are ready.
+- It terminates an old pod only when the new ones are ready. After a stop of all pods, it starts new ones only when the
+  old ones have exited.
 - It kills a voter only when all pods agree on the voters, and a majority of the voters would remain.
 - ``LONG_FAULTS`` can outlast that timeout. They overlap a departure only if the cluster would survive its failure, or
   if all pods stop. The other faults overlap everything.
