@@ -290,7 +290,10 @@ class MembershipChanges:
             try:
                 return objection_to_change(membership, apply_change(membership, change), standings)
             except InvalidChange:
-                is_final = membership.learners.issubset(replica.absences.dead_for(HEIR_TIMEOUT_NS))
+                others = membership.all_members() - {member}
+                is_final = others.issubset(replica.absences.dead_for(HEIR_TIMEOUT_NS))
+                if len(membership.voters) > 1:
+                    return Objection("no other voter answers, and no learner is ready to take over", is_final=is_final)
                 return Objection("it is the only voter, and no learner is ready to take over", is_final=is_final)
 
         learners = raft.membership.learners if member in raft.membership.voters else ()

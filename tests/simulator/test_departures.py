@@ -107,6 +107,21 @@ def test_the_last_voter_waits_for_a_learner_that_returns_just_in_time() -> None:
     run_world(1, story, replicas=2)
 
 
+@pytest.mark.parametrize("after_s", [0, 1.2])
+def test_one_of_two_voters_waits_for_the_other_to_return(after_s: float) -> None:
+    async def story(world: World) -> None:
+        leaving, staying = await form(world, 2)
+        world.network.cut(staying.peer_id, leaving.peer_id, both_ways=False)
+        await trio.sleep(after_s)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(leave, world, leaving)
+            await trio.sleep(2)
+            world.network.heal()
+        assert await roles_after_a_write(world) == (names(staying), set())
+
+    run_world(1, story, replicas=2)
+
+
 @pytest.mark.parametrize("leaver", [0, 1], ids=["leader", "follower"])
 @pytest.mark.parametrize("has_learner", [True, False])
 def test_a_voter_leaves_while_another_is_dead(leaver: int, has_learner: bool) -> None:
