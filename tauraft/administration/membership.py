@@ -8,8 +8,8 @@ its vote (``departures``). Automatic changes are decided in ``replica.membership
 
 from __future__ import annotations
 
-from functools import partial
 import math
+from functools import partial
 from typing import Any, Final
 
 import trio

@@ -571,6 +571,8 @@ def test_nodes_name_the_dead_voter_of_a_genesis_that_they_cannot_replace() -> No
     form(world, *(partial(world.node, name, ["b", "c"], options=Options(expect=2)) for name in "bc"), patience_s=10)
     assert not world.formed
     assert "first voters (a)" in world.reasons["b"] and "tauraft set-aside" in world.reasons["b"]
+
+
 @pytest.mark.parametrize("expect", [None, 3])
 def test_new_nodes_wait_for_the_backup_storage_and_then_have_one_first_voter(expect: int | None) -> None:
     async def story() -> None:
