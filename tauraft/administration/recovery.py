@@ -21,6 +21,8 @@ from tauraft.replica import LeaderInfo, Replica, name_of
 from tauraft.transport.transport import TransportError
 
 ANSWER_TIMEOUT_S: Final = 3.0
+# A member does not answer while it is being recovered. After this time, it counts as lost like any other silent member.
+LONGEST_RECOVERY_S: Final = 300.0
 GREATEST_TOKEN: Final = 1 << 62
 _NO_ANSWER: Final = (TauraftError, TransportError, MalformedFrame, TimeoutError)
 
@@ -28,6 +30,8 @@ _NO_ANSWER: Final = (TauraftError, TransportError, MalformedFrame, TimeoutError)
 class Recovery:
     def __init__(self, replica: Replica, around: Surroundings) -> None:
         self._replica, self._around = replica, around
+        self._attempts = 0  # the calls that are checking a recovery of this member, or have requested it
+        self._announced: dict[str, float] = {}  # when each other member last announced its own recovery, by peer id
 
     async def recover(self, arguments: dict[str, Any]) -> Any:
         """Replace the cluster by one with the id ``successor``, or only describe this member's log if there is no id.
@@ -43,10 +47,16 @@ class Recovery:
         _check_limits(arguments)
         recoverer.must_be_possible()
         self._must_be_lost({})
-        survivors = await self._ask_members(successor)
+        self._attempts += successor is not None
+        try:
+            survivors = await self._ask_members(successor)
+        finally:
+            self._attempts -= successor is not None
         self._must_be_lost(survivors)
+        self._must_have_no_rival(survivors)
         if successor is None:
             return self._description(survivors)
+        self._attempts += 1
         recoverer.request(successor, arguments, self._description(survivors))
         return await trio.sleep_forever()  # the replica now stops, which cancels this call
 
@@ -56,8 +66,9 @@ class Recovery:
         if arguments["cluster_id"] != self._replica.cluster_id:
             raise _refusal("this node belongs to another cluster")
         if successor is not None:
+            self._announced[arguments["peer_id"]] = trio.current_time()
             self._around.await_successor(successor)
-        return self._standing()
+        return self._standing() | {"is_recovering": self._attempts > 0}
 
     def _standing(self) -> dict[str, Any]:
         raft = self._replica.raft
@@ -67,7 +78,7 @@ class Recovery:
         """Return the standing of each other member that answers, or None for one that is too old to tell."""
         replica, ask = self._replica, self._around.ask
         assert ask is not None
-        arguments = {"cluster_id": replica.cluster_id, "successor": successor}
+        arguments = {"cluster_id": replica.cluster_id, "successor": successor, "peer_id": replica.peer_id}
         survivors: dict[Member, Any] = {}
 
         async def ask_one(member: Member) -> None:
@@ -98,6 +109,17 @@ class Recovery:
         best = max(survivors, key=lambda member: tuple(survivors[member]["log"]), default=None)
         if best is not None and tuple(survivors[best]["log"]) > own["log"]:
             raise _refusal(f"{name_of(replica, best)} has more of the log, so run this command there")
+
+    def _must_have_no_rival(self, survivors: dict[Member, Any]) -> None:
+        """Raise ``Refused`` if another member may be recovering too, because that would make two clusters."""
+        since_s = trio.current_time() - LONGEST_RECOVERY_S
+        for member in sorted(self._replica.raft.membership.all_members()):
+            has_announced = self._announced.get(member.peer_id, since_s) > since_s
+            if survivors[member]["is_recovering"] if member in survivors else has_announced:
+                raise _refusal(
+                    f"a recovery of {name_of(self._replica, member)} has begun, and this node will join the result. If "
+                    f"that recovery was refused, repeat one of the two. If that member is lost, wait {LONGEST_RECOVERY_S:g} s"
+                )
 
     def _description(self, survivors: dict[Member, Any]) -> dict[str, Any]:
         replica = self._replica

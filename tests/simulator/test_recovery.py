@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -14,6 +15,11 @@ from tauraft_primitives.kv.messages import Put
 
 
 class Recoverer:
+    is_requested = False
+
+    def request(self, *arguments: object) -> None:
+        self.is_requested = True
+
     def must_be_possible(self) -> None:
         pass
 
@@ -89,3 +95,60 @@ def test_an_argument_that_is_out_of_range_is_refused(wrong: dict[str, Any]) -> N
             await recover((await start(world))[0], **wrong)
 
     run_world(1, story, replicas=1)
+
+
+async def lose_three_of_five(world: World) -> list[SimulatedNode]:
+    """Return the two survivors, which have equal logs."""
+    nodes = await start(world)
+    for node in nodes[:3]:
+        await node.kill()
+    await trio.sleep(10)
+    return nodes[3:]
+
+
+async def try_to_recover(node: SimulatedNode) -> None:
+    """Ask for a recovery. An accepted call never returns, so this gives up after a while."""
+    with trio.move_on_after(5), suppress(Refused):
+        await recover(node, successor=bytes([node.number + 1]) * 16)
+
+
+@pytest.mark.parametrize("delay_s", [0, 0.002, 1])
+def test_two_operators_do_not_recover_two_survivors_at_once(delay_s: float) -> None:
+    async def story(world: World) -> None:
+        first, second = await lose_three_of_five(world)
+        async with trio.open_nursery() as operators:
+            operators.start_soon(try_to_recover, first)
+            await trio.sleep(delay_s)
+            operators.start_soon(try_to_recover, second)
+        if not first.recoverer.is_requested and not second.recoverer.is_requested:
+            await try_to_recover(first)
+        assert first.recoverer.is_requested + second.recoverer.is_requested == 1
+
+    run_world(1, story, replicas=5)
+
+
+def test_a_survivor_is_not_recovered_while_a_silent_member_may_be_recovering() -> None:
+    async def story(world: World) -> None:
+        first, second = await lose_three_of_five(world)
+        await try_to_recover(first)
+        await first.kill()
+        with pytest.raises(Refused, match=f"a recovery of {first.peer_id} has begun"):
+            await recover(second)
+        await trio.sleep(300)
+        await try_to_recover(second)
+        assert second.recoverer.is_requested
+
+    run_world(1, story, replicas=5)
+
+
+def test_a_survivor_may_be_recovered_at_once_after_the_recovery_of_another_has_failed() -> None:
+    async def story(world: World) -> None:
+        first, second = await lose_three_of_five(world)
+        await try_to_recover(first)
+        await first.kill()
+        first.start()
+        await trio.sleep(2)
+        await try_to_recover(second)
+        assert second.recoverer.is_requested
+
+    run_world(1, story, replicas=5)
