@@ -161,30 +161,9 @@ async def read_disk(
     replay.report_last_death()
     log = open_log(node.hook_calls, options, _files, paths, must_exist=True)
     try:
-        recovered = log.open()
         mover = _mover(node, options, paths.snapshots)
-        await mover.read_ahead(machine)
-        meta = mover.restore_newest(machine, recovered.first_index - 1)
-        if mover.missing is not None:
-            raise mover.missing
-        _forget_left_out(machine)
-        not_run = 0
-        index, term = (0, 0) if meta is None else (meta.index, meta.term)
-        if index < recovered.first_index - 1:
-            raise DataDirectoryError(
-                f"the log of {paths.path} starts at entry {recovered.first_index}, and no intact snapshot covers the "
-                "earlier entries; nothing was done. Use another member's disk or a backup",
-                path=paths.path,
-            )
-        # If the log disagrees with the snapshot, the snapshot came from the leader and is newer, so the log is ignored.
-        if index <= recovered.last_index and log.term(index) == term:
-            progress, first = Progress(node.clock.monotonic_ns, options.namespace, "applying the log", "entries"), index
-            with replay.watching():
-                while index < recovered.last_index:
-                    for entry in log.read(index + 1, recovered.last_index + 1, MAX_READ_BYTES):
-                        not_run += _apply(machine, entry)
-                        index = entry.index
-                        progress.advance(index - first, recovered.last_index - first)
+        progress = Progress(node.clock.monotonic_ns, options.namespace, "applying the log", "entries")
+        is_tail_suspect, not_run = await apply_whole_log(machine, log, mover, paths.path, progress, replay)
     except PluginMissing as missing:
         raise PluginMissing(
             f"{missing}. Nothing was done: load the plugin with --plugin MODULE, or drop it with --without NAME",
@@ -194,7 +173,45 @@ async def read_disk(
         log.close()
     replay.check_all_matched()
     members = tuple(sorted(machine.membership.all_members()))
-    return OldState(machine, record.cluster_id.hex(), members, recovered.is_tail_suspect, not_run, replay)
+    return OldState(machine, record.cluster_id.hex(), members, is_tail_suspect, not_run, replay)
+
+
+async def apply_whole_log(
+    machine: Machine,
+    log: LogStore,
+    mover: SnapshotMover,
+    path: str,
+    progress: Progress,
+    replay: OfflineReplay | None = None,
+) -> tuple[bool, int]:
+    """Load the newest snapshot of the member in ``path``, and apply all later entries, committed or not.
+
+    This opens ``log``, and the caller closes it. Return ``is_tail_suspect`` and ``not_run`` for ``OldState``.
+    """
+    recovered = log.open()
+    await mover.read_ahead(machine)
+    meta = mover.restore_newest(machine, recovered.first_index - 1)
+    if mover.missing is not None:
+        raise mover.missing
+    _forget_left_out(machine)
+    not_run = 0
+    index, term = (0, 0) if meta is None else (meta.index, meta.term)
+    if index < recovered.first_index - 1:
+        raise DataDirectoryError(
+            f"the log of {path} starts at entry {recovered.first_index}, and no intact snapshot covers the "
+            "earlier entries; nothing was done. Use another member's disk or a backup",
+            path=path,
+        )
+    # If the log disagrees with the snapshot, the snapshot came from the leader and is newer, so the log is ignored.
+    if index <= recovered.last_index and log.term(index) == term:
+        first = index
+        with nullcontext() if replay is None else replay.watching():
+            while index < recovered.last_index:
+                for entry in log.read(index + 1, recovered.last_index + 1, MAX_READ_BYTES):
+                    not_run += _apply(machine, entry)
+                    index = entry.index
+                    progress.advance(index - first, recovered.last_index - first)
+    return recovered.is_tail_suspect, not_run
 
 
 def _machine(node: NodeHost, without: Collection[str]) -> Machine:

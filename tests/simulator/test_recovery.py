@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from random import Random
 from typing import Any
 
 import pytest
@@ -12,6 +13,8 @@ from tauraft.errors import InvalidArgument, Refused
 from tauraft.replica import Replica
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Put
+from tests.simulator.chaos.faults import Nemesis
+from tests.simulator.chaos.recoveries import LostMajority
 
 
 class Recoverer:
@@ -150,5 +153,16 @@ def test_a_survivor_may_be_recovered_at_once_after_the_recovery_of_another_has_f
         await trio.sleep(2)
         await try_to_recover(second)
         assert second.recoverer.is_requested
+
+    run_world(1, story, replicas=5)
+
+
+def test_the_chaos_test_recovers_the_survivor_that_has_applied_most() -> None:
+    async def story(world: World) -> None:
+        ending = LostMajority(world, Random(3))
+        world.start_all()
+        await ending.restore(world)
+        await Nemesis(world, Random(0)).admit_all()
+        await ending.check_restored(world)
 
     run_world(1, story, replicas=5)

@@ -157,10 +157,12 @@ class Nemesis:
             await trio.sleep(self._random.uniform(0.3, 1))
 
     async def admit_all(self) -> None:
-        """Start all nodes, and add each one to a cluster that was restored on the first."""
+        """Start all nodes, and add each one to a cluster that was restored or recovered on one of them."""
         self.world.start_all()
-        for node in self.world.nodes[1:]:
-            await self._add(node)
+        _, (founder,) = self.world.clusters[self.world.namespace]
+        for node in self.world.nodes:
+            if node.peer_id != founder.peer_id:
+                await self._add(node)
         await self.lift_quota()
 
     async def peace(self) -> None:

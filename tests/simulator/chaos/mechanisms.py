@@ -68,6 +68,7 @@ MECHANISMS: Final = (
     Mechanism("large snapshot installed", SnapshotMover, "replace_state"),
     Mechanism("backup served", Backups, "read"),
     Mechanism("cluster restored from a backup", new_cluster, "write_first_state"),
+    Mechanism("running survivor recovered", new_cluster, "apply_whole_log"),
     Mechanism("command deferred until a hold-off ended", Machine, "_run_deferred"),
     Mechanism("automatic backup written", BackupWriter, "_back_up"),
     Mechanism("automatic backup failed", BackupWriter, "_fail", lambda call: call.arguments[1] == "backup"),

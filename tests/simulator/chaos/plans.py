@@ -39,6 +39,7 @@ class Plan:
         idle_spell: What the clients do during the run's idle spell, or None if it has no such spell.
         max_voters: The limit for automatic promotions. A low one lets a demoted member stay a learner.
         restores: Whether all disks are lost after the faults, so that the cluster is restored from a backup.
+        recovers: Whether a majority is lost instead, and a running survivor is recovered. It needs several replicas.
         favourites: The faults that this run injects much more often than the others.
         backs_up: Whether the members write automatic backups, and the cluster is later restored from the newest. This
             overrides ``restores``.
@@ -57,6 +58,7 @@ class Plan:
     idle_spell: IdleSpell | None
     max_voters: int
     restores: bool
+    recovers: bool
     hazards: tuple[str, ...]
     favourites: tuple[str, ...]
     backs_up: bool = False
@@ -87,6 +89,7 @@ def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | No
         delegates=random.random() < 0.4,
         idle_spell=None if is_narrow else random.choice(spells),
         restores=not is_narrow and random.random() < 0.1,
+        recovers=not is_narrow and seed % 20 == 17,
         hazards=chosen,
         favourites=(
             random.choice(("", "", "bring_old_leader_back", "cut_from_leader")),

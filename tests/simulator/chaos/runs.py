@@ -33,6 +33,7 @@ from tests.simulator.chaos.orchestrator import Orchestrator
 from tests.simulator.chaos.plans import AWKWARD, Plan, draw_plan
 from tests.simulator.chaos.pods import assembling_pods
 from tests.simulator.chaos.reach import counting
+from tests.simulator.chaos.recoveries import LostMajority
 from tests.simulator.chaos.replay.awkward_client import awkward_job
 from tests.simulator.chaos.replay.awkward_plugin import Awkward
 from tests.simulator.chaos.replay.logs import recording
@@ -97,7 +98,10 @@ async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str]) -> 
     _configure(world, plan)
     kind = Orchestrator if plan.is_orchestrated else Nemesis
     nemesis = kind(world, _fork(world), only, releases, plan.first_release, plan.favourites)
+    backup: Backup | AutomaticBackups | LostMajority | None
     backup = AutomaticBackups(world, _fork(world)) if plan.backs_up else Backup() if plan.restores else None
+    if backup is None and plan.recovers and plan.replicas > 1:
+        backup = LostMajority(world, _fork(world))
     world.start_all()
 
     async def faults() -> None:
@@ -115,7 +119,7 @@ async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str]) -> 
         leave_a_holder_behind(workloads[0], old.machine.revision + 1)
         await backup.restore(world)
         await nemesis.admit_all()
-        if isinstance(backup, AutomaticBackups):
+        if isinstance(backup, AutomaticBackups | LostMajority):
             await backup.check_restored(world)
         restored = _workloads(world, plan)
         async with world.client() as client:
@@ -186,7 +190,7 @@ async def _work(
     nemesis: Nemesis,
     workloads: Sequence[Workload],
     faults: Callable[[], Awaitable[None]],
-    backup: Backup | AutomaticBackups | None = None,
+    backup: Backup | AutomaticBackups | LostMajority | None = None,
 ) -> None:
     """Run the clients during ``faults``, heal the cluster, and judge the result."""
     nemesis.workloads = workloads
