@@ -67,7 +67,8 @@ class Recovery:
             raise _refusal("this node belongs to another cluster")
         if successor is not None:
             self._announced[arguments["peer_id"]] = trio.current_time()
-            self._around.await_successor(successor)
+            if tuple(arguments["log"]) >= self._standing()["log"]:  # the caller goes on if this answer is lost
+                self._around.await_successor(successor)
         return self._standing() | {"is_recovering": self._attempts > 0}
 
     def _standing(self) -> dict[str, Any]:
@@ -79,6 +80,7 @@ class Recovery:
         replica, ask = self._replica, self._around.ask
         assert ask is not None
         arguments = {"cluster_id": replica.cluster_id, "successor": successor, "peer_id": replica.peer_id}
+        arguments["log"] = self._standing()["log"]
         survivors: dict[Member, Any] = {}
 
         async def ask_one(member: Member) -> None:

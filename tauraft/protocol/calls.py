@@ -126,7 +126,9 @@ CALLS: Final[Mapping[str, CallRule]] = {
             "hold_off_s": int | float | None,
         },
     ),
-    "await_recovery": CallRule(Access.OPERATOR, takes={"cluster_id": bytes, "successor": bytes | None, "peer_id": str}),
+    "await_recovery": CallRule(
+        Access.OPERATOR, takes={"cluster_id": bytes, "successor": bytes | None, "peer_id": str, "log": list | tuple}
+    ),
     # Relaying.
     SET_PRESENCE: CallRule(Access.RELAYING_MEMBER),
     HOST_SESSIONS: CallRule(Access.RELAYING_MEMBER),

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from random import Random
 from typing import Any
 
 import pytest
 import trio
 
+from tauraft.administration.surroundings import Surroundings
 from tauraft.errors import InvalidArgument, Refused
 from tauraft.replica import Replica
 from tauraft.simulator.world import SimulatedNode, World, run_world
@@ -44,18 +46,24 @@ async def recover(node: SimulatedNode, **arguments: Any) -> Any:
     return await node.administration.call("recover", arguments)
 
 
+async def leave_unequal_survivors(world: World) -> tuple[SimulatedNode, SimulatedNode]:
+    """Return two survivors of five, of which only the first has an acknowledged write."""
+    *lost, ahead, behind = await start(world)
+    await behind.kill()
+    async with world.client() as client:
+        await client.opened()
+        await client.submit(Put("acknowledged", b"1"))
+    await trio.sleep(1)
+    for node in lost:
+        await node.kill()
+    behind.start()
+    await trio.sleep(35)
+    return ahead, behind
+
+
 def test_only_the_survivor_with_the_best_log_may_be_recovered() -> None:
     async def story(world: World) -> None:
-        *lost, ahead, behind = await start(world)
-        await behind.kill()
-        async with world.client() as client:
-            await client.opened()
-            await client.submit(Put("acknowledged", b"1"))
-        await trio.sleep(1)
-        for node in lost:
-            await node.kill()
-        behind.start()
-        await trio.sleep(35)
+        ahead, behind = await leave_unequal_survivors(world)
         with pytest.raises(Refused, match=f"{ahead.peer_id} has more of the log"):
             await recover(behind)
         assert (await recover(ahead))["survivors"] == [behind.peer_id]
@@ -164,5 +172,20 @@ def test_the_chaos_test_recovers_the_survivor_that_has_applied_most() -> None:
         await ending.restore(world)
         await Nemesis(world, Random(0)).admit_all()
         await ending.check_restored(world)
+
+    run_world(1, story, replicas=5)
+
+
+def test_a_member_does_not_follow_the_recovery_of_a_shorter_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The recovering member goes on if the answer is lost, so the member that answers must compare the logs too."""
+    followed: list[bytes] = []
+    monkeypatch.setattr("tauraft.simulator.world.Surroundings", partial(Surroundings, await_successor=followed.append))
+
+    async def story(world: World) -> None:
+        ahead, behind = await leave_unequal_survivors(world)
+        await try_to_recover(behind)
+        assert not followed
+        await try_to_recover(ahead)
+        assert len(followed) == 1
 
     run_world(1, story, replicas=5)
