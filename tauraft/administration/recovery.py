@@ -24,6 +24,7 @@ ANSWER_TIMEOUT_S: Final = 3.0
 # A member does not answer while it is being recovered. After this time, it counts as lost like any other silent member.
 LONGEST_RECOVERY_S: Final = 300.0
 GREATEST_TOKEN: Final = 1 << 62
+_REFUSED: Final = "recovery-refused"
 _NO_ANSWER: Final = (TauraftError, TransportError, MalformedFrame, TimeoutError)
 
 
@@ -76,12 +77,17 @@ class Recovery:
         return {"has_leader": raft.leader is not None, "log": (raft.log.last_term, raft.last_index)}
 
     async def _ask_members(self, successor: bytes | None) -> dict[Member, Any]:
-        """Return the standing of each other member that answers, or None for one that is too old to tell."""
+        """Return the standing of each other member that answers, or None for one that is too old to tell.
+
+        Raises ``Refused`` if a member takes part in Raft but does not answer, because it may vote or have the best log.
+        """
         replica, ask = self._replica, self._around.ask
         assert ask is not None
         arguments = {"cluster_id": replica.cluster_id, "successor": successor, "peer_id": replica.peer_id}
         arguments["log"] = self._standing()["log"]
         survivors: dict[Member, Any] = {}
+        moved: set[Member] = set()
+        others = [one for one in sorted(replica.raft.membership.all_members()) if one.peer_id != replica.peer_id]
 
         async def ask_one(member: Member) -> None:
             with trio.move_on_after(ANSWER_TIMEOUT_S), suppress(*_NO_ANSWER):
@@ -90,11 +96,19 @@ class Recovery:
                     survivors[member] = await ask(there, "await_recovery", arguments)
                 except InvalidCommand:
                     survivors[member] = None
+                except Refused as refusal:
+                    if refusal.code == _REFUSED:  # it belongs to another cluster
+                        moved.add(member)
 
         async with trio.open_nursery() as tasks:
-            for member in sorted(replica.raft.membership.all_members()):
-                if member.peer_id != replica.peer_id:
-                    tasks.start_soon(ask_one, member)
+            for member in others:
+                tasks.start_soon(ask_one, member)
+        for member in others:
+            if member not in survivors and member not in moved and replica.is_connected(member.peer_id):
+                raise _refusal(
+                    f"{name_of(replica, member)} is running but does not answer, and may have more of the log. Its own "
+                    "log gives the reason, such as a missing plugin. Repair or stop it, and run this command again"
+                )
         return survivors
 
     def _must_be_lost(self, survivors: dict[Member, Any]) -> None:
@@ -149,4 +163,4 @@ def _check_limits(arguments: dict[str, Any]) -> None:
 
 
 def _refusal(reason: str) -> Refused:
-    return Refused("recovery-refused", f"nothing was recovered: {reason}")
+    return Refused(_REFUSED, f"nothing was recovered: {reason}")

@@ -189,3 +189,13 @@ def test_a_member_does_not_follow_the_recovery_of_a_shorter_log(monkeypatch: pyt
         assert len(followed) == 1
 
     run_world(1, story, replicas=5)
+
+
+def test_a_member_that_votes_but_answers_no_calls_does_not_count_as_lost() -> None:
+    async def story(world: World) -> None:
+        ahead, behind = await leave_unequal_survivors(world)
+        ahead.assemblies[world.namespace].stop_serving()  # as a member does that lacks a plugin
+        with pytest.raises(Refused, match=f"{ahead.peer_id} is running but does not answer"):
+            await recover(behind)
+
+    run_world(1, story, replicas=5)
