@@ -45,6 +45,10 @@ class Recovery:
             raise _refusal("this node cannot be recovered while it runs, so stop it first")
         if successor is not None and (outcome := recoverer.outcome(successor)) is not None:
             return outcome
+        if successor == self._replica.cluster_id:
+            raise Refused(
+                "recovered", "the recovery has succeeded, but the node has restarted and cannot give the details"
+            )
         _check_limits(arguments)
         recoverer.must_be_possible()
         self._must_be_lost({})

@@ -199,3 +199,12 @@ def test_a_member_that_votes_but_answers_no_calls_does_not_count_as_lost() -> No
             await recover(behind)
 
     run_world(1, story, replicas=5)
+
+
+def test_a_call_that_is_repeated_after_a_restart_reports_that_the_recovery_took_place() -> None:
+    async def story(world: World) -> None:
+        (node,) = await start(world)
+        with pytest.raises(Refused, match="the recovery has succeeded"):
+            await recover(node, successor=node.replica.cluster_id)
+
+    run_world(1, story, replicas=1)
