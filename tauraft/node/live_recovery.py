@@ -6,7 +6,8 @@ its folder. The steps on the disk are those of a stopped node, so a crash leaves
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -19,6 +20,7 @@ from tauraft.storage.log_store import StorageError
 if TYPE_CHECKING:
     from tauraft.node.host import NodeHost
 
+LOOK_AGAIN_S = 0.1
 _log = get_logger("tauraft.node")
 
 
@@ -56,8 +58,7 @@ class LiveRecovery:
         """Replace the namespace's folder. The replica must have closed. After a failure, the old folder is unchanged."""
         name = self._options.namespace
         try:
-            # The thread has its own event loop, because the other namespaces must not wait for the log's replay.
-            outcome = await self._node.run_in_thread(lambda: trio.run(self._recover))
+            outcome = await self._recover_in_thread()
         except (TauraftError, StorageError, OSError) as error:
             self._outcome = Refused("recovery-failed", f"the recovery failed, and the old data is unchanged: {error}")
             _log.error("%s: %s", name, self._outcome)
@@ -70,6 +71,32 @@ class LiveRecovery:
                 outcome["old_data"],
             )
         self.is_requested = trio.Event()
+
+    async def _recover_in_thread(self) -> dict[str, Any]:
+        """Recover in a thread with its own event loop, because the other namespaces must not wait for the log's replay.
+
+        Cancellation is passed on to that loop, which may be waiting for a hold-off of up to an hour.
+        """
+        is_cancelled = False
+
+        async def notice_cancellation() -> None:
+            nonlocal is_cancelled
+            try:
+                await trio.sleep_forever()
+            finally:
+                is_cancelled = True
+
+        async def pass_on(scope: trio.CancelScope) -> None:
+            while not is_cancelled:
+                await trio.sleep(LOOK_AGAIN_S)
+            scope.cancel()
+
+        async def recover() -> dict[str, Any]:
+            with trio.CancelScope() as scope:
+                return await _beside(partial(pass_on, scope), self._recover)
+            return {}  # unused, because the caller is cancelled too
+
+        return await _beside(notice_cancellation, partial(self._node.run_in_thread, lambda: trio.run(recover)))
 
     async def _recover(self) -> dict[str, Any]:
         from tauraft.node import new_cluster  # it imports the host, which imports this module
@@ -93,3 +120,17 @@ class LiveRecovery:
             "warnings": new.warnings,
             "hold_off_s": new.hold_off_s,
         }
+
+
+async def _beside(
+    companion: Callable[[], Awaitable[None]], work: Callable[[], Awaitable[dict[str, Any]]]
+) -> dict[str, Any]:
+    """Run ``companion`` for as long as ``work`` runs. Return the result of ``work``, or raise its error without a group."""
+    try:
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(companion)
+            result = await work()
+            tasks.cancel_scope.cancel()
+    except ExceptionGroup as group:
+        raise group.exceptions[0] from None
+    return result

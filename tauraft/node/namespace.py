@@ -413,12 +413,10 @@ class Namespace:
             self._formation = None
             with trio.CancelScope(shield=True):
                 await formation.aclose()
-        self._backup_writer = None
         if ended is None:
-            self._waits_for("this node is beginning a new cluster from its disk")
-            await self._recovery.run()
-            self._waits_for("")
+            await self._recover(files, paths, record)
             return
+        self._backup_writer = None
         aside = leave_cluster(files, paths, ended)
         _log.warning(
             "%s: this node's cluster %s was dissolved into %s, which the node joins now%s",
@@ -427,6 +425,17 @@ class Namespace:
             ended.into.hex(),
             f"; the old data is in {aside}" if aside else "",
         )
+
+    async def _recover(self, files: FileSystem, paths: NamespacePaths, old: MemberRecord) -> None:
+        self._waits_for("this node is beginning a new cluster from its disk")
+        writer, self._backup_writer = self._backup_writer, None
+        try:
+            await self._recovery.run()
+        finally:
+            self._waits_for("")
+            # A final backup stores a snapshot of the old replica, so it is possible only while the folder is the old one.
+            if load_member(files, paths.path) == old:
+                self._backup_writer = writer
 
     def _snapshot_mover(self, files: FileSystem, paths: NamespacePaths) -> SnapshotMover:
         snapshots = SnapshotStore(paths.snapshots, files=files, secret=self.node.snapshot_secret)

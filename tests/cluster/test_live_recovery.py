@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -85,3 +86,25 @@ def test_a_recovery_that_fails_reports_the_cause_and_can_be_repeated(
     new_id = run_recover(survivor, "--yes")["cluster_id"]
     eventually(lambda: other.status().cluster_id == new_id, "the other survivor has joined")
     assert other.kv.get("kept").value == b"1"
+
+
+def begin_long_recovery(nodes: Nodes, threads: ThreadPoolExecutor, url: Path) -> tauraft.Cluster:
+    """Return a survivor that waits for the hold-off itself, because its cluster is below level 4."""
+    voter, survivor = (nodes.start(name, max_voters=1, max_level=3, backup_url=url)[0] for name in "ab")
+    survivor.kv.put("kept", b"1")
+    stop(voter, [survivor])
+    threads.submit(survivor._caller.call, "recover", {"successor": bytes(range(16)), "hold_off_s": 40}, 60)
+    eventually(lambda: "beginning a new cluster" in survivor._caller.host.unavailable_reason, "the recovery has begun")
+    return survivor
+
+
+def test_closing_interrupts_a_recovery_and_writes_the_final_backup(nodes: Nodes, tmp_path: Path) -> None:
+    (url := tmp_path / "backups").mkdir()
+    with ThreadPoolExecutor(1) as threads:
+        survivor = begin_long_recovery(nodes, threads, url)
+        shutil.rmtree(next(url.iterdir()))
+        host = survivor._caller.host
+        survivor.close(1)
+        eventually(host.has_ended.is_set, "the namespace has ended")
+    assert [path.name for path in Path(survivor.options.data_dir).glob("raft-*")] == ["raft-test"]
+    assert list(url.rglob("*.tar"))
