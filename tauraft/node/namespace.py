@@ -430,7 +430,11 @@ class Namespace:
         self._waits_for("this node is beginning a new cluster from its disk")
         writer, self._backup_writer = self._backup_writer, None
         try:
-            await self._recovery.run()
+            async with trio.open_nursery() as nursery:
+                if writer is not None:  # otherwise new nodes would take the cluster for gone, and restore a second one
+                    nursery.start_soon(writer.keep_signing)
+                await self._recovery.run()
+                nursery.cancel_scope.cancel()
         finally:
             self._waits_for("")
             # A final backup stores a snapshot of the old replica, so it is possible only while the folder is the old one.

@@ -15,6 +15,7 @@ import tauraft
 from tauraft.cli.recovery import recover
 from tauraft.errors import Refused
 from tauraft.node import new_cluster
+from tauraft.node.backups import catalog, writer
 from tests.cluster.harness import eventually
 from tests.cluster.nodes import NAMESPACE, Nodes, roles
 
@@ -108,3 +109,17 @@ def test_closing_interrupts_a_recovery_and_writes_the_final_backup(nodes: Nodes,
         eventually(host.has_ended.is_set, "the namespace has ended")
     assert [path.name for path in Path(survivor.options.data_dir).glob("raft-*")] == ["raft-test"]
     assert list(url.rglob("*.tar"))
+
+
+def test_the_backup_storage_shows_life_during_a_recovery(
+    nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise new nodes, which get no answer from the survivor meanwhile, would restore a second cluster."""
+    monkeypatch.setattr(writer, "SIGN_EVERY_S", 0.1)
+    (url := tmp_path / "backups").mkdir()
+    with ThreadPoolExecutor(1) as threads:
+        survivor = begin_long_recovery(nodes, threads, url)
+        (sign := next(url.rglob(catalog.SIGN_FILE))).unlink()
+        eventually(sign.exists, "the survivor has written a sign of life")
+        assert survivor._caller.host.replica is None
+        survivor.close(1)

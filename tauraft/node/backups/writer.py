@@ -61,7 +61,7 @@ class BackupWriter:
     async def run(self) -> None:
         """Write backups and signs of life whenever that is this member's duty, until cancelled."""
         async with trio.open_nursery() as tasks:
-            tasks.start_soon(self._keep_signing)
+            tasks.start_soon(self.keep_signing)
             tasks.start_soon(self._keep_backing_up)
 
     async def finish(self, *, is_last_process: bool) -> None:
@@ -99,7 +99,8 @@ class BackupWriter:
 
     # Signs of life.
 
-    async def _keep_signing(self) -> None:
+    async def keep_signing(self) -> None:
+        """Write signs of life until cancelled. This also works after the replica has stopped, during a recovery."""
         replica = self._replica
         while True:
             if not self._has_rival:
