@@ -38,6 +38,8 @@ def test_variables_alone_configure_a_disposable_replica_and_leave_test_clusters_
     ("unsafe", "option"),
     [
         ({"backup_url": None}, "backup_url"),
+        ({"backup_url": "memory://backups"}, "backup_url"),
+        ({"data_dir": "/data", "backup_url": "/data/backups"}, "backup_url"),
         ({"expect": None}, "expect"),
         ({"force_bootstrap": True}, "force_bootstrap"),
         ({"on_close": "stay"}, "on_close"),
