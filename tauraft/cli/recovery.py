@@ -18,7 +18,7 @@ from tauraft.cli.output import progress_shown
 from tauraft.cli.plugins import loaded, plugin_option
 from tauraft.cli.target import Seconds, data_directory_of
 from tauraft.config import ClusterOptions
-from tauraft.errors import DataDirectoryError
+from tauraft.errors import DataDirectoryError, InvalidCommand
 from tauraft.limits import MAX_SESSION_TTL_S
 from tauraft.types import instant
 
@@ -343,7 +343,13 @@ def _recover_running(target: Target, choices: dict[str, Any], dry_run: bool, yes
     from tauraft.node.new_cluster import NewCluster
 
     with target.client(stale=True) as client:
-        told = client._caller.call("recover", {}, None)
+        try:
+            told = client._caller.call("recover", {}, None)
+        except InvalidCommand as error:
+            raise DataDirectoryError(
+                f"an older tauraft is running the node in {target.data_dir}, and nothing was done: stop it first",
+                path=str(target.data_dir),
+            ) from error
         last = instant(told["wall_ns"])
         found = {"namespace": client.namespace, "written_at": last.isoformat(), "is_whole": True, "not_run": 0}
         found |= {"skipped": [], **{name: told[name] for name in ("term", "entry", "members", "survivors")}}

@@ -13,9 +13,10 @@ from click.testing import CliRunner
 
 import tauraft
 from tauraft.cli.recovery import recover
-from tauraft.errors import Refused
+from tauraft.errors import DataDirectoryError, Refused
 from tauraft.node import new_cluster
 from tauraft.node.backups import catalog, writer
+from tauraft.protocol.calls import CALLS
 from tests.cluster.harness import eventually
 from tests.cluster.nodes import NAMESPACE, Nodes, roles
 
@@ -123,3 +124,9 @@ def test_the_backup_storage_shows_life_during_a_recovery(
         eventually(sign.exists, "the survivor has written a sign of life")
         assert survivor._caller.host.replica is None
         survivor.close(1)
+
+
+def test_a_node_that_lacks_the_call_must_be_stopped_first(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(CALLS, "recover")  # as in tauraft 0.4.0
+    with pytest.raises(DataDirectoryError, match=r"older tauraft.*stop it first"):
+        run_recover(nodes.start("a", force_bootstrap=True)[0], "--yes")
