@@ -272,14 +272,11 @@ def _check_disposable(options: ClusterOptions) -> None:
             "needs backup_url=, because all data would be lost when all replicas stop; name a bucket or a directory "
             "that outlives them",
         )
-    is_in_data_dir = options.data_dir and f"{options.backup_url}/".startswith(
-        f"file://{os.path.abspath(options.data_dir)}/"
-    )
-    if is_in_data_dir or options.backup_url.startswith("memory://"):
+    if options.data_dir and f"{options.backup_url}/".startswith(f"file://{os.path.abspath(options.data_dir)}/"):
         raise refuse(
             "backup_url",
-            "cannot be used with a backup_url in memory or inside data_dir, because the backups would be lost with the "
-            "replica; name a bucket or a directory that outlives all replicas",
+            "cannot be used with a backup_url inside data_dir, because the backups would be lost with the replica; name "
+            "a bucket or a directory that outlives all replicas",
         )
     if options.expect is None:
         raise refuse(
