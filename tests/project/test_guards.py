@@ -17,6 +17,7 @@ import sys
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 
@@ -56,6 +57,11 @@ def exit_code(test: str, tree: Path) -> int:
     The code is 0 if the test passes, 1 if it fails, and something else if it cannot run.
     """
     return subprocess.run([sys.executable, "-m", "pytest", "-qx", test], cwd=tree, env=environment_for(tree)).returncode
+
+
+@cache  # several guards share a test
+def exit_code_before_edits(test: str, tree: Path) -> int:
+    return exit_code(test, tree)
 
 
 def static_errors(sources: Mapping[str, str], folder: Path) -> dict[str, str]:
@@ -132,7 +138,7 @@ def test_the_packages_are_imported_from_the_tree_that_contains_the_tests(tmp_pat
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("guard", GUARDS.values(), ids=GUARDS)
 def test_without_its_rule_a_test_fails(guard: Guard, tree: Path) -> None:
-    assert exit_code(guard.test, tree) == 0
+    assert exit_code_before_edits(guard.test, tree) == 0
     file = tree / guard.edit[0]
     original = file.read_text(encoding="utf-8")
     file.write_text(guard.edited_source(tree), encoding="utf-8")
