@@ -41,8 +41,10 @@ from tauraft.keys import Key, Rank
 from tauraft.logs import get_logger
 from tauraft.machine import HandlerMonitor, MemoryRow, Registry, load_plugins
 from tauraft.node import copies, directory_swap, join_tokens, needed, reach
+from tauraft.node.failures import only
 from tauraft.node.hook_calls import HookCalls
-from tauraft.node.namespace import ASKED_OPTIONS, BACKUP_OPTIONS, Namespace, only
+from tauraft.node.host_dialer import ASKED_OPTIONS, BACKUP_OPTIONS
+from tauraft.node.namespace import Namespace
 from tauraft.replica import Clock, Coalescer, Timing
 from tauraft.storage import first_release, machine, pod_disk, presence
 from tauraft.storage.data_dir import (

@@ -31,40 +31,36 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
 import trio
 
 from tauraft.administration.administration import Administration
-from tauraft.administration.membership import IdentityInUse
 from tauraft.administration.surroundings import Surroundings
-from tauraft.client.connector import WELCOME_TIMEOUT_S, LinkFailed, LinkObserver, Seen, StreamDialer
+from tauraft.client.connector import WELCOME_TIMEOUT_S, Seen
 from tauraft.config import ClusterOptions
 from tauraft.core import Member as RaftMember, Role
 from tauraft.discovery.discovery import Discoverer
 from tauraft.engine.memory_limit import sql_memory_bytes
 from tauraft.engine.worker_threads import run_in_thread
-from tauraft.errors import DataDirectoryError, PluginMissing, Shutdown, TauraftError, WrongKey
+from tauraft.errors import Shutdown, TauraftError, WrongKey
 from tauraft.formation import (
     Dissolved,
     Formation,
     Formed,
-    Genesis,
-    JoinAccepted,
-    JoinRefused,
     JoinRequest,
     KnownPeer,
-    MemberAddresses,
-    NotLeader,
     Options as FormationOptions,
 )
 from tauraft.limits import READ_LAG_S
 from tauraft.logs import get_logger
-from tauraft.node import join_tokens
 from tauraft.node.assembly import assemble
 from tauraft.node.cluster_detector import ClusterDetector
 from tauraft.node.facts import NodeFacts
+from tauraft.node.failures import only, shown_error
 from tauraft.node.fatal_entries import CrashMarker, naming_out_of_memory
 from tauraft.node.hook_calls import samples
+from tauraft.node.host_dialer import HostDialer
+from tauraft.node.joins import Joins
 from tauraft.node.live_recovery import LiveRecovery
 from tauraft.node.records import Records, incarnation_of, leave_cluster, open_log
 from tauraft.node.replay_check import ReplayCheck
-from tauraft.protocol import LeaderIs, Link, LinkUser, encode
+from tauraft.protocol import LeaderIs, encode
 from tauraft.replica import (
     LeaderInfo,
     Replica,
@@ -77,15 +73,12 @@ from tauraft.replica import (
 from tauraft.service.client_ends import not_served
 from tauraft.service.command_service import CommandService
 from tauraft.storage.data_dir import ARCHIVE_FILE, NamespacePaths
-from tauraft.storage.file_system import FileSystem, is_transient
-from tauraft.storage.log_store import StorageFailed, StorageFull
+from tauraft.storage.file_system import FileSystem
 from tauraft.storage.member_record import MemberRecord, load_member, save_halted, save_member
 from tauraft.storage.snapshot_store import SnapshotStore
-from tauraft.transport.local_socket import LocalStream, connect_local
+from tauraft.transport.local_socket import LocalStream
 from tauraft.transport.transport import (
     AnotherRelease,
-    MessageStream,
-    PeerUnreachable,
     Transport,
 )
 from tauraft.types import Member, Sample
@@ -99,14 +92,7 @@ if TYPE_CHECKING:
 State: TypeAlias = Literal["stopped", "starting", "leader", "follower", "candidate", "learner", "standby"]
 R = TypeVar("R")
 
-JOIN_TIMEOUT_S = 5.0
-CONFIRM_S = 1.0  # shorter than the timeout of a greeting
 FAREWELL_HEARTBEATS = 3
-DIAL_TIMEOUT_S = 4.0  # shorter than a client's timeout for the replica's ``Welcome``
-LOOK_AGAIN_S = 0.1
-# If the holder opens a namespace on behalf of a standby, it uses the standby's values of these options.
-ASKED_OPTIONS = ("expect", "max_voters", "bootstrap_timeout", "bootstrap_threshold", "force_bootstrap")
-BACKUP_OPTIONS = ("backup_url", "backup_interval", "backup_keep")  # the same, if the standby has a ``backup_url``
 _log = get_logger("tauraft.node")
 
 
@@ -205,7 +191,7 @@ class Namespace:
     def fail(self, error: BaseException) -> None:
         """Mark the namespace as permanently failed, and pass the error to its users."""
         if not self.has_failed.is_set():
-            self.fatal_error = _shown_error(error)
+            self.fatal_error = shown_error(error)
             if isinstance(self.fatal_error, Shutdown):  # caused by an error in tauraft; the traceback helps to find it
                 _log.error("%s stopped", self.options.namespace, exc_info=error)
             elif self.fatal_error is not error:
@@ -557,7 +543,7 @@ class Namespace:
         leadership = node.hook_calls.leadership_listener(replica)
         if leadership is not None:
             replica.add_listener(leadership)
-        formation.became_member(_Joins(replica, administration, genesis, transport, node))
+        formation.became_member(Joins(replica, administration, genesis, transport, node))
         try:
             with naming_out_of_memory(replica.machine, options.namespace, None if node.is_in_memory else node.data_dir):
                 async with trio.open_nursery() as nursery:
@@ -692,57 +678,6 @@ class Namespace:
             pause_s = min(pause_s * 1.5, 10.0)
 
 
-class HostDialer:
-    """Connects to the replica, either directly in this process or through the socket of the process that runs it."""
-
-    has_choice = False
-
-    def __init__(self, namespace: Namespace) -> None:
-        self._namespace = namespace
-        self._refusal: PluginMissing | None = None  # the error that the data directory's holder sent
-
-    async def dial(self, user: LinkUser, leader: LeaderIs | None, nursery: trio.Nursery) -> Link:
-        namespace, node = self._namespace, self._namespace.node
-        with trio.move_on_after(DIAL_TIMEOUT_S):
-            while namespace.fatal_error is None or namespace.may_relay:
-                changed = namespace.changed
-                if namespace.service is not None:
-                    return namespace.service.connect_local(user, presence=node.presence)
-                if not node.is_holder:
-                    try:
-                        return await self._through_socket(user, nursery)
-                    except LinkFailed:
-                        if self._refusal is not None:
-                            raise LinkFailed(str(self._refusal), self._refusal) from None
-                        node.try_lock_now()
-                with trio.move_on_after(LOOK_AGAIN_S):
-                    await changed.wait()
-        raise LinkFailed(namespace.unavailable_reason or "the node is starting", namespace.fatal_error)
-
-    async def _through_socket(self, user: LinkUser, nursery: trio.Nursery) -> Link:
-        namespace, node = self._namespace, self._namespace.node
-        options = namespace.options
-
-        async def open_stream(leader: LeaderIs | None) -> MessageStream:
-            asked = ASKED_OPTIONS + (BACKUP_OPTIONS if options.backup_url else ())
-            wants = {
-                "plugins": node.required_plugins,
-                "options": {name: getattr(options, name) for name in asked},
-            }
-            self._refusal = None
-            try:
-                return await connect_local(node.socket_path, options.namespace, nursery, wants, node.presence)
-            except PluginMissing as missing:
-                self._refusal = missing
-                raise PeerUnreachable(str(missing)) from missing
-            except TauraftError as error:
-                namespace.fail(error)
-                raise PeerUnreachable(str(error)) from error
-
-        observer = LinkObserver(user, namespace.seen)
-        return await StreamDialer(open_stream, has_choice=False).dial(observer, None, nursery)
-
-
 async def _until_dissolved(replica: Replica, detector: ClusterDetector, recovery: trio.Event) -> Dissolved | None:
     """Wait until this cluster is dissolved, as shown by an applied entry or by the report of a former member.
 
@@ -778,69 +713,6 @@ async def _run_on_a_copy(work: Callable[[], Any]) -> Any:
     return await run_in_thread(work, abandon_on_cancel=True)
 
 
-class _Joins:
-    """Answers requests to join. The leader adds a learner, and any other member refers the node to the leader."""
-
-    def __init__(
-        self,
-        replica: Replica,
-        administration: Administration,
-        genesis: Genesis,
-        transport: Transport,
-        node: NodeHost,
-    ) -> None:
-        self._replica, self._administration = replica, administration
-        self._genesis, self._transport, self._node = genesis, transport, node
-
-    def leader(self) -> KnownPeer | None:
-        leader = self._replica.leader
-        return None if leader is None else KnownPeer(leader.peer_id, leader.addresses)
-
-    async def is_pristine(self) -> bool | None:
-        replica = self._replica
-        with trio.move_on_after(CONFIRM_S):
-            await confirm_read(replica)
-            if replica.machine.ending is None and replica.missing_plugin is None:
-                return replica.machine.is_pristine
-        return None
-
-    async def join(self, request: JoinRequest) -> JoinAccepted | JoinRefused | NotLeader:
-        replica = self._replica
-        if not replica.is_leader:
-            return NotLeader(self.leader())
-        self._transport.learn(request.peer_id, request.addresses)
-        member = RaftMember(request.peer_id, request.incarnation)
-        try:
-            refusal = await self._why_not(request) if request.token else ""
-            if refusal:
-                return JoinRefused("join-token", f"its join token was rejected: {refusal}")
-            await self._administration.add(member, is_voter=False, timeout_s=JOIN_TIMEOUT_S)
-        except IdentityInUse as error:
-            return JoinRefused(error.code, str(error))
-        except TauraftError as error:
-            _log.info("%s could not be added to the cluster yet, and will retry: %s", request.peer_id, error)
-            return NotLeader(None)
-        membership = replica.machine.membership
-        members = tuple(
-            MemberAddresses(one.peer_id, one.incarnation, replica.addresses_of(one.peer_id), one in membership.voters)
-            for one in sorted(membership.all_members())
-        )
-        keys = tuple(key.secret for key in self._node.keys) if request.token else ()
-        return JoinAccepted(self._genesis, members, keys)
-
-    async def _why_not(self, request: JoinRequest) -> str:
-        """Return the reason why the request's join token is refused, or "" if it is accepted. Raises ``TauraftError``."""
-        invitation = join_tokens.invitation_of(request, self._node.keys)
-        now_s = self._node.clock.wall_ns() / 1e9
-        why = join_tokens.why_not(invitation, request.peer_id, self._genesis.cluster_id, now_s)
-        if why or invitation is None:
-            return why
-        may = await self._administration.use_token(
-            invitation.number, invitation.expires_s, request.peer_id, invitation.uses, invitation.may_vote
-        )
-        return "" if may else "it was revoked, or it has reached its limit of uses"
-
-
 def _set_aside_snapshots(files: FileSystem, paths: NamespacePaths) -> None:
     """Rename a new member's snapshot directory if it is not empty.
 
@@ -862,39 +734,3 @@ async def _keep_learning(discoverer: Discoverer, transport: Transport) -> None:
     async for found in discoverer.find():
         if found.peer_id is not None and found.peer_id != transport.peer_id:
             transport.learn(found.peer_id, found.addresses)
-
-
-def only(error: BaseException) -> BaseException:
-    """Return one error from a nursery's exception group, preferring a ``TauraftError``."""
-    while isinstance(error, BaseExceptionGroup):
-        ours, _ = error.split(TauraftError)
-        error = (ours or error).exceptions[0]
-    return error
-
-
-def _shown_error(error: BaseException) -> TauraftError:
-    if isinstance(error, TauraftError):
-        return error
-    refused = error if isinstance(error, PermissionError) else error.__cause__
-    if isinstance(refused, PermissionError):
-        told: TauraftError = DataDirectoryError(
-            f"{refused.filename} belongs to another user, so this node's user ({os.geteuid()}) cannot access it. "
-            "Nothing is lost: make this user the owner of the whole data directory (chown -R) and start again",
-            path=str(refused.filename or ""),
-        )
-    elif is_transient(error) or is_transient(error.__cause__):
-        told = DataDirectoryError(
-            f"the node's files are temporarily unusable, and nothing is lost: {error}. Free some space or memory, and start again"
-        )
-    elif isinstance(error, OSError):
-        told = DataDirectoryError(
-            f"the disk failed ({os.strerror(error.errno) if error.errno else error}); acknowledged writes are safe: free some space "
-            "or repair the disk, and start again",
-            path=str(error.filename or ""),
-        )
-    elif isinstance(error, StorageFailed | StorageFull):
-        told = DataDirectoryError(f"the disk failed: {error}")
-    else:
-        told = Shutdown(f"the replica stopped because of an internal error ({type(error).__name__}: {error})")
-    told.__cause__ = error
-    return told

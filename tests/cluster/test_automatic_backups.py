@@ -18,6 +18,7 @@ from tauraft.errors import DataDirectoryError, NoLeader
 from tauraft.formation import NotLeader
 from tauraft.node import namespace
 from tauraft.node.backups import restorer
+from tauraft.node.joins import Joins
 from tauraft.storage.segment_log import SegmentLog
 from tests.cluster.harness import eventually
 from tests.cluster.nodes import NAMESPACE, Nodes
@@ -73,7 +74,7 @@ def test_a_node_that_met_the_last_member_restores_once_that_member_has_stopped(
         requests.append(request)
         return NotLeader(None)
 
-    monkeypatch.setattr(namespace._Joins, "join", admit_nobody)
+    monkeypatch.setattr(Joins, "join", admit_nobody)
     (old,) = nodes.start("old", backup_url=url, on_close="leave")
     old.kv.put("key", b"last")
     with ThreadPoolExecutor(1) as threads:

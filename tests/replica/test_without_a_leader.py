@@ -15,7 +15,8 @@ from tauraft.client.connector import Dialer, LinkFailed
 from tauraft.config import cluster_options
 from tauraft.fsm.payloads import encode_message
 from tauraft.keys import Rank
-from tauraft.node.namespace import Namespace, only
+from tauraft.node.failures import only
+from tauraft.node.namespace import Namespace
 from tauraft.protocol import Failed, Hello, LeaderIs, Link, LinkUser, Open, decode_to_client, encode
 from tauraft.replica.served import LeaderInfo, Suspension
 from tests.replica.memory_replica import Add, Count, S

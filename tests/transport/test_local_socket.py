@@ -16,7 +16,7 @@ import trio
 
 from tauraft.errors import DataDirectoryError
 from tauraft.limits import MAX_QUEUED_BYTES, MAX_UNAUTHENTICATED
-from tauraft.node.namespace import only
+from tauraft.node.failures import only
 from tauraft.testing.transport_suite import receive_count
 from tauraft.transport import local_socket
 from tauraft.transport.frames import Kind, packed

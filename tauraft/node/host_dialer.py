@@ -1,0 +1,76 @@
+"""Connects a cluster object to the replica of its data directory, in whichever process runs it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import trio
+
+from tauraft.client.connector import LinkFailed, LinkObserver, StreamDialer
+from tauraft.errors import PluginMissing, TauraftError
+from tauraft.protocol import LeaderIs, Link, LinkUser
+from tauraft.transport.local_socket import connect_local
+from tauraft.transport.transport import (
+    MessageStream,
+    PeerUnreachable,
+)
+
+if TYPE_CHECKING:
+    from tauraft.node.namespace import Namespace
+
+DIAL_TIMEOUT_S = 4.0  # shorter than a client's timeout for the replica's ``Welcome``
+LOOK_AGAIN_S = 0.1
+# If the holder opens a namespace on behalf of a standby, it uses the standby's values of these options.
+ASKED_OPTIONS = ("expect", "max_voters", "bootstrap_timeout", "bootstrap_threshold", "force_bootstrap")
+BACKUP_OPTIONS = ("backup_url", "backup_interval", "backup_keep")  # the same, if the standby has a ``backup_url``
+
+
+class HostDialer:
+    """Connects to the replica, either directly in this process or through the socket of the process that runs it."""
+
+    has_choice = False
+
+    def __init__(self, namespace: Namespace) -> None:
+        self._namespace = namespace
+        self._refusal: PluginMissing | None = None  # the error that the data directory's holder sent
+
+    async def dial(self, user: LinkUser, leader: LeaderIs | None, nursery: trio.Nursery) -> Link:
+        namespace, node = self._namespace, self._namespace.node
+        with trio.move_on_after(DIAL_TIMEOUT_S):
+            while namespace.fatal_error is None or namespace.may_relay:
+                changed = namespace.changed
+                if namespace.service is not None:
+                    return namespace.service.connect_local(user, presence=node.presence)
+                if not node.is_holder:
+                    try:
+                        return await self._through_socket(user, nursery)
+                    except LinkFailed:
+                        if self._refusal is not None:
+                            raise LinkFailed(str(self._refusal), self._refusal) from None
+                        node.try_lock_now()
+                with trio.move_on_after(LOOK_AGAIN_S):
+                    await changed.wait()
+        raise LinkFailed(namespace.unavailable_reason or "the node is starting", namespace.fatal_error)
+
+    async def _through_socket(self, user: LinkUser, nursery: trio.Nursery) -> Link:
+        namespace, node = self._namespace, self._namespace.node
+        options = namespace.options
+
+        async def open_stream(leader: LeaderIs | None) -> MessageStream:
+            asked = ASKED_OPTIONS + (BACKUP_OPTIONS if options.backup_url else ())
+            wants = {
+                "plugins": node.required_plugins,
+                "options": {name: getattr(options, name) for name in asked},
+            }
+            self._refusal = None
+            try:
+                return await connect_local(node.socket_path, options.namespace, nursery, wants, node.presence)
+            except PluginMissing as missing:
+                self._refusal = missing
+                raise PeerUnreachable(str(missing)) from missing
+            except TauraftError as error:
+                namespace.fail(error)
+                raise PeerUnreachable(str(error)) from error
+
+        observer = LinkObserver(user, namespace.seen)
+        return await StreamDialer(open_stream, has_choice=False).dial(observer, None, nursery)
