@@ -54,6 +54,13 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _spared_collector() -> None:
+    """Freeze the objects that earlier files have left alive. Scanning them makes a simulation take 50 % longer."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture
 def own_shared_clusters(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Close the clusters that a test opens by an address such as ``tauraft:///app``.
