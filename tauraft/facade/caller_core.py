@@ -571,6 +571,7 @@ class CallerCore(OfThisProcess):
                     "%s: this node could not leave the cluster, and stays a member: %s", self.namespace, problem
                 )
             else:
+                logger.info("%s: this node has left the cluster, unless it was the last member", self.namespace)
                 host.note_departure()
 
     @property

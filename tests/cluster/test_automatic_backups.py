@@ -61,7 +61,7 @@ def test_new_nodes_restore_everything_after_all_members_have_left(
     assert [value(cluster) for cluster in new] == [b"last"] * 4
     assert len({cluster.status().cluster_id for cluster in new} - {before.cluster_id}) == 1
     assert new[0].status().revision > before.revision
-    assert caplog.text.count("restored the backup") == 1
+    assert caplog.text.count("restored the backup") == 1 and "stopped gracefully" in caplog.text
     eventually(lambda: any(one.status().backup_age_s is not None for one in new), "the new cluster has a backup")
 
 

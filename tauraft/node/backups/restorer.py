@@ -79,6 +79,7 @@ class Restorer:
         self._silent_polls = -1  # for how many polls ``_sign`` has been the same; -1 if it is unknown
         self._has_seen_life = False
         self._has_rival = False  # whether the last listing came with a fresh sign of life of another cluster
+        self._stopped_cluster = ""  # the id of the cluster that was marked as stopped before this node's claim
         self._highest = 0  # the highest revision that the storage has shown
         self._loaded: _Loaded | None = None
         self._damaged: set[StoredBackup] = set()
@@ -171,13 +172,17 @@ class Restorer:
             await new_cluster.write_first_state(old, me, floor.revision, snapshots, make_log, hold_off_s=hold_off_s)
             tasks.cancel_scope.cancel()
         _log.warning(
-            "%s: restored the backup %s/%s, which is %s old (taken at %s). Later writes of the old cluster are lost, if "
-            "there were any. Fencing tokens and ids continue above %d",
+            "%s: restored the backup %s/%s, which is %s old (taken at %s). %s. Locks and cron runs wait for %g s, and "
+            "fencing tokens and ids continue above %d",
             self._namespace,
             self._storage.url,
             backup.name,
             timedelta(seconds=max(0, now_ns // SECOND_NS - int(backup.taken_at.timestamp()))),
             backup.taken_at.isoformat(),
+            "The old cluster stopped gracefully"
+            if backup.cluster_id == self._stopped_cluster and not self._damaged
+            else "Any later writes of the old cluster are lost",
+            hold_off_s,
             floor.revision,
         )
         for warning in size_warnings(machine, memory_limit_bytes) + ([] if floor.is_certain else [_WRONG_CLOCK]):
@@ -214,6 +219,8 @@ class Restorer:
         url, backups = self._storage.url, catalog.all_backups(listing)
         self._highest = max([self._highest, sign.revision, *(backup.revision for backup in backups)])
         self._has_rival = False
+        if sign.cluster_id != own:
+            self._stopped_cluster = sign.cluster_id if sign.is_stopped else ""
         if not self._is_gone(sign, listing, own):
             self._loaded, self._has_rival = None, self._has_seen_life
             return BackupVerdict(self._why_waiting_for_silence(sign))
