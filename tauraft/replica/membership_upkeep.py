@@ -68,21 +68,21 @@ class MembershipUpkeep:
         caught_up.sort(key=lambda member: health[member].state is not HealthState.HEALTHY)  # slow disks come last
         dead = [member for member in self._absences.dead_for(replacement.DEAD_AFTER_NS) if member in membership.voters]
         return (
-            self._promotion(membership, caught_up)
+            self._promotion(membership, dead, caught_up)
             or self._replacement(now_ns, membership, dead, caught_up)
             or (None if caught_up else self._demotion(membership, dead, health))
             or self._removal(membership)
         )
 
-    def _promotion(self, membership: Membership, caught_up: list[Member]) -> DueChange | None:
+    def _promotion(self, membership: Membership, dead: list[Member], caught_up: list[Member]) -> DueChange | None:
         """Return a change that promotes caught-up learners to reach the next odd number of voters.
 
-        There must be enough live members for that number. An even number of voters would need a larger majority without
-        tolerating more failures.
+        An even number of voters would need a larger majority without tolerating more failures. Voters that are ``dead``
+        do not count towards the number, because they are due to be replaced.
         """
-        voters, alive = len(membership.voters), len(membership.voters.difference(self._absences.dead_for(0)))
+        voters = len(membership.voters)
         for size in RUNG_SIZES:
-            if voters < size <= self._max_voters and alive + len(caught_up) >= size:
+            if voters < size <= self._max_voters and voters - len(dead) + len(caught_up) >= size:
                 return DueChange(
                     MembershipChange(tuple(Step(StepKind.ADD_VOTER, m) for m in caught_up[: size - voters]))
                 )

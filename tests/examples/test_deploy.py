@@ -267,7 +267,7 @@ def test_the_application_is_alive_but_not_ready_while_it_waits_for_a_quorum(tmp_
     with socket.create_server(("127.0.0.1", 0)) as listener:
         command = [sys.executable, "-m", *read_manifest().command, f"--bind=fd://{listener.fileno()}"]
         server = subprocess.Popen(
-            [*command, "--no-control-socket"],
+            [*command, "--no-control-socket", "--workers=1"],  # a worker that is still booting would miss SIGTERM
             cwd=DEPLOY / "app",
             env=os.environ | variables,
             pass_fds=[listener.fileno()],
@@ -279,4 +279,4 @@ def test_the_application_is_alive_but_not_ready_while_it_waits_for_a_quorum(tmp_
                     assert connection.getresponse().status == status
         finally:
             server.terminate()
-            assert server.wait(100) == 0
+            assert server.wait(60) == 0

@@ -1,4 +1,4 @@
-"""Tests each fault on its own under client load, so that every run of the suite exercises every fault.
+"""Tests each fault on its own under client load, so that every run of CI exercises every fault.
 
 ``test_seeds.py`` mixes the faults. Both files check the same properties: the history is linearizable, locks are
 exclusive, no acknowledged write is lost, the replicas agree, and the cluster recovers soon after the last fault.
@@ -62,6 +62,7 @@ FAULTS: dict[str, tuple[int, int]] = {
 HAZARD_RUNS = [*((name, 1) for name in HAZARDS if name != "far_member"), ("go_to_the_limits", 10)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_by_itself_breaks_no_promise(fault: str) -> None:
     seed, rounds = FAULTS[fault]

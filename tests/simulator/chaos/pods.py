@@ -105,6 +105,7 @@ class Pod(SimulatedNode):
         return SimpleNamespace(
             is_in_memory=True,  # this turns off the crash marker, the replay check and the history, which use real files
             is_holder=True,
+            ends_with_pod=False,
             clock=self.clock,
             engine=self.engine,
             random=self._random,
