@@ -174,7 +174,7 @@ def test_dead_voters_are_demoted_only_to_tolerate_more_failures(
 
 def test_a_dead_voter_does_not_count_towards_five_voters() -> None:
     cluster, leader = with_learners(D, E)
-    without(cluster, "cde")
+    without(cluster, *"cde")
     cluster.tick(DEAD_AFTER + 60)
     leader.membership_upkeep._max_voters = 5
     without(cluster, "c")

@@ -127,7 +127,7 @@ class Pod(SimulatedNode):
             hook_calls=SimpleNamespace(
                 naming_transport=nullcontext, authority=lambda name: None, leadership_listener=lambda replica: None
             ),
-            **dict.fromkeys(("keep_keys", "mesh", "copy_check")),
+            **dict.fromkeys(("keep_keys", "mesh", "copy_check", "memory_limit_bytes")),
         )
 
 
