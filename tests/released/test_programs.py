@@ -81,6 +81,7 @@ def test_pages_and_examples_of_a_release_run(trees: list[Path]) -> None:
     for page in tree.rglob("*.md"):
         if any(code(page) <= code(other / page.relative_to(tree)) for other in later):
             page.unlink()
+    (tree / "README.md").touch()  # the recorded tests find the other pages by listing a folder
     tests = ["tests/docs/test_snippets.py"] if list(tree.glob("docs/**/*.md")) else []
     changed = changed_examples(tree, later)
     for file in sorted((tree / "tests" / "examples").glob("test_*.py")):

@@ -178,7 +178,7 @@ def test_a_dead_voter_does_not_count_towards_five_voters() -> None:
     cluster.tick(DEAD_AFTER + 60)
     leader.membership_upkeep._max_voters = 5
     without(cluster, "c")
-    cluster.tick(100)
+    cluster.tick(2 * round(ELECTIONS_AFTER_RELAPSE * TIMING.election_s / TIMING.heartbeat_s))
     assert leader.raft.membership.voters == {A, B, D}
 
 
