@@ -31,8 +31,9 @@ import trio
 from tauraft.administration.administration import Administration
 from tauraft.client.departure import depart
 from tauraft.core import Member, MembershipChange, MembershipChangeRefused, Step, StepKind
-from tauraft.errors import MemberExists, TauraftError
+from tauraft.errors import MemberExists, PluginMissing, TauraftError
 from tauraft.machine import levels
+from tauraft.node import failures
 from tauraft.protocol import Hello
 from tauraft.replica import replacement
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
@@ -420,13 +421,21 @@ class Nemesis:
             await trio.sleep(self._pause())
 
     async def _downgrade(self) -> None:
-        """Run the oldest version on one machine for a while. It may lack the cluster's level or plugin version."""
-        node = self._random.choice(self.world.nodes)
+        """Run the oldest version on one machine for a while. It may lack the cluster's level or plugin version.
+
+        If the node is the only voter in its snapshot, as it is after a restore, it then refuses to start.
+        """
+        node, may_stop = self._random.choice(self.world.nodes), self.world.may_stop
         for release in (0, node.release) if self._releases else ():
             await node.kill()
             self._install(node, release)
+            if release == 0:
+                self.world.may_stop = lambda one, error: (
+                    may_stop(one, error) or (one is node and isinstance(failures.only(error), PluginMissing))
+                )
             node.start()
             await trio.sleep(self._pause())
+            self.world.may_stop = may_stop
 
     async def _take_out_and_in(self) -> None:
         node = self._random.choice(self.world.nodes)
