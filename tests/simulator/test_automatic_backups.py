@@ -486,6 +486,19 @@ def test_a_superseded_cluster_warns_and_spares_the_newer_backups() -> None:
     play(story, replicas=3)
 
 
+def test_a_restored_cluster_spares_the_backups_of_its_successor() -> None:
+    async def story(world: World, storage: MemoryBackupStorage) -> None:
+        await back_up(world, storage, b"0")
+        assert await restored_value(world) == b"0"
+        own = await back_up(world, storage, b"1")
+        theirs = [replace(own, cluster_id=OTHER, revision=2 * own.revision - number) for number in range(3)]
+        storage.files |= {one.name: bytes(own.size_bytes) for one in theirs}
+        await back_up(world, storage, b"2")
+        assert stored(storage)[:3] == theirs
+
+    play(story)
+
+
 def test_a_follower_warns_if_the_leader_lacks_the_option() -> None:
     async def story(world: World) -> None:
         world.start_all()
