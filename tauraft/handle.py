@@ -52,6 +52,7 @@ from tauraft.engine.background import AsyncCalls, AsyncTasks, Calls, Tasks, chec
 from tauraft.engine.bridge import Work
 from tauraft.engine.failures import in_words
 from tauraft.engine.ownership import Acquisitions, RemembersCaller
+from tauraft.engine.supervisor import Supervisor
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_name
 from tauraft.fsm.payloads import decode_answer as decode_part, encode_message as encode_part
@@ -70,7 +71,7 @@ __all__ = [
     "Reminder", "Returned", "RowChange", "Signal", "State", "Submitter", "TableName", "Tasks", "Tenure", "Watch",
     "With", "Work", "as_bytes", "as_seconds", "check_callback", "check_name", "check_patience", "check_timeout", "check_ttl",
     "clean_text", "decode_part", "encode_part", "how_long_since", "in_words", "must_have_run", "never_collect",
-    "parse_seconds", "Acquisitions",
+    "parse_seconds", "Acquisitions", "Supervisor",
 ]  # fmt: skip
 
 R = TypeVar("R")

@@ -59,17 +59,6 @@ def locks(pid: int, path: str) -> bool:
     )
 
 
-def states_of_group(group: int) -> set[str] | None:
-    """Return the ``/proc`` state letters (such as ``Z`` for zombie) of the processes in a process group.
-
-    Return None on systems other than Linux.
-    """
-    if sys.platform != "linux":
-        return None
-    found = (_fields(int(name)) for name in os.listdir("/proc") if name.isdecimal())
-    return {fields[0] for fields in found if fields and fields[2] == str(group)}
-
-
 def _fields(pid: int) -> list[str]:
     """Return the fields of ``/proc/PID/stat`` from the third on, or an empty list if the file is unavailable."""
     try:

@@ -173,18 +173,10 @@ def test_the_lock_is_held_while_anything_that_the_command_started_works(
 
 
 KILLED_AT_ONCE = """
-import os, signal, subprocess
+import os
 from tauraft.cli.under_lock import CommandUnderLock
 
-class Popen(subprocess.Popen):
-    def __init__(self, command, **options):
-        super().__init__(command, **options, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        if command[0] == "sleep":
-            print(self.pid, flush=True)
-            os.kill(os.getpid(), signal.SIGKILL)
-
-subprocess.Popen = Popen
-CommandUnderLock(["sleep", "60"], 1, 5).run()
+CommandUnderLock(["sh", "-c", f"echo $$; kill -KILL {os.getpid()}; exec sleep 60 >&- 2>&-"], 1, 5).run()
 """
 
 

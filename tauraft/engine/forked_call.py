@@ -1,0 +1,164 @@
+"""Calls a user's function in a process that ``Supervisor`` has just forked.
+
+The process is a copy of the application in which only one thread exists. This module gives it output streams of its
+own, turns SIGTERM into an exception or a cancellation, and describes how the function ended.
+"""
+
+from __future__ import annotations
+
+import inspect
+import io
+import logging
+import os
+import signal
+import sys
+import time
+import traceback
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from tauraft.engine.background import AsyncCalls, Calls, asyncio_loop_here, close_connections
+from tauraft.engine.bridge import SignalState
+from tauraft.engine.failures import AsException, in_words
+
+MAX_TRACEBACK_CHARACTERS: Final = 16_000
+POLL_S: Final = 0.02
+
+_inherited: list[object] = []  # the parent's streams, which would write their buffers if they were finalized
+
+
+def async_library_here() -> str:
+    """Return "trio" if the caller runs in a trio task, and otherwise "asyncio"."""
+    in_trio_task = getattr(sys.modules.get("trio.lowlevel"), "in_trio_task", None)
+    return "trio" if asyncio_loop_here() is None and in_trio_task is not None and in_trio_task() else "asyncio"
+
+
+def call(function: Callable[[SignalState], object], stopped: Exception, library: str) -> tuple[str, str] | None:
+    """Call ``function`` as ``Supervisor.run_function`` describes. All signals must be blocked.
+
+    Return None if it succeeds, and otherwise its exception and the traceback as text.
+    """
+    process, flag = os.getpid(), _StopFlag(None)
+
+    def stop(number: int, frame: object) -> None:
+        if os.getpid() != process:  # a process that the function has forked, such as a worker of a pool
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        elif not flag.is_set:
+            flag.set()
+            raise stopped
+
+    _renew_streams()
+    failure = None
+    try:
+        try:
+            signal.signal(signal.SIGTERM, stop)
+            signal.pthread_sigmask(signal.SIG_SETMASK, ())
+            with AsException(in_worker_thread=True):
+                result = function(flag)
+                if inspect.isawaitable(result):
+                    import anyio
+
+                    anyio.run(_await, result, flag, stopped, backend=library)
+                else:
+                    Calls.of(lambda: result)
+        finally:
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    except Exception as error:
+        trace = "" if error is stopped else "".join(traceback.format_exception(error)).rstrip()
+        failure = in_words(error), trace[-MAX_TRACEBACK_CHARACTERS:]
+    close_connections()
+    for buffered in (*_log_handlers(), sys.stdout, sys.stderr):
+        with suppress(Exception):
+            buffered.flush()
+    if os.getpid() != process:
+        os._exit(0 if failure is None else 1)  # the function has forked, and only the original reports the outcome
+    return failure
+
+
+async def _await(result: Awaitable[object], flag: SignalState, stopped: Exception) -> None:
+    import anyio
+
+    process, error = os.getpid(), None
+    before = signal.getsignal(signal.SIGTERM)
+
+    def stop(number: int, frame: Any) -> None:
+        # An exception from a signal handler would surface anywhere in the event loop, so a task cancels the function.
+        if os.getpid() == process:
+            flag.set()
+        elif callable(before):
+            before(number, frame)
+
+    async def cancel_when_stopped() -> None:
+        await flag.wait(None)
+        group.cancel_scope.cancel()
+
+    signal.signal(signal.SIGTERM, stop)
+    async with anyio.create_task_group() as group:
+        group.start_soon(cancel_when_stopped)
+        try:
+            with AsException():
+                await AsyncCalls.of(lambda: result)
+        except Exception as raised:
+            error = raised  # the task group would wrap it in an exception group
+        group.cancel_scope.cancel()
+    if error is not None:
+        raise error
+    if flag.is_set:
+        raise stopped
+
+
+class _StopFlag(SignalState):
+    """A flag that a signal handler sets. Its waits poll, because a handler cannot safely acquire a lock to wake them."""
+
+    __slots__ = ()
+
+    async def wait(self, timeout: float | None) -> bool:
+        import anyio
+
+        with anyio.move_on_after(timeout):
+            while not self.is_set:
+                await anyio.sleep(POLL_S)
+        return self.is_set
+
+    def wait_blocking(self, timeout: float | None) -> bool:
+        give_up = time.monotonic() + (float("inf") if timeout is None else timeout)
+        while not self.is_set and (left_s := give_up - time.monotonic()) > 0:
+            time.sleep(min(POLL_S, left_s))
+        return self.is_set
+
+
+def _renew_streams() -> None:
+    """Replace the standard streams and those of the log handlers with new ones on the same file descriptors.
+
+    An inherited stream may hold output that the parent will also write. It may also be locked for ever, by a thread that
+    was writing at the moment of the fork.
+    """
+    renewed: dict[int, io.TextIOWrapper] = {}
+
+    def renew(owner: object, name: str) -> None:
+        old = getattr(owner, name, None)
+        if isinstance(old, io.TextIOWrapper) and old not in renewed.values():
+            with suppress(OSError, ValueError, AttributeError):  # it is closed, is not a file, or cannot be replaced
+                if id(old) not in renewed and isinstance(getattr(old.buffer, "raw", old.buffer), io.FileIO):
+                    file = io.BufferedWriter(io.FileIO(old.fileno(), "w", closefd=False))
+                    renewed[id(old)] = io.TextIOWrapper(file, old.encoding, old.errors, line_buffering=True)
+                    _inherited.append(old)
+                setattr(owner, name, renewed.get(id(old), old))
+
+    for name in ("stdout", "stderr", "__stdout__", "__stderr__"):
+        renew(sys, name)
+    buffering = getattr(sys.modules.get("logging.handlers"), "BufferingHandler", None)
+    for handler in _log_handlers():
+        renew(handler, "stream")
+        if buffering is not None and isinstance(handler, buffering):
+            handler.buffer.clear()
+
+
+def _log_handlers() -> list[logging.Handler]:
+    loggers = [logging.root, *logging.root.manager.loggerDict.values()]
+    handlers = [handler for logger in loggers for handler in getattr(logger, "handlers", ())]
+    return handlers + [
+        target for one in handlers if isinstance(target := getattr(one, "target", None), logging.Handler)
+    ]

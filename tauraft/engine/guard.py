@@ -1,0 +1,184 @@
+"""The guard: the small process that stands between a ``Supervisor`` and the process that it runs.
+
+The guard is the direct parent of that process, the *worker*. It delivers the supervisor's signals, and reports the
+worker's exit code when no process of the run is left. If the supervisor's process dies, the guard kills them all at
+once. A thread could not do that, because it would die together with its process.
+
+On Linux the guard is a subreaper, so every orphan of the run becomes its child, even after ``setsid`` or a double fork.
+Elsewhere, it reaches only the worker's process group.
+
+This file runs as a script, and therefore imports only the standard library. The two sides exchange lines on a socket:
+
+- The supervisor sends ``signal NUMBER`` and ``terminate``.
+- The guard sends ``daemons COUNT`` if it has to terminate leftover processes, and finally ``exit CODE``.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import sys
+import time
+from contextlib import suppress
+
+POLL_S = 0.2  # the interval for changes that no signal announces
+KILL_AGAIN_S = 0.02
+
+# A run lasts as long as one of these scopes contains a process. With ``GROUP``, processes outside the scope are left
+# alone. With the other two, they get the same signals, and are terminated when the scope is empty.
+GROUP, SESSION, WORKER = "group", "session", "worker"
+
+
+class Guard:
+    """Watches over the child process ``worker`` for the parent process ``owner``. All signals must be blocked."""
+
+    def __init__(self, scope: str, grace_s: float, owner: int, worker: int, link: int) -> None:
+        self._scope = scope
+        self._grace_s = grace_s
+        self._owner = owner
+        self._worker = worker
+        self._link = link
+        self._unread = b""
+        self._is_orphan = False
+        self._code: int | None = None
+        self._kill_at = float("inf")
+        self._is_ending = False
+
+    def run(self, gate: int) -> None:
+        """Let the worker begin by writing to the pipe ``gate``, and return when the run is over."""
+        woken, wake = os.pipe()
+        os.set_blocking(wake, False)
+        signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda number, frame: None)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
+        events = select.poll()
+        events.register(woken, select.POLLIN)
+        events.register(self._link, select.POLLIN)
+        if os.getppid() == self._owner:
+            with suppress(OSError):
+                os.write(gate, b"go")
+        os.close(gate)
+        while not self._is_over():
+            # The end of the socket is not enough, because a child that the owner has forked may hold a copy of it.
+            if self._is_orphan or os.getppid() != self._owner:
+                self._end(after_s=0)
+            wait_s = min(POLL_S, self._kill_at - time.monotonic())
+            if wait_s <= 0:
+                self._signal(signal.SIGKILL)  # repeatedly, because a process may fork while the others are listed
+                wait_s = KILL_AGAIN_S
+            for descriptor, _ in events.poll(wait_s * 1000):
+                if descriptor == woken:
+                    os.read(woken, 4096)
+                elif not self._obey():
+                    self._is_orphan = True
+                    events.unregister(self._link)
+        self._report(f"exit {self._code}")
+
+    def _obey(self) -> bool:
+        """Carry out the supervisor's requests. Return False if it has closed the socket."""
+        try:
+            received = os.read(self._link, 4096)
+        except OSError:
+            return False
+        *lines, self._unread = (self._unread + received).split(b"\n")
+        for line in lines:
+            if line == b"terminate":
+                self._end(after_s=self._grace_s)
+            elif (number := int(line.split()[1])) == signal.SIGKILL:
+                self._end(after_s=0)
+            else:
+                self._signal(number)
+        return bool(received)
+
+    def _end(self, after_s: float) -> None:
+        if after_s > 0 and not self._is_ending:
+            self._signal(signal.SIGTERM)
+        self._is_ending = True
+        self._kill_at = min(self._kill_at, time.monotonic() + after_s)
+
+    def _is_over(self) -> bool:
+        """Return whether no process of the run is left. Start terminating those that have outlived the scope."""
+        has_children = self._reap()
+        if self._code is None:
+            return False
+        if not has_children and not send_to_group(self._worker, 0):
+            return True
+        left = _processes_of_run(self._worker)
+        if left is None:
+            left = [(self._worker, self._worker, self._worker)] if send_to_group(self._worker, 0) else []
+        if self._scope == GROUP:
+            return all(group != self._worker for _, group, _ in left)
+        is_scope_empty = self._scope == WORKER or all(session != self._worker for _, _, session in left)
+        if left and is_scope_empty and not self._is_ending:
+            self._report(f"daemons {len(left)}")
+            self._end(after_s=self._grace_s)
+        return not left and not self._reap()
+
+    def _reap(self) -> bool:
+        """Collect the children that have exited, and return whether others remain."""
+        try:
+            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                if ended[0] == self._worker and self._code is None:
+                    self._code = os.waitstatus_to_exitcode(ended[1])
+        except ChildProcessError:
+            return False
+        return True
+
+    def _signal(self, number: int) -> None:
+        has_group = send_to_group(self._worker, number)
+        others = {self._worker} if self._code is None and not has_group else set()  # it has not called setsid yet
+        if self._scope != GROUP:
+            others |= {pid for pid, group, _ in _processes_of_run(self._worker) or () if group != self._worker}
+        for pid in others:
+            with suppress(ProcessLookupError, PermissionError):
+                os.kill(pid, number)
+
+    def _report(self, line: str) -> None:
+        with suppress(OSError):
+            os.write(self._link, f"\n{line}\n".encode())  # a worker that was killed may have left half a line
+
+
+def send_to_group(group: int, number: int) -> bool:
+    """Send a signal to a process group, and return whether the group exists."""
+    try:
+        os.killpg(group, number)
+    except ProcessLookupError:
+        return False
+    except PermissionError:
+        pass  # its processes have changed their user, as under sudo
+    return True
+
+
+def _processes_of_run(worker: int) -> list[tuple[int, int, int]] | None:
+    """Return the pid, group and session of each live process that descends from this one or is in the worker's session.
+
+    Return None if ``/proc`` does not describe this pid namespace. Zombies are left out, because a container without an
+    init process never reaps them.
+    """
+    try:
+        if os.readlink("/proc/self") != str(os.getpid()):
+            return None
+    except OSError:
+        return None
+    children: dict[int, list[int]] = {}
+    live: dict[int, tuple[int, int, int]] = {}
+    for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
+        with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as file:
+            fields = file.read().rpartition(b")")[2].split()  # the command may itself contain spaces and brackets
+            children.setdefault(int(fields[1]), []).append(pid)
+            if fields[0] not in b"ZX" or int(fields[17]) > 1:  # a zombie's other threads may still be running
+                live[pid] = (pid, int(fields[2]), int(fields[3]))
+    descendants = children.pop(os.getpid(), [])
+    for pid in descendants:
+        descendants += children.pop(pid, [])
+    found = set(descendants)
+    return [process for pid, process in live.items() if pid in found or process[2] == worker]
+
+
+def main(scope: str, grace_s: str, owner: str, worker: str, link: str, gate: str) -> None:
+    Guard(scope, float(grace_s), int(owner), int(worker), int(link)).run(int(gate))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,390 @@
+"""Runs a command or a function in a child process that cannot outlive this process.
+
+`tauraft lock run` and cron jobs use it. A lock or a job passes to another host within milliseconds of this process's
+death, so the child and everything that it has started must stop too.
+
+The supervisor forks a *guard* (``guard.py``), which forks the *worker*. The worker gets its own session, and executes
+the command or calls the function (``forked_call.py``). Signals and the exit code travel through a socket to and from
+the guard. The supervisor therefore works even if the application ignores SIGCHLD or reaps all children itself.
+
+These processes are out of reach:
+
+- a process that another service starts for the worker, as systemd and Docker do;
+- a process of a user whom this process may not signal, for which the supervisor waits;
+- a process outside the worker's process group, if the system is not Linux or if the guard itself gets SIGKILL;
+- every process but the worker, if the guard and this process both get SIGKILL.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import select
+import signal
+import socket
+import sys
+import threading
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+from functools import cache, partial
+from typing import Any, Final, NoReturn
+
+from tauraft import forks
+from tauraft.engine import forked_call, guard
+from tauraft.engine.bridge import SignalState
+from tauraft.engine.failures import in_words
+from tauraft.logs import get_logger
+from tauraft.types import as_seconds
+
+_log: Final = get_logger("tauraft.supervisor")
+
+CHECK_GUARD_S: Final = 1.0
+READ_BYTES: Final = 1 << 16
+PR_SET_PDEATHSIG: Final = 1
+PR_SET_CHILD_SUBREAPER: Final = 36
+
+_Report = Callable[[str, object], None]
+_forking = threading.Lock()  # keeps one run's guard from inheriting the socket of another run that is just starting
+
+
+class Supervisor:
+    """Runs one command or function in a child process, which is killed with its descendants if this process dies.
+
+    Call ``run_command`` or ``run_function`` once. Both block until no process of the run is left, and raise
+    ``InterruptedError`` without starting anything if ``terminate`` or ``kill`` was called before. The other methods
+    never block or raise, and may be called at any time from any thread or signal handler.
+
+    - ``name``: What the log calls this run.
+    - ``grace``: The seconds between the SIGTERM of ``terminate`` and the SIGKILL that follows it.
+    """
+
+    def __init__(self, name: str, grace: float | timedelta) -> None:
+        self._name = name
+        self._grace_s = as_seconds(grace)
+        self._library = forked_call.async_library_here()
+        self._owner = os.getpid()
+        self._lock = threading.RLock()  # reentrant, because a signal handler may interrupt its holder
+        self._link: socket.socket | None = None
+        self._unsent: list[str] = []
+        self._is_stopped = False
+        self._reports: dict[str, Any] = {}
+
+    def run_command(
+        self,
+        command: Sequence[str],
+        *,
+        env: Mapping[str, str],
+        cwd: str | None = None,
+        user: str | None = None,
+        stdin: bytes | None = None,
+        on_output: Callable[[int, bytes], object] | None = None,
+        keep_daemons: bool = False,
+    ) -> int:
+        """Run ``command`` and return its exit code, or -n if signal n killed it. Raise ``OSError`` if it cannot start.
+
+        The run includes the command's background processes. Daemons, which have left the command's session, are
+        terminated when all other processes have exited.
+
+        - ``env``, ``cwd``, ``user``: The command's environment, working directory and user name.
+        - ``stdin``: The command's input, of at most 4 KiB. By default, the command shares this process's input.
+        - ``on_output``: Is called with 1 (stdout) or 2 (stderr) and the bytes that the command has written there. By
+          default, the command shares this process's output.
+        - ``keep_daemons``: Neither signal nor wait for processes that have left the command's process group.
+        """
+        account = None if user is None else _account_of(user)
+        with ExitStack() as stack:
+            streams: dict[int, int] = {}
+            readers: dict[int, Callable[[bytes], object]] = {}
+            if stdin is not None:
+                streams[0] = _pipe_with(stdin)
+                stack.callback(os.close, streams[0])
+            if on_output is not None:
+                for number in (1, 2):
+                    reads, streams[number] = os.pipe()
+                    stack.callback(os.close, reads)
+                    stack.callback(os.close, streams[number])
+                    readers[reads] = partial(on_output, number)
+            work = partial(_execute, command, env, cwd, account, streams)
+            return self._run(guard.GROUP if keep_daemons else guard.SESSION, work, readers)
+
+    def run_function(self, function: Callable[[SignalState], object], stopped: Exception) -> tuple[int, str | None]:
+        """Call ``function`` in a forked child. Return the child's exit code, and the function's exception as text.
+
+        The function's argument is a flag that SIGTERM sets. SIGTERM also raises ``stopped`` in the function, or cancels
+        it if it is a coroutine. A coroutine runs under trio if this object was created under trio, and otherwise under
+        asyncio. The traceback of an exception is logged in this process. Processes that the function leaves behind are
+        terminated.
+        """
+
+        def work(link: int, report: _Report) -> None:
+            _die_with_parent(signal.SIGKILL)
+            report("result", forked_call.call(function, stopped, self._library))
+
+        code = self._run(guard.WORKER, work, {})
+        if code == 0 and "result" not in self._reports:
+            return code, "the process exited before the function returned"
+        error, trace = self._reports.get("result") or (None, None)
+        if trace:
+            _log.error("%s raised an exception in its child process\n%s", self._name, trace)
+        return code, error
+
+    def send_signal(self, number: int) -> None:
+        """Send a signal to the processes of the run, or do so as soon as they have started."""
+        self._send(f"signal {number:d}")
+
+    def terminate(self) -> None:
+        """Send SIGTERM to the processes of the run, and SIGKILL to those that remain after the grace period."""
+        self._is_stopped = True
+        self._send("terminate")
+
+    def kill(self) -> None:
+        """Send SIGKILL to the processes of the run."""
+        self._is_stopped = True
+        self.send_signal(signal.SIGKILL)
+
+    def _send(self, *lines: str) -> None:
+        if os.getpid() != self._owner:
+            return  # the run belongs to the parent of this forked process
+        with self._lock:
+            self._unsent += lines
+            if self._link is not None:
+                unsent, self._unsent = self._unsent, []
+                for line in unsent:
+                    with suppress(OSError):  # the run is over
+                        self._link.send(f"{line}\n".encode(), socket.MSG_DONTWAIT | getattr(socket, "MSG_NOSIGNAL", 0))
+
+    def _run(
+        self, scope: str, work: Callable[[int, _Report], None], readers: Mapping[int, Callable[[bytes], object]]
+    ) -> int:
+        _prctl()  # load it now, because a forked child could deadlock in an import
+        with _forking:
+            if self._is_stopped:
+                raise InterruptedError("the run was stopped before it began")
+            link, theirs = socket.socketpair()
+            with theirs:
+                try:
+                    for end in (forks.keep_from_children(link), theirs):
+                        end.setblocking(True)  # the application may have set a default timeout
+                    pid = _fork(partial(_be_guard, scope, self._grace_s, self._owner, theirs.fileno(), work))
+                except BaseException:
+                    link.close()
+                    raise
+        try:
+            self._link = link
+            self._send()
+            self._listen(link, pid, readers)
+        finally:
+            with self._lock:
+                with suppress(OSError):
+                    link.shutdown(socket.SHUT_RDWR)  # makes the guard kill the run if an exception has brought us here
+                link.close()
+            with suppress(ChildProcessError):
+                os.waitpid(pid, 0)
+        return self._result()
+
+    def _listen(self, link: socket.socket, pid: int, readers: Mapping[int, Callable[[bytes], object]]) -> None:
+        """Collect the reports and the output of the run until the guard ``pid`` reports the end or dies.
+
+        The end of a pipe or socket may never come, because any child that this process forks can inherit it.
+        """
+        events = select.poll()
+        for descriptor in (link.fileno(), *readers):
+            events.register(descriptor, select.POLLIN)
+        unread, has_guard = b"", True
+        while "exit" not in self._reports:
+            ready = [descriptor for descriptor, _ in events.poll(CHECK_GUARD_S * 1000 if has_guard else 0)]
+            for descriptor in readers.keys() & ready:
+                readers[descriptor](os.read(descriptor, READ_BYTES))
+            if link.fileno() in ready:
+                try:
+                    received = link.recv(READ_BYTES)
+                except ConnectionError:
+                    received = b""
+                if not received:
+                    break
+                *lines, unread = (unread + received).split(b"\n")
+                for kind, _, value in (line.partition(b" ") for line in lines):
+                    with suppress(ValueError):
+                        self._reports[kind.decode()] = json.loads(value)
+            elif not has_guard:
+                break
+            else:
+                has_guard = _is_running(pid)
+        if "exit" not in self._reports and "worker" in self._reports:
+            guard.send_to_group(self._reports["worker"], signal.SIGKILL)
+        for descriptor, reader in readers.items():
+            os.set_blocking(descriptor, False)
+            with suppress(BlockingIOError):
+                reader(os.read(descriptor, 16 * READ_BYTES))  # the most that a pipe can hold
+
+    def _result(self) -> int:
+        if "unstarted" in self._reports:
+            raise OSError(*self._reports["unstarted"])
+        if "daemons" in self._reports:
+            _log.warning("%s left %d processes behind, which were terminated", self._name, self._reports["daemons"])
+        if "exit" not in self._reports:
+            _log.error("%s was killed, because the process that guards it has died", self._name)
+        return int(self._reports.get("exit", -signal.SIGKILL))
+
+
+def _is_running(child: int) -> bool:
+    try:
+        return os.waitpid(child, os.WNOHANG)[0] == 0
+    except ChildProcessError:
+        return False
+
+
+def _account_of(user: str) -> tuple[int, int, list[int]]:
+    """Return the user id, the group id and the other groups of ``user``."""
+    import pwd
+
+    try:
+        entry = pwd.getpwnam(user)
+    except KeyError:
+        raise OSError(f"the user {user!r} does not exist") from None
+    return entry.pw_uid, entry.pw_gid, os.getgrouplist(user, entry.pw_gid)
+
+
+def _pipe_with(content: bytes) -> int:
+    """Return the reading end of a pipe that contains ``content`` and then ends."""
+    with _forking:  # another run's worker must not inherit the writing end
+        reads, writes = os.pipe()
+        try:
+            os.set_blocking(writes, False)
+            if os.write(writes, content) < len(content):
+                os.close(reads)
+                raise OSError(f"the input of {len(content)} bytes does not fit into a pipe")
+        finally:
+            os.close(writes)
+    return reads
+
+
+def _fork(child: Callable[[], object]) -> int:
+    """Call ``child`` in a forked process in which all signals are blocked, and return that process's id."""
+    # Python warns about every fork in a process with threads, and tauraft always has threads. If warnings are errors,
+    # Python 3.15 raises the warning after it has forked. Adding a filter makes Python repeat the application's own
+    # warnings, so it is added only if another filter could take precedence.
+    if sys.version_info >= (3, 12) and getattr(warnings.filters and warnings.filters[0][3], "pattern", "") != __name__:
+        warnings.filterwarnings("ignore", ".*use of fork", DeprecationWarning, __name__)
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    try:
+        pid = os.fork()
+        if pid == 0:
+            try:
+                child()
+            finally:
+                # Skip the application's exit handlers and buffers. The code is always 0, because an application that
+                # reaps this process may interpret others: gunicorn shuts down on 3 and 4.
+                os._exit(0)
+        return pid
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _be_guard(scope: str, grace_s: float, owner: int, link: int, work: Callable[[int, _Report], None]) -> None:
+    def report(kind: str, value: object) -> None:
+        line = f"\n{kind} {json.dumps(value)}\n".encode()
+        while line:
+            line = line[os.write(link, line) :]
+
+    def reporting_errors(step: Callable[[], object]) -> None:
+        try:
+            step()
+        except OSError as error:
+            report("unstarted", [error.errno, error.strerror, error.filename] if error.errno else [str(error)])
+        except Exception as error:
+            report("unstarted", [in_words(error)])
+
+    def be_worker(gate: int, opens_gate: int) -> None:
+        os.close(opens_gate)
+        os.setsid()
+        report("worker", os.getpid())
+        if os.read(gate, 2):  # nothing runs unless the guard is ready
+            os.close(gate)
+            work(link, report)
+
+    def begin() -> None:
+        gc.freeze()  # the application's garbage may have finalizers that delete files or close shared connections
+        os.setsid()
+        _forget_signal_handlers()
+        _prctl()(PR_SET_CHILD_SUBREAPER, 1)
+        _die_with_parent(signal.SIGCHLD)  # this signal only wakes the guard
+        gate, opens_gate = os.pipe()
+        worker = _fork(partial(reporting_errors, partial(be_worker, gate, opens_gate)))
+        arguments = [scope, *map(str, (grace_s, owner, worker, link, opens_gate))]
+        # A new interpreter frees the copy of the application's memory, and survives a `pkill` of the application. If
+        # Python is embedded, as in uWSGI, there is no interpreter to start, and this copy does the work.
+        if os.path.basename(sys.executable or "").startswith("python") and os.path.isfile(guard.__file__):
+            os.set_inheritable(link, True)
+            os.set_inheritable(opens_gate, True)
+            with suppress(OSError):
+                os.execv(sys.executable, [sys.executable, "-I", "-S", guard.__file__, *arguments])
+        guard.main(*arguments)
+
+    reporting_errors(begin)
+
+
+def _forget_signal_handlers() -> None:
+    signal.set_wakeup_fd(-1)
+    for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
+        if number in (signal.SIGCHLD, signal.SIGTERM) or signal.getsignal(number) != signal.SIG_IGN:
+            with suppress(OSError):
+                signal.signal(number, signal.SIG_DFL)
+
+
+def _execute(
+    command: Sequence[str],
+    env: Mapping[str, str],
+    cwd: str | None,
+    account: tuple[int, int, list[int]] | None,
+    streams: Mapping[int, int],
+    link: int,
+    report: _Report,
+) -> NoReturn:
+    for number, descriptor in streams.items():
+        os.dup2(descriptor, number)
+        if account is not None:
+            with suppress(OSError):
+                os.fchown(number, *account[:2])  # otherwise the user could not open /dev/stdout
+    os.closerange(3, link)
+    os.closerange(link + 1, max(os.sysconf("SC_OPEN_MAX"), 1024))
+    if account is not None:
+        os.setgroups(account[2])
+        os.setgid(account[1])
+        os.setuid(account[0])
+    _die_with_parent(signal.SIGKILL)  # a change of user clears this setting
+    if cwd is not None:
+        os.chdir(cwd)
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these
+        signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    os.execvpe(command[0], list(command), env)
+
+
+def _die_with_parent(number: int) -> None:
+    """Ask Linux to send this process the signal ``number`` when its parent dies."""
+    _prctl()(PR_SET_PDEATHSIG, number)
+
+
+@cache
+def _prctl() -> Callable[[int, int], object]:
+    """Return Linux's ``prctl``, or a function that does nothing where it is unavailable."""
+    try:
+        import ctypes
+
+        prctl = ctypes.CDLL(None).prctl
+    except (ImportError, OSError, AttributeError):
+        return lambda option, value: None
+    prctl.argtypes = [ctypes.c_int, *[ctypes.c_ulong] * 4]
+    return lambda option, value: prctl(option, value, 0, 0, 0)
+
+
+def _after_fork_in_child() -> None:
+    global _forking
+    _forking = threading.Lock()
+
+
+forks.in_child(_after_fork_in_child)
