@@ -352,6 +352,14 @@ class Context(Protocol):
     def cancel(self, key: str) -> None:
         """Cancel the timer with this key, if there is one."""
 
+    def log(self, severity: int, message: str) -> None:
+        """Log ``message`` once for the whole cluster, with a ``severity`` such as ``logging.WARNING``.
+
+        The leader that appended the log entry writes the message, to the logger that has the plugin's name. Nothing is
+        written if the command is rolled back, when the log is replayed, or if that leader stops before it applies the
+        entry.
+        """
+
     def read(self, fsm: type[G]) -> G:
         """Return another state machine for read-only access. It must be listed in this class's ``reads=``."""
 

@@ -207,7 +207,7 @@ class Machine(DelegationRunner):
             with at_level(self.level):
                 return self.apply(entry, decoded)
         if self.system.endings.rows:
-            self._outcomes, self._events, self._changes = [], [], []
+            self._outcomes, self._events, self._changes, self.log_lines = [], [], [], []
             self.skip(entry.index, entry.term)
             return (), ()
         batch = self.batch_of(entry)
@@ -224,6 +224,7 @@ class Machine(DelegationRunner):
         context.index, context.now_ns, context.wall_ns = entry.index, self.now_ns, self.wall_ns
         context.proposer = batch.proposer
         self._outcomes, self._events, self._changes = [], [], []
+        self.log_lines.clear()
         self.tables.writer = SYSTEM
         if self.timers.is_any_due(self.now_ns, self.wall_ns):
             self._fire_timers()

@@ -91,6 +91,11 @@ class CommandContext:
     def cancel(self, key: str) -> None:
         self._in_timers(lambda: self._machine.timers.cancel(self.fsm, key))
 
+    def log(self, severity: int, message: str) -> None:
+        if type(severity) is not int or type(message) is not str:
+            raise TypeError("context.log takes a severity, such as logging.WARNING, and a str")
+        self._machine.log_lines.append((self.fsm, severity, message))
+
     def _in_timers(self, act: Callable[[], object]) -> None:
         tables = self._machine.tables
         writer, tables.writer = tables.writer, SYSTEM

@@ -52,7 +52,7 @@ F = TypeVar("F", bound=FSM)
 Result: TypeAlias = tuple[AnswerKind | None, bytes, bool]
 # What a rollback restores besides the tables: the number of open scopes, the number of pending answers, the revision,
 # the timer counter and the count of user commands.
-_Mark: TypeAlias = tuple[int, int, int, int, int]
+_Mark: TypeAlias = tuple[int, int, int, int, int, int]
 
 
 class Runner:
@@ -77,6 +77,8 @@ class Runner:
         self._context = CommandContext(self)
         self._effects: list[tuple[Ticket[Any], Message[Any], AnswerKind, bytes]] = []  # answers to commands that wait
         self._changes: list[RevisionChanges] = []
+        # What handlers passed to ``context.log`` during the last entry, as (plugin, severity, message).
+        self.log_lines: list[tuple[str, int, str]] = []
         self._handlers: dict[type[Message[Any]], tuple[FSM, Callable[..., Any], bool, bool]] = {}
         self._quota_bytes = NO_QUOTA  # a cached copy of the size in ``system.quota``, because every command checks it
         self._uses_reserve = False  # whether the running command and all its parts may use the quota's reserve
@@ -261,14 +263,16 @@ class Runner:
         because no caller could retry it. If ``run`` is passed, it is called instead of ``_run_command``.
         """
         first, commands = self.revision + 1, self.user_commands
-        effects, order = len(self._effects), self.timers.order
+        effects, order, lines = len(self._effects), self.timers.order, len(self.log_lines)
         try:
             result = self._attempt(run or self._run_command, message, session_id, sequence)
         except MemoryError as error:
             blame(error, (message.fsm, message.tag))  # the error may also come from encoding the handler's result
             raise
         if self.tables.size_bound > self._quota_bytes and session_id is not None and not isinstance(result, Raised):
-            result = self._check_quota((len(self.tables.marks) - 1, effects, first - 1, order, commands)) or result
+            result = (
+                self._check_quota((len(self.tables.marks) - 1, effects, first - 1, order, commands, lines)) or result
+            )
         if isinstance(result, Raised):
             # A failed command always uses exactly one revision, so that later revisions do not depend on how far it
             # got.
@@ -376,15 +380,16 @@ class Runner:
     def _begin(self) -> _Mark:
         mark = len(self.tables.marks), len(self._effects), self.revision, self.timers.order, self.user_commands
         self.tables.begin()
-        return mark
+        return *mark, len(self.log_lines)
 
     def _undo(self, mark: _Mark) -> None:
         """Roll back everything that was done since ``_begin`` returned ``mark``."""
-        scopes, effects, self.revision, self.timers.order, self.user_commands = mark
+        scopes, effects, self.revision, self.timers.order, self.user_commands, lines = mark
         # Inner scopes are still open if a RecursionError interrupted their rollback.
         while len(self.tables.marks) > scopes:
             self.tables.rollback()
         del self._effects[effects:]
+        del self.log_lines[lines:]
 
     def _own_answer(
         self, ticket: Ticket[Any], session_id: int | None, sequence: int, started_with: int

@@ -134,6 +134,9 @@ class Applying:
                     self._long.since_ns = NEVER_NS
                 if self._long.failure is not None:
                     raise self._long.failure
+                if decoded is not None:  # this process proposed the entry, so neither a replay nor a follower gets here
+                    for plugin, severity, message in machine.log_lines:
+                        get_logger(plugin).log(severity, "%s: %s", self._snapshots.namespace, message)
                 if decoded:
                     self._proposer.queue.took(decoded, began_ns, self._clock.monotonic_ns())
             elif entry.kind is EntryKind.CONFIG:
