@@ -7,7 +7,7 @@ are installed.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b, sha256
 from typing import Any, cast
 
@@ -136,6 +136,15 @@ class Registry:
             for (fsm, tag), kind in self._messages.items()
             for field in message_schema(kind).fields
             if "tauraft_level" in field.declared.metadata
+        }
+
+    def message_levels(self) -> dict[tuple[str, str], int]:
+        """Return the cluster level at which a bundled plugin gained a message, by (FSM name, message tag)."""
+        return {
+            (fsm.fsm_name, tag): level
+            for fsm in self._fsms.values()
+            for tag, level in _additions(fsm).items()
+            if tag in fsm.tags
         }
 
     def check_parts(self, message: Message[Any]) -> Iterator[tuple[bytes, Message[Any]]]:
@@ -335,17 +344,28 @@ def _check_constructor(fsm: type[FSM]) -> None:
         )
 
 
+def _additions(fsm: type[FSM]) -> Mapping[str, int]:
+    """Return the tables and message tags that a bundled plugin gained at a cluster level, each with that level."""
+    return getattr(fsm, "added_at_level", {}) if fsm.fsm_name.startswith("tauraft.") else {}
+
+
 def _decides_results(fsm: type[FSM]) -> bytes:
     """Return a digest of the declarations that replicas must share to get the same results from an FSM (SAFETY 13).
 
     The digest covers the structure of the FSM's tables and messages, not its source code. Changes to tauraft's own
-    handling of log entries are not covered either, because the cluster level versions those.
+    handling of log entries are not covered either, because the cluster level versions those. For the same reason, it
+    leaves out what a bundled plugin gained at a cluster level.
     """
+    added = _additions(fsm)
     story = [DIGEST_FORM, fsm.fsm_name, fsm.version]
-    story += [f"{name}: {shape(key)} -> {shape(row)}" for name, (key, row) in fsm.table_schemas.items()]
+    story += [
+        f"{name}: {shape(key)} -> {shape(row)}" for name, (key, row) in fsm.table_schemas.items() if name not in added
+    ]
     # Include each command's answer type, because an answer of another type is an error and rolls the command back.
     story += sorted(
-        f"{kind.tag} -> {shape(answer_schema(kind)) if issubclass(kind, Command) else ''}" for kind in fsm.messages()
+        f"{kind.tag} -> {shape(answer_schema(kind)) if issubclass(kind, Command) else ''}"
+        for kind in fsm.messages()
+        if kind.tag not in added
     )
     story += [f"teardown {fsm.teardown}"]
     if issubclass(fsm, IssuesTokens) and not fsm.fsm_name.startswith("tauraft."):

@@ -26,6 +26,7 @@ class Admission:
         self.fields = machine.registry.fields()  # the fields of every message type in this tauraft version
         self._not_shared: set[tuple[str, str, str]] = set()  # the fields that some member cannot read
         self._levels = machine.registry.field_levels()
+        self._message_levels = machine.registry.message_levels()
         self._authority = authority  # asks plugins whether a command is allowed
 
     def admit(self, item: Item) -> Item:
@@ -116,13 +117,18 @@ class Admission:
             )
 
     def _check_fields(self, payload: bytes) -> None:
-        """Reject a command that uses a field that some member's older tauraft version cannot read.
+        """Reject a command if some member's older tauraft version cannot read it, or one of the fields that it uses.
 
         This includes the version to which a member may still be rolled back. See docs/internals/releases.md.
         """
         level = self._machine.level
         if self._not_shared or level < levels.NEWEST:
             fsm, tag, fields = msgpack.unpackb(payload)
+            if (needed := self._message_levels.get((fsm, tag), level)) > level:
+                raise InvalidCommand(
+                    f"the command {fsm}/{tag} needs cluster level {needed}, but this cluster is at level {level}; "
+                    "nothing changed. Upgrade all members first"
+                )
             for name in fields:
                 if (fsm, tag, name) in self._not_shared or self._levels.get((fsm, tag, name), level) > level:
                     raise InvalidCommand(
