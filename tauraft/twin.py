@@ -44,6 +44,10 @@ TWINS: Final = (
     ("tauraft.holds", "tauraft.holds.blocking"),
     ("tauraft.testing.memory_cluster", "tauraft.testing._blocking"),
     *((f"tauraft_primitives.{package}.handle", f"tauraft_primitives.{package}._blocking") for package in _PRIMITIVES),
+    *(
+        (f"tauraft_primitives.cron.{module}", f"tauraft_primitives.cron._blocking_{module}")
+        for module in ("callbacks", "runner", "runs")
+    ),
 )
 # Since Python 3.12, an f-string is several tokens, and its text has a token type of its own.
 _TEXT_TOKENS: Final = (tokenize.STRING, tokenize.COMMENT, getattr(tokenize, "FSTRING_MIDDLE", None))

@@ -17,7 +17,7 @@ import tauraft
 from tauraft import errors
 from tauraft.testing import MemoryCluster
 from tauraft_plugins.cron.fsm import Cron
-from tauraft_primitives.cron.messages import Finish, Start
+from tauraft_primitives.cron.messages import Begin, Finish
 from tests.facade.test_facade import awaited, blocking, wait_until
 from tests.replica.machine_replica import MachineHost
 
@@ -281,10 +281,10 @@ def test_a_run_whose_start_is_unconfirmed_is_not_executed_and_is_handed_back(hos
 
         def hold_first_start(items: Any) -> None:
             for item in items:
-                if not held and isinstance(replica.decode(item.payload), Start):
+                if not held and isinstance(replica.decode(item.payload), Begin):
                     held.append(item)
                 elif not (
-                    held and isinstance(replica.decode(item.payload), Start) and item.sequence == held[0].sequence
+                    held and isinstance(replica.decode(item.payload), Begin) and item.sequence == held[0].sequence
                 ):
                     propose([item])
 
@@ -293,7 +293,7 @@ def test_a_run_whose_start_is_unconfirmed_is_not_executed_and_is_handed_back(hos
         cluster.schedules.trigger("job")
         wait_until("it has run once, the second time it was given", lambda: states(cluster) == ["OK"])
         assert held
-        cluster._caller.engine.post(lambda _: propose(held), None)  # the delayed Start command finally arrives
+        cluster._caller.engine.post(lambda _: propose(held), None)  # the delayed Begin command finally arrives
         assert cluster.schedules.history("job")[0].attempts == 1
     assert ran == [1]
 

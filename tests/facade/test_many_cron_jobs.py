@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
-from tauraft_primitives.cron.handle import FEW_JOBS
+from tauraft_primitives.cron.runner import FEW_JOBS
 from tests.counting import Counter
 from tests.facade.test_facade import wait_until
 

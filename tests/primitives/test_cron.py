@@ -10,10 +10,12 @@ import pytest
 from tauraft import errors
 from tauraft.machine import levels
 from tauraft.types import JobInfo, Owner, TickRow
-from tauraft_plugins.cron import due as cron_due, fsm as cron_fsm
+from tauraft_plugins.cron import due as cron_due, firing as cron_firing, outcomes as cron_outcomes
 from tauraft_plugins.cron.fsm import Cron
+from tauraft_plugins.cron.tables import MAX_LOSSES
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_primitives.cron.messages import (
+    MAX_JOBS,
     Assigned,
     AwaitStop,
     Declare,
@@ -308,7 +310,7 @@ def test_a_tick_that_kills_its_runners_is_not_run_for_ever() -> None:
     replica = Harness(Cron)
     declare(replica)
     replica.advance(10)
-    for _ in range(cron_fsm.MAX_LOSSES):
+    for _ in range(MAX_LOSSES):
         runner = Runner(replica, "job")
         runner.take()
         runner.session.end()
@@ -842,7 +844,7 @@ def test_runners_that_add_jobs_one_by_one_share_a_few_crews_and_leave_nothing() 
 
 def test_jobs_are_added_only_to_a_list_that_exists_and_has_capacity() -> None:
     replica = Harness(Cron)
-    full = Runner(replica, *(f"job{number}" for number in range(cron_fsm.MAX_JOBS)))
+    full = Runner(replica, *(f"job{number}" for number in range(MAX_JOBS)))
     for session in (replica.open(), full.session):
         with pytest.raises(errors.InvalidCommand):
             done(session.run(Register(("another",), adds=True)))
@@ -1095,8 +1097,8 @@ def test_a_clock_jump_of_ten_years_and_back_neither_floods_nor_stalls_the_schedu
 def test_nothing_that_ran_while_the_clock_was_ahead_runs_again_when_it_gets_there(
     misfire: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cron_fsm, "MAX_JOB_LEDGER", 3)  # the history is then too short to reveal duplicates
-    for module in (cron_due, cron_fsm):
+    monkeypatch.setattr(cron_outcomes, "MAX_JOB_LEDGER", 3)  # the history is then too short to reveal duplicates
+    for module in (cron_due, cron_firing):
         monkeypatch.setattr(module, "MAX_CAUGHT_UP", 30)
     replica = Harness(Cron)
     declare(replica, misfire=misfire)
@@ -1161,8 +1163,8 @@ def test_stretches_decided_ahead_of_the_clock_are_bounded_in_number() -> None:
 
 
 def test_the_ledger_is_bounded_by_job_and_in_all(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cron_fsm, "MAX_JOB_LEDGER", 3)
-    monkeypatch.setattr(cron_fsm, "MAX_LEDGER", 4)
+    monkeypatch.setattr(cron_outcomes, "MAX_JOB_LEDGER", 3)
+    monkeypatch.setattr(cron_outcomes, "MAX_LEDGER", 4)
     replica = Harness(Cron)
     declare(replica, job="a", overlap="allow")
     declare(replica, "@every 20s", job="b")

@@ -13,7 +13,7 @@ import trio
 from tauraft.errors import Refused, SessionLost, TauraftError
 from tauraft.simulator.world import SimulatedClient, World, run_world
 from tauraft.types import Owner
-from tauraft_plugins.cron import fsm as cron_fsm
+from tauraft_plugins.cron import outcomes as cron_outcomes
 from tauraft_primitives.cron.messages import Assigned, Declare, Finish, Pause, Policy, Register, Serve, Start
 from tauraft_primitives.cron.specs import read_spec
 from tests.simulator.chaos.checkers.exclusion import Exclusion
@@ -235,7 +235,7 @@ def test_each_tick_has_one_row_that_is_over_whoever_leads_and_whoever_dies() -> 
 @pytest.mark.slow
 @pytest.mark.timeout(3_600)
 def test_ten_thousand_ticks_over_two_hundred_leader_changes_have_one_row_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cron_fsm, "MAX_JOB_LEDGER", 10_000)
+    monkeypatch.setattr(cron_outcomes, "MAX_JOB_LEDGER", 10_000)
     story = Story(jobs=10, seconds=1_000, leader_changes=200)
     run_world(0, story.play)
     assert story.changed == 200

@@ -31,22 +31,15 @@ from tauraft_primitives.cron.messages import (
     Gap,
     Repeat,
     Schedule,
+    micros,
+    moment,
 )
 
-EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 HORIZON_YEARS: Final = 50
 ONE_DAY: Final = timedelta(days=1)
 ONE_HOUR: Final = timedelta(hours=1)
 MIDNIGHT: Final = time()
 FIRST_WINDOW_US: Final = 120 * SECOND_US
-
-
-def moment(at_us: int) -> datetime:
-    return EPOCH + timedelta(microseconds=at_us)
-
-
-def micros(at: datetime) -> int:
-    return (at - EPOCH) // timedelta(microseconds=1)
 
 
 def next_tick(schedule: Schedule, after_us: int, gap: Gap = "run_after", repeat: Repeat = "first") -> int | None:

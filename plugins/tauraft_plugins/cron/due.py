@@ -28,12 +28,28 @@ SKIP_GRACE_US: Final = 5 * SECOND_US
 
 def next_undecided(row: JobRow, stand: Stand, after_us: int) -> int | None:
     """Return the job's first scheduled time after ``after_us`` that was neither run nor skipped yet, or None."""
-    policy = row.policy
-    at_us = next_tick(row.schedule, after_us, policy.gap, policy.repeat)
+    at_us = _next(row, after_us)
     for low, high in stand.islands:
         if at_us is not None and low < at_us <= high:
-            at_us = next_tick(row.schedule, high, policy.gap, policy.repeat)
+            at_us = _next(row, high)
     return at_us
+
+
+def _next(row: JobRow, after_us: int) -> int | None:
+    """Return the job's first scheduled time after ``after_us`` that lies between the job's start and end, or None."""
+    plan, offset_us = row.plan, _offset_us(row)
+    if plan.start_us is not None:
+        after_us = max(after_us, plan.start_us - 1)
+    at_us = next_tick(row.schedule, after_us - offset_us, row.policy.gap, row.policy.repeat)
+    if at_us is None or (plan.end_us is not None and at_us + offset_us > plan.end_us):
+        return None
+    return at_us + offset_us
+
+
+def _offset_us(row: JobRow) -> int:
+    """Return how far an interval's times are shifted, so that the job's start is one of them."""
+    every_us, start_us = row.schedule.every_us, row.plan.start_us
+    return start_us % every_us if every_us and start_us is not None else 0
 
 
 def jitter_us(job: str, row: JobRow, stand: Stand, at_us: int) -> int:
@@ -81,8 +97,11 @@ def what_is_due(job: str, row: JobRow, stand: Stand, wall_us: int) -> tuple[list
 
 def _latest(row: JobRow, high_us: int, known_us: int) -> int:
     """Return the last tick at or before ``high_us``, given that ``known_us`` is such a tick."""
-    found = latest_tick(row.schedule, known_us, high_us, row.policy.gap, row.policy.repeat)
-    return known_us if found is None else found
+    offset_us = _offset_us(row)
+    if row.plan.end_us is not None:
+        high_us = min(high_us, row.plan.end_us)
+    found = latest_tick(row.schedule, known_us - offset_us, high_us - offset_us, row.policy.gap, row.policy.repeat)
+    return known_us if found is None else found + offset_us
 
 
 def set_back(stand: Stand, wall_us: int) -> Stand:

@@ -11,7 +11,7 @@ from datetime import datetime
 
 from tauraft.records import dataclass
 from tauraft.types import NOBODY, Owner
-from tauraft_primitives.cron.messages import Policy, Schedule
+from tauraft_primitives.cron.messages import NO_PLAN, Output, Plan, Policy, Schedule, Tick
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,13 +19,66 @@ class JobRow:
     """A job's schedule and policy. Declaring the job again with the same values does not rewrite this row.
 
     ``who`` is the process that declared this version. It is ``NOBODY`` if the cluster's feature level
-    (``Context.level``) was below 2 at the time.
+    (``Context.level``) was below 2 at the time. ``revision`` says when the row was last changed, and is 0 below level 4.
+
+    If ``plan`` names a function, ``schedule`` lacks the rules of its time zone, which are in the table ``zones``.
     """
 
     schedule: Schedule
     policy: Policy
     version: int
     who: Owner = NOBODY
+    plan: Plan = NO_PLAN
+    revision: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ZoneRow:
+    """The newest known rules of a time zone, in TZif format, and the tzdata release that they come from."""
+
+    rules: bytes
+    version: str
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """How a job's runs have ended. Unlike the history, this row is never evicted.
+
+    ``problem`` describes the last bad outcome since the last success, and is empty if there was none. ``failures``
+    counts those outcomes, except for failed attempts that were retried. ``total`` counts all bad outcomes.
+    """
+
+    succeeded: datetime | None = None
+    failures: int = 0
+    problem: str = ""
+    total: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class FunctionRow:
+    """The number of schedules of a named function, the last success of any of them, and all their bad outcomes."""
+
+    schedules: int = 0
+    succeeded: datetime | None = None
+    total: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """A bad outcome that has not reached its callback yet.
+
+    ``session`` is the process that is calling the callback, or 0, and ``sequence`` identifies the ``AwaitFailure``
+    with which it asked. ``losses`` counts the processes that died during the call.
+    """
+
+    function: str
+    job: str
+    at: datetime
+    tick: Tick
+    output: Output | None = None
+    session: int = 0
+    sequence: int = 0
+    losses: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +129,8 @@ class Run:
     """One attempt by one process to run ``job`` for the scheduled time ``at``.
 
     ``sequence`` identifies the ``Serve`` command with which the process asked for work. ``failures`` counts the
-    process's earlier failed attempts for the same scheduled time.
+    process's earlier failed attempts for the same scheduled time. ``function`` is empty below cluster level 4.
+    ``has_child`` is set by ``Supervise``.
     """
 
     job: str
@@ -87,6 +141,8 @@ class Run:
     is_for_all: bool
     failures: int = 0
     is_started: bool = False
+    function: str = ""
+    has_child: bool = False
 
 
 @dataclass(frozen=True, slots=True)

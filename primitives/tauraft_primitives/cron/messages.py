@@ -5,8 +5,12 @@ Replicas never parse a spec or look up a zone, so they agree even if they have d
 the time zone database (docs/internals/queues-and-cron.md).
 
 A process lists the jobs that it can run (``Register``) and waits for a *tick*, which is one scheduled run (``Serve``).
-It sends ``Start`` and waits for the answer before it calls the function, and then reports the outcome with ``Finish``.
-A run is identified by its token. Only timers send ``Due``, ``Again``, ``Overdue`` and ``GraceEnds``.
+It sends ``Begin`` (``Start`` below cluster level 4) and waits for the answer before it calls the function, and then
+reports the outcome with ``Finish``. A run is identified by its token. Only timers send ``Due``, ``Again``, ``Overdue``
+and ``GraceEnds``.
+
+Older clients cannot decode an answer or a ``Tick`` that has a newer field. The fields that ``JobInfo`` and ``TickRow``
+have gained are therefore set only in the answers to messages that those clients never send.
 
 Times are microseconds since 1970 on the cluster's wall clock.
 """
@@ -14,14 +18,27 @@ Times are microseconds since 1970 on the cluster's wall clock.
 from __future__ import annotations
 
 import dataclasses
+import json
+from collections.abc import Mapping
 from dataclasses import field
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Annotated, ClassVar, Final, Literal, TypeAlias
+from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 
 from tauraft.errors import InvalidArgument, InvalidSpec, TooLarge
 from tauraft.fsm import Command, Query, TableName
-from tauraft.fsm.checks import Checked, Name, Seconds, check_count, check_name, check_seconds, check_text, one_of
+from tauraft.fsm.checks import (
+    Checked,
+    Name,
+    Seconds,
+    check_count,
+    check_name,
+    check_rate,
+    check_seconds,
+    check_text,
+    one_of,
+)
+from tauraft.limits import MAX_DURATION_S, MAX_NAME_BYTES
 from tauraft.records import dataclass
 from tauraft.types import NOBODY, Owner
 
@@ -37,7 +54,11 @@ CRON: Final = "tauraft.cron"
 MAX_JOBS: Final = 1_000  # per process
 MAX_ZONE_BYTES: Final = 64 << 10
 MAX_ERROR_BYTES: Final = 4 << 10
+MAX_OUTPUT_BYTES: Final = 2 << 10
+MAX_ARGS_BYTES: Final = 8 << 10
 MAX_PAGE: Final = 1_000
+MAX_FOUND: Final = 250  # this many jobs with their arguments fit into one answer
+MAX_RUNS_OF_FUNCTION: Final = 100  # the cluster assigns no more runs of one function to one process at a time
 MAX_RETRIES: Final = 1_000
 SECOND_US: Final = 1_000_000
 MIN_EVERY_US: Final = SECOND_US
@@ -49,6 +70,7 @@ LAST_MOMENT: Final = FIRST_MOMENT + timedelta(microseconds=LAST_MOMENT_US + SECO
 MIN_TIMEOUT_S: Final = 0.2
 LAST: Final = -1  # as a day, the last day of the month; for a weekday, its last occurrence in the month
 LAST_WEEKDAY: Final = -2
+_LEVEL_4: Final = {"tauraft_level": 4}
 
 
 Job: TypeAlias = Annotated[str, check_name, "name"]
@@ -65,14 +87,15 @@ class TickRow:
 
     A run is LOST in these cases:
 
-    - A later run replaced it.
+    - A later run replaced it, or it was cancelled.
     - Ten of its attempts were interrupted by the death of a process. With ``at_most_once``, one is enough.
-    - It needed another attempt, but its job had been deleted.
+    - It needed another attempt, but its job had been paused or deleted.
 
     If a process dies before it starts the job's function, another process gets the run, and no attempt is counted.
 
-    The ``reason`` of a SKIPPED run is ``misfire``, ``overlap``, ``paused`` or ``deleted``. ``error`` describes the
-    exception of the last attempt.
+    The ``reason`` of a SKIPPED run is ``misfire``, ``overlap``, ``paused``, ``cancelled`` or ``deleted``. ``error``
+    describes the exception of the last attempt. If that attempt ran in a child process, ``exit_code`` is the child's
+    exit code. For a line of a crontab, ``output`` has the last 2 KiB of what the command wrote.
     """
 
     job: str
@@ -86,6 +109,8 @@ class TickRow:
     error: str | None
     reason: str | None
     until: datetime | None = None
+    exit_code: int | None = field(default=None, compare=False)
+    output: str | None = field(default=None, compare=False)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -94,6 +119,13 @@ class JobInfo:
 
     ``spec`` is the schedule as it was written. ``next_at`` is the next due time without jitter, or None if the job is
     paused or will not run again. ``version`` starts at 1 and increases whenever the schedule or the options change.
+
+    ``function``, ``args``, ``start`` and ``end`` are as they were passed to ``schedules.put``. ``options`` has the
+    other options as attributes, such as ``options.retries``.
+
+    ``problem`` says why the job is not succeeding, and is None if nothing is wrong. ``failures`` counts the runs that
+    failed, were cut off or were skipped since ``last_success``. Only ``schedules.get`` and ``schedules.list`` set these
+    three.
     """
 
     name: str
@@ -102,6 +134,14 @@ class JobInfo:
     paused: bool
     next_at: datetime | None
     version: int
+    function: str | None = field(default=None, compare=False)
+    args: Mapping[str, Any] | None = field(default=None, compare=False)
+    start: datetime | None = field(default=None, compare=False)
+    end: datetime | None = field(default=None, compare=False)
+    options: Policy | None = field(default=None, compare=False)
+    problem: str | None = field(default=None, compare=False)
+    failures: int = field(default=0, compare=False)
+    last_success: datetime | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,6 +266,64 @@ class Policy(Checked):
 
 
 @dataclass(frozen=True, slots=True)
+class Plan(Checked):
+    """What a job runs, and within which times.
+
+    - ``function``: The name under which processes declare the job's function. If it is empty, that is the job's name.
+    - ``args``: The function's arguments as the text of a JSON object, or empty. Members never parse it.
+    - ``start_us``, ``end_us``: No run is scheduled outside these times. An interval is counted from ``start_us``.
+    """
+
+    function: Annotated[str, partial(check_text, most=MAX_NAME_BYTES)] = ""
+    args: Annotated[str, partial(check_text, most=MAX_ARGS_BYTES)] = ""
+    start_us: Annotated[int, partial(check_count, most=LAST_MOMENT_US, least=0), "start"] | None = None
+    end_us: Annotated[int, partial(check_count, most=LAST_MOMENT_US, least=0), "end"] | None = None
+
+    def __post_init__(self) -> None:
+        Checked.__post_init__(self)
+        if self.start_us is not None and self.end_us is not None and self.end_us < self.start_us:
+            raise InvalidArgument("end is before start, so the job would never run; nothing was sent", option="end")
+
+
+NO_PLAN: Final = Plan()
+
+
+@dataclass(frozen=True, slots=True)
+class Described:
+    """A job with everything that is needed to show it, or to change some of its options with ``Put``.
+
+    ``job`` lacks the fields that ``plan`` has. ``revision`` identifies the job's current declaration.
+    """
+
+    job: JobInfo
+    plan: Plan
+    revision: int
+
+
+def with_plan(job: JobInfo, plan: Plan) -> JobInfo:
+    """Return ``job`` with the function, the arguments and the times of ``plan``."""
+    start, end = (None if at_us is None else moment(at_us) for at_us in (plan.start_us, plan.end_us))
+    args = json.loads(plan.args) if plan.args else None
+    return dataclasses.replace(job, function=plan.function or None, args=args, start=start, end=end)
+
+
+def moment(at_us: int) -> datetime:
+    return FIRST_MOMENT + timedelta(microseconds=at_us)
+
+
+def micros(at: datetime) -> int:
+    return (at - FIRST_MOMENT) // timedelta(microseconds=1)
+
+
+@dataclass(frozen=True, slots=True)
+class Output(Checked):
+    """The exit code of a run's child process, and the end of what it wrote."""
+
+    exit_code: int | None
+    text: Annotated[str, partial(check_text, most=MAX_OUTPUT_BYTES), "output"] = ""
+
+
+@dataclass(frozen=True, slots=True)
 class Tick:
     """The stored record of one scheduled run of a job, which can take several attempts.
 
@@ -262,10 +360,11 @@ def ticks_of(job: str) -> dict[str, tuple[str, datetime]]:
     return {"low": (job, FIRST_MOMENT), "high": (job, LAST_MOMENT)}
 
 
-def as_row(job: str, at: datetime, tick: Tick) -> TickRow:
+def as_row(job: str, at: datetime, tick: Tick, output: Output | None = None) -> TickRow:
+    exit_code, text = (None, None) if output is None else (output.exit_code, output.text or None)
     return TickRow(
         job, at, tick.state, tick.runner, tick.token, tick.attempts, tick.started, tick.finished, tick.error, tick.reason,
-        tick.until,
+        tick.until, exit_code, text,
     )  # fmt: skip
 
 
@@ -287,11 +386,48 @@ class Assigned:
 
 @dataclass(frozen=True, slots=True)
 class Declare(Checked, Command[JobInfo], fsm=CRON, declares=True):
-    """Create or update a job. Idempotent: only a different schedule or policy creates a new version."""
+    """Create or update a job. Idempotent: only a different schedule or policy creates a new version.
+
+    If the command creates the job, ``run_now`` adds one run at once.
+    """
 
     job: Job
     schedule: Schedule
     policy: Policy = field(default_factory=Policy)
+    plan: Plan = field(default=NO_PLAN, metadata=_LEVEL_4)
+    run_now: bool = field(default=False, metadata=_LEVEL_4)
+
+    def __post_init__(self) -> None:
+        Checked.__post_init__(self)
+        if self.plan.function:
+            raise InvalidArgument("a schedule for a named function needs Put, not Declare", option="function")
+
+
+@dataclass(frozen=True, slots=True)
+class Put(Checked, Command[JobInfo], fsm=CRON):
+    """Create or update a job as ``Declare`` does, for a job that no program declares again at its start.
+
+    Such a job is data: it counts towards the quota, and its cluster never merges into another one.
+
+    With ``if_revision``, the command raises ``Refused`` with the code "job-changed" unless the job exists and still has
+    that ``Described.revision``.
+    """
+
+    job: Job
+    schedule: Schedule
+    policy: Policy = field(default_factory=Policy)
+    plan: Plan = NO_PLAN
+    run_now: bool = False
+    if_revision: int | None = None
+
+    def __post_init__(self) -> None:
+        Checked.__post_init__(self)
+        if self.plan.function and self.policy.run_on == "all":
+            raise InvalidArgument(
+                "run_on='all' cannot be used with function=, because each run of such a schedule goes to one process; "
+                "nothing was sent",
+                option="run_on",
+            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,6 +475,36 @@ class Start(Command[None], fsm=CRON):
 
 
 @dataclass(frozen=True, slots=True)
+class Begun:
+    """What a run has to call, and the ``timeout`` in seconds that the cluster counts from ``Begin``."""
+
+    function: str
+    args: str
+    timeout: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class Begin(Command[Begun | None], fsm=CRON):
+    """Report that a run is starting, as ``Start`` does, and return what it has to call.
+
+    Returns None if the job has changed so that the run was taken back. The runner must then not call the function.
+    """
+
+    token: int
+
+
+@dataclass(frozen=True, slots=True)
+class Supervise(Checked, Command[None], fsm=CRON):
+    """Report that a run is about to start a child process, which takes time to stop.
+
+    The run's timeout becomes ``limit_s`` from now, and a cancellation ends the run only with its ``Finish``.
+    """
+
+    token: int
+    limit_s: Annotated[float, partial(check_rate, least=0, most=2 * MAX_DURATION_S)] | None
+
+
+@dataclass(frozen=True, slots=True)
 class Finish(Checked, Command[None], fsm=CRON):
     """Report that a run has ended, with its ``error`` if it failed.
 
@@ -347,6 +513,7 @@ class Finish(Checked, Command[None], fsm=CRON):
 
     token: int
     error: Annotated[str, partial(check_text, most=MAX_ERROR_BYTES)] | None = None
+    output: Output | None = field(default=None, metadata=_LEVEL_4)
 
 
 @dataclass(frozen=True, slots=True)
@@ -361,6 +528,68 @@ class AwaitStop(Command[None], fsm=CRON):
     """Wait until the run with this token has ended or has been taken from its runner."""
 
     token: int
+
+
+@dataclass(frozen=True, slots=True)
+class Cancel(Checked, Command[int], fsm=CRON):
+    """Cancel a job's unfinished ticks, or only the one scheduled at ``at_us``, and return how many there were."""
+
+    job: Job
+    at_us: Annotated[int, partial(check_count, most=LAST_MOMENT_US, least=0), "scheduled_at"] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class AwaitCancel(Command[tuple[int, ...]], fsm=CRON, declares=True):
+    """Return the tokens of this session's cancelled runs, as soon as one of them is not in ``known``."""
+
+    waits: ClassVar[bool] = True
+    known: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Stopped(Command[None], fsm=CRON):
+    """Report that a cancelled run was told to stop. This ends the run, unless it has a child process."""
+
+    token: int
+
+
+@dataclass(frozen=True, slots=True)
+class Subscribe(Command[None], fsm=CRON, declares=True):
+    """Add to the functions for which this session's process has an ``on_failure`` callback."""
+
+    functions: tuple[str, ...]
+
+    def __post_init__(self) -> None:
+        check_count(len(self.functions), "functions", MAX_JOBS)
+        for function in self.functions:
+            check_name(function)
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """A bad outcome of a run of ``function``, which this process has to pass to that function's callback."""
+
+    id: int
+    function: str
+    row: TickRow
+
+
+@dataclass(frozen=True, slots=True)
+class AwaitFailure(Command[Failure], fsm=CRON, declares=True, takes_work=True):
+    """Wait for a bad outcome of one of the subscribed functions.
+
+    The session gets no further outcome of that function until it sends ``Reported``. If the session ends first, another
+    subscriber gets the outcome.
+    """
+
+    waits: ClassVar[bool] = True
+
+
+@dataclass(frozen=True, slots=True)
+class Reported(Command[None], fsm=CRON):
+    """Report that the callback has been called with the ``Failure`` that has this id."""
+
+    id: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -383,10 +612,14 @@ class Delete(Checked, Command[bool], fsm=CRON):
     """Delete a job, and return whether it existed. A run in progress continues.
 
     ``with_history`` also deletes the records of the job's finished runs, even if the job itself was deleted earlier.
+
+    With ``when_unused``, a job for which a process is registered stays until the last such process unregisters. If a
+    process declares the job or registers for it meanwhile, the job is not deleted.
     """
 
     job: Job
-    with_history: bool = field(default=False, metadata={"tauraft_level": 4})
+    with_history: bool = field(default=False, metadata=_LEVEL_4)
+    when_unused: bool = field(default=False, metadata=_LEVEL_4)
 
 
 @dataclass(frozen=True, slots=True)
@@ -396,10 +629,22 @@ class GetJob(Checked, Query[JobInfo | None], fsm=CRON):
 
 @dataclass(frozen=True, slots=True)
 class ListJobs(Checked, Query[tuple[JobInfo, ...]], fsm=CRON):
-    """Return up to ``limit`` jobs whose names sort after ``after``, in order."""
+    """Return up to ``limit`` jobs whose names sort after ``after``, in order.
+
+    This leaves out the schedules of named functions, of which there may be very many.
+    """
 
     after: str = ""
     limit: Page = 500
+
+
+@dataclass(frozen=True, slots=True)
+class FindJobs(Checked, Query[tuple[Described, ...]], fsm=CRON):
+    """Return up to ``limit`` jobs of any kind whose names begin with ``prefix`` and sort after ``after``, in order."""
+
+    prefix: Annotated[str, partial(check_text, most=MAX_NAME_BYTES)] = ""
+    after: Annotated[str, partial(check_text, most=MAX_NAME_BYTES)] = ""
+    limit: Annotated[int, partial(check_count, most=MAX_FOUND)] = MAX_FOUND
 
 
 @dataclass(frozen=True, slots=True)
@@ -414,12 +659,13 @@ class NextTicks(Checked, Query[tuple[datetime, ...]], fsm=CRON):
 class History(Checked, Query[tuple[TickRow, ...]], fsm=CRON):
     """Return a job's last ``n`` runs, newest first, even if the job was deleted.
 
-    ``before_us`` limits the result to runs scheduled before that time.
+    ``before_us`` limits the result to runs scheduled before that time. ``with_output`` adds exit codes and output.
     """
 
     job: Job
     n: Page = 100
     before_us: Annotated[int, partial(check_count, most=LAST_MOMENT_US, least=0), "before"] | None = None
+    with_output: bool = field(default=False, metadata=_LEVEL_4)
 
 
 @dataclass(frozen=True, slots=True)

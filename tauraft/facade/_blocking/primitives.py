@@ -13,7 +13,7 @@ The sync version, ``tauraft/facade/_blocking/primitives.py``, is generated from 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, tzinfo
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, Literal, Self, TypeVar, overload
@@ -458,7 +458,12 @@ class Primitives(With):
         spec: str | datetime | timedelta | None,
         *,
         name: str,
-        timezone: str = "UTC",
+        timezone: str | tzinfo = "UTC",
+        start: datetime | None = None,
+        end: datetime | None = None,
+        run_now: bool = False,
+        process: bool = False,
+        on_failure: Callable[[tauraft.TickRow], object] | None = None,
         run_on: str = "leader",
         delivery: tauraft.types.Delivery = "at_least_once",
         misfire: tauraft.types.Misfire = "latest",
@@ -480,17 +485,23 @@ class Primitives(With):
 
         The decorator can be used before or after the cluster object has started, and returns the function unchanged.
         The function takes one ``Tick``. A plain function runs on a worker thread. In an event loop, a coroutine
-        function runs as a task.
+        function runs as a task. If the same definition runs again, as in a notebook, it replaces the earlier one.
 
         If the function calls ``sys.exit()``, or raises another ``BaseException`` such as a stray ``CancelledError``,
         the run fails as after any exception and the process continues. Ctrl-C and the exceptions of signal handlers
         still reach the application.
 
         - ``spec`` is a cron line of 5 fields (or 6, with seconds first), a shorthand such as ``@daily`` or
-          ``@every 30s``, a ``timedelta`` as an interval, or a ``datetime`` for a single run. None uses the schedule
-          that ``schedules.put(name, ...)`` declared. A wrong spec raises ``InvalidSpec``, whose ``field`` names the
-          wrong part.
+          ``@every 30s``, a ``timedelta`` as an interval, or a ``datetime`` for a single run. None declares only the
+          function, for ``schedules.put(name, ...)`` or ``schedules.put(..., function=name)``. A wrong spec raises
+          ``InvalidSpec``, whose ``field`` names the wrong part.
         - ``timezone`` is the zone of a cron line.
+        - ``start`` and ``end`` limit when runs are scheduled, and an interval is counted from ``start``. ``run_now``
+          adds one run when the job is first created. These three and ``on_failure`` need cluster level 4.
+        - ``process`` runs the function in a forked child process, which is ended together with its own children if the
+          run must stop.
+        - ``on_failure`` is called with a ``TickRow`` when a run finally fails, is cut off or is skipped, or when no
+          process can run it. It is called at least once, in one of the processes that pass it.
         - ``gap`` applies when daylight saving time skips the scheduled time. ``"run_after"`` runs the job right after
           the clocks change, and ``"skip"`` omits the run.
         - ``repeat`` applies when the scheduled time occurs twice. ``"first"`` runs the job once, and ``"both"`` twice.
@@ -508,12 +519,16 @@ class Primitives(With):
         """
         from tauraft_primitives.cron._blocking import Cron
         from tauraft_primitives.cron.messages import Policy
+        from tauraft_primitives.cron.options import plan_of
 
         policy = Policy(
             run_on, delivery, misfire, as_seconds(grace), overlap, retries, as_seconds(backoff), as_seconds(timeout),
             as_seconds(jitter), gap, repeat
         )  # fmt: skip
-        return self.background(Cron).job(spec, name, timezone, policy)
+        plan = plan_of(None, None, start, end)
+        return self.background(Cron).job(
+            spec, name, timezone, policy, plan, run_now=run_now, process=process, on_failure=on_failure
+        )
 
     def counter(self, name: str) -> tauraft.Counter:
         """Return the counter with this name."""

@@ -1,0 +1,140 @@
+"""Keeps the indexes of the processes that have registered to run jobs, and finds an idle one for a function."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+from typing import Final
+
+from tauraft.fsm import Context, Ticket
+from tauraft.types import Owner
+from tauraft_plugins.cron.rows import Runner
+from tauraft_plugins.cron.tables import (
+    END,
+    KNOWS_WHO_DECLARED,
+    Tables,
+)
+from tauraft_primitives.cron.messages import (
+    MAX_RUNS_OF_FUNCTION,
+    Assigned,
+)
+
+ANYWHERE: Final = ""
+
+
+class Crews(Tables):
+    def _crew_for(self, jobs: tuple[str, ...], owner: Owner, context: Context) -> int:
+        """Return the id of the crew (group of runners) that has exactly these jobs, creating it if necessary."""
+        if context.level >= KNOWS_WHO_DECLARED:
+            for job in jobs:
+                row = self.jobs.get(job)
+                if row is not None and row.who.session == owner.session and row.who != owner:
+                    # A process declares its jobs before it registers, so the label, host and pid of the declarer are
+                    # known only now.
+                    self.jobs[job] = replace(row, who=owner)
+        crew = self.crew_of.get(jobs)
+        if crew is None:
+            crew = self.crew_of[jobs] = context.revision
+            self.crews[crew] = jobs
+            for job in jobs:
+                self.crews_of[job, crew] = None
+        return crew
+
+    def _enlist(self, session: int, runner: Runner) -> None:
+        self.runners[session] = runner
+        for crew, place, _ in _places(runner):
+            self.members[crew, place, session] = None
+
+    def _leave_places(self, session: int, runner: Runner) -> None:
+        for crew, place, _ in _places(runner):
+            del self.members[crew, place, session]
+
+    def _unregister(self, session: int, runner: Runner, kept: Collection[int] = ()) -> Ticket[Assigned] | None:
+        """Remove a process's registration to run jobs.
+
+        Its job lists are deleted too, except those that another process uses and those whose id is in ``kept``.
+
+        If the process was waiting for work, return the ticket of that unanswered request.
+        """
+        ticket = self._no_longer_idle(session) if session in self.waiting else None
+        self._leave_places(session, runner)
+        del self.runners[session]
+        for crew in runner.crews:
+            if crew not in kept and not self._any_member(crew, ANYWHERE):
+                jobs = self.crews.pop(crew)
+                del self.crew_of[jobs]
+                for job in jobs:
+                    del self.crews_of[job, crew]
+        return ticket
+
+    def _jobs_of(self, runner: Runner) -> tuple[str, ...]:
+        return sum((self.crews[crew] for crew in runner.earlier), self.crews[runner.crew])
+
+    def _runs_job(self, runner: Runner, job: str) -> bool:
+        return any((job, crew) in self.crews_of for crew in runner.crews)
+
+    def _be_idle(self, session: int, ticket: Ticket[Assigned]) -> None:
+        runner = self.runners[session]
+        self.waiting[session] = ticket
+        for crew, place, rank in _places(runner):
+            self.idle[crew, place, rank, ticket.revision] = session
+
+    def _no_longer_idle(self, session: int) -> Ticket[Assigned]:
+        runner = self.runners[session]
+        ticket = self.waiting.pop(session)
+        for crew, place, rank in _places(runner):
+            del self.idle[crew, place, rank, ticket.revision]
+        return ticket
+
+    def _choose(self, function: str, run_on: str, leader: str) -> int | None:
+        """Return the session of the longest-idle process that may run ``function``, or None if there is none."""
+        crews = [crew for (_, crew), _ in self.crews_of.under(function)]
+        if run_on == "leader":
+            found = self._first_idle(function, crews, f"peer/{leader}")
+            is_there = any(self._any_member(crew, f"peer/{leader}") for crew in crews)
+            # If a process on the leader's node is registered but busy, the tick waits for it.
+            return found if found is not None or is_there else self._first_idle(function, crews, ANYWHERE)
+        return self._first_idle(function, crews, ANYWHERE if run_on == "any" else f"group/{run_on}")
+
+    def _first_idle(self, function: str, crews: list[int], place: str) -> int | None:
+        firsts = [
+            next((one for one in self.idle.under(crew, place) if not self._is_full(one[1], function)), None)
+            for crew in crews
+        ]
+        found = min((((rank, since), session) for (_, _, rank, since), session in filter(None, firsts)), default=None)
+        return None if found is None else found[1]
+
+    def _is_there(self, function: str, run_on: str) -> bool:
+        """Return whether any registered process is eligible to run ``function``. Busy processes count too."""
+        place = ANYWHERE if run_on in ("leader", "any", "all") else f"group/{run_on}"
+        return any(self._any_member(crew, place) for (_, crew), _ in self.crews_of.under(function))
+
+    def _any_member(self, crew: int, place: str) -> bool:
+        return next(self.members.under(crew, place), None) is not None
+
+    def _is_full(self, session: int, function: str) -> bool:
+        """Return whether a process has as many runs of ``function`` as it may have. The other functions go on."""
+        return (
+            len(self.load) >= MAX_RUNS_OF_FUNCTION
+            and self.load.count((session, function, 0), (session, function, END)) >= MAX_RUNS_OF_FUNCTION
+        )
+
+
+def _places(runner: Runner) -> Iterator[tuple[int, str, int]]:
+    """Yield the ``(crew, place, rank)`` index keys by which the scheduler finds ``runner``, a process that runs jobs.
+
+    ``crew`` is the id of one of the runner's job lists. Each list is indexed under up to three places:
+
+    - ``ANYWHERE`` is for jobs that any process may run.
+    - ``group/<label>`` is for jobs whose ``run_on`` is the runner's label.
+    - ``peer/<node id>`` is for jobs with ``run_on="leader"``, which look for a runner on the leader's node.
+
+    ``rank`` makes ``run_on="leader"`` prefer the process in which the node itself runs (0) to the other processes that
+    use the node (1). In the other two places, it is always 0.
+    """
+    for crew in runner.crews:
+        yield crew, ANYWHERE, 0
+        if runner.replica:
+            yield crew, f"peer/{runner.replica}", 0 if runner.is_own else 1
+        if runner.owner.label:
+            yield crew, f"group/{runner.owner.label}", 0

@@ -1,0 +1,216 @@
+"""Decides what follows the end of a run: a retry, another process, or the final state of its tick."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, Final, Literal
+
+from tauraft.fsm import Context
+from tauraft_plugins.cron.assignment import Assignment
+from tauraft_plugins.cron.due import grace_us, jitter_us
+from tauraft_plugins.cron.outcomes import CANCELLED, how_it_failed
+from tauraft_plugins.cron.rows import JobRow, Owed, Run
+from tauraft_plugins.cron.tables import (
+    MAX_LOSSES,
+    STOPS_RETRIES,
+    Key,
+    nanoseconds,
+    wall_of,
+)
+from tauraft_primitives.cron.messages import (
+    Again,
+    Tick,
+    micros,
+)
+
+LONGEST_BACKOFF_S: Final = 3_600.0
+_ADDS_JITTER_TO_GRACE: Final = 4  # from this cluster level on, a run is late only after its jitter has passed
+_REPEATED: Final = "the runner was lost, so the run is repeated"
+
+
+class Endings(Assignment):
+    def _close(self, token: int, how: Literal["ok", "failed", "lost"], error: str | None, context: Context) -> None:
+        run = self._forget_run(token, context)
+        key = run.job, run.at
+        tick = self.ticks[key]
+        if how == "failed" and tick.reason == CANCELLED:
+            how = "lost"  # the function has only obeyed
+        if how == "failed":
+            self._run_failed(run, replace(tick, error=error), context)
+        elif run.is_for_all:
+            self._part_ended(key, replace(tick, losses=tick.losses + (how == "lost")), context)
+        elif how == "ok":
+            self._end(key, context, state="OK", error=None)
+            self._settle(run.job, context)
+        else:
+            self._run_lost(key, replace(tick, losses=tick.losses + 1), context)
+        self._has_room(run, context)
+
+    def _run_failed(self, run: Run, tick: Tick, context: Context) -> None:
+        key, row = (run.job, run.at), self._row(run.job)
+        failures = run.failures + 1 if run.is_for_all else tick.failures + 1
+        stopped_by = self._why_stopped(run.job, tick, context)
+        if row is not None and failures <= row.policy.retries and not stopped_by:
+            self.ticks[key] = tick if run.is_for_all else replace(tick, state="FIRED", failures=failures, open_runs=0)
+            delay_s = min(row.policy.backoff * 2.0 ** min(failures - 1, 40), LONGEST_BACKOFF_S)
+            whose = run.session if run.is_for_all else 0
+            again = Again(run.job, micros(run.at), tick.order, whose, failures)
+            context.schedule(f"again/{tick.order}/{whose}", context.now_ns + nanoseconds(delay_s), again)
+            self._note_problem(key, tick, f"{how_it_failed(tick.error)}, and is retried", context, is_retried=True)
+        elif run.is_for_all:
+            self._part_ended(key, replace(tick, failures=tick.failures + 1), context)
+        else:
+            reason = stopped_by if row is not None and failures <= row.policy.retries else tick.reason
+            self._end(key, context, state="FAILED", failures=failures, error=tick.error, reason=reason)
+            self._settle(run.job, context)
+
+    def _run_lost(self, key: Key, tick: Tick, context: Context) -> None:
+        row = self._row(key[0])
+        is_last = row is None or row.policy.delivery == "at_most_once" or tick.losses >= MAX_LOSSES
+        if is_last and tick.reason != CANCELLED:
+            self._end(key, context, state="LOST", losses=tick.losses, reason="the runner was lost")
+            self._settle(key[0], context)
+            return
+        if not self._why_stopped(key[0], tick, context):
+            attempt = replace(tick, state="LOST", finished=wall_of(context), error=None, reason=_REPEATED)
+            self._note_problem(
+                key, attempt, "was cut off by the end of its process's session, and is repeated", context
+            )
+        self._back(key, tick, context)
+
+    def _why_stopped(self, job: str, tick: Tick, context: Context) -> str:
+        """Return why ``tick`` may have no further attempt, as the reason for its history, or "" if it may."""
+        if context.level < STOPS_RETRIES:
+            return ""
+        if tick.reason == CANCELLED:
+            return CANCELLED
+        stand = self.stands.get(job)
+        if stand is None:
+            return "deleted"
+        # An operator may trigger a paused job, which then gets one attempt.
+        is_wanted = tick.reason == "triggered" and not tick.attempts
+        return "paused" if stand.is_paused and not is_wanted else ""
+
+    def _has_room(self, run: Run, context: Context) -> None:
+        """Assign the ticks that waited because ``run``, which has just ended, took its process's last place."""
+        if run.function:
+            self._settle_stuck((run.function,), context)
+
+    def _late_us(self, key: Key, row: JobRow, tick: Tick, context: Context) -> int:
+        """Return how long ago a tick should have started."""
+        job, at_us = key[0], micros(key[1])
+        if context.level >= _ADDS_JITTER_TO_GRACE and row.policy.jitter and tick.reason != "triggered":
+            at_us += jitter_us(job, self._with_zone(row), self.stands[job], at_us)
+        return context.wall_ns // 1_000 - at_us
+
+    def _give_back(self, token: int, context: Context) -> None:
+        """Undo the assignment of a run whose function was never called."""
+        run = self._forget_run(token, context)
+        key = run.job, run.at
+        tick = self.ticks[key]
+        tick = replace(tick, attempts=tick.attempts - 1, started=None, runner=None)
+        if not run.is_for_all:
+            self._back(key, tick, context)
+        elif run.session in self.runners and not self._why_stopped(run.job, tick, context):
+            self.ticks[key] = tick
+            self.owed[run.session, tick.order] = Owed(run.job, run.at, run.failures)
+            self._pay(run.session, context)
+        else:
+            self._part_ended(key, self._unfinished(run.job, tick, run.failures, context), context)
+        self._has_room(run, context)
+
+    def _unfinished(self, job: str, tick: Tick, failures: int, context: Context) -> Tick:
+        """Return a ``run_on="all"`` tick after a process with ``failures`` failed attempts gave up its part of it."""
+        if not self._why_stopped(job, tick, context):
+            return tick
+        return replace(tick, failures=tick.failures + 1) if failures else replace(tick, losses=tick.losses + 1)
+
+    def _drop_owed(self, session: int, context: Context) -> None:
+        """Cancel the runs that are still queued for a process that no longer runs jobs.
+
+        Only ``run_on="all"`` jobs have such runs, because they queue one run for each process.
+        """
+        for place, owed in list(self.owed.under(session)):
+            del self.owed[place]
+            key = owed.job, owed.at
+            self._part_ended(key, self.ticks[key], context)
+
+    def _part_ended(self, key: Key, tick: Tick, context: Context) -> None:
+        """Record that one process is done with a ``run_on="all"`` tick, a scheduled run that every process executes.
+
+        When the last process is done, record the outcome of the whole tick.
+        """
+        tick = replace(tick, open_runs=tick.open_runs - 1)
+        self.ticks[key] = tick
+        if tick.open_runs:
+            return
+        if not (tick.attempts or tick.failures):
+            self._back(key, tick, context)  # every process left before it started the tick
+            return
+        self._end(key, context, state="FAILED" if tick.failures else "LOST" if tick.losses else "OK")
+        self._settle(key[0], context)
+
+    def _back(self, key: Key, tick: Tick, context: Context) -> None:
+        """Return a tick to the pending queue, ahead of all ticks that were fired later."""
+        job, at = key
+        del self.live[job, tick.order]
+        self.pending[job, tick.order] = at
+        self.ticks[key] = replace(tick, state="FIRED", runner=None, open_runs=0)
+        began = tick.attempts or tick.failures
+        row = self._row(job)
+        if row is None:
+            self._end(key, context, state="LOST" if began else "SKIPPED", reason="deleted")
+        elif stopped_by := self._why_stopped(job, tick, context):
+            self._end(key, context, state="LOST" if began else "SKIPPED", reason=stopped_by)
+        elif not began and self._late_us(key, row, tick, context) > grace_us(row):
+            self._end(key, context, state="SKIPPED", reason="misfire")
+        self._settle(job, context)
+
+    def _end(self, key: Key, context: Context, **changes: Any) -> None:
+        """Store the final state of a tick (one scheduled occurrence of a job), and end all attempts to run it."""
+        job, _ = key
+        before = self.ticks[key]
+        order = before.order
+        self.pending.pop((job, order), None)
+        if self.live.pop((job, order), None) is not None:
+            tokens = [token for (_, token), _ in self.runs_of.under(order)]
+            for token in tokens:
+                self._forget_run(token, context)
+            if before.open_runs > len(tokens):
+                for session in list(self.runners):
+                    self.owed.pop((session, order), None)
+        context.cancel(f"grace/{order}")
+        context.cancel(f"again/{order}/0")
+        tick = replace(before, finished=wall_of(context), open_runs=0, **changes)
+        if tick.state == "OK" and tick.reason == CANCELLED:
+            tick = replace(tick, reason=None)  # the function returned before the cancellation reached it
+        self._record(key, tick, context)
+
+    def _forget_run(self, token: int, context: Context) -> Run:
+        run = self.runs.pop(token)
+        del self.by_session[run.session, token]
+        del self.runs_of[run.order, token]
+        self.load.pop((run.session, run.function, token), None)
+        self.cancelled.pop((run.session, token), None)
+        context.cancel(f"run/{token}")
+        for key, ticket in list(self.stops.under(token)):
+            del self.stops[key]
+            context.answer(ticket, None)
+        return run
+
+    def _skip_pending(self, job: str, reason: str, context: Context) -> None:
+        for (_, _), at in list(self.pending.under(job)):
+            tick = self.ticks[job, at]
+            began = tick.attempts or tick.failures
+            self._end((job, at), context, state="LOST" if began else "SKIPPED", reason=reason)
+
+    def _stop_attempts(self, key: Key, reason: str, context: Context) -> None:
+        """Drop the attempts of a live tick that are still to come. A run that a process already has goes on."""
+        order = self.ticks[key].order
+        if not self.ticks[key].open_runs:  # it waits for a retry
+            self._end(key, context, state="FAILED", reason=reason)
+            return
+        for session in list(self.runners) if self.owed and context.level >= STOPS_RETRIES else ():
+            owed = self.owed.pop((session, order), None)
+            if owed is not None:
+                self._part_ended(key, self._unfinished(key[0], self.ticks[key], owed.failures, context), context)

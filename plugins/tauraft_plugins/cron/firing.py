@@ -1,0 +1,166 @@
+"""Fires the ticks that are due, or skips them as the job's ``misfire``, ``grace`` and ``overlap`` options say.
+
+No tick is fired twice, even if the cluster's wall clock is set back. Each job remembers the time ranges that it has
+already handled (see ``Stand``), and skips those ticks when the clock reaches them again.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import datetime
+
+from tauraft.fsm import Context, applies
+from tauraft_plugins.cron.due import MAX_CAUGHT_UP, advanced, grace_us, jitter_us, next_undecided, set_back, what_is_due
+from tauraft_plugins.cron.endings import Endings
+from tauraft_plugins.cron.rows import JobRow, Stand
+from tauraft_plugins.cron.tables import (
+    END,
+    RUNS_WAITING_TICKS,
+    function_of,
+    has_rows,
+    wall_of,
+)
+from tauraft_primitives.cron.messages import (
+    LAST_MOMENT_US,
+    SECOND_US,
+    Due,
+    GraceEnds,
+    Tick,
+    micros,
+    moment,
+)
+
+
+class Firing(Endings):
+    @applies(Due)
+    def due(self, command: Due, context: Context) -> None:
+        job = command.job
+        row, stand = self._row(job), self.stands.get(job)
+        if row is None or stand is None or stand.is_paused:
+            return
+        # The timer may be early, if the wall clock was set back.
+        wall_us = context.wall_ns // 1_000
+        row, stand = self._with_zone(row), set_back(stand, wall_us)
+        due, folded = what_is_due(job, row, stand, wall_us)
+        on_time = [at for at in due if wall_us - at - jitter_us(job, row, stand, at) <= grace_us(row)]
+        chosen = {"latest": on_time[-1:], "earliest": on_time[:1]}.get(row.policy.misfire, on_time)
+        self._arm(job, row, advanced(stand, due, folded, chosen), context)
+        makes_up = row.policy.misfire == "all" and len(chosen) > 1
+        fired = set(chosen)
+        for at_us in due:
+            if folded is not None and at_us > folded[1]:
+                self._skip(job, moment(folded[0]), "misfire", context, until=moment(folded[1]))
+                folded = None
+            if at_us in fired:
+                self._admit(job, row, moment(at_us), makes_up, context)
+            else:
+                self._skip(job, moment(at_us), "misfire", context)
+        if folded is not None:
+            self._skip(job, moment(folded[0]), "misfire", context, until=moment(folded[1]))
+        self._settle(job, context)
+
+    @applies(GraceEnds)
+    def grace_ends(self, command: GraceEnds, context: Context) -> None:
+        key = command.job, moment(command.at_us)
+        tick = self.ticks.get(key)
+        if tick is None or tick.order != command.order or tick.losses or tick.failures:
+            return
+        if (command.job, command.order) in self.pending:
+            self._end(key, context, state="SKIPPED", reason="misfire")
+            self._settle(command.job, context)
+
+    def _fire_now(self, job: str, row: JobRow, context: Context) -> datetime:
+        """Fire one tick outside the job's schedule, and return its time."""
+        # Avoid a time on a whole second, which could equal the time of a scheduled tick.
+        at_us = context.wall_ns // 1_000
+        while at_us % SECOND_US == 0 or (job, moment(at_us)) in self.ticks:
+            at_us += 1
+        self._admit(job, row, moment(at_us), False, context, reason="triggered")
+        self._settle(job, context)
+        return moment(at_us)
+
+    def _arm(self, job: str, row: JobRow, stand: Stand, context: Context) -> None:
+        """Store the job's progress, and set the timer for its next tick."""
+        row = self._with_zone(row)
+        next_us = None if stand.is_paused else next_undecided(row, stand, stand.mark_us)
+        self.stands[job] = replace(stand, next_us=next_us)
+        if next_us is None:
+            context.cancel(f"due/{job}")
+        else:
+            due_ns = (next_us + jitter_us(job, row, stand, next_us)) * 1_000
+            context.schedule(f"due/{job}", min(due_ns, END), Due(job), clock="wall")
+
+    def _admit(
+        self, job: str, row: JobRow, at: datetime, makes_up: bool, context: Context, reason: str | None = None
+    ) -> None:
+        """Fire a due tick, or skip it if the job's overlap or misfire policy says so.
+
+        ``makes_up`` means that the tick is one of several missed ticks that run one after another.
+        """
+        if not self._is_open(job, at):
+            return
+        policy = row.policy
+        is_there = self._is_there(function_of(job, row), policy.run_on)
+        is_busy = has_rows(self.live, job)
+        has_pending = has_rows(self.pending, job)
+        if has_pending and policy.misfire != "all" and context.level >= RUNS_WAITING_TICKS and is_there:
+            # The previous tick is pending only because the process that will run it has not yet asked for its next
+            # tick. Treat the previous tick as running, not as missed.
+            if policy.overlap == "allow":
+                makes_up = True
+            else:
+                has_pending = is_busy or self.pending.count((job, 0), (job, END)) > 1
+                is_busy = True
+        if is_busy and policy.overlap != "allow" and not makes_up:
+            if policy.overlap == "replace":
+                self._stop_all(job, context)
+            elif policy.overlap == "forbid" or has_pending:
+                self._skip(job, at, "overlap", context)
+                return
+        elif has_pending and not makes_up and policy.misfire != "all":
+            # The previous tick is still waiting for a runner, so it counts as missed.
+            if policy.misfire == "earliest":
+                self._skip(job, at, "misfire", context)
+                return
+            self._skip_pending(job, "misfire", context)
+        elif has_pending and self.pending.count((job, 0), (job, END)) >= MAX_CAUGHT_UP:
+            self._skip(job, at, "misfire", context)
+            return
+        order = context.new_revision()
+        tick = self.ticks[job, at] = Tick("FIRED", order, reason=reason)
+        self.pending[job, order] = at
+        if not is_there:
+            self._note_no_process((job, at), tick, row, context)
+        may_be_late_us = grace_us(row)
+        if may_be_late_us < LAST_MOMENT_US:
+            late_us = self._late_us((job, at), row, tick, context)
+            ends_ns = context.now_ns + max(0, may_be_late_us - late_us) * 1_000
+            context.schedule(f"grace/{order}", ends_ns, GraceEnds(job, micros(at), order))
+
+    def _is_open(self, job: str, at: datetime) -> bool:
+        """Return whether this tick (scheduled run) still has to be either started or skipped.
+
+        Return True if the tick has no row yet.
+
+        Also return True if its row says that it was skipped for being too late, and delete that row. This happens when
+        the clock jumps ahead, past the tick, and is then corrected: the tick comes due again and should run.
+        """
+        tick = self.ticks.get((job, at))
+        if tick is None:
+            return True
+        if tick.state == "SKIPPED" and tick.reason == "misfire":
+            self._forget((job, at), tick.order)
+            return True
+        return False
+
+    def _skip(self, job: str, at: datetime, reason: str, context: Context, until: datetime | None = None) -> None:
+        if not self._is_open(job, at):
+            return
+        tick = Tick("SKIPPED", context.new_revision(), finished=wall_of(context), reason=reason, until=until)
+        self._record((job, at), tick, context)
+
+    def _stop_all(self, job: str, context: Context) -> None:
+        """End all of the job's runs, whether started or still waiting, for ``overlap="replace"``."""
+        self._skip_pending(job, "overlap", context)
+        for (_, _), at in list(self.live.under(job)):
+            self._end((job, at), context, state="LOST", reason="replaced")

@@ -1,0 +1,180 @@
+"""Handles the commands that create, change, pause, trigger and delete jobs."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from tauraft.errors import InvalidCommand, Refused
+from tauraft.fsm import Context, Table, applies
+from tauraft.types import NOBODY, Owner
+from tauraft_plugins.cron.calendar import zone_of
+from tauraft_plugins.cron.due import set_back
+from tauraft_plugins.cron.firing import Firing
+from tauraft_plugins.cron.rows import FunctionRow, JobRow, Stand, ZoneRow
+from tauraft_plugins.cron.tables import (
+    KNOWS_WHO_DECLARED,
+    NAMES_FUNCTIONS,
+    STOPS_RETRIES,
+    function_of,
+    has_rows,
+)
+from tauraft_primitives.cron.messages import (
+    Declare,
+    Delete,
+    JobInfo,
+    Pause,
+    Plan,
+    Put,
+    Schedule,
+    TickRow,
+    Trigger,
+    as_row,
+)
+
+
+class Jobs(Firing):
+    @applies(Declare, uses_reserve=True)
+    def declare(self, command: Declare, context: Context) -> JobInfo:
+        return self._define(command, context)
+
+    @applies(Put)
+    def put(self, command: Put, context: Context) -> JobInfo:
+        row = self._row(command.job)
+        if command.if_revision is not None and (row is None or row.revision != command.if_revision):
+            raise Refused("job-changed", f"job {command.job!r} was changed or deleted meanwhile; nothing changed")
+        return self._define(command, context)
+
+    def _define(self, command: Declare | Put, context: Context) -> JobInfo:
+        job, policy, plan, wall_us = command.job, command.policy, command.plan, context.wall_ns // 1_000
+        schedule = self._checked(command)
+        before, stand = self._row(job), self.stands.get(job)
+        self.retiring.pop(job, None)
+        who = self._who(context) if context.level >= KNOWS_WHO_DECLARED else NOBODY
+        revision = context.revision if context.level >= NAMES_FUNCTIONS else 0
+        # If the time of a one-off job has already passed, its tick counts as missed. Any other schedule starts now.
+        start = wall_us if schedule.at_us is None else min(wall_us, schedule.at_us - 1)
+        if before is None or stand is None:
+            row, stand = JobRow(schedule, policy, 1, who, plan, revision), Stand(start, start)
+        else:
+            stand = set_back(stand, wall_us)
+            is_same = _without_zone(before.schedule) == _without_zone(schedule)
+            has_own_zone = not plan.function and not before.plan.function
+            if is_same and has_own_zone and before.schedule.zone_version >= schedule.zone_version:
+                schedule = before.schedule  # keep the stored zone rules, which are at least as new
+            if (before.schedule, before.policy, before.plan) == (schedule, policy, plan):
+                return self._info(job, before, stand)
+            if not is_same or _bounds(before.plan) != _bounds(plan):
+                stand = replace(stand, mark_us=max(stand.mark_us, start))
+            is_new = not is_same or (before.policy, before.plan) != (policy, plan)
+            row = JobRow(schedule, policy, before.version + is_new, who if is_new else before.who, plan, revision)
+        self._replace_row(job, before, row)
+        self._arm(job, row, stand, context)
+        if before is None and command.run_now:
+            self._fire_now(job, row, context)
+        self._settle(job, context)
+        return self._info(job, row, self.stands[job])
+
+    def _checked(self, command: Declare | Put) -> Schedule:
+        """Check the rules of the command's time zone, and return the schedule as the job's row stores it.
+
+        The schedules of named functions share the newest rules of each zone. No program declares them again, so they
+        would otherwise never learn of a change to daylight saving time.
+        """
+        schedule = command.schedule
+        try:
+            zone_of(schedule.zone)
+        except ValueError as error:
+            raise InvalidCommand(f"{error}; nothing changed") from None
+        known = self.zones.get(schedule.timezone)
+        is_newer = bool(command.plan.function) if known is None else known.version < schedule.zone_version
+        if schedule.zone and is_newer:
+            self.zones[schedule.timezone] = ZoneRow(schedule.zone, schedule.zone_version)
+        return _without_zone(schedule) if command.plan.function else schedule
+
+    def _replace_row(self, job: str, before: JobRow | None, row: JobRow | None) -> None:
+        """Replace a job's row, where None means no row, and update the tables that depend on its function."""
+        if before is not None and row is not None and before.policy.run_on != row.policy.run_on:
+            self._leave_backlog(job)
+        if before is None or row is None or before.plan.function != row.plan.function:
+            health = None if before is None else self._take_health(job, before)
+            if before is not None:
+                self._unblock(job)
+                del self._table_of(before)[job]
+                self._count_schedules(before.plan.function, -1)
+            if row is not None:
+                self._count_schedules(row.plan.function, 1)
+            if row is not None and health is not None:
+                self._set_health(job, row, health)
+        if row is not None:
+            self._table_of(row)[job] = row
+
+    def _table_of(self, row: JobRow) -> Table[str, JobRow]:
+        return self.schedules if row.plan.function else self.jobs
+
+    def _count_schedules(self, function: str, change: int) -> None:
+        if function:
+            row = self.functions.pop(function, FunctionRow())
+            if row.schedules + change:
+                self.functions[function] = replace(row, schedules=row.schedules + change)
+
+    @applies(Pause, uses_reserve=True)
+    def pause(self, command: Pause, context: Context) -> None:
+        job = command.job
+        row, stand = self._known(job)
+        if stand.is_paused == command.paused:
+            return
+        wall_us = context.wall_ns // 1_000
+        stand = replace(set_back(stand, wall_us), is_paused=command.paused)
+        if not command.paused:
+            stand = replace(stand, mark_us=max(stand.mark_us, wall_us))
+        self._arm(job, row, stand, context)
+        if command.paused:
+            self._skip_pending(job, "paused", context)
+        if command.paused and context.level >= STOPS_RETRIES:
+            self._unblock(job)
+            self._stop_retries(job, "paused", context)
+
+    @applies(Trigger)
+    def trigger(self, command: Trigger, context: Context) -> TickRow:
+        row, _ = self._known(command.job)
+        at = self._fire_now(command.job, row, context)
+        return as_row(command.job, at, self.ticks[command.job, at])
+
+    @applies(Delete, uses_reserve=True)
+    def delete(self, command: Delete, context: Context) -> bool:
+        job = command.job
+        row = self._row(job)
+        if row is not None and command.when_unused and has_rows(self.crews_of, function_of(job, row)):
+            self.retiring[job] = None
+            return True
+        if row is not None:
+            self._delete_job(job, row, context)
+        if command.with_history:
+            for (_, order), at in list(self.ended.under(job)):  # at most ``MAX_JOB_LEDGER``
+                self._forget((job, at), order)
+        return row is not None
+
+    def _delete_job(self, job: str, row: JobRow, context: Context) -> None:
+        self._skip_pending(job, "deleted", context)
+        self._replace_row(job, row, None)
+        del self.stands[job]
+        self._stop_retries(job, "deleted", context)
+        self.retiring.pop(job, None)
+        self._unwatch(job)
+        context.cancel(f"due/{job}")
+
+    def _stop_retries(self, job: str, reason: str, context: Context) -> None:
+        for _, at in list(self.live.under(job)):
+            self._stop_attempts((job, at), reason, context)
+
+    def _who(self, context: Context) -> Owner:
+        session = context.session or 0
+        return self.runners[session].owner if session in self.runners else replace(NOBODY, session=session)
+
+
+def _without_zone(schedule: Schedule) -> Schedule:
+    return replace(schedule, zone=b"", zone_version="")
+
+
+def _bounds(plan: Plan) -> tuple[int | None, int | None]:
+    return plan.start_us, plan.end_us

@@ -1,0 +1,135 @@
+"""Delivers the bad outcomes of a function's runs to one of the processes that have a callback for that function.
+
+A *notice* is an outcome on its way to a callback. It is replicated, so it outlives the process that ran the job, and is
+deleted only when a process reports that it has called the callback. A process handles one notice per function at a time,
+so a callback that hangs delays only its own function's notices.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from typing import Final
+
+from tauraft.errors import InvalidCommand
+from tauraft.fsm import Context, Ticket, applies, withdraws
+from tauraft_plugins.cron.rows import Notice
+from tauraft_plugins.cron.tables import (
+    MAX_LOSSES,
+    Tables,
+    has_rows,
+    session_of,
+)
+from tauraft_primitives.cron.messages import (
+    MAX_JOBS,
+    AwaitFailure,
+    Failure,
+    Reported,
+    Subscribe,
+    as_row,
+)
+
+MAX_NOTICES: Final = 10_000  # beyond this, the oldest notice is dropped
+
+
+class Notices(Tables):
+    @applies(Subscribe, uses_reserve=True)
+    def subscribe(self, command: Subscribe, context: Context) -> None:
+        session = session_of(context)
+        for function in command.functions:
+            self.watched[function] = self.subscribers[function, session] = None
+            self.subscriptions.setdefault((session, function), 0)
+        if self.subscriptions.count((session, ""), (session + 1, "")) > MAX_JOBS:
+            raise InvalidCommand(f"a session can have callbacks for at most {MAX_JOBS:,} functions; nothing changed")
+        self._feed(session, context)
+
+    @applies(AwaitFailure, uses_reserve=True)
+    def await_failure(self, command: AwaitFailure, context: Context) -> Ticket[Failure]:
+        session = session_of(context)
+        if not has_rows(self.subscriptions, session) or session in self.failure_listeners:
+            raise InvalidCommand("a session must send Subscribe first, and can wait for only one failure at a time")
+        ticket = self.failure_listeners[session] = context.wait(AwaitFailure)
+        self._feed(session, context)
+        return ticket
+
+    @withdraws(AwaitFailure)
+    def withdraw_await_failure(self, command: AwaitFailure, ticket: Ticket[Failure], context: Context) -> None:
+        if self.failure_listeners.get(ticket.session) == ticket:
+            del self.failure_listeners[ticket.session]
+        elif context.session is not None:  # the caller never saw its answer
+            for number, notice in self._taken_by(ticket.session):
+                if notice.sequence == ticket.sequence:
+                    self._put_back(number, notice, context)
+
+    @applies(Reported, uses_reserve=True)
+    def reported(self, command: Reported, context: Context) -> None:
+        notice = self.notices.get(command.id)
+        if notice is not None and notice.session == session_of(context):
+            self._drop_notice(command.id)
+            self._feed(notice.session, context)
+
+    def _add_notice(self, number: int, notice: Notice, context: Context) -> None:
+        self.notices[number] = notice
+        self.unreported[notice.function, number] = None
+        if len(self.notices) > MAX_NOTICES:
+            oldest = next((old for old, one in self.notices.range() if not one.session), number)
+            self._drop_notice(oldest)
+        self._offer(notice.function, context)
+
+    def _drop_notice(self, number: int) -> None:
+        notice = self.notices.pop(number)
+        if notice.session:
+            self.subscriptions[notice.session, notice.function] = 0
+        else:
+            del self.unreported[notice.function, number]
+
+    def _unsubscribe(self, session: int, context: Context) -> None:
+        """Forget a session's callbacks, and offer the notices that it was reporting to other processes."""
+        self.failure_listeners.pop(session, None)
+        for number, notice in self._taken_by(session):
+            if notice.losses + 1 < MAX_LOSSES:
+                self._put_back(number, replace(notice, losses=notice.losses + 1), context)
+                continue
+            self._drop_notice(number)
+            context.log(
+                logging.ERROR,
+                f"the on_failure callback of {notice.function!r} is not called again for job {notice.job!r}, because "
+                f"{MAX_LOSSES} processes were lost while calling it",
+            )
+        for (_, function), _ in list(self.subscriptions.under(session)):
+            del self.subscriptions[session, function]
+            del self.subscribers[function, session]
+
+    def _unwatch(self, function: str) -> None:
+        """Stop keeping notices for ``function``, unless a process has a callback for it."""
+        if function in self.watched and not has_rows(self.subscribers, function):
+            del self.watched[function]
+
+    def _taken_by(self, session: int) -> list[tuple[int, Notice]]:
+        return [(number, self.notices[number]) for _, number in self.subscriptions.under(session) if number]
+
+    def _put_back(self, number: int, notice: Notice, context: Context) -> None:
+        self._drop_notice(number)
+        self._add_notice(number, replace(notice, session=0, sequence=0), context)
+
+    def _offer(self, function: str, context: Context) -> None:
+        for (_, session), _ in self.subscribers.under(function):
+            if not has_rows(self.unreported, function):
+                return
+            self._feed(session, context)
+
+    def _feed(self, session: int, context: Context) -> None:
+        """Give ``session`` the oldest notice that it can take, if it is waiting for one."""
+        if not self.unreported or session not in self.failure_listeners:
+            return
+        free = [function for (_, function), number in self.subscriptions.under(session) if not number]
+        firsts = [next(self.unreported.under(function), None) for function in free]
+        number = min((first[0][1] for first in firsts if first is not None), default=0)
+        if not number:
+            return
+        notice, ticket = self.notices[number], self.failure_listeners.pop(session)
+        del self.unreported[notice.function, number]
+        self.notices[number] = replace(notice, session=session, sequence=ticket.sequence)
+        self.subscriptions[session, notice.function] = number
+        row = as_row(notice.job, notice.at, notice.tick, notice.output)
+        context.answer(ticket, Failure(number, notice.function, row))

@@ -1,0 +1,158 @@
+"""Records how ticks end: in the history, in each job's health, in the log, and as notices for callbacks.
+
+An outcome is *bad* if a run fails, times out, is cut off or is skipped. A tick that is skipped because an operator
+paused, deleted or cancelled it is not a bad outcome.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from itertools import islice
+from typing import Final
+
+from tauraft.fsm import Context
+from tauraft_plugins.cron.notices import Notices
+from tauraft_plugins.cron.rows import Health, JobRow, Notice
+from tauraft_plugins.cron.tables import (
+    END,
+    TRACKS_OUTCOMES,
+    Key,
+    function_of,
+    wall_of,
+)
+from tauraft_primitives.cron.messages import (
+    Tick,
+)
+
+MAX_JOB_LEDGER: Final = 1_000  # finished ticks kept per job
+MAX_LEDGER: Final = 50_000  # finished ticks kept in total
+MAX_MEASURED: Final = 20  # how many of a job's latest ticks stand in for a missing row of ``health``
+MAX_LOGGED_CHARS: Final = 300
+CANCELLED: Final = "cancelled"
+TIMED_OUT: Final = "TimeoutError: it ran longer than"
+_DELIBERATE: Final = ("paused", "deleted", CANCELLED)
+_UNTRIED: Final = Health()
+_WHY_SKIPPED: Final = {"overlap": "an earlier run had not finished", "misfire": "it could not start in time"}
+
+
+class Outcomes(Notices):
+    def _record(self, key: Key, tick: Tick, context: Context) -> None:
+        """Store a tick that has just ended, and report its outcome."""
+        self.ticks[key] = tick
+        self._has_found_process(tick)
+        if tick.state == "OK":
+            self._note_success(key[0], context)
+        elif problem := _problem_of(tick):
+            self._note_problem(key, tick, problem, context)
+        self._to_ledger(key, tick)
+
+    def _note_success(self, job: str, context: Context) -> None:
+        row = self._row(job)
+        if row is None or context.level < TRACKS_OUTCOMES:
+            return
+        now = wall_of(context)
+        self._set_health(job, row, Health(now, total=self.health.get(job, _UNTRIED).total))
+        if function := row.plan.function:
+            self.functions[function] = replace(self.functions[function], succeeded=now)
+
+    def _note_problem(self, key: Key, tick: Tick, problem: str, context: Context, *, is_retried: bool = False) -> None:
+        """Report a bad outcome. ``problem`` completes the words "the run", and never includes the job's own error."""
+        job, at = key
+        error = f": {tick.error:.{MAX_LOGGED_CHARS}}" if tick.error and tick.state != "LOST" else ""
+        context.log(logging.WARNING, f"{_run_in_words(key)} {problem}{error}")
+        row = self._row(job)
+        if row is None or context.level < TRACKS_OUTCOMES:
+            return
+        before = self._health_of(job, row)
+        failures = before.failures + (not is_retried)
+        self._set_health(job, row, Health(before.succeeded, failures, f"a run {problem}", before.total + 1))
+        if function := row.plan.function:
+            self.functions[function] = replace(self.functions[function], total=self.functions[function].total + 1)
+        if function_of(job, row) in self.watched and not is_retried:
+            notice = Notice(function_of(job, row), job, at, tick, self.outputs.get(tick.order))
+            self._add_notice(context.new_revision(), notice, context)
+
+    def _note_no_process(self, key: Key, tick: Tick, row: JobRow, context: Context) -> None:
+        """Report that no process can run a tick that has just become due. The notice's id is the tick's order."""
+        function = function_of(key[0], row)
+        where = "" if row.policy.run_on in ("leader", "any", "all") else f" with the label {row.policy.run_on!r}"
+        context.log(logging.WARNING, f"{_run_in_words(key)} waits, because no process{where} declares {function!r}")
+        if function in self.watched:
+            self._add_notice(tick.order, Notice(function, *key, replace(tick, reason="no process")), context)
+
+    def _has_found_process(self, tick: Tick) -> None:
+        """Withdraw the notice of ``_note_no_process``, which would otherwise reach its callback when it is untrue."""
+        notice = self.notices.get(tick.order)
+        if notice is not None and not notice.session:
+            self._drop_notice(tick.order)
+
+    # ---- health ----
+
+    def _health_of(self, job: str, row: JobRow) -> Health:
+        """Return the job's health. Below cluster level 4 it is not stored, and comes from the latest history."""
+        stored = self.health.get(job)
+        if stored is not None or row.plan.function:
+            return stored or _UNTRIED
+        problems, succeeded = [], None
+        for _, at in islice(self.ended.range((job, 0), (job, END), reverse=True), MAX_MEASURED):
+            tick = self.ticks[job, at]
+            if tick.state == "OK":
+                succeeded = tick.finished
+                break
+            if problem := _problem_of(tick):
+                problems.append(f"a run {problem}")
+        return Health(succeeded, len(problems), problems[0] if problems else "", len(problems))
+
+    def _set_health(self, job: str, row: JobRow, health: Health) -> None:
+        self._take_health(job, row)
+        self.health[job] = health
+        if health.problem:
+            self.failing[row.plan.function, health.failures, job] = None
+
+    def _take_health(self, job: str, row: JobRow) -> Health | None:
+        health = self.health.pop(job, None)
+        if health is not None and health.problem:
+            del self.failing[row.plan.function, health.failures, job]
+        return health
+
+    # ---- history ----
+
+    def _to_ledger(self, key: Key, tick: Tick) -> None:
+        job, at = key
+        self.ended[job, tick.order] = at
+        self.ledger[tick.order] = key
+        if self.ended.count((job, 0), (job, END)) > MAX_JOB_LEDGER:
+            (_, order), oldest = next(self.ended.under(job))
+            self._forget((job, oldest), order)
+        if len(self.ledger) > MAX_LEDGER:
+            first = self.ledger.first()
+            assert first is not None
+            self._forget(first[1], first[0])
+
+    def _forget(self, key: Key, order: int) -> None:
+        del self.ticks[key]
+        del self.ended[key[0], order]
+        del self.ledger[order]
+        self.outputs.pop(order, None)
+
+
+def _problem_of(tick: Tick) -> str:
+    """Return what went wrong with a finished tick, in words that follow "the run", or "" if nothing did."""
+    if tick.state == "SKIPPED" and tick.reason not in _DELIBERATE:
+        return f"was skipped, because {_WHY_SKIPPED[tick.reason or 'misfire']}"
+    if tick.state == "FAILED":
+        return how_it_failed(tick.error)
+    if tick.state == "LOST":
+        if tick.reason in (CANCELLED, "replaced"):
+            return f"was {tick.reason}"
+        return "was cut off, and was not repeated" if tick.losses else "failed, and was not repeated"
+    return ""
+
+
+def how_it_failed(error: str | None) -> str:
+    return "timed out" if error is not None and error.startswith(TIMED_OUT) else "failed"
+
+
+def _run_in_words(key: Key) -> str:
+    return f"the run of job {key[0]!r} for {key[1]:%Y-%m-%d %H:%M:%S} UTC"

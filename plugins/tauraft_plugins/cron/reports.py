@@ -1,0 +1,147 @@
+"""Answers cron's queries, and computes its metrics. Neither walks the schedules of named functions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import datetime
+from heapq import merge
+from itertools import chain, islice, takewhile
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from tauraft.fsm import QueryContext, answers
+from tauraft.limits import MAX_MEASUREMENTS
+from tauraft.types import Sample
+from tauraft_plugins.cron.assignment import Assignment
+from tauraft_plugins.cron.due import next_undecided
+from tauraft_plugins.cron.rows import FunctionRow, Health, JobRow
+from tauraft_plugins.cron.tables import (
+    END,
+    function_of,
+    has_rows,
+)
+from tauraft_primitives.cron.messages import (
+    FIRST_MOMENT,
+    LAST_MOMENT,
+    Described,
+    FindJobs,
+    GetJob,
+    History,
+    JobInfo,
+    ListJobs,
+    NextTicks,
+    TickRow,
+    as_row,
+    moment,
+)
+
+NO_PROCESS: Final = "no process runs it"
+
+
+class _Summary(NamedTuple):
+    succeeded_s: float
+    failures: int
+    total: int
+    failing: int
+    waiting: int
+
+
+class Reports(Assignment):
+    @answers(GetJob)
+    def get_job(self, query: GetJob) -> JobInfo | None:
+        row = self._row(query.job)
+        return None if row is None else self._info(query.job, row, self.stands[query.job])
+
+    @answers(ListJobs)
+    def list_jobs(self, query: ListJobs) -> tuple[JobInfo, ...]:
+        found = islice(self.jobs.range(query.after + "\0" if query.after else None), query.limit)
+        return tuple(self._info(job, row, self.stands[job]) for job, row in found)
+
+    @answers(FindJobs)
+    def find_jobs(self, query: FindJobs) -> tuple[Described, ...]:
+        low = max(query.prefix, query.after + "\0" if query.after else "")
+        rows = merge(self.jobs.range(low), self.schedules.range(low), key=itemgetter(0))
+        found = takewhile(lambda item: item[0].startswith(query.prefix), rows)
+        return tuple(self._described(job, row) for job, row in islice(found, query.limit))
+
+    def _described(self, job: str, row: JobRow) -> Described:
+        health = self._health_of(job, row)
+        problem = (health.problem or None) if self._is_there(function_of(job, row), row.policy.run_on) else NO_PROCESS
+        info = replace(
+            self._info(job, row, self.stands[job]),
+            options=row.policy,
+            problem=problem,
+            failures=health.failures,
+            last_success=health.succeeded,
+        )
+        return Described(info, row.plan, row.revision)
+
+    @answers(NextTicks)
+    def next_ticks(self, query: NextTicks, context: QueryContext) -> tuple[datetime, ...]:
+        row, stand = self._known(query.job)
+        row = self._with_zone(row)
+        found: list[datetime] = []
+        at_us: int | None = max(stand.mark_us, context.wall_ns // 1_000) if stand.is_paused else stand.mark_us
+        while at_us is not None and len(found) < query.n:
+            at_us = next_undecided(row, stand, at_us)
+            if at_us is not None:
+                found.append(moment(at_us))
+        return tuple(found)
+
+    @answers(History)
+    def history(self, query: History) -> tuple[TickRow, ...]:
+        before = LAST_MOMENT if query.before_us is None else moment(query.before_us)
+        rows = self.ticks.range((query.job, FIRST_MOMENT), (query.job, before), reverse=True)
+        return tuple(
+            as_row(job, at, tick, self.outputs.get(tick.order) if query.with_output else None)
+            for (job, at), tick in islice(rows, query.n)
+        )
+
+    # ---- metrics ----
+
+    def _samples(self) -> Iterator[Sample]:
+        """Yield the metrics of each function. A job's own function and the schedules that name it are added up."""
+        failing = (job for (_, _, job), _ in self.failing.under(""))
+        names = chain(self.functions, *(islice(jobs, MAX_MEASUREMENTS) for jobs in (failing, self.stuck, self.jobs)))
+        running_since = self._running_since()
+        summaries = [(name, self._summary(name)) for name in dict.fromkeys(names)]
+        # The number of samples that get reported is limited, so put the jobs with a problem first.
+        for name, summary in sorted(summaries, key=lambda item: not (item[1].failing or item[1].waiting)):
+            labels = (("cron", name),)
+            yield Sample("tauraft_cron_last_success_timestamp_seconds", "gauge", summary.succeeded_s, labels)
+            yield Sample("tauraft_cron_failures_since_success", "gauge", summary.failures, labels)
+            if summary.total:
+                yield Sample("tauraft_cron_failures_total", "counter", summary.total, labels)
+            if summary.failing:
+                yield Sample("tauraft_cron_failing_jobs", "gauge", summary.failing, labels)
+            if summary.waiting:
+                yield Sample("tauraft_cron_waiting_jobs", "gauge", summary.waiting, labels)
+            if name in running_since:
+                yield Sample("tauraft_cron_running_since_timestamp_seconds", "gauge", running_since[name], labels)
+
+    def _summary(self, function: str) -> _Summary:
+        row, shared = self.jobs.get(function), self.functions.get(function, FunctionRow())
+        own = Health() if row is None else self._health_of(function, row)
+        low, high = (function, 0, ""), (function, END, "")
+        worst = next(self.failing.range(low, high, reverse=True), None)
+        is_stuck = function in self.stuck and has_rows(self.pending, function)
+        return _Summary(
+            succeeded_s=max(
+                (at.timestamp() for at in (own.succeeded, shared.succeeded) if at is not None), default=0.0
+            ),
+            failures=max(own.failures, 0 if worst is None else worst[0][1]),
+            total=own.total + shared.total,
+            failing=bool(own.problem) + self.failing.count(low, high),
+            waiting=is_stuck + self.backlog.count((function, "", 0), (function + "\0", "", 0)),
+        )
+
+    def _running_since(self) -> dict[str, float]:
+        """Return when the oldest current run of each function started."""
+        found: dict[str, float] = {}
+        for run in self.runs.values():
+            started = self.ticks[run.job, run.at].started
+            if run.is_started and started is not None:
+                function = run.function or run.job
+                found[function] = min(started.timestamp(), found.get(function, END))
+        return found

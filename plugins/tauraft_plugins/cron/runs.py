@@ -1,0 +1,206 @@
+"""Handles the commands of a run, from its start to its end, and an operator's request to cancel it.
+
+A cancelled run loses its fencing token at once. But it keeps its place until its process has told the function to stop,
+or has ended the child process, so that the job's next run does not begin beside it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from tauraft.errors import NotHolder
+from tauraft.fsm import Context, Ticket, applies, withdraws
+from tauraft.fsm.wording import worded
+from tauraft_plugins.cron.endings import Endings
+from tauraft_plugins.cron.outcomes import CANCELLED, TIMED_OUT
+from tauraft_plugins.cron.rows import Owed, Run
+from tauraft_plugins.cron.tables import (
+    Key,
+    function_of,
+    nanoseconds,
+    session_of,
+    wall_of,
+)
+from tauraft_primitives.cron.messages import (
+    Again,
+    AwaitCancel,
+    AwaitStop,
+    Begin,
+    Begun,
+    Cancel,
+    Finish,
+    GiveBack,
+    Overdue,
+    Start,
+    Stopped,
+    Supervise,
+    micros,
+    moment,
+)
+
+# From this cluster level on, a run keeps its timeout even if its job is deleted, or redeclared without one, meanwhile.
+_ENDS_RUNS_WITHOUT_THEIR_TIMEOUT: Final = 2
+
+
+class Runs(Endings):
+    @applies(Start, uses_reserve=True)
+    def start(self, command: Start, context: Context) -> None:
+        self._start(command.token, self._run_of(command.token, context), context)
+
+    @applies(Begin, uses_reserve=True)
+    def begin(self, command: Begin, context: Context) -> Begun | None:
+        token = command.token
+        run = self._run_of(token, context)
+        row = self._row(run.job)
+        function = run.function or run.job
+        is_current = row is not None and (run.is_for_all or function_of(run.job, row) == function)
+        if not run.is_started and (not is_current or self._is_unwanted(run, context)):
+            self._give_back(token, context)
+            return None
+        self._start(token, run, context)
+        self._unwatch(function)  # a process subscribes before it registers, so its code no longer has the callback
+        return Begun(function, "", None) if row is None else Begun(function, row.plan.args, row.policy.timeout)
+
+    def _is_unwanted(self, run: Run, context: Context) -> bool:
+        tick = self.ticks[run.job, run.at]
+        return bool(
+            self._why_stopped(run.job, replace(tick, attempts=0 if run.is_for_all else tick.attempts - 1), context)
+        )
+
+    def _start(self, token: int, run: Run, context: Context) -> None:
+        if run.is_started:
+            return
+        self.runs[token] = replace(run, is_started=True)
+        tick = self.ticks[run.job, run.at]
+        self.ticks[run.job, run.at] = replace(tick, state="RUNNING", started=wall_of(context), finished=None)
+        self.outputs.pop(tick.order, None)
+        context.cancel(f"grace/{tick.order}")
+        row = self._row(run.job)
+        if row is not None and row.policy.timeout is not None:
+            context.schedule(f"run/{token}", context.now_ns + nanoseconds(row.policy.timeout), Overdue(token))
+
+    @applies(Supervise, uses_reserve=True)
+    def supervise(self, command: Supervise, context: Context) -> None:
+        token = command.token
+        self.runs[token] = replace(self._run_of(token, context), has_child=True)
+        if command.limit_s is not None:
+            context.schedule(f"run/{token}", context.now_ns + nanoseconds(command.limit_s), Overdue(token))
+
+    @applies(Finish, uses_reserve=True)
+    def finish(self, command: Finish, context: Context) -> None:
+        run = self._run_of(command.token, context)
+        if command.output is not None:
+            self.outputs[run.order] = command.output
+        self._close(command.token, "ok" if command.error is None else "failed", command.error, context)
+
+    @applies(GiveBack, uses_reserve=True)
+    def give_back(self, command: GiveBack, context: Context) -> None:
+        self._run_of(command.token, context)
+        self._give_back(command.token, context)
+
+    @applies(AwaitStop, uses_reserve=True)
+    def await_stop(self, command: AwaitStop, context: Context) -> Ticket[None] | None:
+        if command.token not in self.runs:
+            return None
+        ticket = self.stops[command.token, context.revision] = context.wait(AwaitStop)
+        return ticket
+
+    @withdraws(AwaitStop)
+    def withdraw_await_stop(self, command: AwaitStop, ticket: Ticket[None], context: Context) -> None:
+        self.stops.pop((command.token, ticket.revision), None)
+
+    @applies(Again)
+    def again(self, command: Again, context: Context) -> None:
+        at = moment(command.at_us)
+        key, tick = (command.job, at), self.ticks.get((command.job, at))
+        if tick is None or tick.order != command.order or (command.job, command.order) not in self.live:
+            return
+        if not command.session:
+            self._back(key, tick, context)
+        elif command.session in self.runners and not self._why_stopped(command.job, tick, context):
+            self.owed[command.session, tick.order] = Owed(command.job, at, command.failures)
+            self._pay(command.session, context)
+        else:
+            # The process cannot or may not retry its run, so count that run as failed.
+            self._part_ended(key, replace(tick, failures=tick.failures + 1), context)
+
+    @applies(Overdue)
+    def overdue(self, command: Overdue, context: Context) -> None:
+        run = self.runs.get(command.token)
+        if run is None:
+            return
+        row = self._row(run.job)
+        limit = None if row is None else row.policy.timeout
+        if limit is not None:
+            error = f"{TIMED_OUT} {limit:g} s"
+        elif context.level >= _ENDS_RUNS_WITHOUT_THEIR_TIMEOUT:
+            error = f"{TIMED_OUT} its job allowed when it began"
+        else:
+            return
+        self._close(command.token, "failed", error, context)
+
+    # ---- cancelling ----
+
+    @applies(Cancel, uses_reserve=True)
+    def cancel(self, command: Cancel, context: Context) -> int:
+        job = command.job
+        unfinished = [at for table in (self.pending, self.live) for _, at in table.under(job)]
+        if not unfinished:
+            self._known(job)
+        chosen = [at for at in unfinished if command.at_us in (None, micros(at))]
+        for at in chosen:
+            self._cancel_tick((job, at), context)
+        self._settle(job, context)
+        return len(chosen)
+
+    def _cancel_tick(self, key: Key, context: Context) -> None:
+        tick = self.ticks[key]
+        if (key[0], tick.order) in self.pending:
+            self._end(key, context, state="LOST" if tick.attempts or tick.failures else "SKIPPED", reason=CANCELLED)
+            return
+        self.ticks[key] = replace(tick, reason=CANCELLED)
+        self._stop_attempts(key, CANCELLED, context)
+        for (_, token), _ in list(self.runs_of.under(tick.order)):
+            run = self.runs[token]
+            if not run.is_started:
+                self._give_back(token, context)
+                continue
+            self.cancelled[run.session, token] = None
+            if (ticket := self.cancel_listeners.pop(run.session, None)) is not None:
+                context.answer(ticket, self._cancelled_of(run.session))
+
+    @applies(AwaitCancel, uses_reserve=True)
+    def await_cancel(self, command: AwaitCancel, context: Context) -> Ticket[tuple[int, ...]] | tuple[int, ...]:
+        ticket = context.wait(AwaitCancel)
+        tokens = self._cancelled_of(ticket.session)
+        if not set(tokens) <= set(command.known):
+            return tokens
+        if (earlier := self.cancel_listeners.get(ticket.session)) is not None:
+            context.answer(earlier, tokens)
+        self.cancel_listeners[ticket.session] = ticket
+        return ticket
+
+    @withdraws(AwaitCancel)
+    def withdraw_await_cancel(self, command: AwaitCancel, ticket: Ticket[tuple[int, ...]], context: Context) -> None:
+        if self.cancel_listeners.get(ticket.session) == ticket:
+            del self.cancel_listeners[ticket.session]
+
+    @applies(Stopped, uses_reserve=True)
+    def stopped(self, command: Stopped, context: Context) -> None:
+        if (session_of(context), command.token) in self.cancelled and not self.runs[command.token].has_child:
+            self._close(command.token, "lost", None, context)
+
+    def _cancelled_of(self, session: int) -> tuple[int, ...]:
+        return tuple(token for (_, token), _ in self.cancelled.under(session))
+
+    def _run_of(self, token: int, context: Context) -> Run:
+        run = self.runs.get(token)
+        if run is None or run.session != context.session:
+            raise NotHolder(
+                worded(
+                    "the cron run with token {token} has ended, or belongs to another process; nothing changed",
+                    token=token,
+                )
+            )
+        return run

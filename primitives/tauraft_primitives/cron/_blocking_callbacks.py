@@ -1,0 +1,96 @@
+# Generated from tauraft_primitives.cron.callbacks by `python -m tauraft.twin`; change that file, not this one.
+"""Calls the ``on_failure`` callbacks of this process with the bad outcomes that the cluster hands to it.
+
+The cluster keeps an outcome until a process reports that it has called the callback. An outcome therefore reaches a
+callback at least once, whichever process dies.
+
+The sync version, ``_blocking_callbacks.py``, is generated from this file.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from tauraft import errors
+from tauraft.handle import (
+    BackgroundWork,
+    Calls,
+    Tasks,
+)
+from tauraft_primitives.cron.messages import (
+    AwaitFailure,
+    Failure,
+    Reported,
+    Subscribe,
+    TickRow,
+)
+
+logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
+RETRY_S: Final = 2.0
+
+
+class Callbacks:
+    """The callbacks of one cluster object, by the name of the function whose outcomes they get."""
+
+    def __init__(self, work: BackgroundWork) -> None:
+        self.of_function: dict[str, Callable[[TickRow], object]] = {}
+        self.is_closing = False
+        self._work, self._holder = work, work.holder
+        self._listening_in: Tasks | None = None
+        self._has_warned = False
+
+    def subscribe(self, functions: Sequence[str]) -> None:
+        """Ask the cluster for the outcomes of those ``functions`` that have a callback."""
+        wanted = tuple(function for function in functions if function in self.of_function)
+        if not wanted:
+            return
+        self._subscribe(wanted)
+        if self._listening_in is not self._work.tasks:
+            self._listening_in = self._work.tasks
+            self._work.tasks.start(self._listen, self._work.tasks)
+
+    def _subscribe(self, functions: tuple[str, ...]) -> bool:
+        try:
+            self._holder.submit(Subscribe(functions))
+        except errors.InvalidCommand as error:
+            if not self._has_warned:
+                self._has_warned = True
+                logger.warning("on_failure callbacks are not called until the cluster has reached level 4: %s", error)
+            return False
+        return True
+
+    def _listen(self, tasks: Tasks) -> None:
+        is_subscribed = not self._has_warned
+        while self.of_function and not tasks.is_closed and not self.is_closing:
+            try:
+                is_subscribed = is_subscribed or self._subscribe(tuple(self.of_function))
+                if is_subscribed:
+                    tasks.start(self._call, self._holder.submit(AwaitFailure()))
+                    continue
+            except errors.Shutdown:
+                return
+            except errors.TauraftError as error:
+                is_subscribed = False  # a new session has to subscribe again
+                logger.debug("could not wait for failed cron runs, and will retry: %s", error)
+            tasks.pause(RETRY_S)
+        self._listening_in = None
+
+    def _call(self, failure: Failure) -> None:
+        work = self._holder.begin_work()
+        try:
+            if self.is_closing:
+                return  # the end of the session passes the outcome to another process
+            if (callback := self.of_function.get(failure.function)) is not None:
+                try:
+                    Calls.in_background(callback, failure.row)
+                except Exception:
+                    logger.exception(
+                        "the on_failure callback of %r failed for job %r", failure.function, failure.row.job
+                    )
+            with suppress(errors.Shutdown):
+                self._holder.submit_soon(Reported(failure.id))
+        finally:
+            work.ended()

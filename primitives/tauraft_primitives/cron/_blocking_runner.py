@@ -1,0 +1,271 @@
+# Generated from tauraft_primitives.cron.runner by `python -m tauraft.twin`; change that file, not this one.
+"""Declares the jobs that were added with ``cluster.cron``, and asks the cluster for their ticks.
+
+Each cluster object has one ``Cron``. When the cluster object starts, ``Cron`` declares its jobs and registers
+this process as a runner. It then requests ticks in a loop, one blocking command at a time, and passes them to
+``Runs``, where they run concurrently with that loop.
+
+When the cluster object closes, it stops accepting ticks (``on_closing``). Running functions may finish and report their
+outcome while the session lasts.
+
+The sync version, ``_blocking_runner.py``, is generated from this file.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta, tzinfo
+from typing import Any, Final, TypeVar
+
+from tauraft import errors
+from tauraft.handle import (
+    BackgroundWork,
+    Calls,
+    Holder,
+    check_name,
+)
+from tauraft_primitives.cron._blocking_callbacks import Callbacks
+from tauraft_primitives.cron.child import Forked
+from tauraft_primitives.cron.messages import (
+    MAX_JOBS,
+    MAX_PAGE,
+    NO_PLAN,
+    Declare,
+    GetJob,
+    JobInfo,
+    ListJobs,
+    Plan,
+    Policy,
+    Register,
+    Serve,
+    TickRow,
+)
+from tauraft_primitives.cron.reloader import only_reloads
+from tauraft_primitives.cron._blocking_runs import Runs, Tick
+from tauraft_primitives.cron.specs import read_spec
+
+F = TypeVar("F", bound="Callable[[Tick], Any]")
+
+logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
+# Up to this many jobs, a process looks up each job separately, and resends its whole job list when it adds one. With
+# more jobs, it lists all jobs in one query and registers only the additions.
+FEW_JOBS: Final = 16
+RETRY_S: Final = 0.5
+PAUSE_S: Final = 0.05  # the polling interval while this process has as many runs as it may have
+
+
+class Cron(BackgroundWork):
+    """Declares the jobs that were added with ``cluster.cron``, and runs their functions in this process."""
+
+    def __init__(self, holder: Holder) -> None:
+        super().__init__(holder)
+        self.functions: dict[str, Callable[..., Any]] = {}
+        self._origins: dict[str, Callable[..., Any]] = {}  # the functions as they were passed, unless deleted
+        self._declares: dict[str, Declare | None] = {}
+        self._undeclared: dict[str, None] = {}
+        self._unregistered: dict[str, None] = {}
+        self._runs = Runs(holder, self.functions, self.tasks)
+        self._callbacks = Callbacks(self)
+        self._has_begun = False  # whether the cluster object has started
+        self._serves = False
+
+    def job(
+        self,
+        spec: str | datetime | timedelta | None,
+        name: str,
+        timezone: str | tzinfo,
+        policy: Policy,
+        plan: Plan = NO_PLAN,
+        *,
+        run_now: bool = False,
+        process: bool = False,
+        on_failure: Callable[[TickRow], object] | None = None,
+    ) -> Callable[[F], F]:
+        """Validate a job's options, and return the decorator for its function. This implements ``cluster.cron``."""
+        name = check_name(name)
+        if spec is None and (policy != Policy() or timezone != "UTC" or plan != NO_PLAN or run_now):
+            raise errors.InvalidArgument(
+                f"job {name!r} is declared without a schedule (spec=None), so it cannot have options such as retries "
+                "or timezone; pass them to schedules.put() instead, or declare a schedule here",
+                option="spec",
+            )
+        declare = None if spec is None else Declare(name, read_spec(spec, timezone), policy, plan, run_now)
+        if on_failure is not None:
+            Calls.check(on_failure, "on_failure", takes=["row"])
+
+        def decorate(function: F) -> F:
+            Calls.check(function, takes=["tick"])
+            self._must_have_room(name, function)
+            tables: tuple[dict[str, Any], ...] = (
+                self.functions, self._origins, self._declares, self._callbacks.of_function
+            )  # fmt: skip
+            before = [table.get(name) for table in tables]
+            _set_all(tables, name, [Forked(function) if process else function, function, declare, on_failure])
+            self._unregistered[name] = self._undeclared[name] = None
+            if self._has_begun:
+                try:
+                    self.tasks.soon(self._join)
+                except BaseException:
+                    _set_all(tables, name, before)
+                    raise
+            return function
+
+        return decorate
+
+    def was_deleted(self, name: str) -> None:
+        """Record that the job ``name`` was deleted, so that any function may now take that name."""
+        self._origins.pop(name, None)
+
+    def _must_have_room(self, name: str, function: Callable[..., Any]) -> None:
+        if name in self._origins and not _is_redefinition(self._origins[name], function):
+            raise errors.InvalidArgument(
+                f"job {name!r} already has a function in this process; use a different name", option="name"
+            )
+        if name not in self.functions and len(self.functions) == MAX_JOBS:
+            raise errors.TooLarge(
+                f"cannot add job {name!r}, because a cluster object can run {MAX_JOBS:,} jobs at most; give one "
+                "function many schedules with schedules.put(function=...), or run some jobs in another process",
+                option="name",
+            )
+
+    def on_start(self) -> None:
+        """Declare this process's cron jobs and start requesting runs. Raise an error if a declaration is refused."""
+        self._has_begun = True
+        if self._runs.is_closing:  # the cluster object is restarting after a close
+            self._runs = Runs(self.holder, self.functions, self.tasks)
+            self._callbacks.is_closing = self._serves = False
+            self._undeclared, self._unregistered = dict.fromkeys(self.functions), dict.fromkeys(self.functions)
+        if self.functions:
+            self._join()
+
+    def on_closing(self) -> None:
+        """Unregister this process from its cron jobs, so that other processes get the future runs."""
+        self._runs.is_closing = self._callbacks.is_closing = True
+        if self._serves and not self.tasks.is_closed:
+            self.holder.submit_soon(Register((), self.holder.whoami()))
+
+    def on_stop(self) -> None:
+        self._runs.stop()
+
+    def wait_stopped(self, timeout: float) -> None:
+        """Wait for the functions that are still running."""
+        self._runs.wait(timeout)
+        super().wait_stopped(timeout)
+
+    def _join(self) -> None:
+        """Declare any new jobs, and register this process as a runner for all of its jobs."""
+        if only_reloads():
+            return  # only the reloader's child process has the current code, so it runs the jobs
+        declares = [one for name in _take_all(self._undeclared) if (one := self._declares.get(name))]
+        self._declare(declares, self._stored(declares))
+        names = [name for name in _take_all(self._unregistered) if name in self.functions]
+        if not names:
+            return  # a concurrent call is already registering the new jobs
+        try:
+            self._callbacks.subscribe(names)
+            self._register(names)
+            # Until this process was registered, another one's ``schedules.prune`` could delete the jobs.
+            stored = self._stored(declares)
+            self._declare([one for one in declares if one.job not in stored], {})
+        except BaseException:
+            self._unregistered.update(dict.fromkeys(names))
+            raise
+        if not self._serves:
+            self._serves = True
+            self.tasks.start(self._serve)
+
+    def _stored(self, declares: Sequence[Declare]) -> dict[str, JobInfo]:
+        """Return, by name, at least those jobs of the cluster that ``declares`` names."""
+        if len(declares) > FEW_JOBS:
+            return {job.name: job for job in own_jobs(self.holder)}
+        return {one.job: job for one in declares if (job := self.holder.query(GetJob(one.job))) is not None}
+
+    def _declare(self, declares: Sequence[Declare], stored: Mapping[str, JobInfo]) -> None:
+        """Declare the jobs, and log a warning for each job that the cluster had with a different declaration."""
+        for declare in declares:
+            old, job = stored.get(declare.job), self.holder.submit(declare)
+            if old is not None and job.version != old.version:
+                logger.warning(
+                    "this process changed the declaration of job %r from %s (%s) to %s (%s), version %d. Processes "
+                    "that run different versions of the code overwrite each other's declaration when they start",
+                    job.name, old.spec, old.timezone, job.spec, job.timezone, job.version,
+                )  # fmt: skip
+
+    def _register(self, names: Sequence[str]) -> None:
+        """Add the jobs in ``names`` to those that this process is registered to run."""
+        if self._serves and len(self.functions) > FEW_JOBS:
+            # Adding is refused below cluster level 3, and in a new session. In both cases, register all jobs below.
+            with suppress(errors.InvalidCommand):
+                self.holder.submit(Register(tuple(names), self.holder.whoami(), adds=True))
+                return
+        self._register_all()
+
+    def _register_all(self) -> None:
+        jobs: tuple[str, ...] = ()
+        while jobs != tuple(sorted(self.functions)):  # a job may have been added during the call
+            jobs = tuple(sorted(self.functions))
+            self.holder.submit(Register(jobs, self.holder.whoami()))
+
+    def _serve(self) -> None:
+        has_joined = True
+        while not self.tasks.is_closed:
+            if self._runs.is_full:
+                self.tasks.pause(PAUSE_S)
+                continue
+            try:
+                if not has_joined:  # a new session, which replaces a lost one, has to register again
+                    self._callbacks.subscribe(list(self.functions))
+                    self._register_all()
+                    has_joined = True
+                replica, is_own = self.holder.place()
+                assigned = self.holder.submit(Serve(replica, is_own))
+            except errors.Shutdown:
+                return
+            except errors.TauraftError as error:
+                if self._runs.is_closing:
+                    return
+                has_joined = False
+                logger.warning("could not request cron jobs to run, and will retry: %s", error)
+                self.tasks.pause(RETRY_S)
+                continue
+            self._runs.start(assigned)
+
+
+def _is_redefinition(old: Callable[..., Any], new: Callable[..., Any]) -> bool:
+    """Return whether ``new`` comes from compiling the definition of ``old`` again, as a notebook does with a cell.
+
+    The functions that a loop or a factory creates share their code object. Giving several of them one job name is a
+    mistake, and so is giving it to two different lambdas.
+    """
+    before, after = (getattr(inspect.unwrap(function), "__code__", None) for function in (old, new))
+    if before is None or after is None or before is after:
+        return False
+    if after.co_name == "<lambda>":
+        return before == after
+    return (old.__module__, before.co_qualname) == (new.__module__, after.co_qualname)
+
+
+def _set_all(tables: Sequence[dict[str, Any]], name: str, values: Sequence[object]) -> None:
+    for table, value in zip(tables, values, strict=True):
+        if value is None:
+            table.pop(name, None)
+        else:
+            table[name] = value
+
+
+def _take_all(names: dict[str, None]) -> list[str]:
+    """Remove all keys from the dict ``names``, and return them. If threads race, each key goes to only one thread."""
+    return [name for name in list(names) if names.pop(name, False) is None]
+
+
+def own_jobs(holder: Holder) -> list[JobInfo]:
+    """Return all jobs that have a function of their own name. Every version of tauraft answers this query."""
+    found: list[JobInfo] = []
+    while True:
+        page = holder.query(ListJobs(found[-1].name if found else "", MAX_PAGE))
+        found += page
+        if len(page) < MAX_PAGE:
+            return found
