@@ -60,9 +60,11 @@ def call(function: Callable[[SignalState], object], stopped: Exception, library:
                 if inspect.isawaitable(result):
                     import anyio
 
-                    anyio.run(_await, result, flag, stopped, backend=library)
+                    anyio.run(_await, result, flag, backend=library)
                 else:
                     Calls.of(lambda: result)
+            if flag.is_set:
+                raise stopped  # the function may have returned early, so it has not succeeded
         finally:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
     except Exception as error:
@@ -77,7 +79,7 @@ def call(function: Callable[[SignalState], object], stopped: Exception, library:
     return failure
 
 
-async def _await(result: Awaitable[object], flag: SignalState, stopped: Exception) -> None:
+async def _await(result: Awaitable[object], flag: SignalState) -> None:
     import anyio
 
     process, error = os.getpid(), None
@@ -105,8 +107,6 @@ async def _await(result: Awaitable[object], flag: SignalState, stopped: Exceptio
         group.cancel_scope.cancel()
     if error is not None:
         raise error
-    if flag.is_set:
-        raise stopped
 
 
 class _StopFlag(SignalState):

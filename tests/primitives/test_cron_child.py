@@ -119,14 +119,15 @@ def test_a_run_that_was_stopped_beforehand_starts_nothing(tmp_path: Path, stop: 
     assert not (tmp_path / "ran").exists()
 
 
-def test_terminate_sets_lost_and_raises_lock_lost(tmp_path: Path) -> None:
+def test_terminate_sets_lost_raises_lock_lost_and_fails_the_run(tmp_path: Path) -> None:
     def job(tick: Any) -> None:
         try:
             (tmp_path / "ready").write_text("yes")
             time.sleep(60)
         except errors.LockLost:
             (tmp_path / "lost").write_text(str(tick.lost.is_set()))
-        tick.check()
+        with pytest.raises(errors.LockLost):
+            tick.check()
 
     one = Forked(job)(TICK)
     assert str(run_and_stop(one, tmp_path / "ready", one.terminate).error).startswith("LockLost: the run 7")
