@@ -494,6 +494,7 @@ class Formation:
         self._round = max(self._round, 0 if promised is None else promised.round) + 1
         own, expect = self._new_genesis(step.voters), self._options.expect or 0
         proposer = Proposer(Ballot(self._round, self._transport.peer_id), own, quorum=len(step.acceptors))
+        mark = self._stop_mark()
         prepare = messages.Prepare(proposer.ballot, expect, step.known)
         if not isinstance(self._vote(prepare), messages.Promise):
             return None
@@ -511,7 +512,9 @@ class Formation:
                     answer = await self._call(peer_id, sent)
                 match answer:
                     case messages.Promise(ballot, accepted):
-                        proposer.promised(peer_id, ballot, accepted)
+                        # Choosing a stopped cluster's genesis again would mean waiting forever for its first voters.
+                        is_stopped = accepted and mark and accepted.genesis.cluster_id == mark.cluster_id
+                        proposer.promised(peer_id, ballot, None if is_stopped else accepted)
                     case messages.Accepted(ballot):
                         proposer.accepted(peer_id, ballot)
                     case messages.BallotRefused(_, Ballot(round, _)):

@@ -418,7 +418,7 @@ class Namespace:
         try:
             async with trio.open_nursery() as nursery:
                 if writer is not None:  # otherwise new nodes would take the cluster for gone, and restore a second one
-                    nursery.start_soon(writer.keep_signing)
+                    nursery.start_soon(partial(writer.keep_signing, is_recovering=True))
                 await self._recovery.run()
                 nursery.cancel_scope.cancel()
         finally:

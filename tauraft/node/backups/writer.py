@@ -99,20 +99,24 @@ class BackupWriter:
 
     # Signs of life.
 
-    async def keep_signing(self) -> None:
-        """Write signs of life until cancelled. This also works after the replica has stopped, during a recovery."""
+    async def keep_signing(self, *, is_recovering: bool = False) -> None:
+        """Write signs of life until cancelled. This also works after the replica has stopped, during a recovery.
+
+        A member that ``is_recovering`` is about to run a cluster, so it writes them even over the mark of a stop.
+        """
         replica = self._replica
         while True:
             if not self._has_rival:
                 self._resolve("rival")
-            if replica.is_leader or (replica.raft.leader is None and not replica.is_removed):
-                await trio.sleep(SIGN_EVERY_S if await self._try_to_sign() else QUICK_RETRY_S)
+            if is_recovering or replica.is_leader or (replica.raft.leader is None and not replica.is_removed):
+                has_succeeded = await self._try_to_sign(is_recovering=is_recovering)
+                await trio.sleep(SIGN_EVERY_S if has_succeeded else QUICK_RETRY_S)
             else:
                 self._report.problems.pop("sign", None)
                 with trio.move_on_after(LOOK_AGAIN_S):
                     await replica.leader_known.wait()
 
-    async def _try_to_sign(self) -> bool:
+    async def _try_to_sign(self, *, is_recovering: bool) -> bool:
         try:
             found = Sign.decode(await read_sign(self._storage))
             if self._has_signed and found.cluster_id not in ("", self._cluster_id):
@@ -122,7 +126,7 @@ class BackupWriter:
                     f"another cluster, {found.cluster_id}, also writes to {self._storage.url}, and a restore would "
                     "bring back only one of the two; stop one cluster, or give each its own backup_url",
                 )
-            if not self._is_left_over(found):
+            if is_recovering or not self._is_left_over(found):
                 await self._sign(is_stopped=False)
         except StorageProblem as problem:
             self._fail(

@@ -1,0 +1,109 @@
+"""Whole nodes that find, replace and outlive a cluster with automatic backups. Covers: SAFETY 56."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import pytest
+import trio
+
+from tauraft.addresses import normal
+from tauraft.node.backups.catalog import SIGN_FILE, Sign
+from tauraft.node.backups.writer import SIGN_EVERY_S, SILENCE_S
+from tauraft.simulator.backup_storage import MemoryBackupStorage
+from tauraft.simulator.world import World, run_world
+from tauraft_primitives.kv.messages import Get, Put
+from tests.simulator.chaos.pods import SERVICE, Pod, assembling_pods
+
+pytestmark = pytest.mark.middle
+
+
+class Deployment:
+    def __init__(self, world: World) -> None:
+        self.world, self.pods = world, list[Pod]()
+        self.storage = world.backup_storage = MemoryBackupStorage()
+        world.nodes = self.pods  # type: ignore[assignment]
+
+    @property
+    def sign(self) -> Sign:
+        return Sign.decode(self.storage.files.get(SIGN_FILE))
+
+    def start(self, count: int, *, expect: int) -> list[Pod]:
+        """Start ``count`` more pods, and list all pods that have not exited in DNS."""
+        new = [Pod(self.world, len(self.pods) + number, expect) for number in range(count)]
+        self.pods += new
+        for pod in new:
+            pod.start()
+        running = [pod for pod in self.pods if pod.is_running or pod in new]
+        self.world.network.names[normal(SERVICE)] = tuple(f"/memory/{pod.peer_id}" for pod in running)
+        return new
+
+    async def until_ready(self, pods: list[Pod]) -> None:
+        with trio.move_on_after(2 * SILENCE_S):
+            await self.world.wait_until(lambda: all(pod.is_ready for pod in pods), 3 * SILENCE_S)
+        assert [pod.namespace and pod.namespace.unavailable_reason for pod in pods if not pod.is_ready] == []
+
+    async def put(self, pod: Pod, value: bytes) -> None:
+        async with self.world.client(host=pod) as client:
+            await client.submit(Put("key", value))
+
+    async def get(self, pod: Pod) -> bytes:
+        async with self.world.client(host=pod) as client:
+            return bytes((await client.query(Get("key"))).value)
+
+
+def play(story: Callable[[World, Deployment], Awaitable[None]], seed: int = 1) -> None:
+    with assembling_pods():
+        run_world(seed, lambda world: story(world, Deployment(world)), replicas=1)
+
+
+@pytest.mark.parametrize("max_voters", [1, 3])
+def test_a_node_that_voted_for_a_cluster_restores_it_after_it_has_stopped(max_voters: int) -> None:
+    """The last node accepts the genesis, and is cut off before it learns the result. With 3 voters, it is one of them."""
+
+    async def story(world: World, deployment: Deployment) -> None:
+        world.max_voters = max_voters
+        *founders, late = deployment.start(3, expect=3)
+
+        def has_accepted() -> bool:
+            formation = late.namespace and late.namespace._formation
+            return bool(formation and formation._acceptor.record.accepted)
+
+        with trio.fail_after(SILENCE_S):
+            while not has_accepted():
+                await trio.sleep(0.0002)
+        for founder in founders:
+            world.network.cut(founder.peer_id, late.peer_id, both_ways=False)
+        await deployment.until_ready(founders)
+        await deployment.put(founders[0], b"kept")
+        for founder in founders:
+            await founder.terminate()
+        assert deployment.sign.is_stopped and late.replica is None
+
+        await deployment.until_ready([late, *deployment.start(2, expect=3)])
+        assert await deployment.get(late) == b"kept"
+
+    play(story)
+
+
+def test_a_new_node_does_not_restore_while_a_survivor_of_a_stopped_cluster_is_recovered() -> None:
+    async def story(world: World, deployment: Deployment) -> None:
+        world.max_voters = 1
+        voter, survivor = deployment.start(2, expect=2)
+        await deployment.until_ready([voter, survivor])
+        await deployment.put(voter, b"kept")
+        assert voter.namespace is not None and survivor.namespace is not None
+        await voter.namespace.end()  # without leaving, as with on_close="stay"
+        await trio.sleep(SIGN_EVERY_S + 5)
+        assert deployment.sign.is_stopped
+
+        # The real recovery needs real files. It takes long if the state is large, or below cluster level 4.
+        survivor.namespace._recovery.run = trio.sleep_forever  # type: ignore[method-assign]
+        survivor.namespace._recovery.is_requested.set()
+        await trio.sleep(1)
+        (new,) = deployment.start(1, expect=1)
+        await trio.sleep(SILENCE_S + 10)
+        assert new.namespace is not None and new.replica is None
+        assert "still writes to" in new.namespace.unavailable_reason
+
+    play(story)
