@@ -334,8 +334,8 @@ def _cluster_to_join(situation: Situation) -> JoinCluster | None:
         if situation.has_backup_url:
             reason = (
                 f"{via} belongs to an existing cluster, but no member answers any more, and the backup storage does not "
-                "show that the cluster has stopped. Start the members again. If all of them are gone for good, stop all "
-                "waiting nodes and start them again, and they restore the newest backup"
+                "show that the cluster has stopped since a member last answered. Start the members again. If all of them "
+                "are gone for good, stop all waiting nodes and start them again, and they restore the newest backup"
             )
     elif is_leaderless:
         reason = (
