@@ -34,11 +34,14 @@ from tauraft.transport.transport import (
     PeerUnreachable,
     StreamClosed,
     Transport,
+    TransportError,
     protocol_of,
 )
 
 TIMEOUT_S: Final = 15.0
 CONNECT_ATTEMPTS: Final = 3
+# What ``ask_member`` raises if the member cannot be reached, does not answer, or answers with an error.
+NO_ANSWER: Final = (errors.TauraftError, TransportError, MalformedFrame, TimeoutError)
 
 
 async def forward_call(

@@ -11,21 +11,19 @@ from typing import Any, Final
 
 import trio
 
+from tauraft.administration.forwarding import NO_ANSWER
+from tauraft.administration.healing import GREATEST
 from tauraft.administration.surroundings import Surroundings
 from tauraft.core import Member
-from tauraft.errors import InvalidArgument, InvalidCommand, Refused, TauraftError
+from tauraft.errors import InvalidArgument, InvalidCommand, Refused
 from tauraft.formation import CLUSTER_ID_BYTES
 from tauraft.limits import MAX_SESSION_TTL_S
-from tauraft.protocol import MalformedFrame
 from tauraft.replica import LeaderInfo, Replica, name_of
-from tauraft.transport.transport import TransportError
 
 ANSWER_TIMEOUT_S: Final = 3.0
 # A member does not answer while it is being recovered. After this time, it counts as lost like any other silent member.
 LONGEST_RECOVERY_S: Final = 300.0
-GREATEST_TOKEN: Final = 1 << 62
 _REFUSED: Final = "recovery-refused"
-_NO_ANSWER: Final = (TauraftError, TransportError, MalformedFrame, TimeoutError)
 
 
 class Recovery:
@@ -94,7 +92,7 @@ class Recovery:
         others = [one for one in sorted(replica.raft.membership.all_members()) if one.peer_id != replica.peer_id]
 
         async def ask_one(member: Member) -> None:
-            with trio.move_on_after(ANSWER_TIMEOUT_S), suppress(*_NO_ANSWER):
+            with trio.move_on_after(ANSWER_TIMEOUT_S), suppress(*NO_ANSWER):
                 try:
                     there = LeaderInfo(member.peer_id, replica.addresses_of(member.peer_id))
                     survivors[member] = await ask(there, "await_recovery", arguments)
@@ -161,7 +159,7 @@ def _successor(arguments: dict[str, Any]) -> bytes | None:
 
 
 def _check_limits(arguments: dict[str, Any]) -> None:
-    for name, most in (("tokens_above", GREATEST_TOKEN), ("hold_off_s", MAX_SESSION_TTL_S)):
+    for name, most in (("tokens_above", GREATEST), ("hold_off_s", MAX_SESSION_TTL_S)):
         if not 0 <= (arguments.get(name) or 0) <= most:
             raise InvalidArgument(f"{name} must be between 0 and {most}; nothing was done", option=name)
 

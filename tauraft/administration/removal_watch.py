@@ -7,17 +7,14 @@ from typing import Final
 
 import trio
 
+from tauraft.administration.forwarding import NO_ANSWER
 from tauraft.administration.surroundings import Surroundings
 from tauraft.core import Member
-from tauraft.errors import TauraftError
 from tauraft.logs import get_logger
-from tauraft.protocol import MalformedFrame
 from tauraft.replica import LeaderInfo, Replica
-from tauraft.transport.transport import TransportError
 
 ANSWER_TIMEOUT_S: Final = 2.0
 LONGEST_PAUSE_S: Final = 30.0  # a node may have a thousand namespaces without a leader
-_NO_ANSWER: Final = (TauraftError, TransportError, MalformedFrame, TimeoutError)
 
 _log = get_logger("tauraft.node")
 
@@ -45,7 +42,7 @@ class RemovalWatch:
         replica = self._replica
         for member in sorted(replica.raft.membership.all_members() - {replica.me}):
             if replica.raft.leader is None and not replica.is_removed and replica.is_connected(member.peer_id):
-                with trio.move_on_after(ANSWER_TIMEOUT_S), suppress(*_NO_ANSWER):
+                with trio.move_on_after(ANSWER_TIMEOUT_S), suppress(*NO_ANSWER):
                     await self._ask(member)
 
     async def _ask(self, member: Member) -> None:

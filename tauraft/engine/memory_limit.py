@@ -10,6 +10,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 from tauraft.limits import MIN_SQL_MEMORY_BYTES, SQL_MEMORY_BYTES
+from tauraft.mounts import parse_mounts
 
 # For each type of cgroup file system, the files that limit memory. Above memory.high, the kernel throttles a process.
 _LIMIT_FILES: Final = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
@@ -55,18 +56,16 @@ def _of_cgroups(root: Path) -> Iterator[int]:
         controllers, _, path = line.partition(":")[2].partition(":")
         if not controllers or "memory" in controllers.split(","):
             groups["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
-    for line in _read(root / "proc/self/mountinfo").splitlines():
-        # An example line: 36 32 0:33 /docker/1f /sys/fs/cgroup/memory rw,relatime - cgroup cgroup rw,memory
-        mount, _, file_system = (part.split(" ") for part in line.partition(" - "))
-        group = groups.get(file_system[0])
-        if group is None or len(mount) < 5:
+    for mount in parse_mounts(_read(root / "proc/self/mountinfo")):
+        group = groups.get(mount.file_system)
+        if group is None:
             continue
         # In a container, the root of the mount is often the container's own cgroup, whose name /proc/self/cgroup does
         # not show.
-        below = group.relative_to(mount[3]) if group.is_relative_to(mount[3]) else PurePosixPath()
+        below = group.relative_to(mount.root) if group.is_relative_to(mount.root) else PurePosixPath()
         for directory in (below, *below.parents):
-            for name in _LIMIT_FILES[file_system[0]]:
-                text = _read(root / mount[4].lstrip("/") / directory / name).strip()
+            for name in _LIMIT_FILES[mount.file_system]:
+                text = _read(root / mount.mount_point.lstrip("/") / directory / name).strip()
                 if text.isdecimal() and int(text):  # "max" means that there is no limit
                     yield int(text)
 

@@ -251,10 +251,13 @@ class Namespace:
     def stop_sharing(self) -> bool:
         """Declare that the calling cluster object is closing. Return whether no other one uses this member."""
         self.closing_users.add(trio.lowlevel.current_task())
-        return self._is_unused()
+        return self._release_share_if_unused()
 
-    def _is_unused(self) -> bool:
-        """Return whether every cluster object that uses this member, in any process, is closing."""
+    def _release_share_if_unused(self) -> bool:
+        """Release this process's share of the namespace if all of its cluster objects are closing.
+
+        Return whether every cluster object that uses this member, in any process, is closing.
+        """
         return self.users == len(self.closing_users) and self.node.stop_sharing(self.options.namespace)
 
     def note_departure(self) -> None:
@@ -629,7 +632,7 @@ class Namespace:
         while True:
             await administration.asked_to_leave.wait()
             administration.asked_to_leave = trio.Event()
-            while self._is_unused():
+            while self._release_share_if_unused():
                 await trio.sleep(self.options.timing.election_s)
             self._has_left = False
             await rejoin()

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Final
 
 from tauraft.logs import get_logger
+from tauraft.mounts import parse_mounts
 from tauraft.storage.file_system import RealFileSystem, read_whole, write_atomically
 
 _FILE: Final = "machine"
@@ -62,11 +63,10 @@ def _root_mount(mounts: str) -> tuple[str, str]:
     Return two empty strings if they cannot be determined.
     """
     try:
-        lines = [line.split(" ") for line in Path(mounts).read_text(errors="replace").splitlines()]
+        mountinfo = Path(mounts).read_text(errors="replace")
     except (FileNotFoundError, PermissionError):
         return "", ""
-    # An example line: 28 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw
-    roots = [(line[3], line[line.index("-") + 1]) for line in lines if line[4:5] == ["/"] and "-" in line[:-1]]
+    roots = [(mount.root, mount.file_system) for mount in parse_mounts(mountinfo) if mount.mount_point == "/"]
     return roots[-1] if roots else ("", "")
 
 
