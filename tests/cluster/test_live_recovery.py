@@ -32,6 +32,8 @@ def start_three(nodes: Nodes) -> list[tauraft.Cluster]:
     """Start a voter and two learners, and write a key. Return all three, with the voter first."""
     members = [nodes.start(name, max_voters=1)[0] for name in "abc"]
     members[0].kv.put("kept", b"1")
+    written = members[0].status().applied_index  # the only voter does not wait for the learners
+    eventually(lambda: all(one.status().applied_index >= written for one in members), "the learners have the write")
     return members
 
 
