@@ -390,6 +390,12 @@ class Reminder:
     what: str = ""
 
 
+class HoldReminder(Reminder):
+    """The reminder of ``acquire_hold``. If the caller is in no queue, it reports a restored cluster's hold-off."""
+
+    __slots__ = ()
+
+
 class AsyncHolder(AsyncSubmitter, _TenureMaker, Protocol):
     """A submitter that can also track holds and run background work. Every cluster and client object is one."""
 

@@ -49,6 +49,7 @@ def status(replica: Replica) -> dict[str, Any]:
         "quota_bytes": quota.quota_bytes(replica),
         "failures_tolerated": failures_tolerated(replica),
         "backup_age_s": backup_age_s(replica),
+        "hold_off": _of_hold_off(replica),  # also among the warnings; ``facade.reminders`` logs it
     }
 
 

@@ -4,7 +4,8 @@ Someone who wonders why a program hangs needs one log line, not one from each of
 for the same thing therefore share a line, and each line says how many other callers are waiting.
 
 Each line takes one query, which asks the cluster who is blocking the caller. These queries are sent one at a time, with
-a pause that grows from ``FIRST_PAUSE_S`` to ``LAST_PAUSE_S``.
+a pause that grows from ``FIRST_PAUSE_S`` to ``LAST_PAUSE_S``. A caller that is in no queue may be waiting for the hold-off
+of a restored cluster, which plugins know nothing about. The line then comes from the member's status.
 
 This runs in the engine. ``client/session.py`` decides when a wait counts as long, and each handle supplies the query.
 """
@@ -15,6 +16,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
 
+import msgpack
 import trio
 
 from tauraft import errors
@@ -22,7 +24,7 @@ from tauraft.client.waiters import Step
 from tauraft.engine.bridge import Reply, run_callback_in_thread
 from tauraft.engine.engine import Engine
 from tauraft.fsm.payloads import decode_answer, encode_message
-from tauraft.handle import Reminder
+from tauraft.handle import HoldReminder, Reminder
 from tauraft.logs import get_logger
 
 if TYPE_CHECKING:
@@ -90,11 +92,13 @@ class Reminders:
         await answered.wait()
         self._next_s = trio.current_time() + self._pause_s
         self._pause_s = min(2 * self._pause_s, LAST_PAUSE_S)
+        is_in_no_queue = isinstance(reminder, HoldReminder) and found == [None] and _still_waits(reply)
+        hold_off = await _ask_for_hold_off(caller, reply) if is_in_no_queue else ""
         if not found or not _still_waits(reply):
             return False
         sessions = [one.life.session for one in self._callers]
         others = sum(session.count_reminded() for session in sessions if session is not None) - 1
-        run_callback_in_thread(lambda: _log(reminder, found[0], others))
+        run_callback_in_thread(lambda: _log(reminder, found[0], hold_off, others))
         return True
 
 
@@ -102,9 +106,25 @@ def _still_waits(reply: Reply) -> bool:
     return not reply.is_done and reply.held.step is Step.SENT
 
 
-def _log(reminder: Reminder, answer: Any, others: int) -> None:
+async def _ask_for_hold_off(caller: CallerCore, reply: Reply) -> str:
+    """Return the member's description of the cluster's hold-off, or an empty string if there is none or it cannot tell."""
+    send, receive = trio.open_memory_channel[bytes | None](1)
+    seen_index = reply.session.seen_index
+    try:
+        reply.session.call(
+            "status", {}, timeout_ns=int(caller.timeout * 1e9), done=lambda data, _: send.send_nowait(data)
+        )
+    except errors.TauraftError:
+        return ""
+    data = await receive.receive()
+    status = {} if data is None else msgpack.unpackb(data)
+    # A member that only relays this session's commands answers the call itself, and its state may be outdated.
+    return str(status.get("hold_off", "")) if status.get("applied_index", 0) >= seen_index else ""
+
+
+def _log(reminder: Reminder, answer: Any, hold_off: str, others: int) -> None:
     """Log one reminder. This runs in a separate thread, because ``reminder.tell`` is a plugin's code and may block."""
-    said = reminder.tell(answer)
+    said = f"still waiting for {reminder.what}: {hold_off}" if hold_off else reminder.tell(answer)
     if isinstance(said, str):
         more = (
             ""

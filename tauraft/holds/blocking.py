@@ -70,6 +70,7 @@ from tauraft.handle import (
     LossGuard,
     Signal,
     With,
+    HoldReminder,
     Reminder,
     Tenure,
     as_seconds,
@@ -260,7 +261,7 @@ def reminder_of(what: str, ask: Callable[[int], Query[QueuePosition | None]]) ->
     def tell(position: QueuePosition | None) -> str | None:
         return None if position is None else f"still waiting for {what}: {position_in_words(position)}"
 
-    return Reminder(ask, tell, REMIND_AFTER_S, what)
+    return HoldReminder(ask, tell, REMIND_AFTER_S, what)
 
 
 def position_in_words(position: QueuePosition) -> str:

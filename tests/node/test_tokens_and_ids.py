@@ -2,7 +2,9 @@
 
 import json
 import logging
+import re
 import time
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 
 import pytest
@@ -11,6 +13,7 @@ from click.testing import CliRunner
 import tauraft
 from tauraft.cli.main import root
 from tauraft.engine.engine import SystemClock
+from tests.cluster.harness import eventually
 
 pytestmark = pytest.mark.middle
 NAMESPACE = "/raft/numbers"
@@ -109,6 +112,17 @@ def test_no_token_is_issued_by_default_until_the_longest_old_session_has_expired
             cluster.kv.put("key", b"1")
             assert cluster.lock("ledger").try_acquire() is None
             assert any("grants no lock" in text for text in cluster.status().warnings)
+
+
+def test_a_long_wait_for_a_lock_logs_the_hold_off_and_its_remaining_time(host, backup, monkeypatch, caplog):
+    monkeypatch.setattr("tauraft.holds.blocking.REMIND_AFTER_S", 0.01)
+    host.run("recover", "--yes", "--hold-off", 600)
+    with ThreadPoolExecutor(1) as threads, host.open() as cluster:
+        threads.submit(cluster.lock("ledger").acquire)
+        eventually(lambda: "still waiting for lock" in caplog.text, "the wait is in the log")
+    assert re.search(
+        r"still waiting for lock 'ledger': this cluster was restored .* another (5\d\d|600) s", caplog.text
+    )
 
 
 def test_below_level_4_the_command_itself_waits_and_says_why(tmp_path, monkeypatch):
