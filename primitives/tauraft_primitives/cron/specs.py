@@ -1,15 +1,14 @@
 """Parses schedule specs: cron expressions of 5 or 6 fields, aliases such as ``@daily``, ``@every 30s``, and datetimes.
 
 Parsing happens in the caller's process, so that an error names the wrong field before anything is sent and replicas
-never have to parse a spec. Cron expressions are parsed by *cronsim*. Time zone rules come from the *tzdata* package,
-never from the operating system.
+never have to parse a spec. Cron expressions are parsed by *cronsim*, after ``dialects`` has rewritten the forms of
+other schedulers. Time zone rules come from the *tzdata* package, never from the operating system.
 """
 
 from __future__ import annotations
 
 import re
 from datetime import UTC, datetime, timedelta
-from difflib import get_close_matches
 from functools import lru_cache
 from importlib import import_module
 from importlib.resources import files
@@ -19,6 +18,7 @@ from typing import Any, Final
 from tauraft.errors import InvalidSpec
 from tauraft.fsm.checks import check_name
 from tauraft.handle import clean_text, parse_seconds
+from tauraft_primitives.cron.dialects import Unreadable, standard_line, why_invalid, why_trailing
 from tauraft_primitives.cron.messages import (
     LAST,
     LAST_WEEKDAY,
@@ -26,6 +26,7 @@ from tauraft_primitives.cron.messages import (
     Calendar,
     Schedule,
 )
+from tauraft_primitives.cron.zone_names import zone_name
 
 ALIASES: Final = {
     "@yearly": "0 0 1 1 *",
@@ -36,26 +37,18 @@ ALIASES: Final = {
     "@midnight": "0 0 * * *",
     "@hourly": "0 * * * *",
 }
-LONG_NAMES: Final = frozenset({
-    "january", "february", "march", "april", "may", "june", "july", "august", "september", "october", "november", "december",
-    "sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday",
-})  # fmt: skip
-FIELDS: Final = ("second", "minute", "hour", "day-of-month", "month", "day-of-week")
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def read_spec(spec: object, timezone: object = "UTC") -> Schedule:
-    """Parse a spec and a time zone name into a ``Schedule``.
+    """Parse a spec and a time zone, which is a name or a ``tzinfo``, into a ``Schedule``.
 
-    Raises ``InvalidSpec``, whose ``field`` names the invalid part, or ``TypeError``.
+    Parsing the ``text`` and ``timezone`` of the result gives the same result again. Raises ``InvalidSpec``, whose
+    ``field`` names the invalid part, or ``TypeError``.
     """
-    rules, version = read_zone(timezone)
-    assert isinstance(timezone, str)
+    name = _zone_name(timezone)
     if isinstance(spec, datetime):
-        if spec.tzinfo is None:
-            raise _invalid("spec", f"{spec.isoformat()} has no time zone: pass one, for example tzinfo=UTC")
-        at_us = (spec - EPOCH) // timedelta(microseconds=1)
-        return Schedule(spec.isoformat(), at_us=at_us, timezone=timezone)
+        return _single_run(spec, name)
     if isinstance(spec, timedelta):
         if spec < timedelta(seconds=1):
             raise _invalid("every", f"the shortest interval is 1 s, got {spec.total_seconds():g} s")
@@ -65,40 +58,30 @@ def read_spec(spec: object, timezone: object = "UTC") -> Schedule:
     check_name(spec, "spec")
     text = clean_text(spec)
     if text.lower().startswith("@every"):
-        return Schedule(text, every_us=_interval(text), timezone=timezone)
-    line = text
-    if text.startswith("@"):
-        line = ALIASES.get(text.lower(), "")
-        if not line:
-            reason = (
-                "@reboot is not supported: call the function when the process starts instead"
-                if text.lower() == "@reboot"
-                else f"unknown schedule {text!r}: expected one of {', '.join(ALIASES)}, @every 30s"
-            )
-            raise _invalid("spec", reason)
-    return Schedule(text, calendar=_calendar(line), timezone=timezone, zone=rules, zone_version=version)
+        return Schedule(text, every_us=_interval(text), timezone=name)
+    if rate := re.fullmatch(r"rate ?\((.*)\)", text, re.IGNORECASE):  # from AWS, like at(...) below
+        return Schedule(text, every_us=_interval(f"@every {rate[1].strip()}"), timezone=name)
+    if moment := re.fullmatch(r"(?:at\()?(\d{4}-\d\d-\d\d[^)]*)\)?", text):
+        return _single_run(_moment(moment[1]), name)
+    calendar = _calendar(_alias(text) if text.startswith("@") else text)
+    rules, version = read_zone(name)
+    return Schedule(text, calendar=calendar, timezone=name, zone=rules, zone_version=version)
 
 
 def read_zone(timezone: object) -> tuple[bytes, str]:
     """Return a time zone's TZif data and the tzdata release that it comes from.
 
-    Both are empty for UTC. Raises ``InvalidSpec`` for an unknown zone, and ``TypeError`` if the name is not a str.
+    Both are empty for UTC. Raises ``InvalidSpec`` for an unknown zone, and ``TypeError`` for the wrong type.
     """
-    if not isinstance(timezone, str):
-        raise TypeError(f"timezone must be a str such as 'Europe/Berlin', not {type(timezone).__name__}")
-    if timezone == "UTC":
-        return b"", ""
-    known = _zones()
-    if timezone not in known:
-        near = get_close_matches(timezone, known, 1)
-        hint = f": did you mean {near[0]!r}?" if near else "; use an IANA name such as 'Europe/Berlin'"
-        raise _invalid("timezone", f"there is no time zone {timezone!r}{hint}", option="timezone")
-    return _rules(timezone)
+    name = _zone_name(timezone)
+    return (b"", "") if name == "UTC" else _rules(name)
 
 
-@lru_cache(maxsize=1)
-def _zones() -> frozenset[str]:
-    return frozenset(files("tzdata").joinpath("zones").read_text("utf-8").split())
+def _zone_name(timezone: object) -> str:
+    try:
+        return zone_name(timezone)
+    except ValueError as error:
+        raise _invalid("timezone", str(error), option="timezone") from None
 
 
 @lru_cache(maxsize=256)
@@ -107,12 +90,46 @@ def _rules(timezone: str) -> tuple[bytes, str]:
     return data, str(import_module("tzdata").IANA_VERSION)
 
 
+def _single_run(at: datetime, timezone: str) -> Schedule:
+    if at.utcoffset() is None:
+        raise _invalid(
+            "spec", f"{at.isoformat()} has no time zone: pass one, for example tzinfo=UTC, or Z or +02:00 in a string"
+        )
+    return Schedule(at.isoformat(), at_us=(at - EPOCH) // timedelta(microseconds=1), timezone=timezone)
+
+
+def _moment(text: str) -> datetime:
+    try:
+        return datetime.fromisoformat(text)
+    except ValueError:
+        raise _invalid(
+            "spec", f"invalid time {text!r}: expected ISO 8601 with an offset, like '2030-01-31T09:00:00+01:00'"
+        ) from None
+
+
+def _alias(text: str) -> str:
+    alias, *rest = text.split()
+    if alias.lower() == "@reboot":
+        raise _invalid("spec", "@reboot is not supported: call the function when the process starts instead")
+    if alias.lower() not in ALIASES:
+        raise _invalid("spec", f"unknown schedule {text!r}: expected one of {', '.join(ALIASES)}, @every 30s")
+    if rest:
+        raise _invalid("spec", f"invalid schedule {text!r}: {why_trailing(rest)}")
+    return ALIASES[alias.lower()]
+
+
 def _interval(text: str) -> int:
     try:
         if text[-1] not in ascii_letters or not text[len("@every")].isspace():
             raise ValueError("expected a space after @every and a unit after the number")
         interval = round(parse_seconds(text[len("@every") :]) * SECOND_US)
     except (ValueError, OverflowError, IndexError):
+        if re.search(r"[\d ](mo|month|y|yr|year)s?$", text, re.IGNORECASE):
+            raise _invalid(
+                "every",
+                f"invalid interval {text!r}: months and years vary in length; use a cron expression, such as "
+                "'0 0 1 */3 *' for every third month",
+            ) from None
         raise _invalid(
             "every", f"invalid interval {text!r}: expected a form like '@every 30s', '@every 1h30m' or '@every 1d'"
         ) from None
@@ -125,14 +142,13 @@ def _calendar(line: str) -> Calendar:
     from cronsim import CronSim, CronSimError
 
     try:
-        read: Any = CronSim(_with_short_names(line), datetime(2024, 1, 1))
+        standard = standard_line(line)
+        read: Any = CronSim(standard, datetime(2024, 1, 1))
+    except Unreadable as error:
+        raise _invalid(error.field, f"invalid cron expression {line!r}: {error}") from None
     except CronSimError as error:
         field = str(error).removeprefix("Bad ")
-        if field == str(error):
-            raise _invalid(
-                "spec", f"{line!r} has {len(line.split())} fields; a cron line has 5, or 6 with seconds first"
-            ) from None
-        raise _invalid(field, f"invalid cron expression {line!r}: {_what_is_wrong(line.split(), field)}") from None
+        raise _invalid(field, f"invalid cron expression {line!r}: {why_invalid(field, standard, line)}") from None
     except (ValueError, TypeError, AssertionError) as error:
         raise _invalid("spec", f"{line!r} is not a valid cron expression") from error
     special = {CronSim.LAST: LAST, CronSim.LAST_WEEKDAY: LAST_WEEKDAY}
@@ -151,23 +167,6 @@ def _calendar(line: str) -> Calendar:
     except StopIteration:
         raise _invalid("day-of-month", f"{line!r} never matches any date: check its day and month fields") from None
     return calendar
-
-
-def _with_short_names(line: str) -> str:
-    """Abbreviate month and weekday names as cron expects them, for example ``Monday`` to ``Mon``."""
-    return re.sub("[A-Za-z]+", lambda word: word[0][:3] if word[0].lower() in LONG_NAMES else word[0], line)
-
-
-def _what_is_wrong(parts: list[str], field: str) -> str:
-    if any(part.startswith((",", "-", "/")) or part.endswith((",", "-", "/")) for part in parts):
-        return "there is a space inside one of its fields; lists are written like SAT,SUN"
-    if len(parts) == 6 and re.fullmatch(r"(19|20)\d\d", parts[-1]):
-        return f"{parts[-1]} looks like a year, but a cron line has no year field; for a single run, pass a datetime"
-    text = parts[FIELDS.index(field) - 6]
-    backwards = re.fullmatch(r"(\d+)-(\d+)", text)
-    if backwards and int(backwards[1]) > int(backwards[2]):
-        return f"the {field} {text} goes backwards; split it into two ranges, for example 22-23,0-2 instead of 22-2"
-    return f"the {field} {text} is invalid or never matches"
 
 
 def _weekday(item: int | tuple[int, int], last: int) -> tuple[int, int]:
