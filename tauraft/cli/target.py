@@ -63,6 +63,10 @@ class Target:
     @property
     def timeout(self) -> float:
         """The timeout of an ordinary call, in seconds: ``--timeout``, or 10. Waits for locks use ``wait_timeout``."""
+        if self.wait_timeout == 0:
+            raise click.UsageError(
+                "--timeout must be over 0 for this command; 0 is for commands that wait their turn, such as `lock run`"
+            )
         return self.wait_timeout or DEFAULT_TIMEOUT_S
 
     def required_namespace(self) -> str:
@@ -93,7 +97,7 @@ class Target:
         import tauraft
         from tauraft.types import as_seconds
 
-        timeout = max(self.timeout, DEFAULT_TIMEOUT_S) if waits else self.timeout
+        timeout = max(self.wait_timeout or 0, DEFAULT_TIMEOUT_S) if waits else self.timeout
         with warnings_hidden() if self.as_json else nullcontext():
             client = tauraft.Client(
                 self.required_namespace(),
@@ -183,7 +187,7 @@ def pass_target(function: Callable[Concatenate[Target, P], int | None]) -> Calla
         given = dict(context.find_root().obj or {})
         for field in fields(Target):
             value = options.pop(field.name)
-            if value:
+            if value or (field.name == "wait_timeout" and value is not None):
                 given[field.name] = value
         context.meta[AS_JSON] = given.get("as_json", False)
         return function(Target(**given), *arguments, **options)
@@ -235,7 +239,10 @@ def global_options(function: F, *, of_root: bool = False) -> F:
             "--stale", is_flag=True, default=None, help="Read the node's own state, even while there is no leader."
         ),
         click.option(
-            "--timeout", "wait_timeout", type=Seconds(0, min_open=True), help="Timeout in seconds; 10 by default."
+            "--timeout",
+            "wait_timeout",
+            type=Seconds(0),
+            help="Timeout in seconds; 10 by default. A wait, as for a lock, has no default limit, and 0 does not wait.",
         ),
         click.option("--key-file", help="File with the shared key (`tauraft key new`)."),
         click.option("--address", "addresses", multiple=True, help="A node's HOST:PORT; may be repeated."),

@@ -130,6 +130,24 @@ def test_a_break_says_that_it_waits_for_a_holder_that_cannot_be_told(
     assert shell.json("lock", "info", "stopped")["holder"] is None
 
 
+def test_a_timeout_of_zero_gives_up_on_a_taken_lock(shell: Shell, start: Callable[..., UnderLock]) -> None:
+    start("taken")
+    assert shell.run("--timeout", "1h", "lock", "run", "taken", "--timeout", "0", "--", "true").returncode == 124
+
+
+def test_a_break_with_a_timeout_of_zero_does_not_wait_for_the_holder(
+    shell: Shell, start: Callable[..., UnderLock]
+) -> None:
+    command = start("asleep")
+    command.process.send_signal(signal.SIGSTOP)
+    try:
+        done = shell.run("lock", "break", "asleep", "--reason", "it sleeps", "--timeout", "0")
+    finally:
+        command.process.send_signal(signal.SIGCONT)
+    assert done.returncode == 124 and done.stderr.count("was revoked") == 1
+    assert command.ended()[0] == 125
+
+
 def test_who_does_not_listen_is_killed_after_the_grace(shell: Shell, start: Callable[..., UnderLock]) -> None:
     script = (
         "import os, signal, time\n"

@@ -43,7 +43,8 @@ def test_a_command_runs_while_it_leads_and_all_can_see_who_does(shell: Shell) ->
         assert isinstance(found, dict)
         assert (found["value"], found["value_base64"], found["token"]) == ("one", "b25l", token)
         assert "1 waiting" in shell.run("election", "info", "boss").stdout
-        assert shell.run("--timeout", "1.5", "election", "run", "boss", "--", "true").returncode == 124
+        for timeout in ("0", "1.5"):
+            assert shell.run("--timeout", timeout, "election", "run", "boss", "--", "true").returncode == 124
         listed = shell.json("election", "list")["elections"]
         assert isinstance(listed, list) and [one["name"] for one in listed] == ["boss"]
         leads.stdin.close()
@@ -64,11 +65,22 @@ def test_a_command_runs_while_it_leads_and_all_can_see_who_does(shell: Shell) ->
         ended(watcher)
 
 
+@pytest.mark.parametrize("command", ["lock run", "election run", "group join"])
+def test_a_timeout_of_zero_runs_the_command_if_nothing_has_to_be_waited_for(shell: Shell, command: str) -> None:
+    assert shell.run(*command.split(), "free", "--timeout", "0", "--", "sh", "-c", "exit 7").returncode == 7
+
+
+def test_a_timeout_of_zero_is_refused_by_a_command_that_does_not_wait_its_turn(shell: Shell) -> None:
+    done = shell.run("--timeout", "0", "election", "list")
+    assert done.returncode == 2 and "--timeout must be over 0 for this command" in done.stderr
+
+
 def test_gates_and_latches_are_worked_from_the_command_line(shell: Shell) -> None:
     waits = started(shell, "barrier", "wait", "g")
     wait_until("it waits", lambda: bool(shell.json("barrier", "info", "g")["gate"]["waiters"]))  # type: ignore[index, call-overload]
     assert "1 waiting: tauraft cli@" in shell.run("barrier", "info", "g").stdout
     assert shell.run("--timeout", "1.5", "barrier", "wait", "g").returncode == 124
+    assert shell.run("barrier", "wait", "g", "--timeout", "0").returncode == 124
     watcher = started(shell, "--json", "barrier", "watch", "g", "--kind", "gate")
     assert watcher.stdout is not None
     assert json.loads(watcher.stdout.readline())["is_open"] is False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -51,7 +52,7 @@ def run(target: Target, name: str, command: tuple[str, ...], reason: str | None,
 
     The command gets the fencing token in TAURAFT_TOKEN, and signals are forwarded to it. If the lock is lost, the
     command's process group gets SIGTERM, then SIGKILL after --grace, and the exit code is 125. --timeout limits the
-    wait for the lock; the exit code is 124 if it expires.
+    wait for the lock; the exit code is 124 if it expires. With --timeout 0, the command runs only if the lock is free.
     """
     with target.client(waits=True) as client:
         hold = _lock(client, name, reason).acquire(timeout=target.wait_timeout)
@@ -91,21 +92,25 @@ def break_(target: Target, name: str, reason: str) -> int:
     """Take the lock NAME away from its holder. Exits with 1 if it is not held.
 
     The command returns once the next waiter can acquire the lock. That is when the holder has been notified and has
-    released the lock, or when the holder's ttl or session has expired.
+    released the lock, or when the holder's ttl or session has expired. If --timeout expires first, the lock stays
+    broken and the exit code is 124.
     """
     from tauraft.errors import WaitTimeout
     from tauraft_primitives.locks.messages import AwaitEnd
 
     with target.client(waits=True) as client:
         lock = _lock(client, name)
+        left_s = (math.inf if target.wait_timeout is None else target.wait_timeout) - SAY_AFTER_S
         try:
-            was_held = lock.break_(reason, timeout=SAY_AFTER_S)
+            was_held = lock.break_(reason, timeout=SAY_AFTER_S if left_s > 0 else target.wait_timeout)
         except WaitTimeout as waits:
+            if left_s <= 0:
+                raise
             print_notice(f"tauraft: {waits}")
             # Wait for the broken hold to end. Calling ``break_`` again could take the lock from its next holder.
             broken = lock.info().last_break
             if broken is not None:
-                client.submit(AwaitEnd(name, broken.token), timeout=target.wait_timeout)
+                client.submit(AwaitEnd(name, broken.token), timeout=left_s)
             was_held = True
     target.show({"name": name, "broken": was_held}, f"{name} is broken" if was_held else f"{name} is not held")
     return 0 if was_held else 1
