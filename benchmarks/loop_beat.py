@@ -42,6 +42,9 @@ class Beat:
         self.engine = acquire(self)  # returns the process's shared engine, and starts it if no cluster has
         self.engine.post(lambda _: self.engine.spawn(self._probe, lambda *_: None), None)
 
+    def begin_exit(self) -> None:
+        """Do nothing, because the probe has no work that an exit must wait for."""
+
     def close_at_exit(self) -> None:
         release(self, self.engine)
 

@@ -60,6 +60,7 @@ class Preset:
 
 
 SWITCH_INTERVAL_S: Final = 0.0005  # see ``engine.switch_interval``
+SHUTDOWN_TIMEOUT_S: Final = 5.0
 BACKUP_INTERVAL_S: Final = 60.0
 BACKUP_KEEP: Final = 10
 # The defaults that ``disposable=True`` changes. A dead replica never returns with its data, so it is soon forgotten.
@@ -111,6 +112,7 @@ class ClusterOptions:
     backup_interval: float = BACKUP_INTERVAL_S
     backup_keep: int = BACKUP_KEEP
     disposable: bool = False
+    shutdown_timeout: float = SHUTDOWN_TIMEOUT_S
 
     @property
     def timing(self) -> Preset:
@@ -181,6 +183,7 @@ class ClientOptions:
     switch_interval: float | None = SWITCH_INTERVAL_S
     host: Any = None
     host_discovery: Any = None
+    shutdown_timeout: float = SHUTDOWN_TIMEOUT_S
 
     def __repr__(self) -> str:
         return f"ClientOptions(namespace={self.namespace!r}, addresses={self.addresses!r})"
@@ -783,6 +786,7 @@ _CHECKS: Mapping[str, Callable[[str, Any], Any]] = {
     "insecure": _boolean,
     "plugins": _plugins,
     "session_ttl": _number(1, 3_600),
+    "shutdown_timeout": _number(0, 86_400),
     "stale": _boolean,
     "timeout": _number(0.001, 60),
     "lease_reads": _lease_reads,

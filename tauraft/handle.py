@@ -445,8 +445,9 @@ class AsyncBackgroundWork(_BackgroundWork):
     and waits for them. Threads cannot be cancelled, so in the sync version they must check ``tasks.is_closed``.
 
     To clean up when the cluster object closes, override ``on_closing`` or ``on_stop``. These two methods may be called
-    even if ``on_start`` has not completed. If they raise, the exception is logged and the close continues. They are not
-    called if the interpreter exits without a ``close()``.
+    even if ``on_start`` has not completed. If they raise, the exception is logged and the close continues. If the
+    process exits without a ``close()``, they are called in the exiting thread, outside the event loop, and
+    ``wait_stopped`` is not called.
 
     A cluster object can be closed and started again. Each start gets new ``tasks``, and calls ``on_start``,
     ``on_closing`` and ``on_stop`` at most once each.
@@ -484,7 +485,8 @@ class BackgroundWork(_BackgroundWork):
     call ``work = self.holder.begin_work()`` first, and ``work.ended()`` when the thread is done.
 
     Closing the cluster object calls ``on_closing``, tells the threads to stop, calls ``on_stop``, ends the session, and
-    finally calls ``wait_stopped``. If one of your methods raises during the close, the exception is logged.
+    finally calls ``wait_stopped``. If one of your methods raises during the close, the exception is logged. The
+    same happens if the process exits without a ``close()``, except that ``wait_stopped`` is not called.
     """
 
     def __init__(self, holder: Holder) -> None:
@@ -903,8 +905,11 @@ class AsyncHere:
 
     @staticmethod
     def scope() -> int:
-        """Return a number that identifies the running asyncio or trio task uniquely within this process."""
-        return bridge.task_number()
+        """Return a number that identifies the running asyncio or trio task uniquely within this process.
+
+        Outside a task, as in ``on_stop`` when the process exits, the number identifies the thread.
+        """
+        return bridge.scope_here()
 
     @staticmethod
     def remembers_caller(method: F) -> F:

@@ -50,7 +50,15 @@ def _list(text: str) -> list[str]:
 
 
 _OF_CLIENTS: Final[Mapping[str, Callable[[str], Any]]] = MappingProxyType(
-    {"data_dir": str, "key_file": str, "label": str, "session_ttl": seconds, "timeout": seconds, "insecure": boolean}
+    {
+        "data_dir": str,
+        "key_file": str,
+        "label": str,
+        "session_ttl": seconds,
+        "timeout": seconds,
+        "shutdown_timeout": seconds,
+        "insecure": boolean,
+    }
 )
 _OF_MEMBERS: Final[Mapping[str, Callable[[str], Any]]] = MappingProxyType(
     {

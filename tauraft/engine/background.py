@@ -52,6 +52,16 @@ def asyncio_loop_here() -> asyncio.AbstractEventLoop | None:
     return None if running is None else running()
 
 
+def _is_in_trio() -> bool:
+    import trio
+
+    try:
+        trio.lowlevel.current_task()
+    except RuntimeError:
+        return False
+    return True
+
+
 class AsyncTasks:
     """A group of background tasks in one asyncio or trio loop. It may be used only from that loop."""
 
@@ -135,12 +145,15 @@ class AsyncTasks:
         await anyio.sleep(as_seconds(seconds))
 
     def stop(self) -> None:
-        """Cancel all tasks except the calling one, and ignore further calls to ``start``."""
+        """Cancel all tasks except the calling one, and ignore further calls to ``start``.
+
+        When the process exits, this is called outside the loop. It then leaves the tasks to end with the process.
+        """
         self.is_closed = True
         if asyncio_loop_here() is not None:
             for task in self._others():
                 task.cancel()
-        else:
+        elif _is_in_trio():
             for scope in self._other_scopes():
                 scope.cancel()
 

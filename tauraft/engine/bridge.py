@@ -129,6 +129,9 @@ class AsyncioMailbox:
         self.waiters: deque[Waiter] = deque()
         self._is_called = False
 
+    def is_running(self) -> bool:
+        return self.loop.is_running()
+
     def new_handle(self) -> Any:
         return _future_class()(loop=self.loop)
 
@@ -197,6 +200,15 @@ class TrioMailbox:
         self.promised_to: object | None = None
         self.waiters: deque[Waiter] = deque()
         self._is_called = False
+
+    def is_running(self) -> bool:
+        import trio
+
+        try:
+            self.token.run_sync_soon(lambda: None)
+        except trio.RunFinishedError:
+            return False
+        return True
 
     def new_handle(self) -> None:
         return None
@@ -763,14 +775,25 @@ class InFlightWork:
     def __init__(self, post: Post) -> None:
         self._post = post
         self._scopes: dict[int, int] = {}  # maps each work number to the task or thread that began it
+        self._loops: dict[int, AsyncioMailbox | TrioMailbox] = {}  # for the work that a task began
         self._closers: list[tuple[int, SignalState]] = []
 
     def begin(self) -> Work:
         work = Work(self)
-        self._scopes[work.number] = scope_here()
+        try:
+            self._scopes[work.number], self._loops[work.number] = task_number(), mailbox_here()
+        except RuntimeError:
+            self._scopes[work.number] = thread_number()
         return work
 
+    def end_stranded(self) -> None:
+        """End the work of tasks whose event loop has stopped. Call this at exit, when no loop will start again."""
+        for number, mailbox in self._loops.copy().items():
+            if not mailbox.is_running():
+                self.end(number)
+
     def end(self, number: int) -> None:
+        self._loops.pop(number, None)
         if self._scopes.pop(number, None) is not None and self._closers:
             self._post(self._look, None)
 

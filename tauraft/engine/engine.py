@@ -28,7 +28,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -491,7 +491,7 @@ _open: WeakKeyDictionary[Any, None] = WeakKeyDictionary()  # the engine's users,
 def acquire(user: Any) -> Engine:
     """Return the process's engine, starting it if necessary, and register ``user`` with it.
 
-    ``user.close_at_exit()`` is called when the interpreter exits, unless ``release`` was called before.
+    ``close_without_loop`` closes ``user`` when the process exits, unless ``release`` was called before.
     """
     global _engine
     forks.notice()
@@ -524,11 +524,26 @@ def release(user: Any, engine: Engine) -> None:
         engine.stop()
 
 
+def close_without_loop(users: Sequence[Any]) -> None:
+    """Give the work of each user its ``shutdown_timeout`` to finish, and then close the users in order.
+
+    The timeouts run at the same time, so that no user starts a job while another one waits. No session ends before all
+    waits are over, because a job of one cluster object may use another.
+    """
+    began_s = time.monotonic()
+    try:
+        for user, resting in [(user, user.begin_exit()) for user in users]:
+            if resting is not None:
+                resting.wait_blocking(max(0.0, began_s + user.shutdown_timeout - time.monotonic()))
+    finally:  # Ctrl-C ends only the wait
+        for user in users:
+            user.close_at_exit()
+
+
 def _at_exit() -> None:
     forks.notice()
     # Close in reverse order, because a client needs the node that started before it in order to end its session.
-    for user in reversed(list(_open)):
-        user.close_at_exit()
+    close_without_loop(list(_open)[::-1])
 
 
 def _after_fork_in_child() -> None:

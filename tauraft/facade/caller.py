@@ -16,7 +16,6 @@ from tauraft.client.watch import Subscription, WatchRequest
 from tauraft.engine.bridge import AsyncPending
 from tauraft.facade.caller_core import (
     CLOSE_TIMEOUT_S,
-    WORK_TIMEOUT_S,
     CallerCore,
     Host,
     HostKeeperCore,
@@ -58,10 +57,10 @@ class AsyncCaller(CallerCore):
     async def rest(self, timeout: float | None) -> bool:
         """Stop accepting work, and wait until the work in progress has finished and been reported to the cluster.
 
-        Return whether it finished within ``timeout`` seconds (5 if None).
+        Return whether it finished within ``timeout`` seconds (``shutdown_timeout`` if None).
         """
         resting = self._resting()
-        return resting is None or await AsyncSignal(resting).wait(WORK_TIMEOUT_S if timeout is None else timeout)
+        return resting is None or await AsyncSignal(resting).wait(self.shutdown_timeout if timeout is None else timeout)
 
     async def close(self, timeout: float | None = None) -> None:
         if self._is_closed_already():

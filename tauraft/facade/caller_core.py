@@ -31,6 +31,7 @@ from tauraft.client.departure import LONGEST_LEAVE_S, depart
 from tauraft.client.session import Session
 from tauraft.client.waiters import NEVER, Request, Submission
 from tauraft.client.watch import WINDOW_BYTES, Subscription, WatchRequest
+from tauraft.config import SHUTDOWN_TIMEOUT_S
 from tauraft.engine import engine, switch_interval
 from tauraft.engine.bridge import (
     CancellableBlocks,
@@ -63,7 +64,6 @@ R = TypeVar("R")
 logger: Final = get_logger("tauraft.node")
 
 CLOSE_TIMEOUT_S: Final = 5.0
-WORK_TIMEOUT_S: Final = 5.0  # how long a close waits for work in progress before it ends the session
 BODIES_TIMEOUT_S: Final = 1.0
 STANDBYS_TIMEOUT_S: Final = 3.0  # how long a process that runs a leaving node waits for its standbys to close too
 STANDBYS_POLL_S: Final = 0.05
@@ -107,6 +107,13 @@ class LeavingHost(Host, Protocol):
         """Record that the request to leave has succeeded."""
 
 
+class Background(Protocol):
+    """The background work of a cluster object, as far as the exit of the process needs it."""
+
+    def drain(self) -> None: ...
+    def stop(self) -> None: ...
+
+
 class Life:
     """The per-session part of a cluster object's state. Each new session gets a new ``Life``."""
 
@@ -135,12 +142,15 @@ class CallerCore(OfThisProcess):
         timeout: float,
         session_ttl: float,
         label: str | None,
+        shutdown_timeout: float = SHUTDOWN_TIMEOUT_S,
         only_reads: bool = False,
         switch_interval_s: float | None = None,
     ) -> None:
         self._switch_interval_s = switch_interval_s
         self.timeout = timeout
         self.session_ttl = session_ttl
+        self.shutdown_timeout = shutdown_timeout
+        self.background: Background | None = None
         self.only_reads = only_reads
         # If True, a node that lacks a plugin starts anyway and only votes, instead of raising ``PluginMissing``.
         self.waits_for_plugins = False
@@ -228,8 +238,10 @@ class CallerCore(OfThisProcess):
             timeout=self.timeout,
             session_ttl=self.session_ttl,
             label=self._hello.label,
+            shutdown_timeout=self.shutdown_timeout,
             only_reads=self.only_reads,
         )
+        made.background = self.background
         made.namespace, made.on_session, made.leaves = self.namespace, self.on_session, self.leaves
         made.own_engine, made.waits_for_plugins, made.backs_up = self.own_engine, self.waits_for_plugins, self.backs_up
         found: Self = self.__dict__.setdefault("_successor", made)
@@ -798,15 +810,21 @@ class CallerCore(OfThisProcess):
             return True
         # Called from a finalizer, which the garbage collector happened to run on the engine's thread.
         if self._engine.is_engine_thread:
-            run_callback_in_thread(self.close_at_exit)
+            run_callback_in_thread(lambda: engine.close_without_loop([self]))
             return True
         return False
 
+    def begin_exit(self) -> SignalState | None:
+        """Stop accepting work. Return a flag that is set when the work that can still finish has done so, or None."""
+        if self.background is not None:
+            self.background.drain()
+        self.work.end_stranded()
+        return self._resting()
+
     def close_at_exit(self) -> None:
-        """Close without an event loop, for example at interpreter exit, so that holds are released at once."""
-        resting = self._resting()
-        if resting is not None:
-            resting.wait_blocking(WORK_TIMEOUT_S)
+        """Stop the background work and end the session, so that holds are released at once. This needs no event loop."""
+        if self.background is not None:
+            self.background.stop()
         if not self._is_closed_already():
             self._tell(Pending, self._begin_close).comes_within(CLOSE_TIMEOUT_S + self._leaving_s)
             self._release()

@@ -358,6 +358,8 @@ class AsyncCluster(AsyncAdministration):
       the like.
     - ``session_ttl`` is how many seconds the cluster keeps this process's locks and other holds after losing contact
       with it, 10 by default.
+    - ``shutdown_timeout`` is how many seconds running cron jobs and other work get to finish, 5 by default. It applies
+      to ``close()`` without a timeout, and when the process exits without closing.
     - ``on_session(session)`` is called, on a thread of its own, when a new session has replaced a lost one.
     - ``signals=True`` handles SIGTERM with a graceful shutdown. The program leaves the ``async with`` block, releases
       all holds at once, and exits.
@@ -441,6 +443,7 @@ class AsyncCluster(AsyncAdministration):
         plugins: Sequence[object] = UNSET,
         session_ttl: float | timedelta = UNSET,
         timeout: float | timedelta = UNSET,
+        shutdown_timeout: float | timedelta = UNSET,
         lease_reads: bool = UNSET,
         snapshot_dir: Path | None = UNSET,
         history_bytes: int = UNSET,
@@ -465,6 +468,7 @@ class AsyncCluster(AsyncAdministration):
             _open_host or self._enter_node,
             timeout=self.options.timeout,
             session_ttl=self.options.session_ttl,
+            shutdown_timeout=self.options.shutdown_timeout,
             label=self.options.label,
             switch_interval_s=self.options.switch_interval,
         )
@@ -624,6 +628,9 @@ class AsyncNode:
 
     async def close(self, timeout: float | timedelta | None = None) -> None:
         """Close the node's clusters, and then the node. This is idempotent."""
+        check_patience(timeout)
+        for cluster in self._clusters:
+            cluster._background.drain()  # no cluster starts a job while another one waits for its jobs
         for cluster in self._clusters:
             await cluster.close(timeout)
         await self._keeper.close(check_patience(timeout))
@@ -667,12 +674,14 @@ class AsyncNode:
         force_bootstrap: bool = UNSET,
         session_ttl: float | timedelta = UNSET,
         timeout: float | timedelta = UNSET,
+        shutdown_timeout: float | timedelta = UNSET,
     ) -> AsyncCluster:
         """Create a cluster object that makes this node a member of the cluster ``namespace``.
 
         The object is not started yet. Use it as a context manager, or call ``start()``.
 
-        ``expect``, ``force_bootstrap``, ``session_ttl`` and ``timeout`` are as for ``AsyncCluster``.
+        ``expect``, ``force_bootstrap``, ``session_ttl``, ``timeout`` and ``shutdown_timeout`` are as for
+        ``AsyncCluster``.
         """
         given = _given(locals()) | dict(config.shared_options(self.options))
 
@@ -695,8 +704,8 @@ class AsyncClient(AsyncAdministration):
     With ``stale=True``, the client is read-only and has no session. Each node then answers from its own state, even
     when the cluster has lost its majority.
 
-    ``encryption_key``, ``key_file``, ``insecure``, ``session_ttl``, ``timeout``, ``label``, ``switch_interval``,
-    ``on_session`` and ``signals`` are as for ``AsyncCluster``.
+    ``encryption_key``, ``key_file``, ``insecure``, ``session_ttl``, ``timeout``, ``shutdown_timeout``, ``label``,
+    ``switch_interval``, ``on_session`` and ``signals`` are as for ``AsyncCluster``.
     """
 
     def __init__(
@@ -711,6 +720,7 @@ class AsyncClient(AsyncAdministration):
         session_ttl: float | timedelta = UNSET,
         stale: bool = UNSET,
         timeout: float | timedelta = UNSET,
+        shutdown_timeout: float | timedelta = UNSET,
         label: str | None = UNSET,
         switch_interval: float | timedelta | None = UNSET,
         host: object = UNSET,
@@ -725,6 +735,7 @@ class AsyncClient(AsyncAdministration):
             _open_host or self._enter_client,
             timeout=self.options.timeout,
             session_ttl=self.options.session_ttl,
+            shutdown_timeout=self.options.shutdown_timeout,
             label=self.options.label,
             switch_interval_s=self.options.switch_interval,
             only_reads=self.options.stale,

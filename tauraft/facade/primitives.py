@@ -136,7 +136,7 @@ class AsyncPrimitives(AsyncWith):
             check_callback(on_session, "on_session", ["session"])
             caller.on_session = lambda: run_callback_in_thread(lambda: on_session(self.session))
         self._kv: tauraft.AsyncKV | None = None
-        self._background = AsyncBackground()
+        self._background = caller.background = AsyncBackground()
         self._heeds_signals = signals
         self._sigterm: AsyncSigtermGuard | None = None
 
@@ -174,9 +174,9 @@ class AsyncPrimitives(AsyncWith):
         """End the session, which releases everything that it holds, and disconnect. This is idempotent.
 
         The object first stops accepting new work. Work in other tasks and threads then gets ``timeout`` seconds to
-        finish, by default 5. That covers cron functions, claimed queue items, and ``with`` blocks that hold a lock,
-        leadership or partition. When that time is up, the ``lost`` signal of any unfinished work is set, and the
-        cluster can grant its holds to other clients.
+        finish, by default the option ``shutdown_timeout``. That covers cron functions, claimed queue items, and ``with``
+        blocks that hold a lock, leadership or partition. When that time is up, the ``lost`` signal of any unfinished
+        work is set, and the cluster can grant its holds to other clients.
         """
         wait_timeout = check_patience(timeout)
         has_ended = False

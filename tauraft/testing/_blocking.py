@@ -8,6 +8,7 @@ from datetime import timedelta
 from random import Random
 from typing import Self
 
+from tauraft.config import SHUTDOWN_TIMEOUT_S
 from tauraft.facade._blocking.cluster import Cluster
 from tauraft.testing.stepped_engine import SteppedEngine
 
@@ -31,6 +32,7 @@ class MemoryCluster(Cluster):
         plugins: Sequence[object] = (),
         session_ttl: float | timedelta = 10,
         timeout: float | timedelta = 10,
+        shutdown_timeout: float | timedelta = SHUTDOWN_TIMEOUT_S,
         label: str | None = None,
     ) -> None:
         super().__init__(
@@ -39,6 +41,7 @@ class MemoryCluster(Cluster):
             plugins=plugins,
             session_ttl=session_ttl,
             timeout=timeout,
+            shutdown_timeout=shutdown_timeout,
             label=label,
             backup_url=None,  # a test must not use the backups that the application's configuration names
             disposable=False,

@@ -7,6 +7,7 @@ from datetime import timedelta
 from random import Random
 from typing import Self
 
+from tauraft.config import SHUTDOWN_TIMEOUT_S
 from tauraft.facade.cluster import AsyncCluster
 from tauraft.testing.stepped_engine import SteppedEngine
 
@@ -30,6 +31,7 @@ class AsyncMemoryCluster(AsyncCluster):
         plugins: Sequence[object] = (),
         session_ttl: float | timedelta = 10,
         timeout: float | timedelta = 10,
+        shutdown_timeout: float | timedelta = SHUTDOWN_TIMEOUT_S,
         label: str | None = None,
     ) -> None:
         super().__init__(
@@ -38,6 +40,7 @@ class AsyncMemoryCluster(AsyncCluster):
             plugins=plugins,
             session_ttl=session_ttl,
             timeout=timeout,
+            shutdown_timeout=shutdown_timeout,
             label=label,
             backup_url=None,  # a test must not use the backups that the application's configuration names
             disposable=False,

@@ -22,8 +22,8 @@ import pytest
 import yaml
 
 from tauraft.client.departure import LONGEST_LEAVE_S
-from tauraft.config import cluster_options
-from tauraft.facade.caller_core import CLOSE_TIMEOUT_S, STANDBYS_TIMEOUT_S, WORK_TIMEOUT_S
+from tauraft.config import SHUTDOWN_TIMEOUT_S, cluster_options
+from tauraft.facade.caller_core import CLOSE_TIMEOUT_S, STANDBYS_TIMEOUT_S
 from tauraft.limits import FINAL_BACKUP_S
 from tauraft.machine import MemoryRow
 from tauraft.replica.quota_keeper import capacity_bytes
@@ -256,7 +256,7 @@ def test_the_variables_of_the_deployment_configure_a_disposable_member(
 def test_the_grace_period_of_the_deployment_covers_leaving_and_the_final_backup() -> None:
     manifest = read_manifest()
     graceful_s = runpy.run_path(str(DEPLOY / "app" / "gunicorn.conf.py"))["graceful_timeout"]
-    closing_s = WORK_TIMEOUT_S + CLOSE_TIMEOUT_S + STANDBYS_TIMEOUT_S + LONGEST_LEAVE_S + FINAL_BACKUP_S
+    closing_s = SHUTDOWN_TIMEOUT_S + CLOSE_TIMEOUT_S + STANDBYS_TIMEOUT_S + LONGEST_LEAVE_S + FINAL_BACKUP_S
     assert f"Closing can take {closing_s:g} s" in text_of("app/gunicorn.conf.py")
     assert closing_s < graceful_s < manifest.grace_s - int(manifest.pre_stop[1])
 

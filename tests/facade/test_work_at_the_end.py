@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from tauraft import errors
+from tauraft.engine.engine import close_without_loop
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.holds.blocking import HoldBlock
 from tauraft_plugins.cron.fsm import Cron
@@ -102,7 +103,7 @@ def test_what_other_threads_do_ends_and_is_reported_before_the_session_does(
     cluster, body = blocking(host).start(), Body()
     working, results = in_thread(lambda: work(cluster, body))
     assert body.began.wait(5)
-    closing, _ = in_thread(cluster._caller.close_at_exit if at_exit else cluster.close)
+    closing, _ = in_thread((lambda: close_without_loop([cluster._caller])) if at_exit else cluster.close)
     wait_until("it takes no more", lambda: cluster._caller._takes_no_work)
     with pytest.raises(errors.AlreadyClosed):
         cluster.queue("other").claim(timeout=0)

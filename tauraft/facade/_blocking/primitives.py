@@ -137,7 +137,7 @@ class Primitives(With):
             check_callback(on_session, "on_session", ["session"])
             caller.on_session = lambda: run_callback_in_thread(lambda: on_session(self.session))
         self._kv: tauraft.KV | None = None
-        self._background = Background()
+        self._background = caller.background = Background()
         self._heeds_signals = signals
         self._sigterm: SigtermGuard | None = None
 
@@ -175,9 +175,9 @@ class Primitives(With):
         """End the session, which releases everything that it holds, and disconnect. This is idempotent.
 
         The object first stops accepting new work. Work in other tasks and threads then gets ``timeout`` seconds to
-        finish, by default 5. That covers cron functions, claimed queue items, and ``with`` blocks that hold a lock,
-        leadership or partition. When that time is up, the ``lost`` signal of any unfinished work is set, and the
-        cluster can grant its holds to other clients.
+        finish, by default the option ``shutdown_timeout``. That covers cron functions, claimed queue items, and ``with``
+        blocks that hold a lock, leadership or partition. When that time is up, the ``lost`` signal of any unfinished
+        work is set, and the cluster can grant its holds to other clients.
         """
         wait_timeout = check_patience(timeout)
         has_ended = False
