@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     import trio
 
 _log: Final = get_logger("tauraft.background")
+_here: Final = threading.local()
 
 Work = Callable[..., Coroutine[Any, Any, object]]
 
@@ -50,6 +51,16 @@ def asyncio_loop_here() -> asyncio.AbstractEventLoop | None:
     """
     running = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
     return None if running is None else running()
+
+
+def observe_starts(observer: Callable[[object], None]) -> None:
+    """Pass ``observer`` each thread or task that this thread starts for users' code. Only the test clusters need this."""
+    _here.observer = observer
+
+
+def report_start(runner: object) -> None:
+    if (observer := getattr(_here, "observer", None)) is not None:
+        observer(runner)
 
 
 def _is_in_trio() -> bool:
@@ -96,6 +107,7 @@ class AsyncTasks:
             task = loop.create_task(self._logged(work, arguments))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
+            report_start(task)
             return
         import trio
 
@@ -112,7 +124,7 @@ class AsyncTasks:
                 if self._left is not None:
                     self._left.set()
 
-        trio.lowlevel.spawn_system_task(run)
+        report_start(trio.lowlevel.spawn_system_task(run))
 
     def soon(self, work: Work, *arguments: Any) -> None:
         """Run ``work`` in a background task that ``settled`` waits for.
@@ -244,6 +256,7 @@ class Tasks:
         except BaseException:  # the thread limit was reached, or Ctrl-C arrived
             self._threads.discard(thread)
             raise
+        report_start(thread)
 
     def soon(self, work: Callable[..., object], *arguments: Any) -> None:
         work(*arguments)

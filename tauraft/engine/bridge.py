@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeAlias, Typ
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from tauraft import errors, forks
-from tauraft.engine.background import asyncio_loop_here, close_connections, must_have_run
+from tauraft.engine.background import asyncio_loop_here, close_connections, must_have_run, report_start
 from tauraft.logs import get_logger
 
 if TYPE_CHECKING:
@@ -441,6 +441,12 @@ class Completions:
         """
         return timeout
 
+    def note_wait(self, waiter: Waiter, timeout: float | None) -> None:
+        """Record that the caller begins to wait for a signal or a feed. Only an engine in simulated time needs this."""
+
+    def note_ttl(self, ttl_s: float) -> None:
+        """Record that the caller's work expires after ``ttl_s``. Only an engine in simulated time needs this."""
+
     def have_woken(self) -> bool:
         """Return whether any waiter was completed since the previous call."""
         have_woken, self._have_woken = self._have_woken, False
@@ -618,6 +624,7 @@ class Awaited:
         waiter = Waiter(mailbox)
         try:
             if self._register(waiter):
+                self._note_wait(waiter, timeout)
                 await mailbox.park_for(waiter, timeout)
         finally:
             self._unregister(waiter)
@@ -628,10 +635,15 @@ class Awaited:
         waiter = Waiter(None)
         try:
             if self._register(waiter):
+                self._note_wait(waiter, timeout)
                 waiter.wait_blocking(self._pass_time(timeout))
         finally:
             self._unregister(waiter)
         return self._has_come()
+
+    def _note_wait(self, waiter: Waiter, timeout: float | None) -> None:
+        if self._completions is not None:
+            self._completions.note_wait(waiter, timeout)
 
     def _pass_time(self, timeout: float | None) -> float | None:
         return timeout if self._completions is None else self._completions.pass_time(self._has_come, timeout)
@@ -801,6 +813,10 @@ class InFlightWork:
         """Return whether the current task or thread began a ``Work`` that has not ended yet."""
         return bool(self._scopes) and scope_here() in self._scopes.values()
 
+    def is_in(self, scope: int) -> bool:
+        """Return the same as ``is_here`` for the task or thread with the number ``scope``."""
+        return scope in self._scopes.copy().values()
+
     def rests(self, completions: Completions) -> SignalState:
         """Return a flag that is set when all ``Work`` that was started with ``begin`` has ended.
 
@@ -897,7 +913,9 @@ def run_callback_in_thread(call: Callable[[], object]) -> None:
         finally:
             close_connections()
 
+    thread = threading.Thread(target=run, name="tauraft-signal", daemon=True)
     try:
-        threading.Thread(target=run, name="tauraft-signal", daemon=True).start()
+        thread.start()
+        report_start(thread)
     except RuntimeError:  # the process cannot start more threads, but the engine must keep running
         logger.exception("a callback was not called, because no thread could be started for it")

@@ -319,6 +319,9 @@ class CallerCore(OfThisProcess):
     def tenure(
         self, *, ttl: float | None, started: float, renewal: Command[Any] | None, recall: Recall | None = None
     ) -> EngineTenure:
+        if ttl is not None and renewal is None:
+            assert self._engine is not None
+            self._engine.completions.note_ttl(ttl)
         return EngineTenure(self, None if ttl is None else int(ttl * 1e9), int(started * 1e9), renewal, recall)
 
     def recall_listener(self, recall: Recall) -> RecallListener:
@@ -763,6 +766,7 @@ class CallerCore(OfThisProcess):
             raise errors.Shutdown("this object was started already")
         self.phase, self._is_start_due = _STARTING, True
         self._engine = engine.acquire(self) if self.own_engine is None else self.own_engine
+        self._engine.users.add(self)
         if self._switch_interval_s is not None:
             switch_interval.lower(self, self._switch_interval_s)
         self.has_stopped = SignalState(self._engine.completions)

@@ -70,6 +70,13 @@ class AsyncMemoryCluster(AsyncCluster):
     def advance(self, seconds: float | timedelta) -> None:
         """Let ``seconds`` pass. Everything that becomes due in that time happens, in order, before the call returns.
 
+        Time stands still while a cron job, a callback or another thread's work on a claim or a lock is running, unless
+        that code waits for the cluster. So that code may hang on purpose, time passes without it after 5 real seconds
+        or its own timeout, and after 1 second if it waits on an event or a queue.
+
+        Tasks cannot run while this call blocks their event loop. To let the jobs of an async cluster run, call it in a
+        worker thread, for example with ``to_thread``.
+
         Raises ``ValueError`` if ``seconds`` is negative.
         """
         self._caller.engine.must_be_usable()

@@ -83,6 +83,7 @@ class SimulatedCluster:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         engine = self._running()
+        engine.running_code.close()
         for client in self._clients:
             client.close()
         engine.post(lambda _: self._is_over.set(), None)
@@ -116,7 +117,10 @@ class SimulatedCluster:
         return client.start()
 
     def advance(self, seconds: float | timedelta) -> None:
-        """Let ``seconds`` pass. Everything that becomes due in that time happens before the call returns."""
+        """Let ``seconds`` pass. Everything that becomes due in that time happens before the call returns.
+
+        Time waits for running jobs and workers, as in ``MemoryCluster.advance``.
+        """
         self._running().advance(seconds)
 
     def kill(self, replica: int) -> None:

@@ -1,7 +1,7 @@
 """The real engine on a clock that the test controls. ``MemoryCluster`` and ``SimulatedCluster`` run on it.
 
 ``advance`` moves the simulated clock in steps. It waits until all tasks are blocked, jumps to the next deadline, and
-repeats.
+repeats. Before each jump it also waits, in real time, for the application's jobs and workers (``running_code``).
 
 On a simulated network, messages arrive only after a delay, so a call could never finish on a stopped clock. With
 ``passes_in_calls``, the clock therefore also runs while a caller waits for an answer. It runs, too, while the test's
@@ -9,7 +9,7 @@ thread waits for an event from a watch or a signal. If such a wait has no timeou
 ``LONGEST_CALL_S``.
 
 A caller is woken only when the engine is idle, so its next call never races with the engine. That makes a
-single-threaded test deterministic. Real time matters only during shutdown, when the engine waits for plugins' hooks.
+single-threaded test deterministic. During shutdown, the engine waits for plugins' hooks in real time.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ import trio
 import trio.testing
 
 from tauraft.client.waiters import NEVER, Request, Submission
-from tauraft.engine.bridge import Call, Completions, Reply, Waiter
+from tauraft.engine.bridge import Call, Completions, Mailbox, Reply, Waiter
 from tauraft.engine.engine import Engine
 from tauraft.limits import SECOND_NS
+from tauraft.testing.running_code import RunningCode
 from tauraft.types import as_seconds
 
 START_S: Final = 1_000.0  # real monotonic clocks do not start at zero either
@@ -38,6 +39,7 @@ HOOKS_AT_END_S: Final = 5.0  # how long to wait for shutdown hooks, in real time
 # The longest wait, in real time, for the engine to become idle. It may never do so if it has stopped, or if it is
 # waiting for the test's thread.
 SETTLE_S: Final = 1.0
+POLL_S: Final = 0.0005  # how often the engine checks whether the application's code is still running
 ROUNDING_S: Final = 10e-6  # a replica wakes slightly after a deadline, and times this close count as the same moment
 
 
@@ -78,6 +80,12 @@ class _Completions(Completions):
     def pass_time(self, has_come: Callable[[], bool], timeout: float | None) -> float | None:
         return self._engine.pass_time(has_come, timeout)
 
+    def note_wait(self, waiter: Waiter, timeout: float | None) -> None:
+        self._engine.running_code.note_wait(waiter, timeout)
+
+    def note_ttl(self, ttl_s: float) -> None:
+        self._engine.running_code.note_ttl(ttl_s)
+
 
 class SteppedEngine(Engine):
     """An engine that runs on a ``SteppedClock``, as described in the module's docstring."""
@@ -87,6 +95,7 @@ class SteppedEngine(Engine):
         # Without a memory limit, the nodes get no automatic quota, so tests behave the same on every machine.
         super().__init__(self.time, loop_clock=self.time, entropy=entropy, memory_limit=lambda: None)
         self.completions = _Completions(self)
+        self.running_code = RunningCode(lambda scope: any(user.work.is_in(scope) for user in self.users.copy()))
         self._passes_in_calls = passes_in_calls
         self._test_thread = threading.current_thread()
         # The start time of each pending call, and its reply if it has one. Only the engine's thread uses this.
@@ -99,6 +108,7 @@ class SteppedEngine(Engine):
 
     def start(self) -> None:
         super().start()
+        self.running_code.follow_starts()
         self.post(lambda _: self.spawn(self._call_when_idle, lambda result, error: None), None)
         if self._passes_in_calls:
             self.pass_in_calls()
@@ -116,15 +126,23 @@ class SteppedEngine(Engine):
         would jump straight to a hook's timeout.
         """
         self._waits_for_threads_until = time.monotonic() + HOOKS_AT_END_S
+        self.running_code.close()
         self.pass_in_calls()
 
     def post(self, call: Call, argument: Any, /) -> None:
         if isinstance(argument, Reply):
             super().post(partial(self._take_call, call), argument)
+            if argument.mailbox is None:
+                self.running_code.note_wait(argument, None)
         elif self._passes_in_calls and threading.current_thread() is self._test_thread:
             self._post_and_settle(call, argument)
         else:
             super().post(call, argument)
+
+    def post_from_loop(self, call: Call, argument: Any, mailbox: Mailbox, /) -> None:
+        super().post_from_loop(call, argument, mailbox)
+        if isinstance(argument, Reply):
+            self.running_code.note_wait(argument, None)
 
     def _post_and_settle(self, call: Call, argument: Any) -> None:
         """Post a call that has no reply, such as a lock's release, and wait until the engine is idle again.
@@ -171,7 +189,8 @@ class SteppedEngine(Engine):
         seconds = as_seconds(seconds)
         if not seconds >= 0:
             raise ValueError(f"seconds must not be negative, got {seconds!r}")
-        self.do(lambda: self._advance(self.time.now_s + seconds))
+        with self.running_code.advancing():
+            self.do(lambda: self._advance(self.time.now_s + seconds))
 
     def pass_time(self, has_come: Callable[[], bool], timeout: float | None) -> float | None:
         """Advance the clock until ``has_come()`` is true, or by at most ``timeout`` seconds.
@@ -219,9 +238,11 @@ class SteppedEngine(Engine):
             call()
 
     async def _run(self) -> None:
+        self.running_code.follow_starts()
         try:
             await super()._run()
         finally:
+            self.running_code.close()
             self._has_run = True
             self._call_all()
 
@@ -238,22 +259,38 @@ class SteppedEngine(Engine):
 
     async def _advance(self, target_s: float, is_over: Callable[[], bool] = lambda: False) -> None:
         while True:
-            await trio.testing.wait_all_tasks_blocked()
+            await self._settle(is_over)
             if is_over():
                 return
             wait_s = trio.lowlevel.current_statistics().seconds_to_next_deadline
             if self.time.now_s + wait_s > target_s + ROUNDING_S:
                 break
             self._jump(wait_s)
+        self.running_code.note_passing(max(0.0, target_s - self.time.now_s))
         self.time.now_s = max(self.time.now_s, target_s)
+        await self._settle(is_over)
+
+    async def _settle(self, is_over: Callable[[], bool]) -> None:
+        """Wait until neither the engine nor the application's code can go on without time, or until ``is_over()``."""
         await trio.testing.wait_all_tasks_blocked()
+        waited_s = 0.0
+        while not self.running_code.is_empty and not is_over():
+            self._call_all()  # a caller whose answer is ready does not count as waiting
+            if not self.running_code.is_busy(waited_s):
+                return
+            began_s = time.monotonic()
+            time.sleep(POLL_S)
+            if self.has_posts():  # a caller's event loop may not have woken the engine yet
+                self._drain()
+            await trio.testing.wait_all_tasks_blocked()
+            waited_s = time.monotonic() - began_s
 
     async def _pass_in_calls(self) -> None:
         while True:
             await self._is_called.wait()
             self._is_called = trio.Event()
             while self._is_call_waiting():
-                await trio.testing.wait_all_tasks_blocked()
+                await self._settle(lambda: not self._is_call_waiting())
                 wait_s = trio.lowlevel.current_statistics().seconds_to_next_deadline
                 if not self._is_call_waiting() or wait_s == math.inf:
                     break
@@ -273,6 +310,7 @@ class SteppedEngine(Engine):
 
     def _jump(self, wait_s: float) -> None:
         if wait_s > 0:
+            self.running_code.note_passing(wait_s)
             # Advance by at least the smallest float step. Otherwise rounding could keep the clock just short of a
             # deadline forever.
             self.time.now_s = max(self.time.now_s + wait_s, math.nextafter(self.time.now_s, math.inf))
