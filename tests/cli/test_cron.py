@@ -17,7 +17,7 @@ pytestmark = pytest.mark.middle
 
 def test_jobs_are_put_seen_triggered_watched_paused_and_deleted(shell: Shell) -> None:
     put = shell.json("cron", "put", "report", "30 2 * * *", "--timezone", "Europe/Berlin", "--retries", "2")
-    assert set(put) == {"name", "spec", "timezone", "paused", "next_at", "version"}
+    assert set(put) >= {"name", "spec", "timezone", "paused", "next_at", "version"}
     assert (put["spec"], put["timezone"], put["version"]) == ("30 2 * * *", "Europe/Berlin", 1)
     coming = shell.json("cron", "next", "report", "2")["next"]
     assert isinstance(coming, list) and coming[0] == put["next_at"] and len(coming) == 2
@@ -53,7 +53,7 @@ def test_jobs_are_put_seen_triggered_watched_paused_and_deleted(shell: Shell) ->
         again.communicate()
 
     changed = shell.run("cron", "put", "report", "0 3 * * *").stdout
-    assert changed.rstrip().endswith("(changed; it was 30 2 * * * Europe/Berlin)")
+    assert changed.rstrip().endswith("\nchanged spec from 30 2 * * * to 0 3 * * *")
 
     assert shell.json("cron", "pause", "report") == {"name": "report", "paused": True}
     ticks = shell.json("cron", "history", "report")["ticks"]

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import datetime
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -12,7 +13,6 @@ from tauraft.cli import (
     Line,
     Listing,
     Output,
-    Seconds,
     Target,
     fetch_by_name,
     paginated,
@@ -23,12 +23,17 @@ from tauraft.cli import (
     to_json,
     watch_table,
 )
-from tauraft_plugins.cron.doctor import jobs_without_process
+from tauraft.errors import Refused
+from tauraft_plugins.cron.doctor import MAX_LOOKUPS, read, served_by_processes
+from tauraft_plugins.cron.job_options import options_of
+from tauraft_plugins.cron.places import NO_PROCESS, declarer_of
+from tauraft_plugins.cron.put_cli import find, put, read_time
+from tauraft_plugins.cron.words import flag_of, in_utc, job_in_words, problem_in_words, tick_in_words, value_in_words
 
 if TYPE_CHECKING:
     from tauraft import Client
     from tauraft.handle import Frame
-    from tauraft_primitives.cron.messages import JobInfo, TickRow
+    from tauraft_primitives.cron.messages import JobInfo
 
 
 @click.group()
@@ -36,57 +41,52 @@ def cron() -> None:
     """Manage scheduled jobs and show their runs."""
 
 
-@cron.command("list")
-@paginated
-def list_(client: Client) -> Listing[JobInfo]:
-    """List the jobs and their next runs."""
-    from tauraft_primitives.cron.messages import ListJobs
+cron.add_command(put)
 
-    fetch = fetch_by_name(lambda after, most: client.query(ListJobs(after, most)))
-    idle = jobs_without_process(client)
+
+@cron.command("list")
+@click.argument("prefix", default="")
+@paginated
+def list_(client: Client, prefix: str) -> Listing[JobInfo]:
+    """List the jobs whose names begin with PREFIX, with their next runs and their problems."""
+    available = cache(lambda: served_by_processes(client))
+    idle: dict[str, str] = {}  # the listed jobs that have no process, each with its declarer if that is known
+
+    def page(after: str, most: int) -> Sequence[JobInfo]:
+        jobs = client.schedules.list(prefix, after=after, limit=most)
+        for job in jobs:
+            # A member that runs tauraft 0.4.0 or earlier reports neither options nor problems.
+            if job.problem == NO_PROCESS or (job.options is None and (job.name, "") not in available()):
+                # Each declarer takes a call, so a long list names only the first ones.
+                rows = read(client, "jobs", under=(job.name,)) if not job.function and len(idle) < MAX_LOOKUPS else []
+                idle[job.name] = "".join(map(declarer_of, rows))
+        return jobs
 
     def told(job: JobInfo) -> dict[str, Any]:
         return {**to_json(job), "has_process": job.name not in idle}
 
     def in_words(job: JobInfo) -> str:
-        return job_in_words(job) + (f"  NO PROCESS RUNS IT  {idle[job.name]}".rstrip() if job.name in idle else "")
+        if job.name in idle:
+            return f"{job_in_words(job)}  NO PROCESS RUNS IT" + (idle[job.name] and f"  declared by {idle[job.name]}")
+        return job_in_words(job) + (f"  PROBLEM: {problem_in_words(job)}" if job.problem else "")
 
-    return Listing("jobs", fetch, told, in_words, "there are no jobs")
+    empty = f"no job begins with {prefix!r}" if prefix else "there are no jobs"
+    return Listing("jobs", fetch_by_name(page), told, in_words, empty)
 
 
 @cron.command()
 @click.argument("name")
 @pass_client
 def show(client: Client, name: str) -> Output:
-    """Show the job NAME. Exits with 1 if it does not exist."""
-    job = client.schedules.get(name)
+    """Show the job NAME with all its options. Exits with 1 if it does not exist."""
+    job = find(client, name)
     if job is None:
-        raise _unknown(name)
-    return to_json(job), job_in_words(job)
-
-
-@cron.command()
-@click.argument("name")
-@click.argument("spec")
-@click.option("--timezone", default="UTC", help="A time zone, such as Europe/Berlin.")
-@click.option("--misfire", type=click.Choice(["latest", "all", "earliest", "skip"]), default="latest")
-@click.option("--overlap", type=click.Choice(["forbid", "allow", "queue_one", "replace"]), default="forbid")
-@click.option("--retries", default=0, help="How many times a failed run is retried.")
-@click.option("--run-on", default="leader", help="Where the job runs: leader, any, all, or a process label.")
-@click.option("--run-timeout", type=Seconds(), default=None, help="Seconds after which a run counts as failed.")
-@pass_client
-def put(client: Client, /, name: str, spec: str, **options: Any) -> Output:
-    """Create or update the job NAME.
-
-    SPEC is a cron expression, a shortcut such as @daily or @every 30s, or an ISO 8601 time with a UTC offset. The job
-    is run by processes that have a function decorated with cluster.cron(None, name=NAME).
-    """
-    before = client.schedules.get(name)
-    job = client.schedules.put(name, _moment(spec) or spec, timeout=options.pop("run_timeout"), **options)
-    was = (
-        "" if before is None or before.version == job.version else f" (changed; it was {before.spec} {before.timezone})"
-    )
-    return to_json(job), job_in_words(job) + was
+        raise Refused("unknown-job", f"there is no job {name!r}")
+    facts = {flag_of(option): value for option, value in options_of(job).items() if option != "spec"}
+    facts |= {"last success": job.last_success} if job.last_success else {}
+    facts |= {"problem": problem_in_words(job)} if job.problem else {}
+    lines = [f"  {fact:<14}{value_in_words(value)}" for fact, value in facts.items()]
+    return to_json(job), "\n".join([job_in_words(job), *lines])
 
 
 @cron.command("next")
@@ -96,7 +96,7 @@ def put(client: Client, /, name: str, spec: str, **options: Any) -> Output:
 def next_(client: Client, name: str, n: int) -> Output:
     """Print the next N times at which the job NAME is due."""
     moments = client.schedules.next(name, n)
-    return {"name": name, "next": [at.isoformat() for at in moments]}, "\n".join(map(_at, moments))
+    return {"name": name, "next": [at.isoformat() for at in moments]}, "\n".join(map(in_utc, moments))
 
 
 @cron.command()
@@ -104,7 +104,7 @@ def next_(client: Client, name: str, n: int) -> Output:
 @click.option("--limit", type=click.IntRange(1), default=20, help="Show at most this many.")
 @pass_client
 def history(client: Client, name: str, limit: int) -> Output:
-    """Show the latest runs of the job NAME, newest first."""
+    """Show the latest runs of the job NAME, newest first, with the exit code and the output of a command."""
     rows = client.schedules.history(name, limit)
     return {"ticks": [to_json(row) for row in rows]}, "\n".join(
         map(tick_in_words, rows)
@@ -118,6 +118,26 @@ def trigger(client: Client, name: str) -> Output:
     """Run the job NAME once now, in addition to its schedule."""
     row = client.schedules.trigger(name)
     return to_json(row), tick_in_words(row)
+
+
+@cron.command()
+@click.argument("name")
+@click.option(
+    "--scheduled-at",
+    type=read_time,
+    metavar="TIME",
+    help="Cancel only the run with this scheduled_at in `cron history --json`.",
+)
+@pass_client
+def cancel(client: Client, name: str, scheduled_at: datetime | None) -> Output:
+    """Cancel the running and waiting runs of the job NAME. Exits with 1 if there are none.
+
+    The command does not wait for a run to stop. The job's later runs take place as usual.
+    """
+    found = client.schedules.cancel(name, scheduled_at)
+    when = "" if scheduled_at is None else f" scheduled at {scheduled_at.isoformat()}"
+    text = f"cancelled {found} run{'s' * (found != 1)} of {name}" if found else f"{name} has no unfinished run{when}"
+    return {"name": name, "cancelled": found}, text, int(not found)
 
 
 @cron.command()
@@ -177,44 +197,3 @@ def watch(target: Target, name: str | None, since: int | None, require_leader: b
 
     bounds: dict[str, Any] = {} if name is None else ticks_of(name)
     watch_table(target, TICKS, lines, since=since, require_leader=require_leader, is_state_first=False, **bounds)
-
-
-def job_in_words(job: JobInfo) -> str:
-    when = "paused" if job.paused else "never again" if job.next_at is None else f"next at {_at(job.next_at)}"
-    zone = "" if job.timezone == "UTC" else f" {job.timezone}"
-    return f"{job.name}: {job.spec}{zone}, {when}"
-
-
-def tick_in_words(row: TickRow) -> str:
-    parts = [f"{_at(row.scheduled_at)} {row.state}"]
-    if row.until is not None:
-        parts.append(f"(every run until {_at(row.until)})")
-    if row.reason is not None:
-        parts.append(f"({row.reason})")
-    if row.started is not None and row.finished is not None:
-        parts.append(f"in {(row.finished - row.started).total_seconds():.3f} s")
-    if row.runner is not None:
-        label = f"{row.runner.label}@" if row.runner.label else ""
-        parts.append(f"on {label}{row.runner.host} pid {row.runner.pid}")
-    if row.attempts > 1:
-        parts.append(f"attempt {row.attempts}")
-    if row.error is not None:
-        parts.append(f"- {row.error}")
-    return " ".join(parts)
-
-
-def _at(at: datetime) -> str:
-    return at.strftime("%Y-%m-%d %H:%M:%S UTC")
-
-
-def _moment(spec: str) -> datetime | None:
-    try:
-        return datetime.fromisoformat(spec)
-    except ValueError:
-        return None
-
-
-def _unknown(name: str) -> Exception:
-    from tauraft.errors import Refused
-
-    return Refused("unknown-job", f"there is no job {name!r}")

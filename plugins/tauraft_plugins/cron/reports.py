@@ -8,13 +8,14 @@ from datetime import datetime
 from heapq import merge
 from itertools import chain, islice, takewhile
 from operator import itemgetter
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from tauraft.fsm import QueryContext, answers
 from tauraft.limits import MAX_MEASUREMENTS
 from tauraft.types import Sample
 from tauraft_plugins.cron.assignment import Assignment
 from tauraft_plugins.cron.due import next_undecided
+from tauraft_plugins.cron.places import NO_PROCESS
 from tauraft_plugins.cron.rows import FunctionRow, Health, JobRow
 from tauraft_plugins.cron.tables import (
     END,
@@ -35,8 +36,6 @@ from tauraft_primitives.cron.messages import (
     as_row,
     moment,
 )
-
-NO_PROCESS: Final = "no process runs it"
 
 
 class _Summary(NamedTuple):

@@ -1,0 +1,39 @@
+"""Works out from the rows of cron's tables whether a process can run a job, for ``doctor`` and the console.
+
+Both read tables instead of sending queries, so that they also work without a leader and for a moment in the past.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, TypeAlias
+
+from tauraft.types import Owner
+
+Row: TypeAlias = Mapping[str, Any]
+
+NO_PROCESS: Final = "no process runs it"
+
+
+def label_of(run_on: str) -> str:
+    """Return the label that a process needs to run a job with this ``run_on``, or "" if it needs none."""
+    return "" if run_on in ("leader", "any", "all") else run_on
+
+
+def place_of(run_on: str) -> str:
+    """Return the second part of the keys under which the table ``members`` lists the processes for ``run_on``."""
+    return f"group/{run_on}" if label_of(run_on) else ""
+
+
+def served(crews_of: Iterable[Row], members: Iterable[Row]) -> set[tuple[str, str]]:
+    """Return each (function, place) pair that has a process, given all the rows of these two tables."""
+    places: dict[int, set[str]] = {}
+    for row in members:
+        places.setdefault(row["key_0"], set()).add(row["key_1"])
+    return {(row["key_0"], place) for row in crews_of for place in places.get(row["key_1"], ())}
+
+
+def declarer_of(job: Row) -> str:
+    """Describe the process that declared the job's current version, or return "" if it is unknown."""
+    who = job.get("who")
+    return str(Owner(**who)) if who and who["host"] else ""
