@@ -1,0 +1,142 @@
+"""Tests how cancelling a tick, and pausing or deleting a job, stop its attempts."""
+
+from __future__ import annotations
+
+import pytest
+
+from tauraft import errors
+from tauraft_plugins.cron.fsm import Cron
+from tauraft_primitives.cron.messages import (
+    AwaitCancel,
+    Begin,
+    Cancel,
+    Delete,
+    Pause,
+    Stopped,
+    Supervise,
+    Trigger,
+    micros,
+)
+from tests.primitives.cron_stories import begin
+from tests.primitives.harness import Harness
+from tests.primitives.test_cron import Runner, declare, done, states
+
+
+def running(**policy):
+    replica = Harness(Cron)
+    declare(replica, **policy)
+    runner = Runner(replica, "job")
+    replica.advance(10)
+    return replica, runner, begin(runner)[0]
+
+
+def test_a_cancelled_run_loses_its_token_at_once_but_keeps_its_place_until_its_process_is_told():
+    """Covers: SAFETY 59."""
+    replica, runner, assigned = running(overlap="queue_one", retries=3)
+    told = runner.session.run(AwaitCancel())
+    assert done(replica.open().run(Cancel("job"))) == 1
+    assert told.value == (assigned.token,)
+    assert not replica.fsm(Cron).is_held(assigned.token)
+    replica.advance(10)
+    assert not runner.has_one
+    done(runner.session.run(Stopped(assigned.token)))
+    assert states(replica) == ["LOST cancelled", "FIRED"]
+    assert runner.has_one
+
+
+def test_a_cancelled_child_process_keeps_its_place_until_it_has_ended():
+    """Covers: SAFETY 59."""
+    replica, runner, assigned = running(retries=3)
+    done(runner.session.run(Supervise(assigned.token, None)))
+    done(replica.open().run(Cancel("job")))
+    done(runner.session.run(Stopped(assigned.token)))
+    assert states(replica) == ["RUNNING cancelled"]
+    runner.finish(assigned, "killed")
+    assert states(replica) == ["LOST cancelled"]
+
+
+def test_a_child_process_gets_time_to_stop_after_its_timeout():
+    replica, runner, assigned = running(timeout=1)
+    done(runner.session.run(Supervise(assigned.token, 3)))
+    replica.advance(2.9)
+    assert states(replica) == ["RUNNING"]
+    replica.advance(0.1)
+    assert states(replica) == ["FAILED"]
+
+
+def test_a_run_that_was_not_cancelled_cannot_be_reported_as_stopped():
+    replica, runner, assigned = running()
+    done(runner.session.run(Stopped(assigned.token)))
+    assert states(replica) == ["RUNNING"]
+
+
+def test_a_function_that_returned_before_the_cancellation_reached_it_has_succeeded():
+    replica, runner, assigned = running()
+    done(replica.open().run(Cancel("job")))
+    runner.finish(assigned)
+    assert states(replica) == ["OK"]
+
+
+def test_only_the_named_tick_is_cancelled():
+    replica, runner, first = running(overlap="allow")
+    replica.advance(10)
+    begin(runner)
+    assert done(replica.open().run(Cancel("job", micros(first.scheduled_at)))) == 1
+    assert states(replica) == ["RUNNING cancelled", "RUNNING"]
+
+
+def test_the_run_of_a_deleted_job_can_be_cancelled_and_an_unknown_job_cannot():
+    _, runner, assigned = running()
+    done(runner.session.run(Delete("job")))
+    assert done(runner.session.run(Cancel("job"))) == 1
+    done(runner.session.run(Stopped(assigned.token)))
+    with pytest.raises(errors.Refused, match="no cron job named"):
+        done(runner.session.run(Cancel("job")))
+
+
+@pytest.mark.parametrize("run_on", ["any", "all"])
+@pytest.mark.parametrize("stop", [Pause("job", True), Delete("job"), Cancel("job")], ids=lambda stop: stop.tag)
+@pytest.mark.parametrize("moment", ["before the failure", "during the backoff", "after the backoff", "before the loss"])
+def test_a_stopped_tick_gets_no_further_attempt(moment, stop, run_on):
+    """Covers: SAFETY 59."""
+    replica, runner, assigned = running(retries=3, run_on=run_on)
+    operator = replica.open()
+    if moment.startswith("before"):
+        done(operator.run(stop))
+    if moment == "before the loss":
+        runner.session.end()
+        runner = Runner(replica, "job")
+    else:
+        runner.finish(assigned, "ValueError")
+    if moment == "after the backoff":
+        replica.advance(1)
+        retry = runner.take(start=False)
+    if not moment.startswith("before"):
+        done(operator.run(stop))
+    if moment == "after the backoff" and retry.token in replica.fsm(Cron).runs:
+        assert done(runner.session.run(Begin(retry.token))) is None
+    replica.advance(5)
+    assert not runner.has_one
+    assert states(replica)[0].split()[0] in ("FAILED", "LOST")
+
+
+def test_a_paused_job_can_be_triggered_for_one_attempt():
+    replica = Harness(Cron)
+    declare(replica, retries=3)
+    runner = Runner(replica, "job")
+    done(runner.session.run(Pause("job", True)))
+    done(runner.session.run(Trigger("job")))
+    runner.finish(begin(runner)[0], "ValueError")
+    assert states(replica) == ["FAILED paused"]
+
+
+@pytest.mark.parametrize(("level", "expected"), [(3, "SKIPPED misfire"), (4, "FIRED")])
+def test_the_grace_period_begins_when_the_jitter_ends(level, expected):
+    replica = Harness(Cron, level=level)
+    declare(replica, "@every 1000s", jitter=900, grace=5)
+    while not states(replica):
+        replica.advance(1)
+    replica.advance(3)
+    assert states(replica) == [expected]
+    replica.advance(3)
+    assert states(replica) == ["SKIPPED misfire"]
