@@ -15,8 +15,8 @@ A command is an ordinary click command. ``pass_client`` gives it the global opti
         return {"name": name, "value": value}, str(value)
 
 The plugin registers it in the hook ``tauraft_cli``. Use ``pass_target`` for a command that waits or prints more than
-once, ``paginated`` for a long list, and ``watch_table`` for a stream of changes. To fail, raise a ``TauraftError``: it
-is printed as text or as JSON, and sets the exit code.
+once, ``paginated`` for a long list, ``watch_table`` for a stream of changes, and ``long_running`` for a command that
+works until it is stopped. To fail, raise a ``TauraftError``: it is printed as text or as JSON, and sets the exit code.
 
 A command need not set up logging. tauraft's warnings, such as why a call is still waiting, are printed on stderr.
 
@@ -27,6 +27,7 @@ from tauraft.cli.groups import CommandGroup
 from tauraft.cli.holding import run_while_held
 from tauraft.cli.listing import Fetch, Listing, fetch_all, fetch_by_name, fetch_rows, paginated
 from tauraft.cli.output import bytes_to_json, format_table, print_error, print_notice, to_json
+from tauraft.cli.services import long_running
 from tauraft.cli.target import Output, Seconds, Target, pass_client, pass_target
 from tauraft.cli.watching import (
     Line,
@@ -42,5 +43,5 @@ __all__ = [
     "CommandGroup", "Fetch", "Line", "Listing", "Output", "Seconds", "Target", "bytes_to_json", "fetch_all",
     "fetch_by_name", "fetch_rows", "follow_watch", "format_table", "paginated", "pass_client", "pass_target",
     "print_error", "print_notice", "require_leader_option", "row_lines", "run_while_held", "since_option", "state_line",
-    "to_json", "watch_table",
+    "to_json", "watch_table", "long_running",
 ]  # fmt: skip

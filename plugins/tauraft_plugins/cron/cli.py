@@ -24,6 +24,7 @@ from tauraft.cli import (
     watch_table,
 )
 from tauraft.errors import Refused
+from tauraft_plugins.cron import crontab_cli
 from tauraft_plugins.cron.doctor import MAX_LOOKUPS, read, served_by_processes
 from tauraft_plugins.cron.job_options import options_of
 from tauraft_plugins.cron.places import NO_PROCESS, declarer_of
@@ -42,6 +43,8 @@ def cron() -> None:
 
 
 cron.add_command(put)
+cron.add_command(crontab_cli.check)
+cron.add_command(crontab_cli.run)
 
 
 @cron.command("list")

@@ -1,0 +1,152 @@
+"""`tauraft cron run` and `tauraft cron check`, which run a crontab once for the whole cluster, and check its file."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from tauraft.cli import Seconds, Target, long_running, pass_target, print_notice
+
+if TYPE_CHECKING:
+    from tauraft import Client, Cluster
+    from tauraft_plugins.cron.crontab_commands import ShellCommand
+
+MAX_FILE_BYTES: Final = 1 << 20
+MAX_NAME_BYTES: Final = 255
+
+
+def _file_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    for option in (
+        click.option("--keep-env", is_flag=True, help="Pass this process's variables, such as PATH, to the commands."),
+        click.option(
+            "--system/--no-system",
+            default=None,
+            help="Whether a user name precedes each command, as is assumed for /etc/crontab and files in cron.d.",
+        ),
+        click.option("--name", help="The crontab's name, which must be the same on all hosts. [the file's name]"),
+        click.argument("file", type=click.Path(dir_okay=False, path_type=Path)),
+    ):
+        command = option(command)
+    return command
+
+
+@click.command()
+@_file_options
+@pass_target
+def check(target: Target, file: Path, name: str | None, system: bool | None, keep_env: bool) -> None:
+    """Check the crontab FILE and print its jobs, without a cluster and without running anything."""
+    jobs = _load(file, _name_of(file, name), system, keep_env, will_run=False)
+    fields = ("line", "spec", "timezone", "user", "command", "stdin", "variables")
+    described = [{"name": job.name, **{field: getattr(job.entry, field) for field in fields}} for job in jobs]
+    target.show({"jobs": described}, "\n".join(map(_in_words, jobs)) or "the crontab has no jobs")
+
+
+@click.command()
+@_file_options
+@click.option(
+    "--delivery",
+    type=click.Choice(["at_most_once", "at_least_once"]),
+    default="at_most_once",
+    help="at_least_once repeats a run whose host fails. [at_most_once]",
+)
+@click.option(
+    "--overlap",
+    type=click.Choice(["forbid", "allow", "queue_one", "replace"]),
+    default="forbid",
+    help="What happens if a line's previous run has not finished. [forbid]",
+)
+@click.option("--run-timeout", type=Seconds(), default=None, help="Seconds after which a command is terminated.")
+@click.option("--listen", multiple=True, help="IP:PORT to listen on, as for `tauraft up`.")
+@click.option("--peer", "peers", multiple=True, help="HOST:PORT of another node; may be repeated.")
+@click.option("--expect", type=click.IntRange(1), help="The minimum number of nodes that form a new cluster.")
+@pass_target
+def run(target: Target, /, file: Path, name: str | None, system: bool | None, keep_env: bool, **options: Any) -> None:
+    """Run the crontab FILE. If several hosts run it, each line runs on one of them.
+
+    The process is a node of the cluster, or uses the node that already runs on this host. With --address, it is a
+    client. SIGTERM or SIGINT shuts it down gracefully.
+    """
+    from tauraft_plugins.cron.crontab_names import prefix_of
+
+    name = _name_of(file, name)
+    jobs = _load(file, name, system, keep_env, will_run=True)
+    policy = {"delivery": options.pop("delivery"), "overlap": options.pop("overlap")}
+    policy["timeout"] = options.pop("run_timeout")
+    with long_running(target, "tauraft cron run", **options) as cluster:
+        for job in jobs:
+            cluster.cron(job.entry.spec, name=job.name, timezone=job.entry.timezone, run_on="any", **policy)(job)
+        cluster.start()
+        _remove_other_jobs(cluster, prefix_of(name), file, {job.name for job in jobs})
+        members = len(cluster.status().members)
+        where = "1 member" if members == 1 else f"{members} members"
+        print_notice(f"tauraft: running {file} as {prefix_of(name)}* in {cluster.namespace}, which has {where}")
+
+
+def _name_of(file: Path, name: str | None) -> str:
+    if not file.exists():
+        raise click.UsageError(f"the file {file} does not exist")
+    if name is None and (not file.is_file() or file.absolute().is_relative_to("/dev")):
+        raise click.UsageError(f"{file} is not a regular file, so pass --name to name the crontab")
+    name = file.name if name is None else name
+    if "/" in name or not name.isprintable() or not 0 < len(name.encode()) <= MAX_NAME_BYTES:
+        raise click.UsageError(f"--name must have 1 to {MAX_NAME_BYTES} printable bytes and no /, got {name!r}")
+    return name
+
+
+def _load(file: Path, name: str, system: bool | None, keep_env: bool, *, will_run: bool) -> list[ShellCommand]:
+    """Read the crontab, print its warnings and return its jobs. Raise ``InvalidArgument`` with all its errors.
+
+    If the jobs will not run, the file may be meant for other hosts, so a problem with this host is only a warning.
+    """
+    from tauraft.errors import InvalidArgument
+    from tauraft_plugins.cron.crontab import Remark, parse
+    from tauraft_plugins.cron.crontab_commands import ShellCommand, host_problems, own_environment, possible_users
+    from tauraft_plugins.cron.crontab_names import job_names
+
+    with file.open("rb") as opened:
+        content = opened.read(MAX_FILE_BYTES + 1)
+    if len(content) > MAX_FILE_BYTES:
+        raise InvalidArgument(f"{file} has over 1 MiB, which is too much for a crontab", option="file")
+    path = Path(os.path.abspath(file))
+    if system is None and (path.parent.name == "cron.d" or path.parts[-2:] == ("etc", "crontab")):
+        system = True
+    crontab = parse(content, has_users=bool(system))
+    entries, errors, warnings = crontab.entries, crontab.errors, crontab.warnings
+    inherited = own_environment() if keep_env else {}
+    (errors if will_run else warnings).extend(host_problems(entries))
+    if system is None:
+        errors.extend(possible_users(entries, inherited))
+    unzoned = [entry.line for entry in entries if "CRON_TZ" not in entry.variables]
+    if unzoned and any(datetime(2026, month, 1).astimezone().utcoffset() for month in (1, 7)):
+        warnings.append(
+            Remark(unzoned[0], "the schedule is in UTC, not in this host's time zone; set CRON_TZ above it")
+        )
+    if errors:
+        lines = [f"{file}:{error.line}: {error.text}" for error in sorted(errors)]
+        raise InvalidArgument("\n".join([f"{file} cannot be used, and nothing was run:", *lines]), option="file")
+    for warning in sorted(warnings):
+        print_notice(f"{file}:{warning.line}: warning: {warning.text}")
+    return [ShellCommand(job, entry, inherited) for job, entry in zip(job_names(name, entries), entries, strict=True)]
+
+
+def _remove_other_jobs(cluster: Cluster | Client, prefix: str, file: Path, own: set[str]) -> None:
+    """Delete the jobs of lines that ``file`` no longer has, once the hosts with an older file have stopped."""
+    others = [job.name for job in cluster.schedules.list(prefix=prefix) if job.name not in own]
+    if others:
+        print_notice(
+            f"tauraft: these jobs are not in {file}, and are deleted when no host runs them: {', '.join(others)}. If "
+            "they belong to a different crontab, give each crontab its own --name"
+        )
+        cluster.schedules.prune(prefix)
+
+
+def _in_words(job: ShellCommand) -> str:
+    entry = job.entry
+    user = "" if entry.user is None else f", as {entry.user}"
+    stdin = f"\n    with the input {entry.stdin!r}" if entry.stdin else ""
+    return f"{job.name}: line {entry.line}, {entry.spec} {entry.timezone}{user}\n    {entry.command}{stdin}"

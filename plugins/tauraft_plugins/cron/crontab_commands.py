@@ -1,0 +1,126 @@
+"""Runs the command of a crontab entry on this host, and checks beforehand that this host can run it.
+
+The command, its user, its input and its variables come from the local file only. Of a tick, which is replicated state
+that any client can cause, the command sees nothing but the fencing token.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import re
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from tauraft.handle import Supervisor
+from tauraft_plugins.cron.crontab import Entry, Remark
+from tauraft_primitives.cron.child import Child, InChild, Outcome, SupervisedChild, outcome_of_exit
+from tauraft_primitives.cron.messages import MAX_OUTPUT_BYTES
+
+DEFAULTS: Final = {"SHELL": "/bin/sh", "PATH": "/usr/bin:/bin"}
+_SHELL_WORDS: Final = frozenset({
+    "case", "cd", "command", "echo", "eval", "exec", "exit", "export", "false", "for", "if", "kill", "printf", "read",
+    "set", "source", "test", "time", "trap", "true", "ulimit", "umask", "unset", "until", "while",
+})  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class ShellCommand(InChild):
+    """The function of the job ``name``, which runs ``entry``. The entry's variables are added to ``inherited``."""
+
+    name: str
+    entry: Entry
+    inherited: Mapping[str, str]
+
+    def __call__(self, tick: Any) -> Child:
+        return SupervisedChild(self.name, partial(self._run, tick))
+
+    def _run(self, tick: Any, supervisor: Supervisor) -> Outcome:
+        entry, tail = self.entry, bytearray()
+        if tick.job != self.name:
+            return Outcome(f"{self.name!r} is a line of a crontab, and cannot be the function of another schedule")
+
+        def on_output(descriptor: int, written: bytes) -> None:
+            tail[:] = (tail + written)[-MAX_OUTPUT_BYTES:]
+            with suppress(OSError):  # the command goes on if the disk is full or nobody reads our output
+                while written:
+                    written = written[os.write(descriptor, written) :]
+
+        env = {**_environment(entry, self.inherited), "TAURAFT_TOKEN": str(tick.token)}
+        # System users often have no home directory. One that the crontab names must exist, because the command may
+        # rely on it.
+        cwd = env["HOME"] if "HOME" in entry.variables or os.path.isdir(env["HOME"]) else "/"
+        code = supervisor.run_command(
+            [env["SHELL"], "-c", _as_in_file(entry.command)],
+            env=env,
+            cwd=cwd,
+            user=entry.user if os.geteuid() == 0 else None,
+            stdin=entry.stdin.encode(),
+            on_output=on_output,
+        )
+        text = tail.decode(errors="replace").replace("\0", "\ufffd")
+        return outcome_of_exit(code, text.encode()[-MAX_OUTPUT_BYTES:].decode(errors="ignore"))
+
+
+def own_environment() -> dict[str, str]:
+    """Return this process's variables, except tauraft's, which may hold a key, and those that systemd meant for it."""
+    hidden = ("TAURAFT_", "NOTIFY_SOCKET", "WATCHDOG_")
+    return {name: value for name, value in os.environ.items() if not name.startswith(hidden)}
+
+
+def host_problems(entries: Sequence[Entry]) -> Iterator[Remark]:
+    """Yield the reasons for which this process cannot run ``entries`` as they are written."""
+    for entry in entries:
+        account = _account(entry.user)
+        if entry.user is not None and account is None:
+            yield Remark(entry.line, f"the user {entry.user!r} does not exist on this host")
+        elif account is not None and os.geteuid() not in (0, account.pw_uid):
+            yield Remark(entry.line, f"the command must run as {entry.user!r}; start tauraft as that user or as root")
+        env = {**DEFAULTS, **entry.variables}
+        if shutil.which(env["SHELL"], path=env["PATH"]) is None:
+            yield Remark(entry.line, f"the SHELL {env['SHELL']!r} does not exist on this host")
+
+
+def possible_users(entries: Sequence[Entry], inherited: Mapping[str, str]) -> Iterator[Remark]:
+    """Yield an error for each of ``entries``, which were parsed without a user column, that seems to have one."""
+    for entry in entries:
+        found = re.match(r"(\w[\w.@-]*\$?)\s+(?!\d*[<>]|[-&|;#])", entry.command)
+        if found is None or found[1] in _SHELL_WORDS:
+            continue
+        if _account(found[1]) is not None:
+            cause = "is the name of a user"
+        elif shutil.which(found[1], path=_environment(entry, inherited)["PATH"]) is None:
+            cause = "may be a user, because it is not a program in the crontab's PATH"
+        else:
+            continue
+        advice = "pass --system if the file has a user column, or else --no-system"
+        yield Remark(entry.line, f"the command begins with {found[1]!r}, which {cause}; {advice}")
+
+
+def _environment(entry: Entry, inherited: Mapping[str, str]) -> dict[str, str]:
+    account = _account(entry.user)
+    if account is None:  # a container may run under a user id that has no name
+        home, names = os.environ.get("HOME", "/"), {}
+    else:
+        home, names = account.pw_dir, {"LOGNAME": account.pw_name, "USER": account.pw_name}
+    if entry.user is None:
+        home = inherited.get("HOME", home)
+    variables = {_as_in_file(name): _as_in_file(value) for name, value in entry.variables.items() if name != "LOGNAME"}
+    return {**DEFAULTS, **inherited, "SHELL": DEFAULTS["SHELL"], "HOME": home, **names, **variables}
+
+
+def _account(user: str | None) -> pwd.struct_passwd | None:
+    """Return the account of ``user``, or by default that of this process. Return None if it does not exist."""
+    try:
+        return pwd.getpwuid(os.geteuid()) if user is None else pwd.getpwnam(user)
+    except KeyError:
+        return None
+
+
+def _as_in_file(text: str) -> str:
+    """Return the string that reaches a command as the UTF-8 of ``text``, whatever this process's locale is."""
+    return os.fsdecode(text.encode())

@@ -1,0 +1,67 @@
+"""Gives a command that works until it is stopped, such as `tauraft cron run`, its node or client."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from tauraft.cli.target import Target, data_directory_of
+
+if TYPE_CHECKING:
+    from tauraft.facade._blocking.cluster import Client, Cluster
+
+
+@contextmanager
+def long_running(target: Target, label: str, **node_options: Any) -> Iterator[Cluster | Client]:
+    """Yield a cluster object for the ``with`` block to prepare and start, and then keep it open until SIGTERM or SIGINT.
+
+    The object is a node with ``node_options``, as in `tauraft up`, or uses the node that runs on this host. It is a
+    client if the user has passed ``--address``, or if ``tauraft.toml`` has ``addresses`` and nothing asks for a node.
+    ``label`` applies unless the user has configured one. Use this in the main thread.
+    """
+    from tauraft.cli.signals import ended_by_signals
+    from tauraft.cli.supervisor import supervised
+
+    with ended_by_signals():
+        from tauraft.facade._blocking.cluster import Cluster
+
+        with closing(_cluster_object(target, label, node_options)) as cluster:
+            yield cluster
+            if isinstance(cluster, Cluster):
+                with supervised(cluster.check_thread):
+                    cluster.wait_until_stopped()
+            else:
+                with supervised(lambda: None):
+                    threading.Event().wait()
+
+
+def _cluster_object(target: Target, label: str, node_options: dict[str, Any]) -> Cluster | Client:
+    from tauraft import config
+    from tauraft.errors import DataDirectoryError
+    from tauraft.facade._blocking.cluster import Client, Cluster
+    from tauraft.node.reach import refuse_to_hide
+    from tauraft.storage.data_dir import is_held
+
+    namespace = target.required_namespace()
+    common = target.keys() | ({} if config.is_set_outside("label") else {"label": label})
+    if target.addresses:
+        if any(node_options.values()):
+            raise click.UsageError("--address makes this process a client, so it cannot have the options of a node")
+        return Client(namespace, target.addresses, **common)
+    # Options that were not given are read from the environment and tauraft.toml.
+    options = {name: value for name, value in {**node_options, "data_dir": target.data_dir}.items() if value}
+    directory = data_directory_of(target)
+    wants_node = options or any(map(config.is_set_outside, ("listen", "peers", "discovery", "expect")))
+    if config.is_set_outside("addresses") and not wants_node and not os.path.isdir(directory):
+        return Client(namespace, **common)
+    if is_held(directory) and not any(node_options.values()):
+        try:
+            refuse_to_hide(directory, config.node_options({"data_dir": directory, **target.keys()}))
+        except DataDirectoryError:  # this process lacks the network options with which it could take the node over
+            return Client(namespace, (), data_dir=directory, **common)
+    return Cluster(namespace, **options, **common)

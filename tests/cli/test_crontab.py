@@ -1,0 +1,209 @@
+"""Tests `tauraft cron check`, and `tauraft cron run` with real processes."""
+
+from __future__ import annotations
+
+import json
+import os
+import pwd
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tauraft import Client
+from tauraft.cli.main import main
+from tauraft_plugins.cron.crontab import parse
+from tauraft_plugins.cron.crontab_names import job_names
+from tauraft_primitives.cron.messages import TickRow
+from tests.cli.test_commands import NAMESPACE, Shell, shell as shell
+from tests.cluster.harness import eventually
+from tests.primitives.test_cron_child import is_alive
+from tools.quick_python import QuickPython
+
+Check = Callable[..., tuple[object, str, str]]
+
+
+@pytest.fixture
+def check(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Check:
+    """Return a function that writes a crontab, runs a command on it, and returns the exit code, stdout and stderr."""
+    monkeypatch.chdir(tmp_path)
+
+    def check(text: str, *options: str, file: str = "jobs", command: str = "check") -> tuple[object, str, str]:
+        (tmp_path / file).parent.mkdir(exist_ok=True)
+        (tmp_path / file).write_text(text)
+        with pytest.raises(SystemExit) as ended:
+            main(["cron", command, file, *options])
+        return ended.value.code, *capsys.readouterr()
+
+    return check
+
+
+@pytest.mark.parametrize("command", ["check", "run"])
+def test_all_errors_are_reported_at_once_without_a_cluster(check: Check, command: str) -> None:
+    code, _, errors = check("61 * * * * true\n@daily true\nnonsense\n", command=command)
+    assert code == 2
+    assert [line.split()[0] for line in errors.splitlines()[1:]] == ["jobs:1:", "jobs:3:"]
+
+
+@pytest.mark.parametrize("user", ["root", "no-such-user"])
+def test_a_user_name_is_never_silently_taken_for_a_command(check: Check, user: str) -> None:
+    code, _, errors = check(f"@daily {user} /bin/true\n")
+    assert code == 2 and "pass --system" in errors
+    for option, expected in (("--system", user), ("--no-system", None)):
+        assert json.loads(check(f"@daily {user} /bin/true\n", option, "--json")[1])["jobs"][0]["user"] == expected
+
+
+def test_ordinary_commands_need_no_option(check: Check) -> None:
+    assert check("@daily cd / && x\n@daily cat x\n@daily mail -s hi\n@daily ./x y\n@daily x >log\n")[0] == 0
+
+
+@pytest.mark.parametrize("file", ["cron.d/jobs", "etc/crontab"])
+def test_the_system_crontabs_have_a_user_column(check: Check, file: str) -> None:
+    assert json.loads(check("@daily root true\n", "--json", file=file)[1])["jobs"][0]["user"] == "root"
+
+
+def test_what_this_host_lacks_is_a_warning_for_check_and_an_error_for_run(check: Check) -> None:
+    for command, expected in (("check", 0), ("run", 2)):
+        code, _, errors = check("SHELL=/no/shell\n@daily no-such-user true\n", "--system", command=command)
+        assert code == expected and "'no-such-user' does not exist" in errors and "'/no/shell' does not" in errors
+
+
+def test_only_root_runs_the_commands_of_another_user(check: Check, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 12345)
+    code, _, errors = check("@daily root true\n", "--system", command="run")
+    assert code == 2 and "jobs:1: the command must run as 'root'" in errors
+
+
+class Runner:
+    """A `tauraft cron run` process that uses the node of ``shell``, and a client of the same node."""
+
+    def __init__(self, shell: Shell, client: Client, file: Path, *options: str) -> None:
+        self.client = client
+        entries = parse(file.read_bytes(), has_users="--system" in options).entries
+        self.jobs = job_names(file.name, entries)
+        self.stdout, self.stderr = file.parent / "stdout", file.parent / "stderr"
+        env = shell.environment | {"OUTER": "outer", "TAURAFT_PRESET": "local", "TAURAFT_SHUTDOWN_TIMEOUT": "30"}
+        with self.stdout.open("w") as stdout, self.stderr.open("w") as stderr:
+            command = shell.command("cron", "run", str(file), *options)
+            self.process = QuickPython(command, stdout=stdout, stderr=stderr, stdin=subprocess.DEVNULL, env=env)
+
+    def run(self, job: str) -> TickRow:
+        self.client.schedules.trigger(job)
+        return self.last_run(job)
+
+    def last_run(self, job: str) -> TickRow:
+        def finished() -> TickRow | None:
+            return next((row for row in self.client.schedules.history(job, 1) if row.finished), None)
+
+        row: TickRow = eventually(finished, "the run ends", 60)
+        return row
+
+
+Start = Callable[..., Runner]
+
+
+@pytest.fixture
+def start(shell: Shell, tmp_path: Path) -> Iterator[Start]:
+    runners: list[Runner] = []
+
+    def start(text: str, *options: str, name: str = tmp_path.name) -> Runner:
+        file = tmp_path / f"host{len(runners)}" / name
+        file.parent.mkdir()
+        file.write_text(text)
+        runners.append(runner := Runner(shell, client, file, *options))
+        eventually(lambda: "running" in runner.stderr.read_text() or runner.process.poll(), "it has started", 60)
+        assert runner.process.poll() is None, runner.stderr.read_text()
+        return runner
+
+    with Client(NAMESPACE, data_dir=str(shell.data_dir)) as client:
+        yield start
+    for runner in runners:
+        runner.process.kill()
+        runner.process.wait()
+
+
+@pytest.mark.middle
+def test_a_line_runs_as_under_cron_and_its_end_is_in_the_history(start: Start, tmp_path: Path) -> None:
+    runner = start(f"""
+HOME={tmp_path}
+WORD=" secret"
+@yearly cat; echo "$PWD|$WORD|$OUTER|$PATH|${{TAURAFT_TOKEN:+token}}"%50\\%
+@yearly seq 2000 >&2; printf '\\377end' >&2; exit 3
+""")
+    first, second = map(runner.run, runner.jobs)
+    assert (first.state, first.exit_code, first.output) == ("OK", 0, f"50%\n{tmp_path}| secret||/usr/bin:/bin|token\n")
+    assert (second.state, second.exit_code) == ("FAILED", 3)
+    assert str(second.output).endswith("\n2000\n\ufffdend") and len(str(second.output).encode()) == 2048
+    assert runner.stdout.read_text() == first.output
+    assert b"\n1\n2\n3\n" in runner.stderr.read_bytes()
+    assert "secret" not in repr(runner.client.schedules.list())
+
+    runner.client.schedules.put("other", "@yearly", function=runner.jobs[0], args={"command": "true"})
+    assert "cannot be the function of another schedule" in str(runner.run("other").error)
+    assert runner.stdout.read_text() == first.output
+
+
+@pytest.mark.middle
+def test_keep_env_passes_all_variables_but_those_of_tauraft(start: Start) -> None:
+    runner = start('@yearly echo "$OUTER|$TAURAFT_PRESET"\n', "--keep-env")
+    assert runner.run(runner.jobs[0]).output == "outer|\n"
+
+
+@pytest.mark.middle
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change the user")
+def test_root_runs_a_line_as_its_user(start: Start) -> None:
+    runner = start("@yearly nobody echo $(id -u) $(id -G) $LOGNAME >/dev/stdout\n", "--system")
+    nobody = pwd.getpwnam("nobody")
+    assert runner.run(runner.jobs[0]).output == f"{nobody.pw_uid} {nobody.pw_gid} nobody\n"
+
+
+@pytest.mark.middle
+def test_a_timeout_ends_the_command_and_its_children(start: Start) -> None:
+    runner = start("@yearly sleep 60 & echo $!; wait\n", "--run-timeout", "2")
+    row = runner.run(runner.jobs[0])
+    assert (row.state, row.exit_code, str(row.error)[:12]) == ("FAILED", 143, "TimeoutError")
+    assert not is_alive(int(str(row.output)))
+
+
+@pytest.mark.middle
+def test_sigterm_lets_a_running_command_finish(start: Start, tmp_path: Path) -> None:
+    runner = start(f"@yearly echo begun; until [ -e {tmp_path}/go ]; do sleep 0.05; done\n@yearly true\n")
+    runner.client.schedules.trigger(runner.jobs[0])
+    eventually(runner.stdout.read_text, "the output arrives while the command runs", 60)
+    runner.process.terminate()
+    idle = start("", name="empty")  # this takes long enough for the signal to arrive
+    (tmp_path / "go").touch()
+    assert runner.process.wait(60) == 0
+    assert idle.last_run(runner.jobs[0]).state == "OK"
+
+
+@pytest.mark.middle
+def test_a_removed_line_is_deleted_when_the_last_old_host_stops(start: Start) -> None:
+    other = start("@yearly echo kept\n", name="rollout2")
+    old = start("@yearly echo kept\n@yearly echo removed\n", name="rollout")
+    new = start("@monthly echo kept\n", name="rollout")
+    assert new.jobs == old.jobs[:1] and old.jobs[1] in new.stderr.read_text()
+    assert old.run(old.jobs[1]).output == "removed\n"
+    old.process.terminate()
+
+    def jobs() -> dict[str, str]:
+        return {job.name: job.spec for job in new.client.schedules.list("crontab/rollout")}
+
+    eventually(lambda: jobs() == {new.jobs[0]: "@monthly", other.jobs[0]: "@yearly"}, "only that line is deleted", 60)
+
+
+@pytest.mark.middle
+def test_a_runner_needs_none_of_the_options_of_the_node_on_its_host(tmp_path: Path) -> None:
+    shell, key, file = Shell(tmp_path), tmp_path / "key-file", tmp_path / "jobs"
+    key.touch(0o600)
+    key.write_text("5a" * 32)
+    file.write_text("@every 1s echo ran\n")
+    with ExitStack() as stack:
+        for arguments, expected in ((("up", "--key-file", str(key)), "is up"), (("cron", "run", str(file)), "ran")):
+            env = shell.environment | {"TAURAFT_PRESET": "local"}
+            process = QuickPython(shell.command(*arguments), stdout=subprocess.PIPE, text=True, env=env)
+            stack.callback(process.communicate)
+            stack.callback(process.kill)
+            assert process.stdout is not None and expected in process.stdout.readline()
