@@ -113,7 +113,7 @@ class Crews(Tables):
         return next(self.members.under(crew, place), None) is not None
 
     def _is_full(self, session: int, function: str) -> bool:
-        """Return whether a process has as many runs of ``function`` as it may have. The other functions go on."""
+        """Return whether a process has as many runs of ``function`` as it may have. See SAFETY 61."""
         return (
             len(self.load) >= MAX_RUNS_OF_FUNCTION
             and self.load.count((session, function, 0), (session, function, END)) >= MAX_RUNS_OF_FUNCTION

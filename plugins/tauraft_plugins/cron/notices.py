@@ -1,8 +1,8 @@
 """Delivers the bad outcomes of a function's runs to one of the processes that have a callback for that function.
 
 A *notice* is an outcome on its way to a callback. It is replicated, so it outlives the process that ran the job, and is
-deleted only when a process reports that it has called the callback. A process handles one notice per function at a time,
-so a callback that hangs delays only its own function's notices.
+deleted only when a process reports that it has called the callback (SAFETY 60). A process handles one notice per function
+at a time, so a callback that hangs delays only its own function's notices.
 """
 
 from __future__ import annotations

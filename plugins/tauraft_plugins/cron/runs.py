@@ -1,7 +1,7 @@
 """Handles the commands of a run, from its start to its end, and an operator's request to cancel it.
 
 A cancelled run loses its fencing token at once. But it keeps its place until its process has told the function to stop,
-or has ended the child process, so that the job's next run does not begin beside it.
+or has ended the child process, so that the job's next run does not begin beside it (SAFETY 59).
 """
 
 from __future__ import annotations
