@@ -27,9 +27,14 @@ from tauraft.replica.upkeep import Upkeep
 from tauraft.service.dead_processes import DeadProcesses
 from tauraft.service.lagging_reads import LaggingReads
 from tauraft.service.relayed_link import RelayedLink
+from tauraft_plugins.cron.fsm import Cron
+from tauraft_primitives.cron.callbacks import AsyncCallbacks
+from tauraft_primitives.cron.runs import AsyncRuns
 from tests.simulator.chaos import tally
 from tests.simulator.chaos.orchestrator import Orchestrator
 from tests.simulator.chaos.reach import Call, Mechanism
+
+_HALTED: Final = ("paused", "deleted")
 
 
 def _returned(call: Call) -> bool:
@@ -48,6 +53,16 @@ def _is_upgrade_of_tally(call: Call) -> bool:
     """During a successful ``Machine.upgrade``, the manifest still has the version that was active before."""
     machine, name, _ = call.arguments
     return name == tally.NAME and call.result is None and name in machine.system.manifest
+
+
+def _changes_function(call: Call) -> bool:
+    _, _, before, after = call.arguments
+    return before is not None and after is not None and before.plan.function != after.plan.function
+
+
+def _has_live_tick(call: Call) -> bool:
+    machine, level = call.arguments
+    return bool(level == levels.NEWEST and getattr(machine._fsms.get(Cron.fsm_name), "live", None))
 
 
 def _raised_to(level: int) -> Mechanism:
@@ -107,6 +122,18 @@ MECHANISMS: Final = (
     Mechanism("replica stopped for lack of a plugin or level", Applying, "stop"),
     Mechanism("diverged rows copied from the leader", Applying, "renew"),
     Mechanism("plugin suspended", Machine, "_suspend", changes=_revision),
+    Mechanism("cron run begun below level 4", AsyncRuns, "_confirm", lambda call: call.result and not call.result[1]),
+    Mechanism("stored schedule run", AsyncRuns, "_call", lambda call: call.arguments[1].begun.args),
+    Mechanism("stored schedule given another function", Cron, "_replace_row", _changes_function),
+    Mechanism("stored schedule deleted", Cron, "_delete_job", lambda call: call.arguments[2].plan.function),
+    Mechanism("cron run cancelled", Cron, "_cancel_tick", changes=lambda cron: len(cron.cancelled)),
+    Mechanism("cron run cut off", Cron, "_run_lost", lambda call: call.arguments[2].reason != "cancelled"),
+    Mechanism("cron run replaced", Cron, "_stop_all"),
+    Mechanism("cron run handed back", Cron, "_give_back"),
+    Mechanism("cron run outlived a pause or a delete", Cron, "_why_stopped", lambda call: call.result in _HALTED),
+    Mechanism("cron callback called", AsyncCallbacks, "_call"),
+    Mechanism("cron outcome passed to another callback", Cron, "_put_back"),
+    Mechanism("level raised during a cron tick", Machine, "_raise_level", _has_live_tick),
     _raised_to(levels.NEWEST - 1),
     _raised_to(levels.NEWEST),
 )

@@ -25,6 +25,7 @@ HAZARDS: Final = {
     "finish_queue_items": 30,
     AWKWARD: 8,
 }
+CRON_SHARE: Final = 0.22  # of the runs without an idle spell
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +45,7 @@ class Plan:
         backs_up: Whether the members write automatic backups, and the cluster is later restored from the newest. This
             overrides ``restores``.
         is_orchestrated: Whether an orchestrator replaces and scales the members (``orchestrator.py``).
+        runs_cron: Whether programs run cron jobs (``cron_jobs.py``). Their ticks would leave no spell idle.
     """
 
     replicas: int
@@ -63,6 +65,7 @@ class Plan:
     favourites: tuple[str, ...]
     backs_up: bool = False
     is_orchestrated: bool = False
+    runs_cron: bool = False
 
 
 def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | None = None) -> Plan:
@@ -100,5 +103,9 @@ def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | No
         backs_up=not is_narrow and seed % 10 == 3,
     )
     if seed % 6 == 4 and not is_narrow and hazards is None:
-        return replace(plan, is_orchestrated=True, other_namespaces=0, idle_spell=None, restores=False)
+        plan = replace(plan, is_orchestrated=True, other_namespaces=0, idle_spell=None, restores=False)
+    if not is_narrow and hazards is None and plan.idle_spell is None and random.random() < CRON_SHARE:
+        # The next release of such a run brings the cluster level at which cron changes most.
+        upgrade = "roll_out" if plan.first_release == 1 else ""
+        return replace(plan, runs_cron=True, favourites=(*plan.favourites, upgrade))
     return plan

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
 from functools import partial
 from random import Random
 from types import SimpleNamespace
 from typing import Any, Final, TypeAlias
+from unittest.mock import patch
 
 import trio
 
+from tauraft.engine.bridge import TrioMailbox
 from tauraft.engine.engine import Engine
-from tauraft.errors import Shutdown
+from tauraft.errors import Shutdown, TauraftError
 from tauraft.facade.cluster import AsyncClient
 from tauraft.protocol import PROTOCOLS, Hello
 from tauraft.simulator.engine import SimulatedEngine
@@ -20,6 +23,24 @@ from tauraft.simulator.world import World
 
 Main: TypeAlias = Callable[[AsyncClient, Random], Awaitable[None]]
 SESSION_TTLS_S: Final = (4, 10, 10, 30)
+_nursery: Final[ContextVar[trio.Nursery | None]] = ContextVar("the program's nursery", default=None)
+
+
+@contextmanager
+def containing_background_work() -> Iterator[None]:
+    """Make a program's background tasks, such as its cron runs, pause and die with it during the block.
+
+    The product starts them as system tasks, which belong to no simulated process. It also cancels a lost run through
+    a socket, for which simulated time would not wait.
+    """
+    spawn_system_task = trio.lowlevel.spawn_system_task
+
+    def spawn(work: Any, *arguments: Any, **options: Any) -> Any:
+        nursery = _nursery.get()
+        return spawn_system_task(work, *arguments, **options) if nursery is None else nursery.start_soon(work)
+
+    with patch("trio.lowlevel.spawn_system_task", spawn), patch.object(TrioMailbox, "caller_of", lambda _, call: call):
+        yield
 
 
 class Program:
@@ -43,18 +64,21 @@ class Program:
     def kill(self) -> None:
         self._scope.cancel()
 
-    async def run(self, main: Main) -> None:
-        """Run ``main`` until it returns or the process dies. In both cases, the session is not closed."""
+    async def run(self, main: Main, prepare: Callable[[AsyncClient], None] | None = None) -> None:
+        """Run ``main`` until it returns or the process dies. In both cases, the session is not closed.
+
+        ``prepare`` gets the cluster object before it starts. If the start fails, the process exits.
+        """
         try:
             if self.home is None:
-                await self._live(main)
+                await self._live(main, prepare)
             elif self.home.is_up:
                 with suppress(Shutdown):
-                    await self.home.engine.perform(partial(self._live, main))
+                    await self.home.engine.perform(partial(self._live, main, prepare))
         finally:
             self.kill()
 
-    async def _live(self, main: Main) -> None:
+    async def _live(self, main: Main, prepare: Callable[[AsyncClient], None] | None) -> None:
         self.task = trio.lowlevel.current_task()
         engine = SimulatedEngine((self.home or self._route).clock, Random(self._random.getrandbits(64)).randbytes)
         ttl_s = self._random.choice(self._ttls_s)
@@ -71,9 +95,11 @@ class Program:
         with self._scope:
             async with trio.open_nursery() as nursery:
                 await nursery.start(engine.run)
+                _nursery.set(nursery if prepare else None)
                 try:
-                    self.cluster = await cluster.start()
-                    await main(cluster, self._random)
+                    if await _start(cluster, prepare):
+                        self.cluster = cluster
+                        await main(cluster, self._random)
                 finally:
                     self.cluster = None
                 nursery.cancel_scope.cancel()
@@ -82,3 +108,15 @@ class Program:
     async def _open(self, engine: Engine) -> AsyncIterator[Any]:
         async with self._world.network.transport(self.name) as transport:
             yield SimpleNamespace(dialer=self._route.dialer(transport), fatal_error=None, unavailable_reason="")
+
+
+async def _start(cluster: AsyncClient, prepare: Callable[[AsyncClient], None] | None) -> bool:
+    if prepare is not None:
+        prepare(cluster)
+    try:
+        await cluster.start()
+    except TauraftError:
+        if prepare is None:
+            raise
+        return False  # it could not declare what it has prepared
+    return True

@@ -24,7 +24,9 @@ from tauraft_primitives.kv.messages import Get, Put
 from tauraft_primitives.locks.messages import Info
 from tests.simulator.chaos.automatic_backups import AutomaticBackups
 from tests.simulator.chaos.checkers.cluster_time import checking_cluster_time
+from tests.simulator.chaos.checkers.cron_log import CronLog
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
+from tests.simulator.chaos.cron_jobs import CronPrograms, check_callbacks
 from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.hazards import Hazards
 from tests.simulator.chaos.holders import DetachedCaller, hold_the_lock, leave_a_holder_behind
@@ -32,6 +34,7 @@ from tests.simulator.chaos.mechanisms import MECHANISMS
 from tests.simulator.chaos.orchestrator import Orchestrator
 from tests.simulator.chaos.plans import AWKWARD, Plan, draw_plan
 from tests.simulator.chaos.pods import assembling_pods
+from tests.simulator.chaos.programs import containing_background_work
 from tests.simulator.chaos.reach import counting
 from tests.simulator.chaos.recoveries import LostMajority
 from tests.simulator.chaos.replay.awkward_client import awkward_job
@@ -72,15 +75,18 @@ def play(seed: int, *, rounds: int = ROUNDS, only: Sequence[str] = (), hazards: 
     """
     plan, draw = draw_plan(seed, is_narrow=bool(only), hazards=hazards), Random(f"thresholds of {seed}")
     found: list[Outcome] = []
+    workloads: list[Workload] = []
+    cron_logs: list[CronLog] = []
 
     async def story(world: World) -> None:
-        found.append(await _story(world, plan, rounds, only))
+        found.append(await _story(world, plan, rounds, only, workloads))
 
     try:
-        with scaled_down(draw, has_far_member="far_member" in plan.hazards):
+        with scaled_down(draw, has_far_member="far_member" in plan.hazards), containing_background_work():
             with checking_cluster_time(), recording() as logs, counting(MECHANISMS) as reached, assembling_pods():
                 run_world(seed, story, replicas=plan.replicas)
-            reached += check_shadows(logs, seed)
+            reached += check_shadows(logs, seed, cron_logs)
+            check_callbacks(cron_logs, workloads)
     except SeedFailed as failed:
         options = [f" --rounds {rounds}" if rounds != ROUNDS else "", *(f" --only {name}" for name in only)]
         if hazards is not None:
@@ -91,7 +97,8 @@ def play(seed: int, *, rounds: int = ROUNDS, only: Sequence[str] = (), hazards: 
     return replace(found[0], reached=reached)
 
 
-async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str]) -> Outcome:
+async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str], workloads: list[Workload]) -> Outcome:
+    """Play the run, and add its workloads to the empty list ``workloads``."""
     releases = [
         replace(release, plugins=(*release.plugins, Unruly, Fickle, Stopwatch, Awkward)) for release in RELEASES
     ]
@@ -111,7 +118,7 @@ async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str]) -> 
             await nemesis.idle(plan.idle_spell)
             await nemesis.torment(rounds - before)
 
-    workloads = _workloads(world, plan)
+    workloads += _workloads(world, plan)
     await _work(world, plan, nemesis, workloads, faults, backup)
     if backup is not None:
         old = (await world.wait_for_leader()).replica
@@ -178,6 +185,9 @@ def _start_clients(nursery: trio.Nursery, plan: Plan, workloads: Sequence[Worklo
         nursery.start_soon(workload.employ, job, _fork(world))
     for _ in range(2):
         nursery.start_soon(workload.employ_program, partial(hold_the_lock, workload), _fork(world))
+    cron = CronPrograms(workload)
+    for _ in range(2 if plan.runs_cron else 0):
+        nursery.start_soon(cron.employ, _fork(world))
     if plan.delegates:
         nursery.start_soon(workload.repeat, DetachedCaller(workload, _fork(world)).use_one_session)
     for other in others:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from functools import partial
 from random import Random
 from typing import Any, TypeAlias
@@ -47,6 +48,7 @@ class Workload:
         self.counted = 0
         self.maybe_counted = 0
         self.acknowledged = 0
+        self.called_back: set[tuple[str, datetime, str]] = set()  # the cron outcomes that a callback has had
         self.is_over = False
         self.clients: list[SimulatedClient] = []  # the clients that are currently running
         self.programs: list[Program] = []

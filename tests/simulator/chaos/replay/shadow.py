@@ -18,6 +18,7 @@ from tauraft.core import Entry, EntryKind
 from tauraft.limits import SECOND_NS
 from tauraft.machine import Machine
 from tauraft.simulator.world import SeedFailed
+from tests.simulator.chaos.checkers.cron_log import CronLog
 from tests.simulator.chaos.replay import steps
 from tests.simulator.chaos.replay.logs import Log, Snapshot
 from tests.simulator.chaos.replay.steps import Differs
@@ -26,31 +27,43 @@ STRETCHES: Final = 4  # for each log
 MAX_STRETCH_ENTRIES: Final = 200  # two or three checkpoints under load
 
 
-def check_shadows(logs: Iterable[Log], seed: int) -> Counter[str]:
-    """Replay each log with a shadow, and count what was compared. Raises ``SeedFailed``."""
+def check_shadows(logs: Iterable[Log], seed: int, cron_logs: list[CronLog] | None = None) -> Counter[str]:
+    """Replay each log with a shadow, and count what was compared. Raises ``SeedFailed``.
+
+    The same replay checks cron's rules, and adds each log's checker to ``cron_logs``.
+    """
     random, reached = Random(f"shadow of {seed}"), Counter[str]()
     try:
         for log in logs:
-            log.replaying(lambda log: _check(log, random, reached))
+            cron = log.replaying(lambda log: _check(log, random, reached))
+            if cron_logs is not None:
+                cron_logs.append(cron)
     except Exception as error:
         raise SeedFailed(f"seed {seed}: {error!r}") from error
     return reached
 
 
-def _check(log: Log, random: Random, reached: Counter[str]) -> None:
+def _check(log: Log, random: Random, reached: Counter[str]) -> CronLog:
     reference, shadow = log.new_machine(), Machine(log.release.registry())
-    entries, done = log.entries, 0
+    entries, done, cron = log.entries, 0, CronLog(reference, stride=4)
     starts = sorted(random.sample(range(len(entries)), min(STRETCHES, len(entries))))
     for start, next_start in zip(starts, [*starts[1:], len(entries)], strict=True):
-        for entry in entries[done:start]:
-            if entry.kind is EntryKind.BATCH:
-                reference.apply(entry)
-            else:
-                reference.skip(entry.index, entry.term)
+        _replay(reference, entries[done:start], cron)
         shadow = _reload(shadow, Snapshot.of(reference), random)
         done = min(next_start, start + MAX_STRETCH_ENTRIES)
-        _follow(log, reference, shadow, entries[start:done], reached)
+        _follow(log, reference, shadow, entries[start:done], reached, cron)
         reached["shadow reloaded from a snapshot"] += 1
+    _replay(reference, entries[done:], cron)
+    return cron
+
+
+def _replay(reference: Machine, entries: Iterable[Entry], cron: CronLog) -> None:
+    for entry in entries:
+        if entry.kind is EntryKind.BATCH:
+            reference.apply(entry)
+            cron.after_entry(reference)
+        else:
+            reference.skip(entry.index, entry.term)
 
 
 def _reload(shadow: Machine, snapshot: Snapshot, random: Random) -> Machine:
@@ -64,7 +77,9 @@ def _reload(shadow: Machine, snapshot: Snapshot, random: Random) -> Machine:
     return shadow
 
 
-def _follow(log: Log, reference: Machine, shadow: Machine, entries: Iterable[Entry], reached: Counter[str]) -> None:
+def _follow(
+    log: Log, reference: Machine, shadow: Machine, entries: Iterable[Entry], reached: Counter[str], cron: CronLog
+) -> None:
     who = f"the shadow of {log.name} that was loaded at entry {shadow.applied_index}"
     loaded_in_second = shadow.now_ns // SECOND_NS
     for entry in entries:
@@ -76,6 +91,8 @@ def _follow(log: Log, reference: Machine, shadow: Machine, entries: Iterable[Ent
             expected = expected._replace(checksums=None)
         steps.must_agree(expected, found, who, reference.registry, entry)
         log.check_revision(reference)
+        if entry.kind is EntryKind.BATCH:
+            cron.after_entry(reference)
         reached["shadow's checkpoint compared"] += isinstance(found.checksums, dict)
     ours, theirs = _state(reference), _state(shadow)
     differing = sorted(key for key in ours.keys() | theirs.keys() if ours.get(key) != theirs.get(key))

@@ -1,0 +1,170 @@
+"""Follows a machine command by command, and checks that each change to cron's tables keeps cron's rules.
+
+- No tick fires twice, a finished tick never changes, and an ``at_most_once`` tick has one attempt.
+- Unless a job allows overlaps, a tick does not get a process while an earlier one has one or waits for a retry.
+- A cancelled tick gets no further attempt and has no valid token. No other process can end its run.
+- A paused or deleted job gets no further attempt, except the first one of a triggered tick.
+- A bad outcome of a watched function becomes a notice, which is kept until a callback has had it.
+
+``cron_tables.py`` checks the state after each entry. The chaos test and cron's model test both use these checks.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+from itertools import cycle
+from types import SimpleNamespace
+from typing import Any, Final
+
+from tauraft.fsm.tables import ABSENT
+from tauraft.machine import Machine, RevisionChanges
+from tauraft_plugins.cron import notices
+from tauraft_plugins.cron.tables import Tables
+from tauraft_primitives.cron.messages import CRON, Tick
+from tests.simulator.chaos.checkers.cron_tables import FINAL, check_tables, require
+
+PREFIX: Final = f"{CRON}/"
+LEVEL: Final = 4  # the rules about pausing and notices hold from this cluster level on
+Key = tuple[str, datetime]
+Changes = dict[str, dict[Any, tuple[Any, Any]]]  # by table and key: the old and the new row, where None is no row
+
+
+class CronLog:
+    """Checks the entries that ``machine`` applies from now on. Call ``after_entry`` after each of them.
+
+    Checking all tables takes time, so it is done only after every ``stride``-th entry that changes one of them.
+    ``reported`` has the outcomes that a process has confirmed to have passed to its callback.
+    """
+
+    def __init__(self, machine: Machine, stride: int = 1) -> None:
+        self._is_due = cycle([True, *[False] * (stride - 1)])
+        self.reported: set[tuple[str, datetime, str]] = set()
+        tables = {name: machine.tables.find(PREFIX + name) for name in Tables.__annotations__}
+        self._rows = {name: {} if table is None else dict(table.items()) for name, table in tables.items()}
+        self._cron = SimpleNamespace(**self._rows)
+        self._level = machine.level
+        self._last_old_order = 0  # ticks up to this one were fired below ``LEVEL``
+        self._started: set[Key] = set()
+        self._once: set[int] = set()  # the orders of the ticks whose job has always been ``at_most_once``
+
+    def after_entry(self, machine: Machine) -> None:
+        frames = [(frame, changes) for frame in machine._changes if (changes := self._changes_in(frame))]
+        for frame, changes in frames:
+            self._after_command(changes, frame.session)
+        if self._level < LEVEL:
+            self._level, self._last_old_order = machine.level, machine.revision
+        is_due = next(self._is_due) if frames else False
+        if is_due:
+            check_tables(machine, self._cron)
+            for token, run in self._cron.runs.items():
+                is_cancelled = self._cron.ticks[run.job, run.at].reason == "cancelled"
+                require(machine.is_held(token) != is_cancelled, "only a cancelled run's token is invalid", run)
+
+    def _changes_in(self, frame: RevisionChanges) -> Changes:
+        changes: Changes = {}
+        for table, key, old, new in frame.changes:
+            if table.startswith(PREFIX):
+                rows = changes.setdefault(table.removeprefix(PREFIX), {})
+                rows[key] = rows[key][0] if key in rows else old, new
+        return changes
+
+    def _after_command(self, changes: Changes, session: int | None) -> None:
+        was_watched = set(self._cron.watched)
+        for table, rows in changes.items():
+            for key, (old, new) in rows.items():
+                rows[key] = None if old is ABSENT else old, None if new is ABSENT else new
+                if new is ABSENT:
+                    self._rows[table].pop(key, None)
+                else:
+                    self._rows[table][key] = new
+        for job, (_, stand) in changes.get("stands", {}).items():
+            if stand is None:  # a job that is created again is another job
+                self._started = {key for key in self._started if key[0] != job}
+        for job in changes.get("jobs", {}).keys() | changes.get("schedules", {}).keys():
+            if not self._is_at_most_once(job):
+                self._once -= {tick.order for key, tick in self._cron.ticks.items() if key[0] == job}
+        for key, (old, new) in changes.get("ticks", {}).items():
+            if new is not None:
+                self._check_tick(key, old if old is not None and old.order == new.order else None, new)
+        for (job, order), (old, new) in changes.get("live", {}).items():
+            others = [key for key in self._cron.live if key[0] == job and key[1] != order]
+            if old is None and new is not None:
+                require(not others or self._row(job).policy.overlap == "allow", "ticks overlap", job, order, others)
+        for old, new in changes.get("runs", {}).values():
+            self._check_run(old, new, session)
+        if self._level >= LEVEL:
+            self._check_notices(changes, was_watched & self._cron.watched.keys(), session)
+
+    def _row(self, job: str) -> Any:
+        return self._cron.jobs.get(job) or self._cron.schedules.get(job)
+
+    def _is_at_most_once(self, job: str) -> bool:
+        row = self._row(job)
+        return row is not None and row.policy.delivery == "at_most_once" and row.policy.run_on != "all"
+
+    def _check_tick(self, key: Key, old: Tick | None, new: Tick) -> None:
+        if old is None:
+            require(key not in self._started or new.reason == "triggered", "a tick fired twice", key)
+            if self._is_at_most_once(key[0]):
+                self._once.add(new.order)
+        else:
+            require(old.state not in FINAL or old == new, "a finished tick changed", key, old, new)
+            if old.reason == "cancelled":
+                is_still = new.reason == "cancelled" or new.state in FINAL
+                require(is_still and new.token == old.token, "a cancelled tick got another attempt", key, new)
+        require(new.order not in self._once or new.attempts <= 1, "an at_most_once tick got two attempts", key)
+        if new.state == "RUNNING":
+            self._started.add(key)
+
+    def _check_run(self, old: Any, new: Any, session: int | None) -> None:
+        if new is None:
+            if old is not None and old.is_started and session not in (None, old.session):
+                tick = self._cron.ticks.get((old.job, old.at))
+                require(tick is None or tick.reason == "replaced", "another process ended a run", old, tick)
+        elif old is None and self._level >= LEVEL and new.order > self._last_old_order:
+            # An older tick may still be assigned after a pause, but ``Begin`` then takes the run back.
+            row, tick = self._row(new.job), self._cron.ticks[new.job, new.at]
+            require(row is not None, "a deleted job got an attempt", new)
+            is_by_hand = tick.reason == "triggered" and not (new.failures if new.is_for_all else tick.attempts - 1)
+            require(is_by_hand or not self._cron.stands[new.job].is_paused, "a paused job got an attempt", new, tick)
+            function = new.job if new.is_for_all else row.plan.function or new.job
+            require(new.function == function, "a run has another function than its job", new, row)
+            is_declared = any((function, crew) in self._cron.crews_of for crew in self._cron.runners[new.session].crews)
+            require(is_declared or new.is_for_all, "a run went to a process without its function", new)
+
+    def _check_notices(self, changes: Changes, watched: set[str], session: int | None) -> None:
+        rows = changes.get("notices", {})
+        added = {(new.function, new.job, new.at, new.tick.state) for old, new in rows.values() if new and not old}
+        is_full = len(self._cron.notices) >= notices.MAX_NOTICES - len(rows)
+        for function, key, state in self._bad_outcomes(changes, session):
+            is_kept = (function, *key, state) in added or is_full
+            require(is_kept or function not in watched, "a bad outcome has no notice", function, key, state)
+        for old, new in rows.values():
+            if old is None or new is not None:
+                continue
+            if old.session and old.session == session:
+                self.reported.add((old.job, old.at, old.tick.state))
+            elif old.session:
+                require(
+                    old.losses + 1 >= vars(notices)["MAX_LOSSES"] or is_full, "a notice was lost with its process", old
+                )
+            elif old.tick.reason != "no process" and not is_full:
+                # Eviction takes notices only after the history.
+                ledger = self._cron.ledger.keys() - changes.get("ledger", {}).keys()
+                require(not ledger, "a notice was dropped", old)
+
+    def _bad_outcomes(self, changes: Changes, session: int | None) -> list[tuple[str, Key, str]]:
+        """Return the function, the tick and the state of each final bad outcome and each cut-off in ``changes``."""
+        found = []
+        for key, (old, new) in changes.get("ticks", {}).items():
+            row = self._row(key[0])
+            if new is None or old == new or row is None:
+                continue
+            is_deliberate = new.state == "SKIPPED" and new.reason in ("paused", "deleted", "cancelled")
+            if new.state in FINAL and new.state != "OK" and not is_deliberate:
+                found.append((row.plan.function or key[0], key, new.state))
+            elif old is not None and new.losses > old.losses and new.state not in FINAL and row.policy.run_on != "all":
+                ended = [run for run, now in changes.get("runs", {}).values() if run and not now]
+                if any(run.order == new.order and not run.is_for_all for run in ended):
+                    found.append((row.plan.function or key[0], key, "LOST"))
+        return found
