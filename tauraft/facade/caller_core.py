@@ -238,6 +238,7 @@ class CallerCore(OfThisProcess):
             timeout=self.timeout,
             session_ttl=self.session_ttl,
             label=self._hello.label,
+            switch_interval_s=self._switch_interval_s,
             shutdown_timeout=self.shutdown_timeout,
             only_reads=self.only_reads,
         )

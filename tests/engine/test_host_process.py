@@ -122,3 +122,10 @@ def test_public_classes_are_standard_dataclasses():
     assert [kind for kind in kinds if kind.__repr__ is records._repr] == []
     assert typing.get_type_hints(tauraft.Entry.__init__)["key"] is str
     assert "\n" in pprint.pformat(tauraft.Entry("key", b"value", 1, 1, 1), width=30)
+
+
+def test_a_cluster_object_that_starts_again_keeps_its_switch_interval(users, tmp_path):
+    cluster = tauraft.Cluster("/raft/again", data_dir=tmp_path, storage="memory", switch_interval=0.0002)
+    for _ in range(2):
+        with cluster:
+            assert microseconds() == 200
