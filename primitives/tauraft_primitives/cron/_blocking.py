@@ -13,13 +13,12 @@ from typing import Any, Final, TypeVar, Unpack
 
 from tauraft import errors
 from tauraft.fsm import Command, Query
-from tauraft.fsm.checks import check_count, check_text
+from tauraft.fsm.checks import check_count
 from tauraft.handle import (
     Holder,
     as_seconds,
     check_name,
 )
-from tauraft.limits import MAX_NAME_BYTES
 from tauraft_primitives.cron.messages import (
     MAX_FOUND,
     MAX_PAGE,
@@ -43,6 +42,7 @@ from tauraft_primitives.cron.messages import (
     Repeat,
     TickRow,
     Trigger,
+    check_name_or_empty,
     micros,
     with_plan,
 )
@@ -217,7 +217,7 @@ class Schedules:
         If a running process still has a job's function, as it may during a deployment, the job is deleted when the last
         such process closes. Jobs that were created with ``function=`` are left alone. This needs cluster level 4.
         """
-        check_text(prefix, "prefix", MAX_NAME_BYTES)
+        check_name_or_empty(prefix, "prefix")
         self._after_declarations()
         cron = self._holder.background(Cron, create=False)
         kept = {} if cron is None else cron.functions

@@ -244,7 +244,7 @@ def _is_redefinition(old: Callable[..., Any], new: Callable[..., Any]) -> bool:
     if before is None or after is None or before is after:
         return False
     if after.co_name == "<lambda>":
-        return before == after
+        return bool(before == after)
     return (old.__module__, before.co_qualname) == (new.__module__, after.co_qualname)
 
 

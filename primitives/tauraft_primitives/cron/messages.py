@@ -38,7 +38,7 @@ from tauraft.fsm.checks import (
     check_text,
     one_of,
 )
-from tauraft.limits import MAX_DURATION_S, MAX_NAME_BYTES
+from tauraft.limits import MAX_DURATION_S
 from tauraft.records import dataclass
 from tauraft.types import NOBODY, Owner
 
@@ -73,6 +73,11 @@ LAST_WEEKDAY: Final = -2
 _LEVEL_4: Final = {"tauraft_level": 4}
 
 
+def check_name_or_empty(text: str, option: str) -> str:
+    return text if text == "" else check_name(text, option)
+
+
+NameOrEmpty: TypeAlias = Annotated[str, check_name_or_empty]
 Job: TypeAlias = Annotated[str, check_name, "name"]
 Page: TypeAlias = Annotated[int, partial(check_count, most=MAX_PAGE)]
 
@@ -274,7 +279,7 @@ class Plan(Checked):
     - ``start_us``, ``end_us``: No run is scheduled outside these times. An interval is counted from ``start_us``.
     """
 
-    function: Annotated[str, partial(check_text, most=MAX_NAME_BYTES)] = ""
+    function: NameOrEmpty = ""
     args: Annotated[str, partial(check_text, most=MAX_ARGS_BYTES)] = ""
     start_us: Annotated[int, partial(check_count, most=LAST_MOMENT_US, least=0), "start"] | None = None
     end_us: Annotated[int, partial(check_count, most=LAST_MOMENT_US, least=0), "end"] | None = None
@@ -642,8 +647,8 @@ class ListJobs(Checked, Query[tuple[JobInfo, ...]], fsm=CRON):
 class FindJobs(Checked, Query[tuple[Described, ...]], fsm=CRON):
     """Return up to ``limit`` jobs of any kind whose names begin with ``prefix`` and sort after ``after``, in order."""
 
-    prefix: Annotated[str, partial(check_text, most=MAX_NAME_BYTES)] = ""
-    after: Annotated[str, partial(check_text, most=MAX_NAME_BYTES)] = ""
+    prefix: NameOrEmpty = ""
+    after: NameOrEmpty = ""
     limit: Annotated[int, partial(check_count, most=MAX_FOUND)] = MAX_FOUND
 
 
