@@ -1,18 +1,192 @@
-"""Cron's routes in the JSON API. Jobs are defined and run by Python processes."""
+"""Cron's routes in the JSON API. They manage jobs and show their runs. Only Python processes run jobs.
+
+Specs are parsed in a worker thread, because parsing takes milliseconds and reads the time zone database from disk.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Final
+import asyncio
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any, Final, cast
 
-from tauraft.errors import Refused
+from tauraft.errors import InvalidCommand, Refused
+from tauraft.fsm.checks import check_name
 from tauraft.http import Call, Int32, route
-from tauraft_primitives.cron.messages import GetJob, History, JobInfo, TickRow, Trigger
+from tauraft_plugins.cron.job_options import DEFAULTS
+from tauraft_primitives.cron.messages import (
+    NO_PLAN,
+    Cancel,
+    Declare,
+    Delete,
+    Delivery,
+    Described,
+    FindJobs,
+    Gap,
+    GetJob,
+    History,
+    JobInfo,
+    Misfire,
+    Overlap,
+    Pause,
+    Policy,
+    Put,
+    Repeat,
+    TickRow,
+    Trigger,
+    with_plan,
+)
+from tauraft_primitives.cron.options import Changes, changed, optional_micros, plan_of
+from tauraft_primitives.cron.specs import read_spec
+
+_ABSENT: Final[Any] = object()  # the default of a field for which null has a meaning of its own
+
+
+@dataclass(frozen=True, slots=True)
+class Jobs:
+    jobs: tuple[JobInfo, ...]
+    cursor: str | None
 
 
 @dataclass(frozen=True, slots=True)
 class Runs:
     runs: tuple[TickRow, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class JobDeleted:
+    deleted: bool
+
+
+@dataclass(frozen=True, slots=True)
+class RunsCancelled:
+    cancelled: Int32
+
+
+@route("PUT", "/cron/{name}")
+async def put_job(
+    call: Call,
+    name: str,
+    spec: str,
+    timezone: str = "UTC",
+    function: str | None = None,
+    args: dict[str, Any] | None = None,
+    start: datetime | None = None,
+    end: datetime | None = None,
+    run_now: bool = False,
+    run_on: str = "leader",
+    delivery: Delivery = "at_least_once",
+    misfire: Misfire = "latest",
+    grace: float | None = None,
+    overlap: Overlap = "forbid",
+    retries: Int32 = 0,
+    backoff: float = 1.0,
+    timeout: float | None = None,
+    jitter: float = 0.0,
+    gap: Gap = "run_after",
+    repeat: Repeat = "first",
+) -> JobInfo:
+    """Create or replace a job. The options that you omit get their defaults.
+
+    `spec` is a cron expression, a shorthand such as `@daily` or `@every 30s`, or an ISO 8601 time for a single run. The
+    job is run by the Python processes that declare `function`, which is the job's name by default. The function gets
+    `args` as `tick.args`. The other options are those of `schedules.put` in Python.
+    """
+    policy = Policy(run_on, delivery, misfire, grace, overlap, retries, backoff, timeout, jitter, gap, repeat)
+    schedule, plan = await asyncio.to_thread(read_spec, spec, timezone), plan_of(function, args, start, end)
+    # A job that needs nothing new can also be created below cluster level 4.
+    is_plain = plan == NO_PLAN and not run_now
+    job = await call.submit(Declare(name, schedule, policy) if is_plain else Put(name, schedule, policy, plan, run_now))
+    return with_plan(replace(job, options=policy), plan)
+
+
+@route("POST", "/cron/{name}/update")
+async def update_job(
+    call: Call,
+    name: str,
+    spec: str = _ABSENT,
+    timezone: str | None = _ABSENT,
+    function: str | None = _ABSENT,
+    args: dict[str, Any] | None = _ABSENT,
+    start: datetime | None = _ABSENT,
+    end: datetime | None = _ABSENT,
+    run_on: str | None = _ABSENT,
+    delivery: Delivery | None = _ABSENT,
+    misfire: Misfire | None = _ABSENT,
+    grace: float | None = _ABSENT,
+    overlap: Overlap | None = _ABSENT,
+    retries: Int32 | None = _ABSENT,
+    backoff: float | None = _ABSENT,
+    timeout: float | None = _ABSENT,
+    jitter: float | None = _ABSENT,
+    gap: Gap | None = _ABSENT,
+    repeat: Repeat | None = _ABSENT,
+) -> JobInfo:
+    """Change some options of a job. An option that you omit keeps its value, and null resets one to its default.
+
+    `args` is replaced as a whole. If two callers change different options at the same time, both changes take effect.
+    """
+    given = {key: value for key, value in locals().items() if key in Changes.__optional_keys__ and value is not _ABSENT}
+    changes = cast(Changes, {key: DEFAULTS[key] if value is None else value for key, value in given.items()})
+    while True:
+        command = await asyncio.to_thread(changed, await _find(call, name), changes)
+        try:
+            return with_plan(replace(await call.submit(command), options=command.policy), command.plan)
+        except Refused as refused:
+            if refused.code == "request-id-reused":
+                return await _updated_earlier(call, name, changes)
+            if refused.code != "job-changed":
+                raise
+
+
+async def _updated_earlier(call: Call, name: str, changes: Changes) -> JobInfo:
+    """Answer the retry of an update that has already reached the cluster.
+
+    An update's command is built from the job's current options, so a retry builds a different command, which the cluster
+    refuses. The retry must not be applied under another id, because it could undo a later change by somebody else.
+    """
+    found = await _find(call, name)
+    if await asyncio.to_thread(lambda: changed(found, changes) != changed(found, {})):
+        raise Refused(
+            "request-id-reused",
+            "an earlier request had this request id, but the job does not have these options now; nothing changed. "
+            "Read the job, and use a new id if you still want the change",
+        )
+    return with_plan(found.job, found.plan)
+
+
+@route("GET", "/cron/{name}")
+async def get_job(call: Call, name: str) -> JobInfo:
+    """Show a job's schedule and options, when it is due next, and its `problem` if it is not succeeding."""
+    try:
+        found = await _find(call, name)
+    except InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
+        job = await call.query(GetJob(name))
+        if job is None:
+            raise _unknown(name) from None
+        return job
+    return with_plan(found.job, found.plan)
+
+
+@route("GET", "/cron")
+async def list_jobs(call: Call, prefix: str = "", limit: Int32 = 100, cursor: str | None = None) -> Jobs:
+    """List the jobs whose names start with `prefix`, sorted by name.
+
+    A page has up to `limit` jobs (100 by default, at most 250). To get the next page, pass this page's `cursor`, which
+    is null on the last page.
+    """
+    page = await call.query(FindJobs(prefix, cursor or "", limit))
+    has_more = len(page) == limit and len(await call.query(FindJobs(prefix, page[-1].job.name, 1))) > 0
+    return Jobs(tuple(with_plan(one.job, one.plan) for one in page), page[-1].job.name if has_more else None)
+
+
+@route("DELETE", "/cron/{name}")
+async def delete_job(call: Call, name: str, with_history: bool = False) -> JobDeleted:
+    """Delete a job, and return whether it existed.
+
+    A run in progress continues. The records of the job's runs are kept, unless you set `with_history`.
+    """
+    return JobDeleted(await call.submit(Delete(name, with_history)))
 
 
 @route("POST", "/cron/{name}/trigger")
@@ -21,19 +195,47 @@ async def trigger_job(call: Call, name: str) -> TickRow:
     return await call.submit(Trigger(name))
 
 
-@route("GET", "/cron/{name}")
-async def get_job(call: Call, name: str) -> JobInfo:
-    """Show a job's schedule and when it is due next."""
-    job = await call.query(GetJob(name))
-    if job is None:
-        raise Refused("unknown-job", f"there is no cron job named {name!r}")
-    return job
+@route("POST", "/cron/{name}/cancel")
+async def cancel_runs(call: Call, name: str, scheduled_at: datetime | None = None) -> RunsCancelled:
+    """Cancel a job's running and waiting runs, or only the one with this `scheduled_at`, and return their number.
+
+    This does not wait for a run to stop. The job's later runs take place as usual.
+    """
+    return RunsCancelled(await call.submit(Cancel(name, optional_micros(scheduled_at, "scheduled_at"))))
+
+
+@route("POST", "/cron/{name}/pause")
+async def pause_job(call: Call, name: str) -> None:
+    """Pause a job. A run in progress continues, and the runs that fall due during the pause are skipped."""
+    await call.submit(Pause(name, True))
+
+
+@route("POST", "/cron/{name}/resume")
+async def resume_job(call: Call, name: str) -> None:
+    """Resume a paused job."""
+    await call.submit(Pause(name, False))
 
 
 @route("GET", "/cron/{name}/runs")
 async def list_runs(call: Call, name: str, n: Int32 = 100) -> Runs:
-    """List a job's last `n` runs (100 by default) with their outcomes, newest first."""
-    return Runs(await call.query(History(name, n)))
+    """List a job's last `n` runs (100 by default) with their outcomes, exit codes and output, newest first."""
+    try:
+        return Runs(await call.query(History(name, n, with_output=True)))
+    except InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
+        return Runs(await call.query(History(name, n)))
 
 
-ROUTES: Final = (trigger_job, get_job, list_runs)
+async def _find(call: Call, name: str) -> Described:
+    found = await call.query(FindJobs(check_name(name), limit=1))  # a name sorts before all that begin with it
+    if not found or found[0].job.name != name:
+        raise _unknown(name)
+    return found[0]
+
+
+def _unknown(name: str) -> Refused:
+    return Refused("unknown-job", f"there is no cron job named {name!r}")
+
+
+ROUTES: Final = (
+    put_job, update_job, get_job, list_jobs, delete_job, trigger_job, cancel_runs, pause_job, resume_job, list_runs
+)  # fmt: skip
