@@ -17,13 +17,12 @@ from typing import TYPE_CHECKING, Any, Final
 from tauraft.cli import fetch_all, fetch_rows
 from tauraft.errors import Refused, TauraftError
 from tauraft.types import Finding
-from tauraft_plugins.cron.places import NO_PROCESS, Row, declarer_of, label_of, place_of, served
+from tauraft_plugins.cron.places import LONGEST, NO_PROCESS, Row, declarer_of, label_of, place_of, served
 
 if TYPE_CHECKING:
     from tauraft import Client
 
 MAX_NAMED: Final = 10
-LONGEST: Final = 1_024  # long enough for any name or label, but not for the rules of a time zone
 MAX_READ: Final = 2_000
 MAX_LOOKUPS: Final = 100  # how many rows are read one by one, and how many are read at each end of a backlog
 

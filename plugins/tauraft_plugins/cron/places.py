@@ -12,6 +12,7 @@ from tauraft.types import Owner
 
 Row: TypeAlias = Mapping[str, Any]
 
+LONGEST: Final = 1_024  # long enough for any name or label, but not for the rules of a time zone
 NO_PROCESS: Final = "no process runs it"
 
 

@@ -1,0 +1,96 @@
+"""Tests what the console shows of cron's schedules and their problems, and to whom."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from html import unescape
+
+import pytest
+
+import tauraft
+import tauraft.http
+from tauraft.types import Owner
+from tauraft_primitives.cron.messages import Finish, Output, Register, Serve, Start
+from tests.http.console.visitors import Visitor
+from tests.http.nodes import wait_until
+
+YEARLY = "0 0 1 1 *"
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[tauraft.Cluster]:
+    """Run a cluster with 60 schedules of one function, of which ``remind/59`` has failed."""
+    with tauraft.Cluster("/raft/cron", storage="memory", timeout=60, session_ttl=600) as cluster:
+        cluster.sql("SELECT 1")  # with in-memory storage, history is recorded only from the first SQL query on
+        cluster.submit(Register(("remind", "train"), Owner(0, "peer", "host", 1, "web")))
+        for number in range(60):
+            cluster.schedules.put(f"remind/{number:02}", YEARLY, function="remind", args={"mail": "ann@example.com"})
+        cluster.schedules.put("train", YEARLY, run_on="gpu")
+        cluster.schedules.put("waits/gpu", YEARLY, function="remind", run_on="gpu", run_now=True)
+        cluster.schedules.put("waits/gone", YEARLY, function="gone")
+        cluster.schedules.trigger("remind/59")
+        token = cluster.submit(Serve()).token
+        cluster.submit(Start(token))
+        cluster.submit(Finish(token, "ValueError", Output(3, "." * 2_000 + "password=1234")))
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def address(cluster: tauraft.Cluster) -> Iterator[str]:
+    with tauraft.http.serve(cluster, "127.0.0.1:0") as server:
+        yield server.address
+
+
+def rows_of(page: str) -> list[str]:
+    return [" ".join(unescape(re.sub("<[^>]+>", " ", row)).split()) for row in re.findall("<tr.*?</tr>", page, re.S)]
+
+
+def test_the_first_page_shows_every_kind_of_problem(address: str) -> None:
+    rows = rows_of(Visitor(address).see("cron"))
+    assert "remind/59 a run failed none" in rows
+    assert "waits/gpu no process with the label 'gpu' runs it none" in rows
+    assert "gone 1 none 0 no process runs it" in rows
+    assert any(row.startswith("train ") and row.endswith("label 'gpu' runs it") for row in rows)
+    assert any(row.startswith("remind/00 ") and row.endswith(" none") for row in rows)
+
+
+def test_schedules_are_searched_and_listed_in_pages(address: str) -> None:
+    visitor = Visitor(address)
+    assert "remind/42" not in (first := visitor.see("cron")) and "list=schedules" in first
+    assert "remind/42" in visitor.see("cron", search="remind/42")
+    page = visitor.see("cron", list="schedules")
+    (cursor,) = re.findall(r"cursor=(\w+)", page)
+    assert "remind/49" in page and "remind/50" not in page
+    assert "remind/50" in visitor.see("cron", list="schedules", cursor=cursor)
+
+
+def test_arguments_and_output_need_a_sign_in(address: str, cluster: tauraft.Cluster) -> None:
+    stranger, reader = (
+        visitor.see("cron", name="remind/59") for visitor in (Visitor(address), Visitor(address, cluster))
+    )
+    for secret in ("ann@example.com", "password=1234"):
+        assert secret in reader and secret not in stranger + Visitor(address).see("cron")
+    assert "a run failed" in stranger and re.search('"exit code"[^>]*>3<', stranger)
+
+
+def test_only_an_operator_cancels_and_only_a_job_with_an_unfinished_run_has_the_button(
+    address: str, cluster: tauraft.Cluster
+) -> None:
+    operator, reader = Visitor(address, cluster, is_operator=True), Visitor(address, cluster)
+    cluster.schedules.put("waits/cancelled", YEARLY, function="other", run_now=True)
+    assert "cron/cancel" in operator.see("cron", name="waits/cancelled")
+    assert reader.do("cron/cancel", name="waits/cancelled")[0] == 403
+    assert "Cancelled 1 run." in operator.do("cron/cancel", name="waits/cancelled")[1]
+    assert cluster.schedules.history("waits/cancelled")[0].reason == "cancelled"
+    assert "cron/cancel" not in operator.see("cron", name="waits/cancelled")
+
+
+@pytest.mark.slow  # each of its dozen queries takes about half a second
+def test_a_past_moment_shows_the_same_rows(address: str, cluster: tauraft.Cluster) -> None:
+    reader, at = Visitor(address, cluster), datetime.now(UTC).isoformat()
+    wait_until("the history has the schedules", lambda: "remind/09" in reader.see("cron", at=at, search="remind/09"))
+    past, present = (rows_of(reader.see("cron", **options)) for options in ({"at": at}, {}))
+    assert [row.split()[0] for row in past] == [row.split()[0] for row in present]
+    assert {"remind/59 a run failed none", "waits/gpu no process with the label 'gpu' runs it none"} <= set(past)
