@@ -106,8 +106,34 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "An item of the queue {{ $labels.queue }} is {{ $value | humanizeDuration }} old"
+      # In these alerts, the label "cron" is a job's name, or the name of a function that many schedules share. This one
+      # keeps firing until the job succeeds or is deleted. A job that is only slower than its schedule does not count.
       - alert: TauraftCronFails
-        expr: max by (namespace, cron) (tauraft_cron_failures_since_success) >= 3
+        expr: max by (namespace, cron) (tauraft_cron_failing_jobs) > 0
+        for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The job {{ $labels.cron }} has failed {{ $value }} times in a row"
+          summary: "The cron job {{ $labels.cron }} is not succeeding"
+          description: "A run failed, timed out, was cut off or was skipped. `tauraft doctor` names the jobs and the causes."
+      - alert: TauraftCronWaits
+        expr: max by (namespace, cron) (tauraft_cron_waiting_jobs) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cron job {{ $labels.cron }} is due, but no process takes it"
+          description: "Start the program that declares it, or add processes if all of them are busy."
+      # A frequent job that hangs soon shows in its skipped runs. A daily or one-off job shows only in its running time.
+      - alert: TauraftCronFallsBehind
+        expr: max by (namespace, cron) (tauraft_cron_failures_since_success) >= 10
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} runs of the cron job {{ $labels.cron }} in a row were skipped or failed"
+          description: "If an earlier run hangs, end it with `tauraft cron cancel`, and give the job a timeout."
+      - alert: TauraftCronHangs
+        expr: time() - min by (namespace, cron) (tauraft_cron_running_since_timestamp_seconds) > 6 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cron job {{ $labels.cron }} has been running for {{ $value | humanizeDuration }}"
+          description: "If it hangs, end it with `tauraft cron cancel`, and give the job a timeout."

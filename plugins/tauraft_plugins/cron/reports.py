@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime
 from heapq import merge
 from itertools import chain, islice, takewhile
 from operator import itemgetter
-from typing import NamedTuple
+from typing import Any, Final, NamedTuple
 
-from tauraft.fsm import QueryContext, answers
-from tauraft.limits import MAX_MEASUREMENTS
+from tauraft.fsm import QueryContext, Table, answers
 from tauraft.types import Sample
 from tauraft_plugins.cron.assignment import Assignment
 from tauraft_plugins.cron.due import next_undecided
@@ -32,10 +32,15 @@ from tauraft_primitives.cron.messages import (
     JobInfo,
     ListJobs,
     NextTicks,
+    Tick,
     TickRow,
     as_row,
     moment,
 )
+
+# Each name has two samples or more. This many exceed the limit of a plugin, so the node reports that some are left out.
+MAX_MEASURED_NAMES: Final = 501
+OVERLAPS: Final = "a run was skipped, because an earlier run had not finished"
 
 
 class _Summary(NamedTuple):
@@ -101,12 +106,25 @@ class Reports(Assignment):
 
     def _samples(self) -> Iterator[Sample]:
         """Yield the metrics of each function. A job's own function and the schedules that name it are added up."""
-        failing = (job for (_, _, job), _ in self.failing.under(""))
-        names = chain(self.functions, *(islice(jobs, MAX_MEASUREMENTS) for jobs in (failing, self.stuck, self.jobs)))
-        running_since = self._running_since()
-        summaries = [(name, self._summary(name)) for name in dict.fromkeys(names)]
-        # The number of samples that get reported is limited, so put the jobs with a problem first.
-        for name, summary in sorted(summaries, key=lambda item: not (item[1].failing or item[1].waiting)):
+        running_since, overlapping = self._running()
+        sources = (
+            (job for (_, _, job), _ in self.failing.under("")),
+            _first_parts(self.failing),
+            _first_parts(self.backlog),
+            self.stuck,
+            sorted(running_since, key=running_since.__getitem__),
+            self.functions,
+            self.jobs,
+        )
+        names = dict.fromkeys(chain.from_iterable(islice(source, MAX_MEASURED_NAMES) for source in sources))
+        summaries = [(name, self._summary(name, overlapping[name])) for name in islice(names, 2 * MAX_MEASURED_NAMES)]
+
+        def urgency(item: tuple[str, _Summary]) -> tuple[bool, float]:
+            return not (item[1].failing or item[1].waiting), running_since.get(item[0], END)
+
+        # The number of samples that get reported is limited, so put the jobs with a problem first, and then those that
+        # have been running for the longest time.
+        for name, summary in sorted(summaries, key=urgency):
             labels = (("cron", name),)
             yield Sample("tauraft_cron_last_success_timestamp_seconds", "gauge", summary.succeeded_s, labels)
             yield Sample("tauraft_cron_failures_since_success", "gauge", summary.failures, labels)
@@ -119,7 +137,7 @@ class Reports(Assignment):
             if name in running_since:
                 yield Sample("tauraft_cron_running_since_timestamp_seconds", "gauge", running_since[name], labels)
 
-    def _summary(self, function: str) -> _Summary:
+    def _summary(self, function: str, overlapping: int) -> _Summary:
         row, shared = self.jobs.get(function), self.functions.get(function, FunctionRow())
         own = Health() if row is None else self._health_of(function, row)
         low, high = (function, 0, ""), (function, END, "")
@@ -131,16 +149,46 @@ class Reports(Assignment):
             ),
             failures=max(own.failures, 0 if worst is None else worst[0][1]),
             total=own.total + shared.total,
-            failing=bool(own.problem) + self.failing.count(low, high),
+            failing=(bool(own.problem) or self._is_repeated(function)) + self.failing.count(low, high) - overlapping,
             waiting=is_stuck + self.backlog.count((function, "", 0), (function + "\0", "", 0)),
         )
 
-    def _running_since(self) -> dict[str, float]:
-        """Return when the oldest current run of each function started."""
-        found: dict[str, float] = {}
+    def _is_repeated(self, job: str) -> bool:
+        """Return whether a tick of a job without a row in ``health``, as below level 4, needs another attempt."""
+        if job in self.health or job not in self.jobs:
+            return False
+        first = next(chain(self.live.under(job), self.pending.under(job)), None)
+        return first is not None and (self.ticks[job, first[1]].failures or self.ticks[job, first[1]].losses) > 0
+
+    def _running(self) -> tuple[dict[str, float], Counter[str]]:
+        """Return when the oldest current run of each function started, and how many of its jobs only overlap."""
+        since: dict[str, float] = {}
+        overlapping: dict[str, str] = {}
         for run in self.runs.values():
-            started = self.ticks[run.job, run.at].started
-            if run.is_started and started is not None:
+            tick = self.ticks[run.job, run.at]
+            if run.is_started and tick.started is not None:
                 function = run.function or run.job
-                found[function] = min(started.timestamp(), found.get(function, END))
-        return found
+                since[function] = min(tick.started.timestamp(), since.get(function, END))
+                if (row := self._row(run.job)) is not None and self._only_overlaps(run.job, row, tick):
+                    overlapping[run.job] = function_of(run.job, row)
+        return since, Counter(overlapping.values())
+
+    def _only_overlaps(self, job: str, row: JobRow, running: Tick) -> bool:
+        """Return whether the job's only problem is that later ticks were skipped while ``running`` goes on.
+
+        Such a job is slow, and may well succeed. It does not count as failing, so that it raises no alert at once.
+        """
+        health = self._health_of(job, row)
+        return (
+            health.problem == OVERLAPS
+            and not (running.failures or running.losses or running.error)
+            and health.failures <= self.ended.count((job, running.order), (job, END))
+        )
+
+
+def _first_parts(table: Table[Any, Any]) -> Iterator[str]:
+    """Yield each function name with which the keys of ``table`` begin, in one step per name."""
+    name = ""
+    while first := next(table.range((name + "\0",)), None):
+        name = first[0][0]
+        yield name
