@@ -21,7 +21,7 @@ import pytest
 import tauraft
 from tauraft.http.tokens import Bearer, make_token
 from tauraft.keys import Rank
-from tests.http.api.served import KEY
+from tests.http.api.served import CLIENT, KEY, Served
 from tests.http.nodes import NAMESPACE, PATIENCE_S, Nodes, free_address, get, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -163,3 +163,8 @@ def test_typescript_and_python_share_a_lock_and_a_queue_while_members_are_killed
     assert (stats.ready, stats.claimed, stats.dead) == (0, 0, 0)
     assert len(journal.details("retry")) >= KILLS
     print(sorted(Counter(event[:2] for event in events).items()))
+
+
+def test_a_generated_client_manages_a_cron_schedule(api: Served, tmp_path: Path) -> None:
+    program = build_client(tmp_path / "client", api.address).with_name("schedules.js")
+    subprocess.run(["node", program, api.address], env=os.environ | {"TOKEN": CLIENT}, check=True)
