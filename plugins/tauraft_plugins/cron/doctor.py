@@ -110,10 +110,10 @@ def _failing_jobs(client: Client) -> Iterator[Finding]:
     shared = [row for row in read(client, "failing", MAX_READ, reverse=True) if row["key_0"]]
     names = [row["key_2"] for row in (*own, *sorted(shared, key=lambda row: -row["key_1"]))]
     problems = {name: row["problem"] for name in names[:MAX_NAMED] for row in read(client, "health", under=(name,))}
-    count = len(names)
+    count, listed = len(names), set(names)
     # A job has no row in ``failing`` if its last run ended below cluster level 4. The query uses its history instead.
     for job in client.schedules.list(limit=MAX_READ):
-        if job.problem not in (None, NO_PROCESS) and job.name not in names:
+        if job.problem not in (None, NO_PROCESS) and job.name not in listed:
             problems[job.name] = job.problem
             count += len(own) < MAX_READ and len(shared) < MAX_READ
     if problems:

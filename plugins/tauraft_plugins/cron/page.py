@@ -125,6 +125,10 @@ async def _overview(tables: _Tables) -> Sequence[Block]:
     blocks: list[Block] = []
     if troubled:
         blocks += [Heading("Problems"), Grid(("job", "problem", "last success"), troubled)]
+    if len(troubled) >= MAX_PREVIEWED:
+        blocks.append(
+            Note("More jobs may have a problem.", advice="`tauraft cron list` shows the problem of every job.")
+        )
     if functions:
         columns = ("function", "schedules", "last success", "bad outcomes", "problem")
         blocks += [Heading("Functions"), Grid(columns, functions)]

@@ -94,3 +94,11 @@ def test_a_past_moment_shows_the_same_rows(address: str, cluster: tauraft.Cluste
     past, present = (rows_of(reader.see("cron", **options)) for options in ({"at": at}, {}))
     assert [row.split()[0] for row in past] == [row.split()[0] for row in present]
     assert {"remind/59 a run failed none", "waits/gpu no process with the label 'gpu' runs it none"} <= set(past)
+
+
+def test_a_list_of_problems_that_is_cut_short_says_so(address: str) -> None:
+    assert "More jobs may have a problem." not in Visitor(address).see("cron")
+    with tauraft.Cluster("/raft/many", storage="memory") as many, tauraft.http.serve(many, "127.0.0.1:0") as server:
+        for number in range(11):
+            many.schedules.put(f"job/{number}", YEARLY, run_now=True)
+        assert "More jobs may have a problem." in Visitor(server.address).see("cron")
