@@ -152,14 +152,15 @@ class Assignment(Crews, Outcomes):
             self._has_found_process(tick)
             tick = replace(tick, open_runs=1)
         self.ticks[job, at] = tick
-        function = ""
-        if context.level >= NAMES_FUNCTIONS:
-            function = job if row is None or is_for_all else function_of(job, row)
-            self.load[session, function, token] = None
-        self.runs[token] = Run(job, at, tick.order, session, ticket.sequence, is_for_all, failures, function=function)
-        self.runs_of[tick.order, token] = None
-        self.by_session[session, token] = None
         policy = None if row is None else row.policy
         timeout = None if policy is None else policy.timeout
         may_be_stopped = policy is not None and policy.overlap == "replace"
+        run = Run(job, at, tick.order, session, ticket.sequence, is_for_all, failures)
+        if context.level >= NAMES_FUNCTIONS:
+            function = job if row is None or is_for_all else function_of(job, row)
+            run = replace(run, function=function, may_be_stopped=may_be_stopped)
+            self.load[session, function, token] = None
+        self.runs[token] = run
+        self.runs_of[tick.order, token] = None
+        self.by_session[session, token] = None
         context.answer(ticket, Assigned(job, at, token, tick.attempts, timeout, may_be_stopped))

@@ -13,7 +13,9 @@ from tauraft_plugins.cron.rows import JobRow, Owed, Run
 from tauraft_plugins.cron.tables import (
     MAX_LOSSES,
     STOPS_RETRIES,
+    TRACKS_OUTCOMES,
     Key,
+    has_rows,
     nanoseconds,
     wall_of,
 )
@@ -85,11 +87,15 @@ class Endings(Assignment):
         if tick.reason == CANCELLED:
             return CANCELLED
         stand = self.stands.get(job)
-        if stand is None:
+        if stand is None or self._row_of(job, tick) is None:
             return "deleted"
         # An operator may trigger a paused job, which then gets one attempt.
         is_wanted = tick.reason == "triggered" and not tick.attempts
         return "paused" if stand.is_paused and not is_wanted else ""
+
+    def _may_owe(self, session: int, job: str, tick: Tick, context: Context) -> bool:
+        """Return whether a process may make another attempt at its part of a ``run_on="all"`` tick."""
+        return session in self.runners and tick.order not in self.origins and not self._why_stopped(job, tick, context)
 
     def _has_room(self, run: Run, context: Context) -> None:
         """Assign the ticks that waited because ``run``, which has just ended, took its process's last place."""
@@ -111,7 +117,7 @@ class Endings(Assignment):
         tick = replace(tick, attempts=tick.attempts - 1, started=None, runner=None)
         if not run.is_for_all:
             self._back(key, tick, context)
-        elif run.session in self.runners and not self._why_stopped(run.job, tick, context):
+        elif self._may_owe(run.session, run.job, tick, context):
             self.ticks[key] = tick
             self.owed[run.session, tick.order] = Owed(run.job, run.at, run.failures)
             self._pay(run.session, context)
@@ -121,9 +127,9 @@ class Endings(Assignment):
 
     def _unfinished(self, job: str, tick: Tick, failures: int, context: Context) -> Tick:
         """Return a ``run_on="all"`` tick after a process with ``failures`` failed attempts gave up its part of it."""
-        if not self._why_stopped(job, tick, context):
-            return tick
-        return replace(tick, failures=tick.failures + 1) if failures else replace(tick, losses=tick.losses + 1)
+        if failures and context.level >= TRACKS_OUTCOMES:
+            return replace(tick, failures=tick.failures + 1)
+        return replace(tick, losses=tick.losses + 1) if self._why_stopped(job, tick, context) else tick
 
     def _drop_owed(self, session: int, context: Context) -> None:
         """Cancel the runs that are still queued for a process that no longer runs jobs.
@@ -133,7 +139,7 @@ class Endings(Assignment):
         for place, owed in list(self.owed.under(session)):
             del self.owed[place]
             key = owed.job, owed.at
-            self._part_ended(key, self.ticks[key], context)
+            self._part_ended(key, self._unfinished(owed.job, self.ticks[key], owed.failures, context), context)
 
     def _part_ended(self, key: Key, tick: Tick, context: Context) -> None:
         """Record that one process is done with a ``run_on="all"`` tick, a scheduled run that every process executes.
@@ -143,12 +149,23 @@ class Endings(Assignment):
         tick = replace(tick, open_runs=tick.open_runs - 1)
         self.ticks[key] = tick
         if tick.open_runs:
+            self._drop_backoffs(key, context)
             return
         if not (tick.attempts or tick.failures):
             self._back(key, tick, context)  # every process left before it started the tick
             return
         self._end(key, context, state="FAILED" if tick.failures else "LOST" if tick.losses else "OK")
         self._settle(key[0], context)
+
+    def _drop_backoffs(self, key: Key, context: Context) -> None:
+        """End a stopped ``run_on="all"`` tick if its remaining parts only wait for retries that they will not get."""
+        tick = self.ticks[key]
+        reason = self._why_stopped(key[0], tick, context)
+        if not reason or has_rows(self.runs_of, tick.order):
+            return
+        if all(order != tick.order for _, order in self.owed):
+            self._end(key, context, state="FAILED", failures=tick.failures + tick.open_runs, reason=reason)
+            self._settle(key[0], context)
 
     def _back(self, key: Key, tick: Tick, context: Context) -> None:
         """Return a tick to the pending queue, ahead of all ticks that were fired later."""
@@ -164,6 +181,7 @@ class Endings(Assignment):
             self._end(key, context, state="LOST" if began else "SKIPPED", reason=stopped_by)
         elif not began and self._late_us(key, row, tick, context) > grace_us(row):
             self._end(key, context, state="SKIPPED", reason="misfire")
+        self.origins.pop(tick.order, None)  # the next attempt runs the job's current function
         self._settle(job, context)
 
     def _end(self, key: Key, context: Context, **changes: Any) -> None:
@@ -214,3 +232,5 @@ class Endings(Assignment):
             owed = self.owed.pop((session, order), None)
             if owed is not None:
                 self._part_ended(key, self._unfinished(key[0], self.ticks[key], owed.failures, context), context)
+        if (key[0], order) in self.live:
+            self._drop_backoffs(key, context)

@@ -11,9 +11,10 @@ from datetime import datetime
 
 from tauraft.fsm import Context, applies
 from tauraft_plugins.cron.due import MAX_CAUGHT_UP, advanced, grace_us, jitter_us, next_undecided, set_back, what_is_due
-from tauraft_plugins.cron.endings import Endings
 from tauraft_plugins.cron.rows import JobRow, Stand
+from tauraft_plugins.cron.runs import Runs
 from tauraft_plugins.cron.tables import (
+    CANCELS_RUNS,
     END,
     RUNS_WAITING_TICKS,
     function_of,
@@ -31,7 +32,7 @@ from tauraft_primitives.cron.messages import (
 )
 
 
-class Firing(Endings):
+class Firing(Runs):
     @applies(Due)
     def due(self, command: Due, context: Context) -> None:
         job = command.job
@@ -162,5 +163,10 @@ class Firing(Endings):
     def _stop_all(self, job: str, context: Context) -> None:
         """End all of the job's runs, whether started or still waiting, for ``overlap="replace"``."""
         self._skip_pending(job, "overlap", context)
-        for (_, _), at in list(self.live.under(job)):
-            self._end((job, at), context, state="LOST", reason="replaced")
+        for (_, order), at in list(self.live.under(job)):
+            runs = [self.runs[token] for (_, token), _ in self.runs_of.under(order)]
+            if context.level >= CANCELS_RUNS and any(run.is_started and not run.may_be_stopped for run in runs):
+                # The job had another policy when this run was assigned, so its process would not notice the end.
+                self._cancel_tick((job, at), context)
+            else:
+                self._end((job, at), context, state="LOST", reason="replaced")

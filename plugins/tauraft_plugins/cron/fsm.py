@@ -31,7 +31,6 @@ from tauraft.fsm.history import HistoryRecord, KeepsHistory
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.types import Sample
 from tauraft_plugins.cron.reports import Reports
-from tauraft_plugins.cron.runs import Runs
 from tauraft_plugins.cron.serving import Serving
 from tauraft_primitives.cron.messages import (
     CRON,
@@ -50,14 +49,14 @@ from tauraft_primitives.cron.messages import (
 _TABLES_OF_LEVEL_4: Final = (
     "schedules", "functions", "zones", "backlog", "backlog_of", "load", "retiring", "outputs", "health", "failing",
     "cancelled", "cancel_listeners", "watched", "subscribers", "subscriptions", "failure_listeners", "notices",
-    "unreported",
+    "unreported", "origins",
 )  # fmt: skip
 _MESSAGES_OF_LEVEL_4: Final = (
     Put, Begin, Supervise, Cancel, AwaitCancel, Stopped, Subscribe, AwaitFailure, Reported, FindJobs
 )  # fmt: skip
 
 
-class Cron(IssuesTokens, KeepsHistory, Serving, Runs, Reports, FSM, name=CRON, version=1):
+class Cron(IssuesTokens, KeepsHistory, Serving, Reports, FSM, name=CRON, version=1):
     teardown: ClassVar[int] = 20  # when a session ends, its runs are cleaned up at the same stage as its queue claims
     sql_views: ClassVar[Mapping[str, str]] = {
         "cron_ticks": "SELECT key_0 AS job, key_1 AS scheduled_at, state FROM tauraft_cron_ticks"

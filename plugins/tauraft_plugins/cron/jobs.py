@@ -10,7 +10,7 @@ from tauraft.types import NOBODY, Owner
 from tauraft_plugins.cron.calendar import zone_of
 from tauraft_plugins.cron.due import set_back
 from tauraft_plugins.cron.firing import Firing
-from tauraft_plugins.cron.rows import FunctionRow, JobRow, Stand, ZoneRow
+from tauraft_plugins.cron.rows import FunctionRow, JobRow, Origin, Stand, ZoneRow
 from tauraft_plugins.cron.tables import (
     KNOWS_WHO_DECLARED,
     NAMES_FUNCTIONS,
@@ -67,6 +67,9 @@ class Jobs(Firing):
                 stand = replace(stand, mark_us=max(stand.mark_us, start))
             is_new = not is_same or (before.policy, before.plan) != (policy, plan)
             row = JobRow(schedule, policy, before.version + is_new, who if is_new else before.who, plan, revision)
+        if context.level >= NAMES_FUNCTIONS and (before is None or before.plan.function != plan.function):
+            # If the job is new, any live ticks are those of a deleted job, which has no origins if that was below level 4.
+            self._note_origins(job, Origin(job if before is None else function_of(job, before), before is None))
         self._replace_row(job, before, row)
         self._arm(job, row, stand, context)
         if before is None and command.run_now:
@@ -107,6 +110,12 @@ class Jobs(Firing):
                 self._set_health(job, row, health)
         if row is not None:
             self._table_of(row)[job] = row
+
+    def _note_origins(self, job: str, origin: Origin) -> None:
+        """Record the function of the job's live ticks, because the job's row will no longer name it."""
+        for (_, order), _ in self.live.under(job):
+            earlier = self.origins.get(order, origin)
+            self.origins[order] = Origin(earlier.function, earlier.is_deleted or origin.is_deleted)
 
     def _table_of(self, row: JobRow) -> Table[str, JobRow]:
         return self.schedules if row.plan.function else self.jobs
@@ -156,11 +165,14 @@ class Jobs(Firing):
 
     def _delete_job(self, job: str, row: JobRow, context: Context) -> None:
         self._skip_pending(job, "deleted", context)
+        if context.level >= NAMES_FUNCTIONS:
+            self._note_origins(job, Origin(function_of(job, row), is_deleted=True))
         self._replace_row(job, row, None)
         del self.stands[job]
         self._stop_retries(job, "deleted", context)
         self.retiring.pop(job, None)
-        self._unwatch(job)
+        if not row.plan.function and job not in self.functions:
+            self._unwatch(job)
         context.cancel(f"due/{job}")
 
     def _stop_retries(self, job: str, reason: str, context: Context) -> None:

@@ -42,13 +42,19 @@ class Outcomes(Notices):
         self.ticks[key] = tick
         self._has_found_process(tick)
         if tick.state == "OK":
-            self._note_success(key[0], context)
+            self._note_success(key[0], tick, context)
         elif problem := _problem_of(tick):
             self._note_problem(key, tick, problem, context)
+        self.origins.pop(tick.order, None)
         self._to_ledger(key, tick)
 
-    def _note_success(self, job: str, context: Context) -> None:
-        row = self._row(job)
+    def _row_of(self, job: str, tick: Tick) -> JobRow | None:
+        """Return the job that fired ``tick``, or None if it was deleted, even if another job has taken its name."""
+        origin = self.origins.get(tick.order)
+        return None if origin is not None and origin.is_deleted else self._row(job)
+
+    def _note_success(self, job: str, tick: Tick, context: Context) -> None:
+        row = self._row_of(job, tick)
         if row is None or context.level < TRACKS_OUTCOMES:
             return
         now = wall_of(context)
@@ -61,7 +67,10 @@ class Outcomes(Notices):
         job, at = key
         error = f": {tick.error:.{MAX_LOGGED_CHARS}}" if tick.error and tick.state != "LOST" else ""
         context.log(logging.WARNING, f"{_run_in_words(key)} {problem}{error}")
-        row = self._row(job)
+        row, origin = self._row_of(job, tick), self.origins.get(tick.order)
+        ran = origin.function if origin is not None else job if row is None else function_of(job, row)
+        if ran in self.watched and not is_retried:
+            self._add_notice(context.new_revision(), Notice(ran, job, at, tick, self.outputs.get(tick.order)), context)
         if row is None or context.level < TRACKS_OUTCOMES:
             return
         before = self._health_of(job, row)
@@ -69,9 +78,6 @@ class Outcomes(Notices):
         self._set_health(job, row, Health(before.succeeded, failures, f"a run {problem}", before.total + 1))
         if function := row.plan.function:
             self.functions[function] = replace(self.functions[function], total=self.functions[function].total + 1)
-        if function_of(job, row) in self.watched and not is_retried:
-            notice = Notice(function_of(job, row), job, at, tick, self.outputs.get(tick.order))
-            self._add_notice(context.new_revision(), notice, context)
 
     def _note_no_process(self, key: Key, tick: Tick, row: JobRow, context: Context) -> None:
         """Report that no process can run a tick that has just become due. The notice's id is the tick's order."""

@@ -130,7 +130,7 @@ class Run:
 
     ``sequence`` identifies the ``Serve`` command with which the process asked for work. ``failures`` counts the
     process's earlier failed attempts for the same scheduled time. ``function`` is empty below cluster level 4.
-    ``has_child`` is set by ``Supervise``.
+    ``has_child`` is set by ``Supervise``. ``may_be_stopped`` is what ``Assigned`` told the process, from level 4 on.
     """
 
     job: str
@@ -143,6 +143,15 @@ class Run:
     is_started: bool = False
     function: str = ""
     has_child: bool = False
+    may_be_stopped: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The function of a live tick whose job has since been deleted or given another function."""
+
+    function: str
+    is_deleted: bool
 
 
 @dataclass(frozen=True, slots=True)

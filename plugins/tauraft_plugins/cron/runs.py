@@ -54,7 +54,7 @@ class Runs(Endings):
         run = self._run_of(token, context)
         row = self._row(run.job)
         function = run.function or run.job
-        is_current = row is not None and (run.is_for_all or function_of(run.job, row) == function)
+        is_current = row is not None and function_of(run.job, row) == function
         if not run.is_started and (not is_current or self._is_unwanted(run, context)):
             self._give_back(token, context)
             return None
@@ -118,7 +118,7 @@ class Runs(Endings):
             return
         if not command.session:
             self._back(key, tick, context)
-        elif command.session in self.runners and not self._why_stopped(command.job, tick, context):
+        elif self._may_owe(command.session, command.job, tick, context):
             self.owed[command.session, tick.order] = Owed(command.job, at, command.failures)
             self._pay(command.session, context)
         else:

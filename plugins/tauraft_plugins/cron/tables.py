@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tauraft.errors import InvalidCommand, Refused
 from tauraft.fsm import Context, Table, Ticket
 from tauraft.fsm.wording import worded
-from tauraft_plugins.cron.rows import FunctionRow, Health, JobRow, Notice, Owed, Run, Runner, Stand, ZoneRow
+from tauraft_plugins.cron.rows import FunctionRow, Health, JobRow, Notice, Origin, Owed, Run, Runner, Stand, ZoneRow
 from tauraft_primitives.cron.messages import (
     Assigned,
     Failure,
@@ -41,6 +41,7 @@ KNOWS_WHO_DECLARED: Final = 2
 NAMES_FUNCTIONS: Final = 4  # jobs can share a function, and a process gets a limited number of runs of each function
 TRACKS_OUTCOMES: Final = 4  # the tables ``health`` and ``notices`` are written
 STOPS_RETRIES: Final = 4  # a paused or deleted job starts no further attempt
+CANCELS_RUNS: Final = 4  # a run can be told to stop even if its process has not sent ``AwaitStop``
 
 Key = tuple[str, datetime]
 
@@ -75,6 +76,7 @@ class Tables(_Base):
     backlog: Table[tuple[str, str, int], str]  # (function, run_on, order) -> job: like ``stuck``, for ``schedules``
     backlog_of: Table[str, tuple[str, str, int]]
     load: Table[tuple[int, str, int], None]  # (session, function, token)
+    origins: Table[int, Origin]  # by order
     retiring: Table[str, None]  # the jobs to delete when their last runner unregisters
     outputs: Table[int, Output]  # by order
     health: Table[str, Health]
