@@ -121,6 +121,7 @@ class CronLog:
             if old is not None and old.is_started and session not in (None, old.session):
                 tick = self._cron.ticks.get((old.job, old.at))
                 require(tick is None or tick.reason == "replaced", "another process ended a run", old, tick)
+                require(old.may_be_stopped or self._level < LEVEL, "a run was replaced without being told", old)
         elif old is None and self._level >= LEVEL and new.order > self._last_old_order:
             # An older tick may still be assigned after a pause, but ``Begin`` then takes the run back.
             row, tick = self._row(new.job), self._cron.ticks[new.job, new.at]
@@ -136,7 +137,7 @@ class CronLog:
         rows = changes.get("notices", {})
         added = {(new.function, new.job, new.at, new.tick.state) for old, new in rows.values() if new and not old}
         is_full = len(self._cron.notices) >= notices.MAX_NOTICES - len(rows)
-        for function, key, state in self._bad_outcomes(changes, session):
+        for function, key, state in self._bad_outcomes(changes):
             is_kept = (function, *key, state) in added or is_full
             require(is_kept or function not in watched, "a bad outcome has no notice", function, key, state)
         for old, new in rows.values():
@@ -153,18 +154,20 @@ class CronLog:
                 ledger = self._cron.ledger.keys() - changes.get("ledger", {}).keys()
                 require(not ledger, "a notice was dropped", old)
 
-    def _bad_outcomes(self, changes: Changes, session: int | None) -> list[tuple[str, Key, str]]:
+    def _bad_outcomes(self, changes: Changes) -> list[tuple[str, Key, str]]:
         """Return the function, the tick and the state of each final bad outcome and each cut-off in ``changes``."""
         found = []
         for key, (old, new) in changes.get("ticks", {}).items():
-            row = self._row(key[0])
-            if new is None or old == new or row is None:
+            if new is None or old == new:
                 continue
+            # The outcome of a run belongs to the function that ran, whatever has become of its job.
+            runs = [run for run, now in changes.get("runs", {}).values() if run and not now and run.order == new.order]
+            functions = [run.function for run in runs if run.is_started and run.function]
+            if not functions and new.order not in changes.get("origins", ()) and (row := self._row(key[0])):
+                functions = [row.plan.function or key[0]]
             is_deliberate = new.state == "SKIPPED" and new.reason in ("paused", "deleted", "cancelled")
             if new.state in FINAL and new.state != "OK" and not is_deliberate:
-                found.append((row.plan.function or key[0], key, new.state))
-            elif old is not None and new.losses > old.losses and new.state not in FINAL and row.policy.run_on != "all":
-                ended = [run for run, now in changes.get("runs", {}).values() if run and not now]
-                if any(run.order == new.order and not run.is_for_all for run in ended):
-                    found.append((row.plan.function or key[0], key, "LOST"))
+                found += [(function, key, new.state) for function in functions]
+            elif old is not None and new.losses > old.losses and any(not run.is_for_all for run in runs):
+                found += [(function, key, "LOST") for function in functions]
         return found

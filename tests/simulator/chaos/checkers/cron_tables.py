@@ -77,6 +77,7 @@ def _check_ticks(cron: Any, timers: set[str]) -> None:
     _same("ledger", cron.ledger.items(), ((order, (job, at)) for (job, order), at in ended.items()))
     _same("pending or live", cron.pending.items() ^ cron.live.items(), unfinished.items())
     _within("outputs", cron.outputs, (order for _, order in ended | unfinished))
+    _within("origins", cron.origins, (order for _, order in cron.live))
     runs = cron.runs.items()
     _within("runs", (((run.job, run.order), run.at) for _, run in runs), cron.live.items())
     _within("owed", (((one.job, order), one.at) for (_, order), one in cron.owed.items()), cron.live.items())
