@@ -135,6 +135,7 @@ class RandomUse:
             self.send(self.operator, choose([*commands, delete]))
 
     def cancel(self, job: str) -> None:
+        self.replica.advance(0)  # a timer that is due would otherwise fire in the same entry
         unfinished = [at for table in (self.cron.pending, self.cron.live) for _, at in table.under(job)]
         chosen = self.random.choice([unfinished, *([at] for at in unfinished[:2])])
         at_us = None if chosen is unfinished else m.micros(chosen[0])

@@ -145,11 +145,13 @@ class CronLog:
                 continue
             if old.session and old.session == session:
                 self.reported.add((old.job, old.at, old.tick.state))
+            elif old.tick.reason == "no process":
+                continue  # it is withdrawn when it is no longer true
             elif old.session:
                 require(
                     old.losses + 1 >= vars(notices)["MAX_LOSSES"] or is_full, "a notice was lost with its process", old
                 )
-            elif old.tick.reason != "no process" and not is_full:
+            elif not is_full:
                 # Eviction takes notices only after the history.
                 ledger = self._cron.ledger.keys() - changes.get("ledger", {}).keys()
                 require(not ledger, "a notice was dropped", old)
