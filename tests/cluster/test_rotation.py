@@ -16,7 +16,7 @@ from tauraft.keys import Key, Rank, read_key_file
 from tests.cluster.harness import eventually
 from tests.cluster.nodes import NAMESPACE, Nodes
 
-pytestmark = pytest.mark.middle
+pytestmark = [pytest.mark.middle, pytest.mark.slow]
 
 OLD, NEW = Key(Rank.MEMBER, bytes(range(32))), Key(Rank.MEMBER, bytes(reversed(range(32))))
 

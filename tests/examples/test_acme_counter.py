@@ -74,6 +74,7 @@ class Node:
 
 
 @pytest.mark.middle
+@pytest.mark.slow
 def test_a_package_of_its_own_is_found_by_a_running_cluster_and_upgraded_node_by_node(
     tmp_path: Path, acme: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -145,6 +146,7 @@ def test_its_two_versions_in_the_simulator(acme: Any) -> None:
 
 
 @pytest.mark.middle
+@pytest.mark.slow
 def test_the_new_release_passes_its_own_tests(tmp_path: Path) -> None:
     scratch = ScratchEnvironment(tmp_path / "environment")
     scratch.install(PACKAGE / "v2")

@@ -21,7 +21,7 @@ import pytest
 from tests.examples.conftest import EXAMPLES
 from tests.examples.programs import running
 
-pytestmark = pytest.mark.middle
+pytestmark = [pytest.mark.middle, pytest.mark.slow]
 STOCK, BUYERS = 30, 40
 PATIENCE_S = 40.0
 

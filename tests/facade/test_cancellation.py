@@ -456,6 +456,7 @@ def interruption(request: pytest.FixtureRequest) -> type[BaseException]:
 
 
 @pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_interrupted_at_each_line_of_taking_nothing_stays_held(
     host: MachineHost, kind: str, interruption: type[BaseException]
@@ -481,6 +482,7 @@ def test_interrupted_at_each_line_of_taking_nothing_stays_held(
 
 
 @pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_interrupted_at_each_line_of_giving_back_nothing_stays_held(
     host: MachineHost, kind: str, interruption: type[BaseException]

@@ -11,7 +11,7 @@ import pytest
 from tests.cluster.harness import Worker, eventually
 from tests.hosts.network import Host, Hosts
 
-pytestmark = pytest.mark.middle
+pytestmark = [pytest.mark.middle, pytest.mark.slow]
 
 KEY, NEW_KEY = "5c" * 32, "3a" * 32
 MEMBERS = "sorted(member.host for member in cluster.members())"

@@ -12,7 +12,7 @@ import pytest
 from tests.cluster.harness import ROOT, Worker, eventually
 from tests.hosts.network import Host, Hosts
 
-pytestmark = pytest.mark.middle
+pytestmark = [pytest.mark.middle, pytest.mark.slow]
 
 KEY = "5c" * 32
 MEMBERS = "sorted(member.host for member in cluster.members())"
