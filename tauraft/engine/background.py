@@ -18,12 +18,13 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, aclosing, closing
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, aclosing, closing, suppress
+from contextvars import copy_context
 from datetime import timedelta
 from functools import lru_cache, partial
 from itertools import chain, islice, starmap
 from types import GeneratorType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from tauraft.engine.failures import AsException
 from tauraft.logs import get_logger
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
 
     import anyio
     import trio
+
+R = TypeVar("R")
 
 _log: Final = get_logger("tauraft.background")
 _here: Final = threading.local()
@@ -309,12 +312,6 @@ class AsyncCalls:
             with AsException():
                 _discard(await _result_of(function(*arguments)), function)
             return
-        import anyio.to_thread
-
-        from tauraft.engine.worker_threads import run_in_thread
-
-        # Use a separate limiter, so that the application's own use of worker threads cannot delay this call.
-        limiter = anyio.CapacityLimiter(1)
 
         def call() -> tuple[Any]:
             try:
@@ -323,7 +320,7 @@ class AsyncCalls:
             finally:
                 close_connections()
 
-        (result,) = await run_in_thread(call, abandon_on_cancel=True, limiter=limiter, library=anyio)
+        (result,) = await _run_in_daemon_thread(call)
         with AsException():
             _discard(await _result_of(result), function)
 
@@ -331,14 +328,67 @@ class AsyncCalls:
 async def _result_of(returned: Any) -> Any:
     while inspect.isawaitable(returned) or isinstance(returned, Future):
         if isinstance(returned, Future):
-            import anyio.to_thread
-
-            from tauraft.engine.worker_threads import run_in_thread
-
-            returned = await run_in_thread(returned.result, abandon_on_cancel=True, library=anyio)
+            returned = await _run_in_daemon_thread(returned.result)
         else:
             returned = await returned
     return returned
+
+
+async def _run_in_daemon_thread(work: Callable[[], R]) -> R:
+    """Run a user's function from a caller's asyncio or trio loop, in a thread that cannot keep the process alive.
+
+    A cancellation abandons the thread. The application's own use of worker threads cannot delay the call.
+    """
+    import anyio.to_thread
+
+    from tauraft.engine.worker_threads import run_when_possible
+
+    if asyncio_loop_here() is not None:
+        return await run_when_possible(work, _run_beside_asyncio, anyio.sleep)
+    run = partial(anyio.to_thread.run_sync, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
+    return await run_when_possible(work, run, anyio.sleep)
+
+
+async def _run_beside_asyncio(work: Callable[[], R]) -> R:
+    # Python joins the worker threads of asyncio and anyio before it calls any exit handler, so a function that hangs in
+    # one of them would block the exit for ever.
+    import asyncio
+
+    import anyio
+
+    loop, outcome = asyncio.get_running_loop(), Future[R]()
+    ended: asyncio.Future[None] = loop.create_future()
+
+    def run() -> None:
+        try:
+            with _as_anyio_worker(loop, scope):
+                outcome.set_result(work())
+        except BaseException as error:
+            outcome.set_exception(error)
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(lambda: None if ended.done() else ended.set_result(None))
+
+    await anyio.lowlevel.checkpoint()
+    with anyio.CancelScope() as scope:
+        threading.Thread(target=copy_context().run, args=[run], name="tauraft-call", daemon=True).start()
+        await ended
+    return outcome.result()
+
+
+def _as_anyio_worker(loop: object, scope: object) -> ExitStack:
+    """Let this thread use ``anyio.from_thread``, as anyio's own threads can. anyio has no public way to do that.
+
+    If anyio's internals have changed, only calls of ``anyio.from_thread`` without a token fail.
+    """
+    stack = ExitStack()
+    with suppress(ImportError, TypeError):
+        from anyio._core._eventloop import claim_worker_thread, get_async_backend, threadlocals
+
+        stack.enter_context(claim_worker_thread(get_async_backend("asyncio"), loop))
+        threadlocals.current_cancel_scope = scope
+    if (sniffio := sys.modules.get("sniffio")) is not None:
+        sniffio.current_async_library_cvar.set(None)  # the copied context says that an event loop runs here
+    return stack
 
 
 class Calls:

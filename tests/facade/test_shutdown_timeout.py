@@ -109,6 +109,36 @@ loop.run_until_complete(main())
     assert run(code, tmp_path, LONG_S) == CUT_OFF
 
 
+@pytest.mark.middle
+@pytest.mark.parametrize(
+    ("process", "main"),
+    [
+        (False, "asyncio.run(main(close=True))"),
+        pytest.param(True, "asyncio.new_event_loop().run_until_complete(main(close=False))", marks=pytest.mark.slow),
+    ],
+    ids=["thread", "child"],
+)
+def test_a_plain_function_that_hangs_does_not_keep_an_asyncio_program_alive(
+    process: bool, main: str, tmp_path: Path
+) -> None:
+    code = f"""
+import time
+cluster = tauraft.AsyncCluster("/raft/x", storage="memory")
+cluster.background(AsyncWork)
+reads, writes = os.pipe()
+cluster.cron("@yearly", name="job", run_now=True, process={process})(lambda tick: time.sleep(600 * os.write(writes, b"1")))
+
+async def main(close):
+    await cluster.start()
+    await asyncio.to_thread(os.read, reads, 1)
+    if close:
+        await cluster.close()
+
+{main}
+"""
+    assert run(code, tmp_path, 0) == CUT_OFF
+
+
 @pytest.mark.parametrize(("option", "argument"), [(0, None), (LONG_S, 0)])
 def test_close_waits_for_its_argument_or_else_for_the_option_even_after_a_restart(
     option: float, argument: float | None
