@@ -773,6 +773,13 @@ class Work:
     def ended(self) -> None:
         self._of.end(self.number)
 
+    def abandon(self) -> None:
+        """Stop waiting for the task or thread that began this work, including for any other work that it has begun.
+
+        Call this from another thread if that task or thread hangs. It has no effect after ``ended``.
+        """
+        self._of.end_scope_of(self.number)
+
     def __del__(self, is_at_exit: Callable[[], bool] = sys.is_finalizing) -> None:
         if hasattr(self, "number") and not is_at_exit():  # ``number`` is missing if Ctrl-C interrupted ``__init__``.
             self.ended()
@@ -803,6 +810,13 @@ class InFlightWork:
         for number, mailbox in self._loops.copy().items():
             if not mailbox.is_running():
                 self.end(number)
+
+    def end_scope_of(self, number: int) -> None:
+        """End the work ``number``, and all other work that the same task or thread has begun."""
+        scopes = self._scopes.copy()
+        for other, scope in scopes.items():
+            if scope == scopes.get(number):
+                self.end(other)
 
     def end(self, number: int) -> None:
         self._loops.pop(number, None)

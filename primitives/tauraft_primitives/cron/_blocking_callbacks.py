@@ -40,7 +40,7 @@ class Callbacks:
         self.is_closing = False
         self._work, self._holder = work, work.holder
         self._listening_in: Tasks | None = None
-        self._has_warned = False
+        self._is_refused = False  # the cluster was below level 4 when this process last subscribed
 
     def subscribe(self, functions: Sequence[str]) -> None:
         """Ask the cluster for the outcomes of those ``functions`` that have a callback."""
@@ -52,23 +52,30 @@ class Callbacks:
             self._listening_in = self._work.tasks
             self._work.tasks.start(self._listen, self._work.tasks)
 
+    def catch_up(self) -> None:
+        """Subscribe now if the cluster has refused before. Call this before a run at level 4, which may fail at once."""
+        if self._is_refused:
+            self._subscribe(tuple(self.of_function))
+
     def _subscribe(self, functions: tuple[str, ...]) -> bool:
         try:
             self._holder.submit(Subscribe(functions))
         except errors.InvalidCommand as error:
-            if not self._has_warned:
-                self._has_warned = True
+            if not self._is_refused:
+                self._is_refused = True
                 logger.warning("on_failure callbacks are not called until the cluster has reached level 4: %s", error)
             return False
+        if len(functions) == len(self.of_function):
+            self._is_refused = False
         return True
 
     def _listen(self, tasks: Tasks) -> None:
-        is_subscribed = not self._has_warned
+        is_subscribed = not self._is_refused
         while self.of_function and not tasks.is_closed and not self.is_closing:
             try:
                 is_subscribed = is_subscribed or self._subscribe(tuple(self.of_function))
                 if is_subscribed:
-                    tasks.start(self._call, self._holder.submit(AwaitFailure()))
+                    self._start_call(tasks, self._holder.submit(AwaitFailure()))
                     continue
             except errors.Shutdown:
                 return
@@ -77,6 +84,17 @@ class Callbacks:
                 logger.debug("could not wait for failed cron runs, and will retry: %s", error)
             tasks.pause(RETRY_S)
         self._listening_in = None
+
+    def _start_call(self, tasks: Tasks, failure: Failure) -> None:
+        while True:
+            try:
+                tasks.start(self._call, failure)
+                return
+            except RuntimeError as error:
+                logger.warning(
+                    "could not call the on_failure callback of %r, and will retry: %s", failure.function, error
+                )
+            tasks.pause(RETRY_S)
 
     def _call(self, failure: Failure) -> None:
         work = self._holder.begin_work()

@@ -67,8 +67,8 @@ class Cron(BackgroundWork):
         self._declares: dict[str, Declare | None] = {}
         self._undeclared: dict[str, None] = {}
         self._unregistered: dict[str, None] = {}
-        self._runs = Runs(holder, self.functions, self.tasks)
         self._callbacks = Callbacks(self)
+        self._runs = Runs(holder, self.functions, self._callbacks, self.tasks)
         self._has_begun = False  # whether the cluster object has started
         self._serves = False
 
@@ -135,7 +135,7 @@ class Cron(BackgroundWork):
         """Declare this process's cron jobs and start requesting runs. Raise an error if a declaration is refused."""
         self._has_begun = True
         if self._runs.is_closing:  # the cluster object is restarting after a close
-            self._runs = Runs(self.holder, self.functions, self.tasks)
+            self._runs = Runs(self.holder, self.functions, self._callbacks, self.tasks)
             self._callbacks.is_closing = self._serves = False
             self._undeclared, self._unregistered = dict.fromkeys(self.functions), dict.fromkeys(self.functions)
         if self.functions:
@@ -231,7 +231,8 @@ class Cron(BackgroundWork):
                 logger.warning("could not request cron jobs to run, and will retry: %s", error)
                 self.tasks.pause(RETRY_S)
                 continue
-            self._runs.start(assigned)
+            if not self._runs.start(assigned):
+                self.tasks.pause(RETRY_S)
 
 
 def _is_redefinition(old: Callable[..., Any], new: Callable[..., Any]) -> bool:

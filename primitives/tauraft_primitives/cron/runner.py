@@ -66,8 +66,8 @@ class AsyncCron(AsyncBackgroundWork):
         self._declares: dict[str, Declare | None] = {}
         self._undeclared: dict[str, None] = {}
         self._unregistered: dict[str, None] = {}
-        self._runs = AsyncRuns(holder, self.functions, self.tasks)
         self._callbacks = AsyncCallbacks(self)
+        self._runs = AsyncRuns(holder, self.functions, self._callbacks, self.tasks)
         self._has_begun = False  # whether the cluster object has started
         self._serves = False
 
@@ -134,7 +134,7 @@ class AsyncCron(AsyncBackgroundWork):
         """Declare this process's cron jobs and start requesting runs. Raise an error if a declaration is refused."""
         self._has_begun = True
         if self._runs.is_closing:  # the cluster object is restarting after a close
-            self._runs = AsyncRuns(self.holder, self.functions, self.tasks)
+            self._runs = AsyncRuns(self.holder, self.functions, self._callbacks, self.tasks)
             self._callbacks.is_closing = self._serves = False
             self._undeclared, self._unregistered = dict.fromkeys(self.functions), dict.fromkeys(self.functions)
         if self.functions:
@@ -230,7 +230,8 @@ class AsyncCron(AsyncBackgroundWork):
                 logger.warning("could not request cron jobs to run, and will retry: %s", error)
                 await self.tasks.pause(RETRY_S)
                 continue
-            self._runs.start(assigned)
+            if not self._runs.start(assigned):
+                await self.tasks.pause(RETRY_S)
 
 
 def _is_redefinition(old: Callable[..., Any], new: Callable[..., Any]) -> bool:

@@ -13,6 +13,7 @@ it. ``AsyncTick.lost`` is then set, a coroutine function is cancelled, and a chi
 never reported as successful, because its function may have returned early on seeing ``lost``.
 
 A thread cannot be stopped. One that outlives its run is *left over*, and counts only against its own job and function.
+A close waits for it only until ``STOP_S`` after its run was lost.
 
 The sync version, ``_blocking_runs.py``, is generated from this file.
 """
@@ -38,8 +39,10 @@ from tauraft.handle import (
     AsyncTasks,
     Recall,
     Tenure,
+    Work,
     in_words,
 )
+from tauraft_primitives.cron.callbacks import AsyncCallbacks
 from tauraft_primitives.cron.child import STOP_S, Child, InChild, Outcome
 from tauraft_primitives.cron.messages import (
     MAX_ERROR_BYTES,
@@ -102,18 +105,31 @@ class AsyncTick:
 class _Run:
     assigned: Assigned
     begun: Begun
-    tenure: Tenure
+    started: float
+    tenure: Tenure  # is lost when the function has to stop
+    limit: Tenure  # is lost when the cluster may give the run's place to another run
+    work: Work
     where: int  # the task or thread that waits for the function
     child: Child | None = None
     is_in_thread: bool = False
+
+    @property
+    def is_lost(self) -> bool:
+        return self.tenure.is_lost or self.limit.is_lost
 
 
 class AsyncRuns:
     """The runs of one cluster object, from its start to its close."""
 
-    def __init__(self, holder: AsyncHolder, functions: Mapping[str, Callable[..., Any]], serving: AsyncTasks) -> None:
+    def __init__(
+        self,
+        holder: AsyncHolder,
+        functions: Mapping[str, Callable[..., Any]],
+        callbacks: AsyncCallbacks,
+        serving: AsyncTasks,
+    ) -> None:
         self.is_closing = False
-        self._holder, self._functions, self._serving = holder, functions, serving
+        self._holder, self._functions, self._callbacks, self._serving = holder, functions, callbacks, serving
         self._tasks = AsyncTasks()
         self._live: dict[int, _Run] = {}  # by token
         self._lost: dict[int, _Run] = {}  # by token; the engine's thread adds to it
@@ -125,8 +141,15 @@ class AsyncRuns:
         waiting = sum(run.assigned.token in self._live for run in self._left_over())
         return self._tasks.count - waiting >= (MAX_AT_ONCE if self._is_at_level_4 else MAX_AT_ONCE_BELOW_LEVEL_4)
 
-    def start(self, assigned: Assigned) -> None:
-        self._tasks.start(self._run, assigned)
+    def start(self, assigned: Assigned) -> bool:
+        """Start a run. If no thread can be started for it, return the run to the cluster and return False."""
+        try:
+            self._tasks.start(self._run, assigned)
+        except RuntimeError as error:
+            logger.warning("could not start %s, so it is returned to the cluster: %s", _in_words(assigned), error)
+            self._holder.submit_soon(GiveBack(assigned.token))
+            return False
+        return True
 
     def stop(self) -> None:
         """Mark all runs as lost, which tells their functions to stop, and kill their child processes."""
@@ -136,7 +159,7 @@ class AsyncRuns:
             if run.where == here:
                 continue  # the job's function is itself closing the cluster object
             with suppress(errors.Shutdown):  # the cluster object is already closed, or this is a forked child
-                if not run.tenure.is_lost:
+                if not run.is_lost:
                     logger.warning(
                         "%s is cut off, because this process is closing its cluster object. To give running jobs more "
                         "time, raise shutdown_timeout",
@@ -157,11 +180,11 @@ class AsyncRuns:
             if self.is_closing:
                 self._holder.submit_soon(GiveBack(assigned.token))
             else:
-                await self._run_tick(assigned)
+                await self._run_tick(assigned, work)
         finally:
             work.ended()
 
-    async def _run_tick(self, assigned: Assigned) -> None:
+    async def _run_tick(self, assigned: Assigned, work: Work) -> None:
         holder, token = self._holder, assigned.token
         started = holder.now()
         try:
@@ -190,9 +213,9 @@ class AsyncRuns:
             return  # the cluster has ended the run
         if assigned.may_be_stopped:
             limit.lose_when(AwaitStop(token))
-        run = self._live[token] = _Run(assigned, begun, tenure, AsyncHere.scope())
+        run = self._live[token] = _Run(assigned, begun, started, tenure, limit, work, AsyncHere.scope())
         try:
-            outcome = await self._outcome_of(run, limit)
+            outcome = await self._outcome_of(run)
         except BaseException as error:
             # This task was cancelled or interrupted. If the whole process is stopping, the end of its session decides
             # whether the tick runs again. Otherwise the run must end now, or it would block the job's later ticks.
@@ -222,12 +245,12 @@ class AsyncRuns:
             await self._holder.submit(Start(assigned.token))
             return Begun(assigned.job, "", assigned.timeout), False
         self._is_at_level_4 = True
+        await self._callbacks.catch_up()
         if begun is not None and isinstance(self._functions.get(begun.function), InChild):
             await self._holder.submit(Supervise(assigned.token, _with_time_to_stop(begun.timeout)))
         return None if begun is None else (begun, True)
 
-    async def _outcome_of(self, run: _Run, limit: Tenure) -> Outcome:
-        """Run the job's function. ``limit`` is lost when the cluster may give the run's place to another run."""
+    async def _outcome_of(self, run: _Run) -> Outcome:
         assigned, outcome = run.assigned, Outcome(None)
         try:
             function = self._functions[run.begun.function]
@@ -235,7 +258,7 @@ class AsyncRuns:
             with tracing.running(assigned.job, tick.scheduled_at.isoformat(), assigned.attempt):
                 tick.check()  # the run may already have timed out while waiting for its start to be confirmed
                 if isinstance(function, InChild):
-                    outcome = await self._run_child(run, function(tick), limit)
+                    outcome = await self._run_child(run, function(tick))
                 else:
                     await self._call(run, function, tick)
         except Exception as error:
@@ -243,27 +266,45 @@ class AsyncRuns:
                 logger.error("job %r failed", assigned.job, exc_info=error)
                 return Outcome(in_words(error, MAX_ERROR_BYTES))
             outcome = Outcome(_WAS_LOST)
-        if not run.tenure.is_lost and not limit.is_lost and outcome.error != _WAS_LOST:
+        if not run.is_lost and outcome.error != _WAS_LOST:
             if outcome.error is not None:
                 logger.error("job %r failed: %s", assigned.job, outcome.error)
             return outcome
         timeout = run.begun.timeout
-        is_late = timeout is not None and self._holder.now() >= run.tenure.deadline
+        is_late = timeout is not None and self._holder.now() >= run.tenure.deadline and self._has_its_session(run)
         if not self._serving.is_closed:
             why = "timed out" if is_late else "was cancelled or replaced, or its session was lost"
             logger.warning("%s has stopped, because it %s", _in_words(assigned), why)
         return replace(outcome, error=f"TimeoutError: it ran longer than {timeout:g} s" if is_late else _WAS_LOST)
 
+    def _has_its_session(self, run: _Run) -> bool:
+        try:
+            self._holder.tenure(ttl=None, started=run.started, renewal=None).end()
+        except (errors.SessionLost, errors.Shutdown):
+            return False
+        return True
+
     async def _call(self, run: _Run, function: Callable[..., Any], tick: AsyncTick) -> None:
         self._must_have_room(run)
-        run.tenure.state.add_hook(lambda: self._lost.__setitem__(tick.token, run))
+        run.tenure.state.add_hook(lambda: self._note_loss(run))
         with AsyncLossGuard(run.tenure):
             await AsyncCalls.in_background(_noting_thread(function, run), tick)
 
-    async def _run_child(self, run: _Run, child: Child, limit: Tenure) -> Outcome:
+    def _note_loss(self, run: _Run) -> None:
+        """Count a run as left over, and let a close wait for it for ``STOP_S`` more. The engine's thread calls this."""
+        self._lost[run.assigned.token] = run
+        try:
+            grace = self._holder.tenure(ttl=STOP_S, started=self._holder.now(), renewal=None)
+        except (errors.SessionLost, errors.Shutdown):
+            run.work.abandon()  # the function has no session left to finish its work in
+            return
+        grace.state.add_hook(run.work.abandon)
+        grace.state.add_hook(grace.end)
+
+    async def _run_child(self, run: _Run, child: Child) -> Outcome:
         run.child = child
         run.tenure.state.add_hook(child.terminate)
-        limit.state.add_hook(child.kill)
+        run.limit.state.add_hook(child.kill)
         if self._tasks.is_closed:
             child.kill()  # ``stop`` did not see the child
         outcomes: list[Outcome] = []
@@ -300,7 +341,7 @@ class AsyncRuns:
         try:
             await self._holder.submit(finish)
         except errors.Refused as refused:
-            if not run.tenure.is_lost:
+            if not run.is_lost:
                 logger.warning("the cluster rejected the result of a run of job %r: %s", run.assigned.job, refused)
         except errors.SessionLost:
             pass  # the cluster has ended the run

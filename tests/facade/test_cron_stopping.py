@@ -1,0 +1,229 @@
+"""Tests how a process stops cron runs and calls callbacks when it is cancelled, closed or short of threads."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+
+import tauraft
+from tauraft import errors
+from tauraft.testing import AsyncMemoryCluster, MemoryCluster
+from tauraft_plugins.cron.fsm import Cron
+from tauraft_primitives.cron import _blocking_callbacks, _blocking_runner, _blocking_runs, child
+from tauraft_primitives.cron.messages import Begin, Subscribe, Supervise
+from tests.cluster.harness import eventually
+from tests.facade.test_cron_facade import states
+from tests.facade.test_facade import blocking
+from tests.primitives.test_cron_child import is_alive
+from tests.replica.machine_replica import MachineHost
+
+LONG_S = 600  # a test that waits this long has failed
+
+
+@pytest.fixture
+def cluster():
+    with blocking(MachineHost([Cron])) as cluster:
+        yield cluster
+
+
+def before_submit(cluster: Any, monkeypatch: pytest.MonkeyPatch, hook: Any) -> None:
+    """Call ``hook(command)`` before ``cluster`` submits each command."""
+    submit = cluster.submit
+    monkeypatch.setattr(cluster, "submit", lambda command, **options: (hook(command), submit(command, **options))[1])
+
+
+def stubborn_at_first(pid_file: Path) -> Any:
+    """Return a job whose first run ignores SIGTERM and hangs. Its second run fails if the first one still exists."""
+
+    def job(tick: Any) -> None:
+        if pid_file.exists():
+            assert not is_alive(int(pid_file.read_text()))
+            return
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        pid_file.with_suffix(".new").write_text(str(os.getpid()))
+        pid_file.with_suffix(".new").rename(pid_file)
+        time.sleep(LONG_S)
+
+    return job
+
+
+# ---- child processes ----
+
+
+@pytest.mark.middle
+@pytest.mark.parametrize(("stop", "state"), [("cancel", "LOST"), ("timeout", "FAILED")])
+def test_the_next_run_begins_only_after_a_stopped_child_process_has_ended(stop, state, tmp_path, monkeypatch):
+    """Covers: SAFETY 59."""
+    monkeypatch.setattr(child, "STOP_S", 1.0)
+    with MemoryCluster(session_ttl=LONG_S) as cluster:
+        timeout = 10 if stop == "timeout" else None
+        job = stubborn_at_first(tmp_path / "pid")
+        cluster.cron("@yearly", name="job", process=True, overlap="queue_one", timeout=timeout, run_now=True)(job)
+        eventually((tmp_path / "pid").exists, "the child runs")
+        if stop == "cancel":
+            cluster.schedules.cancel("job")
+        cluster.schedules.trigger("job")
+        if stop == "timeout":
+            monkeypatch.setattr("tauraft.testing.running_code.WORK_S", 0.0)
+            cluster.advance(11)
+        eventually(lambda: states(cluster)[0] in ("OK", "FAILED"), "both runs have ended")
+        assert states(cluster) == ["OK", state]
+
+
+@pytest.mark.middle
+@pytest.mark.parametrize("step", [Begin, Supervise, "start"], ids=["Begin", "Supervise", "start"])
+def test_a_cancellation_at_any_step_of_the_start_ends_the_run(step, cluster, monkeypatch):
+    if step == "start":
+        run = child.SupervisedChild.run
+        monkeypatch.setattr(child.SupervisedChild, "run", lambda self: (cluster.schedules.cancel("job"), run(self))[1])
+    else:
+        before_submit(cluster, monkeypatch, lambda command: type(command) is step and cluster.schedules.cancel("job"))
+    cluster.cron("@yearly", name="job", process=True, retries=3, run_now=True)(lambda tick: time.sleep(LONG_S))
+    eventually(lambda: states(cluster) == ["SKIPPED" if step is Begin else "LOST"], "it has ended")
+
+
+@pytest.mark.middle
+def test_a_replaced_child_process_is_not_logged_as_a_rejected_result(cluster, tmp_path, caplog):
+    cluster.cron("@yearly", name="job", process=True, overlap="replace", run_now=True)(
+        stubborn_at_first(tmp_path / "pid")
+    )
+    eventually((tmp_path / "pid").exists, "the child runs")
+    cluster.schedules.trigger("job")
+    cluster.close(30)
+    assert "was cancelled or replaced" in caplog.text
+    assert "rejected" not in caplog.text
+
+
+# ---- threads ----
+
+
+def test_a_close_does_not_wait_for_a_thread_that_has_ignored_its_stop(cluster, monkeypatch):
+    monkeypatch.setattr(_blocking_runs, "STOP_S", 0.2)
+    monkeypatch.setattr("tauraft.facade._blocking.primitives.CUT_OFF_S", 0.1)
+    began, server_answers = threading.Event(), threading.Event()
+
+    @cluster.cron("@yearly", name="job", run_now=True)
+    def job(tick):
+        work = cluster.begin_work()  # as a `with lock:` block does
+        began.set()
+        server_answers.wait(LONG_S)
+        work.ended()
+
+    assert began.wait(30)
+    cluster.schedules.cancel("job")
+    closing = threading.Thread(target=cluster.close, args=[LONG_S])
+    closing.start()
+    closing.join(10)
+    is_closed = not closing.is_alive()
+    server_answers.set()
+    assert is_closed
+
+
+def test_a_close_lets_a_stopped_thread_clean_up(cluster):
+    began, was_lost = threading.Event(), []
+
+    @cluster.cron("@yearly", name="job", run_now=True)
+    def job(tick):
+        began.set()
+        tick.lost.wait()
+        was_lost.append(cluster.session.lost.wait(0.2))
+
+    assert began.wait(30)
+    cluster.schedules.cancel("job")
+    cluster.close(LONG_S)
+    assert was_lost == [False]
+
+
+@pytest.mark.parametrize("thread", ["_run", "_call"])
+def test_jobs_and_callbacks_go_on_after_a_shortage_of_threads(thread, cluster, monkeypatch):
+    monkeypatch.setattr(_blocking_runner, "RETRY_S", 0.01)
+    monkeypatch.setattr(_blocking_callbacks, "RETRY_S", 0.01)
+    start, refused, heard = threading.Thread.start, [], []
+
+    def refuse(self):
+        if self.name.endswith(thread) and len(refused) < 2:
+            refused.append(self)
+            raise RuntimeError("can't start new thread")
+        start(self)
+
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    cluster.cron("@yearly", name="job", run_now=True, on_failure=heard.append)(lambda tick: 1 / 0)
+    eventually(lambda: heard, "the callback was called")
+    assert (len(refused), heard[0].attempts) == (2, 1)
+
+
+@pytest.mark.parametrize("library", ["asyncio", "trio"])
+def test_a_plain_function_of_an_async_cluster_can_use_its_own_loop_and_the_clusters_loop(library):
+    async def story():
+        called = anyio.Event()
+
+        def job(tick):
+            anyio.run(anyio.sleep, 0)
+            anyio.from_thread.check_cancelled()
+            anyio.from_thread.run(anyio.sleep, 0)
+            anyio.from_thread.run_sync(called.set)
+
+        async with AsyncMemoryCluster() as cluster:
+            cluster.cron("@yearly", name="job", run_now=True)(job)
+            with anyio.fail_after(30):
+                await called.wait()
+
+    anyio.run(story, backend=library)
+
+
+def test_a_run_that_loses_its_session_is_not_logged_as_timed_out(caplog):
+    host, began = MachineHost([Cron]), threading.Event()
+    with blocking(host, session_ttl=1) as cluster:
+        cluster.cron("@yearly", name="job", timeout=LONG_S, run_now=True, delivery="at_most_once")(
+            lambda tick: began.set() or tick.lost.wait()
+        )
+        assert began.wait(30)
+        host.replica.propose = lambda items: None
+        eventually(lambda: "has stopped" in caplog.text, "it has stopped")
+        del host.replica.propose
+    assert "timed out" not in caplog.text
+
+
+# ---- callbacks ----
+
+
+@pytest.mark.slow
+def test_a_callback_that_a_close_cuts_off_is_called_again_after_a_restart(tmp_path):
+    """Covers: SAFETY 60."""
+    heard, server_answers = [], threading.Event()
+    with tauraft.Cluster("/raft/test", data_dir=tmp_path, discovery=[], session_ttl=2) as cluster:
+        cluster.cron("@yearly", name="job", on_failure=lambda row: heard.append(row) or server_answers.wait(LONG_S))(
+            lambda tick: 1 / 0
+        )
+        cluster.schedules.trigger("job")
+        eventually(lambda: heard, "the callback was called")
+        cluster.close(0)
+        cluster.start()
+        try:
+            eventually(lambda: len(heard) == 2, "it was called again")
+        finally:
+            server_answers.set()
+
+
+def test_the_first_run_after_a_raise_to_level_4_reaches_its_callback(cluster, monkeypatch):
+    """Covers: SAFETY 60."""
+    monkeypatch.setattr(_blocking_callbacks, "RETRY_S", 0.01)
+    is_raised, heard = threading.Event(), []
+
+    def refuse(command):
+        is_too_early = threading.current_thread().name.endswith("_listen") and states(cluster) != ["FAILED"]
+        if isinstance(command, Subscribe) and (not is_raised.is_set() or is_too_early):
+            raise errors.InvalidCommand("needs cluster level 4")
+
+    before_submit(cluster, monkeypatch, refuse)
+    cluster.cron("@yearly", name="job", on_failure=heard.append)(lambda tick: 1 / 0)
+    is_raised.set()
+    cluster.schedules.trigger("job")
+    eventually(lambda: heard, "the callback was called")
