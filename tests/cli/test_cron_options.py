@@ -21,7 +21,7 @@ from tauraft_plugins.cron import doctor
 from tauraft_plugins.cron.cli import cron
 from tauraft_plugins.cron.job_options import DEFAULTS, options_of
 from tauraft_plugins.cron.words import flag_of
-from tauraft_primitives.cron.messages import Finish, Output, Register, Serve, Start
+from tauraft_primitives.cron.messages import Begin, Finish, Output, Register, Serve, Start
 from tauraft_primitives.cron.options import Changes
 from tests.cluster.conftest import processes as processes
 from tests.cluster.harness import Processes
@@ -90,7 +90,7 @@ def finish(cluster: Any, job: str, error: str | None, output: Output | None = No
     """Trigger a job, and end its run as a registered process would."""
     cluster.schedules.trigger(job)
     token = cluster.submit(Serve()).token
-    cluster.submit(Start(token))
+    cluster.submit(Begin(token) if cluster.status().level >= 4 else Start(token))
     cluster.submit(Finish(token, error, output))
 
 

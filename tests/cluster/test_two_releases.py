@@ -243,6 +243,21 @@ def test_a_rolling_upgrade_keeps_a_third_party_plugin_running(
         assert "differ" not in worker.errors
 
 
+@pytest.mark.slow
+def test_a_stored_schedule_waits_for_a_process_whose_release_can_run_it(processes: Processes, tmp_path: Path) -> None:
+    tree = tree_of("c158fea", tmp_path / "released")
+    member = processes.node(data_dir=str(tmp_path / "d0"), force_bootstrap=True)
+    old = of_tree(processes, tree).node(kind="Client", addresses=member.ask("cluster.addresses"))
+    declare_it = "cluster.cron(None, name='remind')(lambda tick: None) and None"
+    old.ask(declare_it)
+    member.ask("cluster.schedules.put('remind/7', '@yearly', function='remind', run_now=True) and None")
+    eventually(lambda: tree == ROOT or "KeyError" in old.errors, "the old process has tried to run it")
+    member.ask(declare_it)
+    history = "[[row.state, row.attempts] for row in cluster.schedules.history('remind/7')]"
+    eventually(lambda: old.ask(history)[0][0] in ("OK", "FAILED"), "the run has ended")
+    assert old.ask(history) == [["OK", 1]]
+
+
 @each_release(quick=FIRST_RELEASE)
 @pytest.mark.parametrize("commands_of", ["the release", "this tree"])
 def test_the_command_line_and_backups_of_one_release_work_with_nodes_of_the_other(

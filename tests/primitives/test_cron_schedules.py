@@ -259,3 +259,20 @@ def test_a_job_that_is_deleted_when_unused_stays_if_a_process_may_still_want_it(
             Runner(replica, "job").register()
         runner.register()
     assert replica.query(GetJob("job")) is not None
+
+
+@pytest.mark.parametrize("run_on", ["any", "leader"])
+def test_a_process_of_an_earlier_release_leaves_stored_schedules_to_the_others(run_on):
+    replica = Harness(Cron)
+    old = Runner(replica, "f")
+    put(replica, "job", run_on=run_on, delivery="at_most_once", run_now=True)
+    old.take()  # it sends Start, and then looks for a function with the job's name
+    assert not old.has_one
+    assert found(replica).problem == "no process runs it"
+    new = Runner(replica, "f", peer="another")
+    assigned, begun = begin(new)
+    assert (assigned.job, assigned.attempt, begun.function) == ("job", 1, "f")
+    new.session.end()
+    declare(replica, "@every 5s", "f")
+    replica.advance(5)
+    assert old.take().job == "f"

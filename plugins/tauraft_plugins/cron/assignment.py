@@ -42,7 +42,7 @@ class Assignment(Crews, Outcomes):
                 continue
             # All replicas must choose the same process. For ``run_on="leader"`` they therefore use the leader that
             # created this log entry, and not the current leader (SAFETY 22).
-            session = self._choose(function_of(job, row), row.policy.run_on, context.proposer)
+            session = self._choose(job, row, context.proposer)
             if session is None:
                 self._block(job, row, order)
                 return

@@ -8,11 +8,12 @@ from typing import Final
 
 from tauraft.fsm import Context, Ticket
 from tauraft.types import Owner
-from tauraft_plugins.cron.rows import Runner
+from tauraft_plugins.cron.rows import JobRow, Runner
 from tauraft_plugins.cron.tables import (
     END,
     KNOWS_WHO_DECLARED,
     Tables,
+    function_of,
 )
 from tauraft_primitives.cron.messages import (
     MAX_RUNS_OF_FUNCTION,
@@ -86,31 +87,34 @@ class Crews(Tables):
             del self.idle[crew, place, rank, ticket.revision]
         return ticket
 
-    def _choose(self, function: str, run_on: str, leader: str) -> int | None:
-        """Return the session of the longest-idle process that may run ``function``, or None if there is none."""
+    def _choose(self, job: str, row: JobRow, leader: str) -> int | None:
+        """Return the session of the longest-idle process that may run ``job``, or None if there is none."""
+        function, run_on = function_of(job, row), row.policy.run_on
+        is_stored = bool(row.plan.function)
         crews = [crew for (_, crew), _ in self.crews_of.under(function)]
-        if run_on == "leader":
-            found = self._first_idle(function, crews, f"peer/{leader}")
-            is_there = any(self._any_member(crew, f"peer/{leader}") for crew in crews)
-            # If a process on the leader's node is registered but busy, the tick waits for it.
-            return found if found is not None or is_there else self._first_idle(function, crews, ANYWHERE)
-        return self._first_idle(function, crews, ANYWHERE if run_on == "any" else f"group/{run_on}")
+        place = ANYWHERE if run_on in ("leader", "any") else f"group/{run_on}"
+        # If a process on the leader's node is registered but busy, the tick waits for it.
+        if run_on == "leader" and any(self._any_member(crew, f"peer/{leader}", is_stored) for crew in crews):
+            place = f"peer/{leader}"
 
-    def _first_idle(self, function: str, crews: list[int], place: str) -> int | None:
-        firsts = [
-            next((one for one in self.idle.under(crew, place) if not self._is_full(one[1], function)), None)
-            for crew in crews
-        ]
+        def may_run(session: int) -> bool:
+            return not self._is_full(session, function) and not (is_stored and self.runners[session].is_old)
+
+        firsts = [next((one for one in self.idle.under(crew, place) if may_run(one[1])), None) for crew in crews]
         found = min((((rank, since), session) for (_, _, rank, since), session in filter(None, firsts)), default=None)
         return None if found is None else found[1]
 
-    def _is_there(self, function: str, run_on: str) -> bool:
-        """Return whether any registered process is eligible to run ``function``. Busy processes count too."""
+    def _is_there(self, job: str, row: JobRow) -> bool:
+        """Return whether any registered process is eligible to run ``job``. Busy processes count too."""
+        function, run_on = function_of(job, row), row.policy.run_on
         place = ANYWHERE if run_on in ("leader", "any", "all") else f"group/{run_on}"
-        return any(self._any_member(crew, place) for (_, crew), _ in self.crews_of.under(function))
+        return any(
+            self._any_member(crew, place, bool(row.plan.function)) for (_, crew), _ in self.crews_of.under(function)
+        )
 
-    def _any_member(self, crew: int, place: str) -> bool:
-        return next(self.members.under(crew, place), None) is not None
+    def _any_member(self, crew: int, place: str, must_be_new: bool = False) -> bool:
+        sessions = (session for (_, _, session), _ in self.members.under(crew, place))
+        return any(not (must_be_new and self.runners[session].is_old) for session in sessions)
 
     def _is_full(self, session: int, function: str) -> bool:
         """Return whether a process has as many runs of ``function`` as it may have. See SAFETY 61."""

@@ -17,7 +17,6 @@ from tauraft_plugins.cron.tables import (
     CANCELS_RUNS,
     END,
     RUNS_WAITING_TICKS,
-    function_of,
     has_rows,
     wall_of,
 )
@@ -101,7 +100,7 @@ class Firing(Runs):
         if not self._is_open(job, at):
             return
         policy = row.policy
-        is_there = self._is_there(function_of(job, row), policy.run_on)
+        is_there = self._is_there(job, row)
         is_busy = has_rows(self.live, job)
         has_pending = has_rows(self.pending, job)
         if has_pending and policy.misfire != "all" and context.level >= RUNS_WAITING_TICKS and is_there:

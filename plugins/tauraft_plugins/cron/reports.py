@@ -71,7 +71,7 @@ class Reports(Assignment):
 
     def _described(self, job: str, row: JobRow) -> Described:
         health = self._health_of(job, row)
-        problem = (health.problem or None) if self._is_there(function_of(job, row), row.policy.run_on) else NO_PROCESS
+        problem = (health.problem or None) if self._is_there(job, row) else NO_PROCESS
         info = replace(
             self._info(job, row, self.stands[job]),
             options=row.policy,

@@ -111,6 +111,8 @@ class Runner:
     The runner's jobs are stored in one or more lists, so that adding a job need not rewrite one long list. ``crew`` is
     the id of the newest list, and ``earlier`` has the ids of the older ones, longest first. Runners with an identical
     list share one stored copy.
+
+    ``is_old`` is set from level 4 on, when the process turns out to run a release that has no stored schedules.
     """
 
     owner: Owner
@@ -118,6 +120,7 @@ class Runner:
     replica: str = ""
     is_own: bool = False
     earlier: tuple[int, ...] = ()
+    is_old: bool = False
 
     @property
     def crews(self) -> tuple[int, ...]:

@@ -6,6 +6,7 @@ or has ended the child process, so that the job's next run does not begin beside
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 from typing import Final
 
@@ -46,7 +47,21 @@ _ENDS_RUNS_WITHOUT_THEIR_TIMEOUT: Final = 2
 class Runs(Endings):
     @applies(Start, uses_reserve=True)
     def start(self, command: Start, context: Context) -> None:
-        self._start(command.token, self._run_of(command.token, context), context)
+        run = self._run_of(command.token, context)
+        runner = self.runners.get(run.session)
+        # Only tauraft 0.4.0 and earlier send Start for a stored schedule, and they look for a function with the job's
+        # name. They find none, so the run goes to another process. A refusal would roll that back.
+        is_stored = run.function not in ("", run.job)
+        if is_stored and not run.is_started and runner is not None and not self._runs_job(runner, run.job):
+            self.runners[run.session] = replace(runner, is_old=True)
+            context.log(
+                logging.WARNING,
+                f"process {runner.owner.pid} on {runner.owner.host} declares {run.function!r}, but its version of tauraft "
+                "cannot run stored schedules, so it gets no more of them; upgrade it",
+            )
+            self._give_back(command.token, context)
+        else:
+            self._start(command.token, run, context)
 
     @applies(Begin, uses_reserve=True)
     def begin(self, command: Begin, context: Context) -> Begun | None:

@@ -11,7 +11,7 @@ import pytest
 from tauraft.types import Owner
 from tauraft_plugins.cron import routes
 from tauraft_plugins.cron.job_options import DEFAULTS, options_of
-from tauraft_primitives.cron.messages import Finish, Output, Register, Serve, Start
+from tauraft_primitives.cron.messages import Begin, Finish, Output, Register, Serve
 from tests.http.api.served import Served, new_cluster, serving
 
 YEARLY = "0 0 1 1 *"
@@ -124,7 +124,7 @@ def test_runs_have_their_exit_code_and_output(api: Served) -> None:
     api.ok("PUT", "/cron/command", {"spec": YEARLY, "run_now": True})
     api.cluster.submit(Register(("command",), Owner(0, "peer", "host", 1)))
     token = api.cluster.submit(Serve()).token
-    api.cluster.submit(Start(token))
+    api.cluster.submit(Begin(token))
     api.cluster.submit(Finish(token, "it failed", Output(3, "no space left")))
     (run,) = api.ok("GET", "/cron/command/runs")["runs"]
     assert (run["state"], run["exit_code"], run["output"]) == ("FAILED", "3", "no space left")

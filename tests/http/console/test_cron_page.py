@@ -12,7 +12,7 @@ import pytest
 import tauraft
 import tauraft.http
 from tauraft.types import Owner
-from tauraft_primitives.cron.messages import Finish, Output, Register, Serve, Start
+from tauraft_primitives.cron.messages import Begin, Finish, Output, Register, Serve
 from tests.http.console.visitors import Visitor
 from tests.http.nodes import wait_until
 
@@ -32,7 +32,7 @@ def cluster() -> Iterator[tauraft.Cluster]:
         cluster.schedules.put("waits/gone", YEARLY, function="gone")
         cluster.schedules.trigger("remind/59")
         token = cluster.submit(Serve()).token
-        cluster.submit(Start(token))
+        cluster.submit(Begin(token))
         cluster.submit(Finish(token, "ValueError", Output(3, "." * 2_000 + "password=1234")))
         yield cluster
 

@@ -149,6 +149,7 @@ def _check_waiting_ticks(cron: Any) -> None:
             for session, runner in cron.runners.items()
             if any(function in cron.crews[crew] for crew in runner.crews)
             and run_on in ("any", "all", "leader", runner.owner.label)
+            and not (runner.is_old and row.plan.function)
         }
         with_room = {session for session in able if load[session, function] < most}
         free = with_room & cron.waiting.keys()
