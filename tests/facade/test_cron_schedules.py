@@ -14,6 +14,7 @@ import trio
 import tauraft
 from tauraft import errors
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
+from tauraft_plugins.cron import firing
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron import _blocking, _blocking_runs, runs
 from tests.facade.test_cron_facade import states
@@ -188,6 +189,7 @@ def test_a_callback_that_raises_is_logged_and_gets_the_next_outcome(cluster, cap
 def test_the_leader_logs_a_run_that_has_no_process(cluster, caplog):
     with caplog.at_level(logging.WARNING, "tauraft.cron"):
         cluster.schedules.put("job", "@yearly", function="missing", run_now=True)
+        cluster.advance(5)
         wait_until("it is logged", lambda: "no process declares 'missing'" in caplog.text)
 
 
@@ -270,3 +272,30 @@ def test_below_level_4_the_new_options_are_refused_and_the_rest_works(monkeypatc
             with pytest.raises(tauraft.InvalidCommand, match="needs cluster level 4"):
                 call()
     assert "callbacks are not called until the cluster has reached level 4" in caplog.text
+
+
+def test_a_process_that_restarts_is_not_told_that_its_own_runs_had_no_process(monkeypatch):
+    host, heard, ran = MachineHost([Cron]), [], []
+    register = _blocking.Cron._register
+    monkeypatch.setattr(firing, "NO_PROCESS_NS", 0)
+
+    def late(self, names):
+        wait_until("the runs were reported", lambda: len(host.replica.machine._fsms[Cron.fsm_name].notices) == 3)
+        for _ in range(20):  # a listener that had started too early would get its notice meanwhile
+            other.barrier()
+        register(self, names)
+
+    def application():
+        cluster = blocking(host)
+        cluster.cron(None, name="f", on_failure=heard.append)(ran.append)
+        return cluster
+
+    with blocking(host) as other:
+        with application():
+            pass
+        for job in "abc":
+            other.schedules.put(job, "@yearly", function="f", run_now=True)
+        monkeypatch.setattr(_blocking.Cron, "_register", late)
+        with application():
+            wait_until("all have run", lambda: len(ran) == 3)
+    assert heard == []

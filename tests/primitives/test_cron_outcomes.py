@@ -71,7 +71,7 @@ def test_a_bad_outcome_is_logged_counted_and_passed_to_the_callback(policy, even
     assert words in job.problem
     assert "secret" not in job.problem
     assert job.failures == replica.metric("failures_since_success") == replica.metric("failures_total") == 1
-    assert replica.metric("failing_jobs") == 1
+    assert replica.metric("failing_jobs") == (None if state == "SKIPPED" else 1), "a slow run is not failing yet"
     assert [(row.job, row.state) for row in listener.report_all()] == [("job", state)]
 
 
@@ -151,7 +151,9 @@ def test_a_run_without_a_process_is_reported():
     replica = Logging()
     declare(replica, run_on="gpu")
     listener, _ = Listener(replica, "job"), Runner(replica, "job")
-    replica.advance(10)
+    replica.advance(14)
+    assert replica.lines == listener.report_all() == [], "a process may only be restarting"
+    replica.advance(1)
     assert "no process with the label 'gpu'" in replica.lines[0]
     assert (found(replica).problem, replica.metric("waiting_jobs")) == ("no process runs it", 1)
     assert [(row.state, row.reason) for row in listener.report_all()] == [("FIRED", "no process")]
@@ -161,7 +163,7 @@ def test_a_process_that_starts_in_time_is_not_told_that_there_was_no_process():
     replica = Logging()
     declare(replica)
     Listener(replica, "job").session.end()
-    replica.advance(10)
+    replica.advance(15)
     Runner(replica, "job").run()
     assert Listener(replica, "job").report_all() == []
 
@@ -245,3 +247,13 @@ def test_no_outcome_is_kept_after_the_callback_has_left_the_code():
     replica.advance(10)
     runner.finish(begin(runner)[0], "ValueError")
     assert not replica.fsm(Cron).notices
+
+
+def test_runs_that_wait_for_their_turn_after_a_restart_are_not_reported_as_having_no_process():
+    replica = Logging()
+    for job in "abc":
+        put(replica, job)
+    Listener(replica, "f").session.end()
+    replica.advance(15)
+    Runner(replica, "f")
+    assert Listener(replica, "f").report_all() == []

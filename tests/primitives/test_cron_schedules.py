@@ -124,10 +124,10 @@ def test_the_cost_of_a_run_does_not_grow_with_the_runs_that_wait_for_another_pro
             put(replica, f"gpu/{number}", after(1), run_on="gpu")
         put(replica, "job")
         runner = Runner(replica, "f")
-        replica.advance(5)
+        replica.advance(9)
         sys.setprofile(counter := Counter())
         try:
-            replica.advance(5)
+            replica.advance(1)
             runner.finish(begin(runner)[0])
             replica.measured("tauraft_cron_waiting_jobs")
         finally:

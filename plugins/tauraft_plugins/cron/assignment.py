@@ -12,7 +12,7 @@ from dataclasses import replace
 from datetime import datetime
 
 from tauraft.fsm import Context
-from tauraft_plugins.cron.crews import ANYWHERE, Crews
+from tauraft_plugins.cron.crews import ANYWHERE
 from tauraft_plugins.cron.outcomes import Outcomes
 from tauraft_plugins.cron.rows import JobRow, Owed, Run, Runner
 from tauraft_plugins.cron.tables import (
@@ -26,7 +26,7 @@ from tauraft_primitives.cron.messages import (
 )
 
 
-class Assignment(Crews, Outcomes):
+class Assignment(Outcomes):
     def _settle(self, job: str, context: Context) -> None:
         """Assign the job's pending ticks to idle processes that may run them."""
         row = self._row(job)

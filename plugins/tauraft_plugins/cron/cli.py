@@ -109,9 +109,10 @@ def next_(client: Client, name: str, n: int) -> Output:
 def history(client: Client, name: str, limit: int) -> Output:
     """Show the latest runs of the job NAME, newest first, with the exit code and the output of a command."""
     rows = client.schedules.history(name, limit)
-    return {"ticks": [to_json(row) for row in rows]}, "\n".join(
-        map(tick_in_words, rows)
-    ) or "the job has no recorded runs"
+    if not rows and client.schedules.get(name) is None:
+        return {"ticks": []}, f"there is no job {name}, and no recorded run of it"
+    text = "\n".join(map(tick_in_words, rows)) or "the job has no recorded runs"
+    return {"ticks": [to_json(row) for row in rows]}, text
 
 
 @cron.command()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import datetime
+from typing import Final
 
 from tauraft.fsm import Context, applies
 from tauraft_plugins.cron.due import MAX_CAUGHT_UP, advanced, grace_us, jitter_us, next_undecided, set_back, what_is_due
@@ -17,6 +18,8 @@ from tauraft_plugins.cron.tables import (
     CANCELS_RUNS,
     END,
     RUNS_WAITING_TICKS,
+    SECOND_NS,
+    TRACKS_OUTCOMES,
     has_rows,
     wall_of,
 )
@@ -25,10 +28,14 @@ from tauraft_primitives.cron.messages import (
     SECOND_US,
     Due,
     GraceEnds,
+    StillWaits,
     Tick,
     micros,
     moment,
 )
+
+# A tick without a process is reported after this time, so that a worker which is only being replaced causes no alert.
+NO_PROCESS_NS: Final = 5 * SECOND_NS
 
 
 class Firing(Runs):
@@ -68,6 +75,13 @@ class Firing(Runs):
         if (command.job, command.order) in self.pending:
             self._end(key, context, state="SKIPPED", reason="misfire")
             self._settle(command.job, context)
+
+    @applies(StillWaits)
+    def still_waits(self, command: StillWaits, context: Context) -> None:
+        job = command.job
+        at, row = self.pending.get((job, command.order)), self._row(job)
+        if at is not None and row is not None and not self._is_there(job, row):
+            self._note_no_process((job, at), self.ticks[job, at], row, context)
 
     def _fire_now(self, job: str, row: JobRow, context: Context) -> datetime:
         """Fire one tick outside the job's schedule, and return its time."""
@@ -129,7 +143,9 @@ class Firing(Runs):
         order = context.new_revision()
         tick = self.ticks[job, at] = Tick("FIRED", order, reason=reason)
         self.pending[job, order] = at
-        if not is_there:
+        if not is_there and context.level >= TRACKS_OUTCOMES:
+            context.schedule(f"waits/{order}", context.now_ns + NO_PROCESS_NS, StillWaits(job, order))
+        elif not is_there:
             self._note_no_process((job, at), tick, row, context)
         may_be_late_us = grace_us(row)
         if may_be_late_us < LAST_MOMENT_US:

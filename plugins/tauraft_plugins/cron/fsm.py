@@ -41,6 +41,7 @@ from tauraft_primitives.cron.messages import (
     FindJobs,
     Put,
     Reported,
+    StillWaits,
     Stopped,
     Subscribe,
     Supervise,
@@ -52,7 +53,7 @@ _TABLES_OF_LEVEL_4: Final = (
     "unreported", "origins",
 )  # fmt: skip
 _MESSAGES_OF_LEVEL_4: Final = (
-    Put, Begin, Supervise, Cancel, AwaitCancel, Stopped, Subscribe, AwaitFailure, Reported, FindJobs
+    Put, Begin, Supervise, Cancel, AwaitCancel, Stopped, Subscribe, AwaitFailure, Reported, StillWaits, FindJobs
 )  # fmt: skip
 
 

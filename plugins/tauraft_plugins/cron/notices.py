@@ -13,10 +13,10 @@ from typing import Final
 
 from tauraft.errors import InvalidCommand
 from tauraft.fsm import Context, Ticket, applies, withdraws
+from tauraft_plugins.cron.crews import Crews
 from tauraft_plugins.cron.rows import Notice
 from tauraft_plugins.cron.tables import (
     MAX_LOSSES,
-    Tables,
     has_rows,
     session_of,
 )
@@ -32,7 +32,7 @@ from tauraft_primitives.cron.messages import (
 MAX_NOTICES: Final = 10_000  # beyond this, the oldest notice is dropped
 
 
-class Notices(Tables):
+class Notices(Crews):
     @applies(Subscribe, uses_reserve=True)
     def subscribe(self, command: Subscribe, context: Context) -> None:
         session = session_of(context)
@@ -118,13 +118,26 @@ class Notices(Tables):
                 return
             self._feed(session, context)
 
+    def _first_notice(self, function: str) -> int:
+        """Return the id of the oldest notice of ``function`` that no process has taken, or 0 if there is none.
+
+        A notice that no process runs a tick is dropped once there is such a process, even if the tick still waits.
+        """
+        while first := next(self.unreported.under(function), None):
+            number = first[0][1]
+            notice = self.notices[number]
+            row = self._row(notice.job) if notice.tick.state == "FIRED" else None
+            if row is None or not self._is_there(notice.job, row):
+                return number
+            self._drop_notice(number)
+        return 0
+
     def _feed(self, session: int, context: Context) -> None:
         """Give ``session`` the oldest notice that it can take, if it is waiting for one."""
         if not self.unreported or session not in self.failure_listeners:
             return
         free = [function for (_, function), number in self.subscriptions.under(session) if not number]
-        firsts = [next(self.unreported.under(function), None) for function in free]
-        number = min((first[0][1] for first in firsts if first is not None), default=0)
+        number = min(filter(None, map(self._first_notice, free)), default=0)
         if not number:
             return
         notice, ticket = self.notices[number], self.failure_listeners.pop(session)

@@ -80,7 +80,7 @@ class Outcomes(Notices):
             self.functions[function] = replace(self.functions[function], total=self.functions[function].total + 1)
 
     def _note_no_process(self, key: Key, tick: Tick, row: JobRow, context: Context) -> None:
-        """Report that no process can run a tick that has just become due. The notice's id is the tick's order."""
+        """Report that no process can run a tick that is due. The notice's id is the tick's order."""
         function = function_of(key[0], row)
         where = "" if row.policy.run_on in ("leader", "any", "all") else f" with the label {row.policy.run_on!r}"
         context.log(logging.WARNING, f"{_run_in_words(key)} waits, because no process{where} declares {function!r}")

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any, Final, get_args
 
 import click
 
-from tauraft.cli import Output, Seconds, pass_client, to_json
+from tauraft.cli import Output, Seconds, pass_client, print_notice, to_json
 from tauraft.errors import InvalidCommand, Refused
 from tauraft_plugins.cron.job_options import DEFAULTS, options_of
+from tauraft_plugins.cron.places import NO_PROCESS
 from tauraft_plugins.cron.words import flag_of, job_in_words, value_in_words
 from tauraft_primitives.cron.messages import Delivery, Gap, JobInfo, Misfire, Overlap, Policy, Repeat
 
@@ -90,6 +91,8 @@ def put(client: Client, /, name: str, run_now: bool, reset: tuple[str, ...], **o
         if "spec" not in changes:
             raise Refused("unknown-job", f"there is no job {name!r}; to create it, pass a SPEC such as '0 3 * * *'")
         job = client.schedules.put(name, run_now=run_now, **changes)
+        if "function" in changes and (stored := client.schedules.get(name)) and stored.problem == NO_PROCESS:
+            print_notice(f"tauraft: warning: no running process declares the function {job.function!r} for this job")
         return {**to_json(job), "created": True, "changed": {}}, job_in_words(job)
     job = _update(client, before, changes) if changes else before
     job = replace(job, problem=before.problem, failures=before.failures, last_success=before.last_success)

@@ -45,10 +45,12 @@ class Callbacks:
     def subscribe(self, functions: Sequence[str]) -> None:
         """Ask the cluster for the outcomes of those ``functions`` that have a callback."""
         wanted = tuple(function for function in functions if function in self.of_function)
-        if not wanted:
-            return
-        self._subscribe(wanted)
-        if self._listening_in is not self._work.tasks:
+        if wanted:
+            self._subscribe(wanted)
+
+    def listen(self) -> None:
+        """Start taking outcomes. Call this after registering, or a restart would report that no process runs the jobs."""
+        if self.of_function and self._listening_in is not self._work.tasks:
             self._listening_in = self._work.tasks
             self._work.tasks.start(self._listen, self._work.tasks)
 

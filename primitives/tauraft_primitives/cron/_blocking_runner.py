@@ -173,6 +173,7 @@ class Cron(BackgroundWork):
         except BaseException:
             self._unregistered.update(dict.fromkeys(names))
             raise
+        self._callbacks.listen()
         if not self._serves:
             self._serves = True
             self.tasks.start(self._serve)

@@ -100,6 +100,8 @@ def why_invalid(field_name: str, standard: str, line: str) -> str:
         )
     names = f", or {field.names[0][:3]} to {field.names[-1][:3]}" if field.names else ""
     last = field.first + field.size - 1
+    if field.name == "day-of-month" and text in ("30", "31"):
+        return f"the month {standard.split()[index + 1]} has no day {text}; L means the last day of a month"
     return f"the {field.name} {text} is invalid or never matches; its values are {field.first} to {last}{names}"
 
 

@@ -163,7 +163,7 @@ class AsyncSchedules:
         found = await self._ask(FindJobs(check_name(name), limit=1))  # a name sorts before all that begin with it
         return found[0] if found and found[0].job.name == name else None
 
-    async def list(self, prefix: str = "", *, after: str = "", limit: int | None = None) -> Sequence[JobInfo]:
+    async def list(self, prefix: str = "", *, after: str | None = None, limit: int | None = None) -> Sequence[JobInfo]:
         """Return the jobs whose names begin with ``prefix``, sorted by name.
 
         To read them in pages, pass a ``limit``, and pass the last name of one page as ``after`` to get the next.
@@ -171,12 +171,12 @@ class AsyncSchedules:
         most = MAX_LISTED if limit is None else check_count(limit, "limit", MAX_LISTED)
         found: list[JobInfo] = []
         while True:
-            query = FindJobs(prefix, found[-1].name if found else after, min(most - len(found), MAX_FOUND))
+            query = FindJobs(prefix, found[-1].name if found else after or "", min(most - len(found), MAX_FOUND))
             try:
                 page = await self._ask(query)
             except errors.InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
                 jobs = await own_jobs(self._holder)
-                return [job for job in jobs if job.name.startswith(prefix) and job.name > after][:most]
+                return [job for job in jobs if job.name.startswith(prefix) and job.name > (after or "")][:most]
             found += [with_plan(one.job, one.plan) for one in page]
             if len(page) < query.limit or len(found) == most:
                 return found

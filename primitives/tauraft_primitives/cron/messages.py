@@ -6,8 +6,8 @@ the time zone database (docs/internals/queues-and-cron.md).
 
 A process lists the jobs that it can run (``Register``) and waits for a *tick*, which is one scheduled run (``Serve``).
 It sends ``Begin`` (``Start`` below cluster level 4) and waits for the answer before it calls the function, and then
-reports the outcome with ``Finish``. A run is identified by its token. Only timers send ``Due``, ``Again``, ``Overdue``
-and ``GraceEnds``.
+reports the outcome with ``Finish``. A run is identified by its token. Only timers send ``Due``, ``Again``, ``Overdue``,
+``StillWaits`` and ``GraceEnds``.
 
 Older clients cannot decode an answer or a ``Tick`` that has a newer field. The fields that ``JobInfo`` and ``TickRow``
 have gained are therefore set only in the answers to messages that those clients never send.
@@ -696,6 +696,14 @@ class Overdue(Command[None], fsm=CRON, by_timer=True):
     """Fail the run with this token because it has timed out. Sent by a timer."""
 
     token: int
+
+
+@dataclass(frozen=True, slots=True)
+class StillWaits(Command[None], fsm=CRON, by_timer=True):
+    """Report a tick for which there is still no process. Sent by a timer."""
+
+    job: str
+    order: int
 
 
 @dataclass(frozen=True, slots=True)
