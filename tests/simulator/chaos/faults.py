@@ -577,6 +577,8 @@ class Nemesis:
                     await client.submit(Join("workers", node.peer_id))
                     return
                 except MemberExists as error:
+                    if str(error).endswith(f"session {client.connector.session.id}"):
+                        return  # an attempt that timed out has taken effect
                     raise AssertionError(f"{node.peer_id} meets its own last process: {error}") from error
                 except TauraftError:
                     await trio.sleep(0.1)
