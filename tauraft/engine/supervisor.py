@@ -41,6 +41,8 @@ from tauraft.types import as_seconds
 
 _log: Final = get_logger("tauraft.supervisor")
 
+NOT_RUN: Final = 127  # the exit code of a worker that did not get to its work, and so must never look successful
+GUARD_CODE: Final = 0  # an application that reaps the guard may interpret other codes: gunicorn shuts down on 3 and 4
 CHECK_GUARD_S: Final = 1.0
 READ_BYTES: Final = 1 << 16
 PR_SET_PDEATHSIG: Final = 1
@@ -168,7 +170,9 @@ class Supervisor:
                 try:
                     for end in (forks.keep_from_children(link), theirs):
                         end.setblocking(True)  # the application may have set a default timeout
-                    pid = _fork(partial(_be_guard, scope, self._grace_s, self._owner, theirs.fileno(), work))
+                    pid = _fork(
+                        partial(_be_guard, scope, self._grace_s, self._owner, theirs.fileno(), work), GUARD_CODE
+                    )
                 except BaseException:
                     link.close()
                     raise
@@ -262,8 +266,11 @@ def _pipe_with(content: bytes) -> int:
     return reads
 
 
-def _fork(child: Callable[[], object]) -> int:
-    """Call ``child`` in a forked process in which all signals are blocked, and return that process's id."""
+def _fork(child: Callable[[], object], code: int) -> int:
+    """Call ``child`` in a forked process in which all signals are blocked, and return that process's id.
+
+    If ``child`` returns or raises, the process exits with ``code``.
+    """
     # Python warns about every fork in a process with threads, and tauraft always has threads. If warnings are errors,
     # Python 3.15 raises the warning after it has forked. Adding a filter makes Python repeat the application's own
     # warnings, so it is added only if another filter could take precedence.
@@ -276,9 +283,7 @@ def _fork(child: Callable[[], object]) -> int:
             try:
                 child()
             finally:
-                # Skip the application's exit handlers and buffers. The code is always 0, because an application that
-                # reaps this process may interpret others: gunicorn shuts down on 3 and 4.
-                os._exit(0)
+                os._exit(code)  # skip the application's exit handlers and buffers
         return pid
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
@@ -294,7 +299,8 @@ def _be_guard(scope: str, grace_s: float, owner: int, link: int, work: Callable[
         try:
             step()
         except OSError as error:
-            report("unstarted", [error.errno, error.strerror, error.filename] if error.errno else [str(error)])
+            name = os.fsdecode(error.filename) if isinstance(error.filename, bytes) else error.filename
+            report("unstarted", [error.errno, error.strerror, name] if error.errno else [str(error)])
         except Exception as error:
             report("unstarted", [in_words(error)])
 
@@ -305,6 +311,7 @@ def _be_guard(scope: str, grace_s: float, owner: int, link: int, work: Callable[
         if os.read(gate, 2):  # nothing runs unless the guard is ready
             os.close(gate)
             work(link, report)
+            os._exit(0)
 
     def begin() -> None:
         gc.freeze()  # the application's garbage may have finalizers that delete files or close shared connections
@@ -313,7 +320,7 @@ def _be_guard(scope: str, grace_s: float, owner: int, link: int, work: Callable[
         _prctl()(PR_SET_CHILD_SUBREAPER, 1)
         _die_with_parent(signal.SIGCHLD)  # this signal only wakes the guard
         gate, opens_gate = os.pipe()
-        worker = _fork(partial(reporting_errors, partial(be_worker, gate, opens_gate)))
+        worker = _fork(partial(reporting_errors, partial(be_worker, gate, opens_gate)), NOT_RUN)
         arguments = [scope, *map(str, (grace_s, owner, worker, link, opens_gate))]
         # A new interpreter frees the copy of the application's memory, and survives a `pkill` of the application. If
         # Python is embedded, as in uWSGI, there is no interpreter to start, and this copy does the work.
