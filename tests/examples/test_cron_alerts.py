@@ -20,6 +20,7 @@ from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron.messages import Assigned, Plan, Policy, Put, Trigger
 from tauraft_primitives.cron.specs import read_spec
 from tests.examples.conftest import EXAMPLES
+from tests.primitives.cron_stories import begin
 from tests.primitives.harness import Harness
 from tests.primitives.test_cron import START, Runner, declare
 
@@ -40,7 +41,7 @@ class Process:
 
     def step(self, step: int) -> None:
         while self.runner.has_one:
-            assigned = self.runner.take()
+            assigned = begin(self.runner)[0] if self.replica.machine.level >= 4 else self.runner.take()
             steps, error = self.behave(self.count, assigned)
             self.count += 1
             self.running.append((step + steps, assigned, error))

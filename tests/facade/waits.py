@@ -277,6 +277,36 @@ async def stop_of_a_cron_run(mine: AsyncPrimitives, other: AsyncPrimitives) -> W
     return Wait(lambda: wait_for(mine, cron.AwaitStop(assigned.token), None), never)
 
 
+@kind(cron.AwaitCancel)
+async def cancellation_of_a_cron_run(mine: AsyncPrimitives, other: AsyncPrimitives) -> Wait:
+    return Wait(lambda: wait_for(mine, cron.AwaitCancel(), None), never)
+
+
+@kind(cron.AwaitFailure)
+async def failure_of_a_cron_run(mine: AsyncPrimitives, other: AsyncPrimitives) -> Wait:
+    await mine.schedules.put("x", "@every 300d", run_on="any")
+    await mine.submit(cron.Subscribe(("x",)))
+    await other.submit(cron.Register(("x",)))
+    failed, reported = [], []
+
+    async def fail() -> None:
+        await other.schedules.trigger("x")
+        assigned = await other.submit(cron.Serve())
+        await other.submit(cron.Finish(assigned.token, "error"))
+        failed.append(assigned.token)
+
+    async def report(failure: cron.Failure) -> None:
+        await mine.submit(cron.Reported(failure.id))
+        reported.append(failure.row.token)
+
+    async def check() -> None:
+        while len(reported) < len(failed):
+            await report(await mine.submit(cron.AwaitFailure()))
+        assert reported == failed
+
+    return Wait(lambda: wait_for(mine, cron.AwaitFailure(), None), report, fail, check)
+
+
 @kind(GrantLease)
 async def lease(mine: AsyncPrimitives, other: AsyncPrimitives) -> Wait:
     async def check() -> None:

@@ -86,6 +86,7 @@ class TestEveryRoute:
                 fields = schema.get("properties", {})
                 body = {name: 1 if fields[name].get("type") == "number" else "1" for name in schema.get("required", ())}
                 body |= {name: "1" for name in ("value", "body") if name in fields}
+                body |= {"spec": "@daily"} if "spec" in body else {}
                 token, caller = (OPERATOR, "admin") if operation["x-rank"] == "operator" else (CLIENT, "tester")
                 asked.clear()
                 assert api.send(method, path, body, token=token, **session).failure == (403, "not-authorized"), path
