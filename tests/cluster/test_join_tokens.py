@@ -74,8 +74,10 @@ def test_a_join_token_admits_only_the_nodes_that_it_was_issued_for(nodes: Nodes)
 def test_a_join_token_may_say_that_its_node_never_votes(nodes: Nodes, tmp_path: Path) -> None:
     (first,) = nodes.start("a", encryption_key=MEMBERS.encode())
     (tmp_path / "members.key").write_bytes(MEMBERS.encode())
-    told = tauraft_key(first, "invite", str(tmp_path / "members.key"), "--learner")
-    learner = nodes.make("b", join_token=told.strip(), peers=first.addresses).start(timeout=30)
+    # Two such nodes and the first would be three voters, before the others have even started.
+    for name in ("b1", "b2"):
+        told = tauraft_key(first, "invite", str(tmp_path / "members.key"), "--learner")
+        learner = nodes.make(name, join_token=told.strip(), peers=first.addresses).start(timeout=30)
     others = [
         nodes.make(name, encryption_key=MEMBERS.encode(), peers=first.addresses).start(timeout=30) for name in "cd"
     ]
@@ -83,7 +85,7 @@ def test_a_join_token_may_say_that_its_node_never_votes(nodes: Nodes, tmp_path: 
     def voters() -> set[str]:
         return {one.peer_id for one in first.members() if one.role == "voter"}
 
-    eventually(lambda: len(voters()) == 3, "the others vote")
+    eventually(lambda: len(voters()) >= 3, "the others vote")
     assert voters() == {one.peer_id for one in (first, *others)}
     first.set("k", "v")
     assert learner.get("k") == b"v"

@@ -18,7 +18,7 @@ from tests.simulator.chaos.plans import draw_plan
 from tests.simulator.chaos.reach import never_reached, table
 from tests.simulator.chaos.runs import play
 
-QUICK_SEEDS = range(10)
+QUICK_SEEDS = range(13)  # a guard of SAFETY 53 needs a seed in which the shadow meets a rewritten row
 SEEDS_OF_CI = range(200)
 
 
