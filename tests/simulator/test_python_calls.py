@@ -13,6 +13,8 @@ from typing import Any, TypeAlias
 
 import pytest
 
+from tauraft.simulator import world
+from tauraft.storage.segment_log import SegmentLog
 from tauraft.testing import SimulatedCluster
 from tests.counting import Counter
 
@@ -40,23 +42,23 @@ def locking(client: Any) -> Operation:
 
 
 @pytest.mark.parametrize(("begin", "most"), [(putting, 605), (getting, 312), (locking, 1390)])
-def test_an_operation_enters_few_functions(begin: Callable[[Any], Operation], most: int) -> None:
+def test_an_operation_enters_few_functions(begin: Callable[[Any], Operation], most: int, monkeypatch) -> None:
     """``most`` is just above the measured count, which is slightly higher if the process has run other tests.
 
     Lower the limit whenever a change saves calls. Raise it only for a good reason.
     """
+    # A simulated log starts a new segment every 64 KiB, and whether that happens during the count depends on how long the
+    # plugins' schemas are.
+    monkeypatch.setattr(world, "SegmentLog", lambda *args, **kw: SegmentLog(*args, **kw | {"segment_bytes": 1 << 20}))
     with SimulatedCluster() as cluster:
         make_links_alike(cluster)
         operation = begin(cluster.client(cluster.leader))
         for _ in range(10):
             operation()
-        counts = []
-        for _ in range(2):  # one of the two rounds may include the start of a new log segment
-            with _counting(cluster) as counter:
-                for _ in range(CALLS):
-                    operation()
-            counts.append(counter.calls)
-    assert min(counts) / CALLS <= most  # an average, because one follower handles several writes in one batch
+        with _counting(cluster) as counter:
+            for _ in range(CALLS):
+                operation()
+    assert counter.calls / CALLS <= most  # an average, because one follower handles several writes in one batch
 
 
 def make_links_alike(cluster: SimulatedCluster) -> None:
