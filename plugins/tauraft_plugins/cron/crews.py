@@ -8,6 +8,7 @@ from typing import Final
 
 from tauraft.fsm import Context, Ticket
 from tauraft.types import Owner
+from tauraft_plugins.cron.places import place_of
 from tauraft_plugins.cron.rows import JobRow, Runner
 from tauraft_plugins.cron.tables import (
     END,
@@ -92,7 +93,7 @@ class Crews(Tables):
         function, run_on = function_of(job, row), row.policy.run_on
         is_stored = bool(row.plan.function)
         crews = [crew for (_, crew), _ in self.crews_of.under(function)]
-        place = ANYWHERE if run_on in ("leader", "any") else f"group/{run_on}"
+        place = place_of(run_on)
         # If a process on the leader's node is registered but busy, the tick waits for it.
         if run_on == "leader" and any(self._any_member(crew, f"peer/{leader}", is_stored) for crew in crews):
             place = f"peer/{leader}"
@@ -106,8 +107,7 @@ class Crews(Tables):
 
     def _is_there(self, job: str, row: JobRow) -> bool:
         """Return whether any registered process is eligible to run ``job``. Busy processes count too."""
-        function, run_on = function_of(job, row), row.policy.run_on
-        place = ANYWHERE if run_on in ("leader", "any", "all") else f"group/{run_on}"
+        function, place = function_of(job, row), place_of(row.policy.run_on)
         return any(
             self._any_member(crew, place, bool(row.plan.function)) for (_, crew), _ in self.crews_of.under(function)
         )

@@ -13,6 +13,7 @@ from typing import Final
 
 from tauraft.fsm import Context
 from tauraft_plugins.cron.notices import Notices
+from tauraft_plugins.cron.places import label_of
 from tauraft_plugins.cron.rows import Health, JobRow, Notice
 from tauraft_plugins.cron.tables import (
     END,
@@ -34,6 +35,7 @@ TIMED_OUT: Final = "TimeoutError: it ran longer than"
 _DELIBERATE: Final = ("paused", "deleted", CANCELLED)
 _UNTRIED: Final = Health()
 _WHY_SKIPPED: Final = {"overlap": "an earlier run had not finished", "misfire": "it could not start in time"}
+OVERLAPS: Final = f"a run was skipped, because {_WHY_SKIPPED['overlap']}"  # the ``Health.problem`` after such a skip
 
 
 class Outcomes(Notices):
@@ -82,7 +84,7 @@ class Outcomes(Notices):
     def _note_no_process(self, key: Key, tick: Tick, row: JobRow, context: Context) -> None:
         """Report that no process can run a tick that is due. The notice's id is the tick's order."""
         function = function_of(key[0], row)
-        where = "" if row.policy.run_on in ("leader", "any", "all") else f" with the label {row.policy.run_on!r}"
+        where = f" with the label {row.policy.run_on!r}" if label_of(row.policy.run_on) else ""
         context.log(logging.WARNING, f"{_run_in_words(key)} waits, because no process{where} declares {function!r}")
         if function in self.watched:
             self._add_notice(tick.order, Notice(function, *key, replace(tick, reason="no process")), context)

@@ -1,6 +1,7 @@
 """Works out from the rows of cron's tables whether a process can run a job, for ``doctor`` and the console.
 
-Both read tables instead of sending queries, so that they also work without a leader and for a moment in the past.
+Both read tables instead of sending queries, so that they also work without a leader and for a moment in the past. The
+state machine uses ``label_of`` and ``place_of`` too, so a change to either is a change of replicated behaviour.
 """
 
 from __future__ import annotations

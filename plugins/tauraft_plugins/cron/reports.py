@@ -15,6 +15,7 @@ from tauraft.fsm import QueryContext, Table, answers
 from tauraft.types import Sample
 from tauraft_plugins.cron.assignment import Assignment
 from tauraft_plugins.cron.due import next_undecided
+from tauraft_plugins.cron.outcomes import OVERLAPS
 from tauraft_plugins.cron.places import NO_PROCESS
 from tauraft_plugins.cron.rows import FunctionRow, Health, JobRow
 from tauraft_plugins.cron.tables import (
@@ -40,7 +41,6 @@ from tauraft_primitives.cron.messages import (
 
 # Each name has two samples or more. This many exceed the limit of a plugin, so the node reports that some are left out.
 MAX_MEASURED_NAMES: Final = 501
-OVERLAPS: Final = "a run was skipped, because an earlier run had not finished"
 
 
 class _Summary(NamedTuple):

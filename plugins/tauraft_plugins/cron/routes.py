@@ -15,9 +15,7 @@ from tauraft.fsm.checks import check_name
 from tauraft.http import Call, Int32, route
 from tauraft_plugins.cron.job_options import DEFAULTS
 from tauraft_primitives.cron.messages import (
-    NO_PLAN,
     Cancel,
-    Declare,
     Delete,
     Delivery,
     Described,
@@ -30,13 +28,12 @@ from tauraft_primitives.cron.messages import (
     Overlap,
     Pause,
     Policy,
-    Put,
     Repeat,
     TickRow,
     Trigger,
     with_plan,
 )
-from tauraft_primitives.cron.options import Changes, changed, optional_micros, plan_of
+from tauraft_primitives.cron.options import Changes, changed, optional_micros, plan_of, put_command
 from tauraft_primitives.cron.specs import read_spec
 
 _ABSENT: Final[Any] = object()  # the default of a field for which null has a meaning of its own
@@ -94,9 +91,7 @@ async def put_job(
     """
     policy = Policy(run_on, delivery, misfire, grace, overlap, retries, backoff, timeout, jitter, gap, repeat)
     schedule, plan = await asyncio.to_thread(read_spec, spec, timezone), plan_of(function, args, start, end)
-    # A job that needs nothing new can also be created below cluster level 4.
-    is_plain = plan == NO_PLAN and not run_now
-    job = await call.submit(Declare(name, schedule, policy) if is_plain else Put(name, schedule, policy, plan, run_now))
+    job = await call.submit(put_command(name, schedule, policy, plan, run_now))
     return with_plan(replace(job, options=policy), plan)
 
 

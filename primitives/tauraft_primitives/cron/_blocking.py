@@ -22,9 +22,7 @@ from tauraft.handle import (
 from tauraft_primitives.cron.messages import (
     MAX_FOUND,
     MAX_PAGE,
-    NO_PLAN,
     Cancel,
-    Declare,
     Delete,
     Delivery,
     Described,
@@ -38,7 +36,6 @@ from tauraft_primitives.cron.messages import (
     Overlap,
     Pause,
     Policy,
-    Put,
     Repeat,
     TickRow,
     Trigger,
@@ -46,7 +43,7 @@ from tauraft_primitives.cron.messages import (
     micros,
     with_plan,
 )
-from tauraft_primitives.cron.options import Changes, changed, check_changes, optional_micros, plan_of
+from tauraft_primitives.cron.options import Changes, changed, check_changes, optional_micros, plan_of, put_command
 from tauraft_primitives.cron._blocking_runner import Cron, own_jobs
 from tauraft_primitives.cron._blocking_runs import Tick
 from tauraft_primitives.cron.specs import read_spec
@@ -126,9 +123,7 @@ class Schedules:
             as_seconds(jitter), gap, repeat
         )  # fmt: skip
         schedule, plan = read_spec(spec, timezone), plan_of(function, args, start, end)
-        # A program that needs nothing new keeps sending the command that every cluster level knows.
-        is_plain = plan == NO_PLAN and not run_now
-        command = Declare(name, schedule, policy) if is_plain else Put(name, schedule, policy, plan, run_now)
+        command = put_command(name, schedule, policy, plan, run_now)
         return with_plan(replace(self._do(command), options=policy), plan)
 
     def update(self, name: str, **changes: Unpack[Changes]) -> JobInfo:

@@ -21,9 +21,7 @@ from tauraft.handle import (
 from tauraft_primitives.cron.messages import (
     MAX_FOUND,
     MAX_PAGE,
-    NO_PLAN,
     Cancel,
-    Declare,
     Delete,
     Delivery,
     Described,
@@ -37,7 +35,6 @@ from tauraft_primitives.cron.messages import (
     Overlap,
     Pause,
     Policy,
-    Put,
     Repeat,
     TickRow,
     Trigger,
@@ -45,7 +42,7 @@ from tauraft_primitives.cron.messages import (
     micros,
     with_plan,
 )
-from tauraft_primitives.cron.options import Changes, changed, check_changes, optional_micros, plan_of
+from tauraft_primitives.cron.options import Changes, changed, check_changes, optional_micros, plan_of, put_command
 from tauraft_primitives.cron.runner import AsyncCron, own_jobs
 from tauraft_primitives.cron.runs import AsyncTick
 from tauraft_primitives.cron.specs import read_spec
@@ -125,9 +122,7 @@ class AsyncSchedules:
             as_seconds(jitter), gap, repeat
         )  # fmt: skip
         schedule, plan = read_spec(spec, timezone), plan_of(function, args, start, end)
-        # A program that needs nothing new keeps sending the command that every cluster level knows.
-        is_plain = plan == NO_PLAN and not run_now
-        command = Declare(name, schedule, policy) if is_plain else Put(name, schedule, policy, plan, run_now)
+        command = put_command(name, schedule, policy, plan, run_now)
         return with_plan(replace(await self._do(command), options=policy), plan)
 
     async def update(self, name: str, **changes: Unpack[Changes]) -> JobInfo:

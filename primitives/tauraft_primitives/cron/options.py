@@ -14,14 +14,18 @@ from tauraft.handle import (
 )
 from tauraft_primitives.cron.messages import (
     LAST_MOMENT_US,
+    NO_PLAN,
+    Declare,
     Delivery,
     Described,
     Gap,
     Misfire,
     Overlap,
     Plan,
+    Policy,
     Put,
     Repeat,
+    Schedule,
     micros,
     with_plan,
 )
@@ -56,6 +60,13 @@ def plan_of(function: str | None, args: Mapping[str, Any] | None, start: datetim
     """Validate these options of a job, and return them as a ``Plan``."""
     name = "" if function is None else check_name(function, "function")
     return Plan(name, _as_json(args), optional_micros(start, "start"), optional_micros(end, "end"))
+
+
+def put_command(name: str, schedule: Schedule, policy: Policy, plan: Plan, run_now: bool) -> Declare | Put:
+    """Return the command that creates or replaces a job. A job that needs nothing new also works below level 4."""
+    if plan == NO_PLAN and not run_now:
+        return Declare(name, schedule, policy)
+    return Put(name, schedule, policy, plan, run_now)
 
 
 def changed(found: Described, changes: Changes) -> Put:

@@ -8,7 +8,7 @@ other schedulers. Time zone rules come from the *tzdata* package, never from the
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from functools import lru_cache
 from importlib import import_module
 from importlib.resources import files
@@ -25,6 +25,7 @@ from tauraft_primitives.cron.messages import (
     SECOND_US,
     Calendar,
     Schedule,
+    micros,
 )
 from tauraft_primitives.cron.zone_names import zone_name
 
@@ -37,7 +38,6 @@ ALIASES: Final = {
     "@midnight": "0 0 * * *",
     "@hourly": "0 * * * *",
 }
-EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def read_spec(spec: object, timezone: object = "UTC") -> Schedule:
@@ -95,7 +95,7 @@ def _single_run(at: datetime, timezone: str) -> Schedule:
         raise _invalid(
             "spec", f"{at.isoformat()} has no time zone: pass one, for example tzinfo=UTC, or Z or +02:00 in a string"
         )
-    return Schedule(at.isoformat(), at_us=(at - EPOCH) // timedelta(microseconds=1), timezone=timezone)
+    return Schedule(at.isoformat(), at_us=micros(at), timezone=timezone)
 
 
 def _moment(text: str) -> datetime:
