@@ -26,7 +26,7 @@ from itertools import chain, islice, starmap
 from types import GeneratorType
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from tauraft.engine.failures import AsException
+from tauraft.engine.failures import AsException, is_in_trio_task
 from tauraft.logs import get_logger
 from tauraft.types import as_seconds
 
@@ -64,16 +64,6 @@ def observe_starts(observer: Callable[[object], None]) -> None:
 def report_start(runner: object) -> None:
     if (observer := getattr(_here, "observer", None)) is not None:
         observer(runner)
-
-
-def _is_in_trio() -> bool:
-    import trio
-
-    try:
-        trio.lowlevel.current_task()
-    except RuntimeError:
-        return False
-    return True
 
 
 class AsyncTasks:
@@ -168,7 +158,7 @@ class AsyncTasks:
         if asyncio_loop_here() is not None:
             for task in self._others():
                 task.cancel()
-        elif _is_in_trio():
+        elif is_in_trio_task():
             for scope in self._other_scopes():
                 scope.cancel()
 

@@ -58,7 +58,7 @@ def _comes_from_outside(error: BaseException) -> bool:
             return bool(asyncio.current_task().cancelling())
         except (RuntimeError, AttributeError):  # no task is running
             return False
-    is_in_trio = trio is not None and _is_in_trio_task()
+    is_in_trio = trio is not None and is_in_trio_task()
     if trio is not None and isinstance(error, trio.Cancelled):
         return is_in_trio and trio.current_effective_deadline() == float("-inf")
     if isinstance(error, GeneratorExit):
@@ -70,7 +70,7 @@ def _comes_from_outside(error: BaseException) -> bool:
     return _is_from_signal_handler(error)
 
 
-def _is_in_trio_task() -> bool:
+def is_in_trio_task() -> bool:
     import trio
 
     try:
