@@ -25,7 +25,7 @@ from typing import Any
 import msgpack
 
 from tauraft import errors
-from tauraft.core import Entry, Membership, SnapshotMeta
+from tauraft.core import Entry, EntryKind, Membership, SnapshotMeta
 from tauraft.errors import (
     InvalidCommand,
     PluginMissing,
@@ -126,6 +126,8 @@ class Machine(DelegationRunner):
         self.warnings: list[str] = []  # warnings about this process's plugins, for the status; not replicated
         self.watched_index = 0  # When this entry has been applied, ``on_watched_index`` is called.
         self.on_watched_index: Callable[[], object] = lambda: None
+        # Returns some log entries that follow an index. They may be uncommitted, so they only serve to word an error.
+        self.entries_after: Callable[[int], Sequence[Entry]] = lambda index: ()
         self.applied_bytes = 0  # the total size of the applied entries, which estimates the size of their changes
         self.changed_rows = 0  # the total number of rows that the applied entries have written
         for message in (*MESSAGES, *delegation.MESSAGES):
@@ -213,7 +215,7 @@ class Machine(DelegationRunner):
         batch = self.batch_of(entry)
         for item in batch.items:
             if not item[0] and (_ACTIVATES in item[4] or _DESCRIBES in item[4]):
-                self._must_have_plugins(batch)
+                self._must_have_plugins(batch, entry.index)
                 break
         messages = [self._read(item[4]) for item in batch.items] if decoded is None else decoded
         if batch.now_ns > self.now_ns:
@@ -606,7 +608,7 @@ class Machine(DelegationRunner):
 
     # The manifest.
 
-    def _must_have_plugins(self, batch: Batch) -> None:
+    def _must_have_plugins(self, batch: Batch, index: int) -> None:
         """Raise ``PluginMissing`` if this entry activates a plugin version or schema that this process cannot run."""
         versions = {name: row.version for name, row in self.system.manifest.items()}
         schemas: dict[str, StoredSchema | None] = dict(self.system.schemas)
@@ -614,12 +616,24 @@ class Machine(DelegationRunner):
             is_relevant = not session and (_ACTIVATES in payload or _DESCRIBES in payload)
             command = self.registry.decode(payload) if is_relevant else None
             if isinstance(command, Activate) and versions.get(command.fsm_name, 0) < command.version:
-                self.registry.must_run(command.fsm_name, command.version, command.digest, command.package)
+                wanted = command.fsm_name, command.version, command.digest
+                schema = self._schema_after(command, batch, index) if self.registry.is_edited(*wanted) else None
+                self.registry.must_run(*wanted, command.package, schema)
                 versions[command.fsm_name] = command.version
             elif isinstance(command, Describe) and versions.get(command.fsm_name) == command.version:
                 stored = schemas[command.fsm_name] = after_describing(schemas.get(command.fsm_name), command)
                 if stored is not None and not isinstance(self._fsms.get(command.fsm_name), Unknown):
                     self.registry.must_match(command.fsm_name, stored)
+
+    def _schema_after(self, activation: Activate, batch: Batch, index: int) -> bytes | None:
+        """Return the schema that the log stores soon after ``activation``, which is in the entry ``index``, or None."""
+        wanted = activation.fsm_name, activation.version
+        later = [self.batch_of(entry) for entry in self.entries_after(index) if entry.kind is EntryKind.BATCH]
+        for session, _, _, _, payload, *_ in [item for one in (batch, *later) for item in one.items]:
+            command = self._read(payload) if not session and _DESCRIBES in payload else None
+            if isinstance(command, Describe) and (command.fsm_name, command.version) == wanted:
+                return command.schema
+        return None
 
     def _describe(self, command: Describe) -> None:
         name, schemas = command.fsm_name, self.system.schemas

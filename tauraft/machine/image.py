@@ -162,11 +162,15 @@ class ImageReader:
         self._system, self._meta, self._header = machine.system, meta, read_header(extra)
         self._registry = registry = machine.registry
         self._fsms: dict[str, FSM] = {}
+        # A plugin that was edited is refused only once its stored schema has been read, so that the error names the edit.
+        self._edited: tuple[str, int, bytes, str] | None = None
         for name, version, plugin_digest, package in self._header.active:
             if name == SYSTEM or name in registry.left_out:
                 registry.must_run(name, version, plugin_digest, package)
             elif registry.keeps_unknown and not registry.can_run(name, version, plugin_digest):
                 self._fsms[name] = Unknown(name, version)
+            elif registry.is_edited(name, version, plugin_digest):
+                self._edited = name, version, plugin_digest, package
             else:
                 registry.must_run(name, version, plugin_digest, package)
                 self._fsms[name] = registry.make(name, version)
@@ -182,6 +186,9 @@ class ImageReader:
         for table, keys, values in batches(rows):
             owner = table.rpartition("/")[0]
             fsm = self._fsms.get(owner)
+            if self._edited is not None:
+                self._refuse_edited(self._edited, table, keys, values)
+                continue
             with self._naming_failure(table, fsm):
                 if table == SESSIONS:
                     for key, value in zip(keys, values, strict=True):
@@ -201,6 +208,8 @@ class ImageReader:
                     self._loader.add(table, keys, values)
 
     def finish(self) -> PreparedState:
+        if self._edited is not None:
+            self._registry.must_run(*self._edited)
         header, loaded = self._header, self._loader.finish()
         for owner, table, keys, values in self._undecoded:
             for key, row in zip(keys, values, strict=True):
@@ -215,6 +224,19 @@ class ImageReader:
 
     def _plugins_tables(self) -> list[Table[Any, Any]]:
         return [table for fsm in self._fsms.values() for table in fsm.tables()]
+
+    def _refuse_edited(
+        self, edited: tuple[str, int, bytes, str], table: str, keys: Sequence[bytes], rows: Sequence[bytes]
+    ) -> None:
+        """Raise ``PluginMissing`` at the edited plugin's stored schema, or after the system's tables if it has none."""
+        schemas = self._system.schemas
+        if table == schemas.name:
+            with self._naming_failure(table, None):
+                for key, row in zip(keys, rows, strict=True):
+                    if schemas.key_codec.decode(key) == edited[0]:
+                        self._registry.must_run(*edited, schemas.row_codec.decode(row).schema)
+        elif table != SESSIONS and table.rpartition("/")[0] != SYSTEM:
+            self._registry.must_run(*edited)
 
     def _check_schemas(self, keys: Sequence[bytes], rows: Sequence[bytes]) -> None:
         """Check that this process's plugins match the schemas in the snapshot.

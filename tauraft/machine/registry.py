@@ -25,6 +25,7 @@ from tauraft.fsm.shapes import shape, view_name
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_ELEMENTS, MAX_PART_DEPTH, MAX_PARTS
 from tauraft.machine import levels
+from tauraft.machine.edits import additions, differing_parts, schema_edits
 from tauraft.machine.plugin_schemas import after_describing, merged, schema_bytes
 from tauraft.machine.tables import StoredSchema
 from tauraft.names import SYSTEM
@@ -187,10 +188,15 @@ class Registry:
     def digest_of(self, name: str, version: int) -> bytes:
         return self._digests[name, version]
 
-    def must_run(self, name: str, version: int, digest: bytes, package: str) -> None:
+    def is_edited(self, name: str, version: int, digest: bytes) -> bool:
+        """Return whether this process would run this version of the plugin, but has other declarations for it."""
+        return name not in self.left_out and self.has(name, version) and not self.can_run(name, version, digest)
+
+    def must_run(self, name: str, version: int, digest: bytes, package: str, schema: bytes | None = None) -> None:
         """Raise ``PluginMissing`` unless this process can run ``version`` of the plugin ``name``.
 
         If ``name`` is ``SYSTEM``, ``version`` is a cluster level, and this process must support that level.
+        ``schema`` is the cluster's stored schema of that version, if it is known. The error uses it to name an edit.
         """
         if name == SYSTEM:
             levels.must_run(version, self.newest_level)
@@ -200,8 +206,8 @@ class Registry:
         if self.has(name, version):
             raise PluginMissing(
                 f"this cluster runs {name} version {version}, but in this process that version's tables or commands "
-                f"were changed. Make the change in a new version {version + 1} instead, restore version {version} as "
-                "it was, and start again",
+                f"were changed: {self._edits(name, version, digest, schema)}. Make the change in a new version "
+                f"{version + 1} instead, restore version {version} as it was, and start again",
                 package=package,
             )
         others = [str(brought) for fsm, brought, _ in self.supported() if fsm == name]
@@ -221,6 +227,22 @@ class Registry:
             f"delete the plugin and all its data instead, run `tauraft retire-plugin {name}` on a running member. If "
             f"no member is running, use `tauraft recover --without {name}`",
             package=package,
+        )
+
+    def _edits(self, name: str, version: int, digest: bytes, schema: bytes | None) -> str:
+        """Describe how the installed version differs from the cluster's, which has this digest and schema."""
+        fsm, installed = self._fsms[name, version], self._schema(name, version)
+        story, labels = _declarations(fsm)
+        found = additions(story, labels, lambda shorter: _digest_of(shorter) == digest)
+        if not found and schema is not None:
+            found = schema_edits(schema, installed)
+        if found:
+            return "; ".join(found)
+        parts = ["a table or command"] if schema is None else differing_parts(schema, installed)
+        queries = ", ".join(sorted(kind.tag for kind in fsm.messages() if not issubclass(kind, Command)))
+        return (
+            f"the difference is in {''.join(f'the type of {part}, ' for part in parts)}the list of queries (now "
+            f"{queries or 'empty'}), the type of a command's answer, uses_reserve, teardown or a base class"
         )
 
     def must_match(self, name: str, stored: StoredSchema) -> None:
@@ -356,22 +378,37 @@ def _decides_results(fsm: type[FSM]) -> bytes:
     handling of log entries are not covered either, because the cluster level versions those. For the same reason, it
     leaves out what a bundled plugin gained at a cluster level.
     """
+    return _digest_of(_declarations(fsm)[0])
+
+
+def _digest_of(story: list[object]) -> bytes:
+    return sha256(repr(story).encode()).digest()[:16]
+
+
+def _declarations(fsm: type[FSM]) -> tuple[list[object], dict[str, str]]:
+    """Return the lines that make up the digest of an FSM, and a name for each line that an author may have added."""
     added = _additions(fsm)
-    story = [DIGEST_FORM, fsm.fsm_name, fsm.version]
-    story += [
-        f"{name}: {shape(key)} -> {shape(row)}" for name, (key, row) in fsm.table_schemas.items() if name not in added
-    ]
+    story: list[object] = [DIGEST_FORM, fsm.fsm_name, fsm.version]
+    tables = {
+        f"{name}: {shape(key)} -> {shape(row)}": f"the table {name}"
+        for name, (key, row) in fsm.table_schemas.items()
+        if name not in added
+    }
     # Include each command's answer type, because an answer of another type is an error and rolls the command back.
-    story += sorted(
-        f"{kind.tag} -> {shape(answer_schema(kind)) if issubclass(kind, Command) else ''}"
+    messages = sorted(
+        (f"{kind.tag} -> {shape(answer_schema(kind))}", f"the command {kind.tag}")
+        if issubclass(kind, Command)
+        else (f"{kind.tag} -> ", f"the query {kind.tag}")
         for kind in fsm.messages()
         if kind.tag not in added
     )
-    story += [f"teardown {fsm.teardown}"]
+    story += [*tables, *(line for line, _ in messages), f"teardown {fsm.teardown}"]
     if issubclass(fsm, IssuesTokens) and not fsm.fsm_name.startswith("tauraft."):
         story += ["issues tokens"]  # for bundled plugins, the cluster's level determines this
     if not fsm.fsm_name.startswith("tauraft."):
         story += sorted(f"{kind.tag} uses the reserve" for kind in reserve_commands(fsm))
         story += ["keeps history"] if issubclass(fsm, KeepsHistory) else []
     story += [str(item) for item in getattr(fsm, "decided_by", ())]
-    return sha256(repr(story).encode()).digest()[:16]
+    options = {f"{kind.tag} uses the reserve": f"uses_reserve of {kind.tag}" for kind in reserve_commands(fsm)}
+    options |= {"issues tokens": "the base class IssuesTokens", "keeps history": "the base class KeepsHistory"}
+    return story, tables | dict(messages) | {line: label for line, label in options.items() if line in story}

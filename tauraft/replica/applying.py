@@ -36,6 +36,7 @@ _log = get_logger("tauraft.node")
 # about 50 ms, and frees the old rows that they replaced.
 MAX_UNHASHED_BYTES: Final = 32 << 20
 MAX_READ_BYTES: Final = 4 << 20  # how much of the log is read at a time
+LOOK_AHEAD_ENTRIES: Final = 64  # the leader stores a plugin's schema right after its activation
 LONG_BACKLOG: Final = 32  # progress is reported if more committed entries than this are waiting
 
 
@@ -78,6 +79,7 @@ class Applying:
         self._order = 0
         self._long = LongApply(raft, clock, listener.send_now)
         machine.tables.on_progress = self._long.progressed
+        machine.entries_after = self._entries_after
         self._hashed_bytes = 0  # the change log's ``total_bytes`` when all changed rows were last hashed here
         self._replay: tuple[Progress, Index] | None = None  # a long backlog, and the index at which it began
 
@@ -171,6 +173,12 @@ class Applying:
     def progress(self) -> Progress | None:
         """Return the progress of this replica's current catch-up work, such as loading a snapshot, or None."""
         return self._snapshots.progress or (self._replay[0] if self._replay and self.missing_plugin is None else None)
+
+    def _entries_after(self, index: Index) -> Sequence[Entry]:
+        """Return the next few stored entries. The schema that explains a refused plugin follows its activation."""
+        store = self._log.store
+        last = min(store.last_index, index + LOOK_AHEAD_ENTRIES)
+        return store.read(index + 1, last + 1, MAX_READ_BYTES) if store.first_index <= index + 1 <= last else ()
 
     def stop(self, missing: PluginMissing) -> None:
         """Stop applying, because the next entry needs a plugin that this process lacks.

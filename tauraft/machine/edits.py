@@ -1,0 +1,51 @@
+"""Names what an author has edited in a plugin version that a cluster already runs.
+
+The result goes only into the text of ``PluginMissing``, and is never replicated. There are two sources. The cluster's
+stored schema describes tables and commands. Everything else is known only through the digest, so an addition is found
+by leaving declarations out until the digest matches again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from itertools import chain, combinations, islice
+from typing import Any, Final
+
+from tauraft.fsm.compatibility import Incompatible, merge
+from tauraft.fsm.packing import unpack_bytes
+
+MAX_GUESSES: Final = 2_000  # each guess costs one hash of all declarations
+
+
+def schema_edits(stored: bytes, installed: bytes) -> list[str]:
+    """Describe each table or command that was added or removed, or that contradicts the ``stored`` schema."""
+    before: dict[str, Any] = unpack_bytes(stored)
+    after: dict[str, Any] = unpack_bytes(installed)
+    found = []
+    for part in sorted(before.keys() | after.keys()):
+        if part in before and part in after:
+            try:
+                merge(before[part], after[part], part)
+            except Incompatible as difference:
+                found.append(str(difference))
+        elif not part.startswith("key of "):
+            found.append(f"the {part} was {'added' if part in after else 'removed'}")
+    return found
+
+
+def differing_parts(stored: bytes, installed: bytes) -> list[str]:
+    """Return the tables and commands whose types differ at all, including by additions that need no new version."""
+    before: dict[str, Any] = unpack_bytes(stored)
+    return [part for part, node in unpack_bytes(installed).items() if before.get(part) != node]
+
+
+def additions(story: Sequence[object], labels: Mapping[str, str], matches: Callable[[list[object]], bool]) -> list[str]:
+    """Describe the fewest declarations without which ``story`` has the cluster's digest, or return an empty list.
+
+    ``labels`` has a name for each line of ``story`` that an author may have added.
+    """
+    guesses = chain.from_iterable(combinations(labels, count) for count in range(1, len(labels) + 1))
+    for lines in islice(guesses, MAX_GUESSES):
+        if matches([line for line in story if line not in lines]):
+            return [f"{labels[line]} was added" for line in lines]
+    return []
