@@ -15,7 +15,8 @@ from uuid import UUID
 
 from tauraft.errors import InvalidArgument
 from tauraft.fsm.codec import CodecError
-from tauraft.fsm.resolve import registered
+from tauraft.fsm.registrations import registered, registrations_in
+from tauraft.fsm.schema import Custom
 from tauraft.fsm.tables import ABSENT, BEYOND, Table
 from tauraft.limits import MAX_BROWSED_ROWS
 from tauraft.sql.columns import TableShape
@@ -74,7 +75,7 @@ def browse(
                 continue  # skip the last row of the previous page
             if len(found) == limit or size > ENOUGH_BYTES:
                 return found, table.key_codec.encode(last)
-            found.append(_packed(shape, key, row, longest))
+            found.append(_packed(table, shape, key, row, longest))
             size += len(found[-1])
             last = key
     except TypeError as error:
@@ -93,11 +94,12 @@ def _the_one(table: Table[Any, Any], shape: TableShape, key: Sequence[Any], long
     ``key`` is a list that contains the one value to look up. Return a list with the packed row, or an empty list.
     """
     row = table.get(key[0], ABSENT) if len(key) == 1 and isinstance(key[0], _KEYS) else ABSENT
-    return [] if row is ABSENT else [_packed(shape, key[0], row, longest)]
+    return [] if row is ABSENT else [_packed(table, shape, key[0], row, longest)]
 
 
-def _packed(shape: TableShape, key: Any, row: Any, longest: int | None) -> bytes:
-    return pack_rows([[_readable(cell, longest) for cell in shape.cells(key, row)]])
+def _packed(table: Table[Any, Any], shape: TableShape, key: Any, row: Any, longest: int | None) -> bytes:
+    customs = registrations_in(table.row_codec.schema)
+    return pack_rows([[_readable(cell, longest, customs) for cell in shape.cells(key, row)]])
 
 
 def _bounds(under: Sequence[Any], prefix: str, has_parts: bool) -> tuple[Any, Any]:
@@ -108,21 +110,24 @@ def _bounds(under: Sequence[Any], prefix: str, has_parts: bool) -> tuple[Any, An
     return ((*under, prefix), (*under, high)) if has_parts else (prefix, high)
 
 
-def _readable(value: Any, longest: int | None) -> Any:
+def _readable(value: Any, longest: int | None, customs: Mapping[type, Custom]) -> Any:
     """Convert ``value`` to types that SQL results can hold."""
-    custom = registered(type(value))
+    custom = registered(type(value), customs)
     if custom is not None:
-        return _readable(custom.encode(value), longest)
+        return _readable(custom.encode(value), longest, customs)
     if isinstance(value, Enum):
         return value.value
     if isinstance(value, (str, bytes)):
         return value if longest is None else value[:longest]
     if isinstance(value, Mapping):
         if all(type(name) is str for name in value):
-            return {name: _readable(item, longest) for name, item in value.items()}
-        return [{"key": _readable(key, longest), "value": _readable(item, longest)} for key, item in value.items()]
+            return {name: _readable(item, longest, customs) for name, item in value.items()}
+        return [
+            {"key": _readable(key, longest, customs), "value": _readable(item, longest, customs)}
+            for key, item in value.items()
+        ]
     if isinstance(value, (tuple, list, frozenset)):
-        return [_readable(item, longest) for item in value]
+        return [_readable(item, longest, customs) for item in value]
     if not dataclasses.is_dataclass(value):
         return value
-    return {field.name: _readable(getattr(value, field.name), longest) for field in dataclasses.fields(value)}
+    return {field.name: _readable(getattr(value, field.name), longest, customs) for field in dataclasses.fields(value)}

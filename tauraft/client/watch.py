@@ -150,7 +150,7 @@ def decode_arrived(table: TableName[Any, Any], arrived: Arrived) -> Frame[Any, A
     Raises ``InvalidCommand`` if the keys or rows do not have the types that ``table`` declares.
     """
     is_state, revision, session, now_ns, rows = arrived
-    key_of, row_of = compile_codec(table.key).decode, compile_codec(table.row).decode
+    key_of, row_of = compile_codec(table.key).decode, compile_codec(table.row, table.fsm).decode
     try:
         if is_state:
             return State(revision, now_ns, tuple((key_of(key), row_of(row)) for key, row in rows))

@@ -38,9 +38,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Protocol, Sel
 
 from tauraft.errors import InvalidCommand, Refused
 from tauraft.fsm.attributes import check_assignment, own_tables, use_table
-from tauraft.fsm.codec import codec_of, message_schema
+from tauraft.fsm.codec import codec_of, message_schema, plugin_of
 from tauraft.fsm.frozen import FrozenMap
 from tauraft.fsm.hints import hint_of, own_annotations, parameters_of
+from tauraft.fsm.registrations import note_module
 from tauraft.fsm.resolve import has_order, register_type, schema_of
 from tauraft.fsm.schema import MUTABLE, NONE, SINCE_LEVEL_3, Schema, walk
 from tauraft.fsm.tables import Table
@@ -126,6 +127,7 @@ class Message(Generic[R_co]):
         super().__init_subclass__()
         # dataclass(slots=True) creates the class twice, the second time without these keywords.
         if fsm is not None:
+            note_module(fsm, cls.__module__)
             cls.fsm, cls.tag = fsm, tag or cls.__name__
             cls.by_timer, cls.by_operator, cls.declares = by_timer, by_operator, declares
             cls.takes_work, cls.only_listens = takes_work, only_listens
@@ -506,9 +508,10 @@ class FSM:
         cls._lost_methods = tuple([one for one in _OVERWRITTEN if inspect.isfunction(vars(cls).get(one))])
         cls.fsm_name, cls.version, cls.drops = name, version, drops
         cls.reads = cls.reads if reads is None else tuple(reads)
+        note_module(name, cls.__module__)
         cls.table_hints = _tables_of(cls)
         cls.table_schemas = {
-            table: _table_schemas(f"{cls.__name__}.{table}", *hints) for table, hints in cls.table_hints.items()
+            table: _table_schemas(f"{cls.__name__}.{table}", name, *hints) for table, hints in cls.table_hints.items()
         }
         cls._handlers, cls._session_ended = _handlers_of(cls)
         cls.tags = frozenset(kind.tag for kind in cls.messages())
@@ -659,11 +662,11 @@ def _checked(schema: Schema) -> Schema:
     return schema
 
 
-def _table_schemas(where: str, key_hint: Any, row_hint: Any) -> tuple[Schema, Schema]:
+def _table_schemas(where: str, plugin: str, key_hint: Any, row_hint: Any) -> tuple[Schema, Schema]:
     found = []
     for what, hint in (("key", key_hint), ("row", row_hint)):
         try:
-            schema = _checked(schema_of(hint))
+            schema = _checked(schema_of(hint, plugin))
         except TypeError as error:
             raise TypeError(f"{where}: its {what} cannot be stored: {error}") from error
         if schema.traits & MUTABLE:
@@ -798,7 +801,7 @@ def answer_schema(kind: type[Message[Any]]) -> Schema:
     """Return the schema of a message's answer. Raises ``TypeError`` if that type is missing or not supported."""
     hint = answer_hint(kind)
     try:
-        return _checked(schema_of(hint))
+        return _checked(schema_of(hint, plugin_of(kind)))
     except TypeError as error:
         raise TypeError(f"the answer of {kind.__name__}: {error}") from error
 

@@ -58,14 +58,20 @@ BAD_VALUE: Final = (TypeError, ValueError, AttributeError, ArithmeticError, Look
 _PLAIN: Final = (type(None), bool, int, str, bytes)
 
 
-def compile_codec(hint: Any) -> ValueCodec:
-    """Return the codec of a type hint. Raises ``TypeError`` if the type is not supported."""
-    return codec_of(schema_of(hint))
+def compile_codec(hint: Any, plugin: str = "") -> ValueCodec:
+    """Return the codec of a type hint, as ``plugin`` uses it. Raises ``TypeError`` if the type is not supported."""
+    return codec_of(schema_of(hint, plugin))
+
+
+def plugin_of(kind: type) -> str:
+    """Return the name of the state machine that a message class is declared for, or "" if it has none."""
+    name = getattr(kind, "fsm", "")
+    return name if isinstance(name, str) else ""
 
 
 def message_schema(kind: type) -> Record:
     """Return the schema of a command or query. Raises ``TypeError`` if it is not a frozen dataclass."""
-    schema = schema_of(kind) if hasattr(kind, "__dataclass_params__") else None
+    schema = schema_of(kind, plugin_of(kind)) if hasattr(kind, "__dataclass_params__") else None
     if not isinstance(schema, Record):
         raise TypeError(f"{kind.__name__} must be a frozen dataclass; declare it with @dataclass(frozen=True)")
     return schema

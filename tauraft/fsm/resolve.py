@@ -6,6 +6,7 @@ This is the only module that interprets a plugin's type hints. Each error names 
 from __future__ import annotations
 
 import dataclasses
+import sys
 import types
 import typing
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
@@ -19,6 +20,7 @@ from tauraft.fsm.checks import Checked
 from tauraft.fsm.dates import date, datetime, unpatched
 from tauraft.fsm.frozen import FrozenMap
 from tauraft.fsm.hints import hint_of, is_alias, is_generated, parameters_of
+from tauraft.fsm.registrations import add_registration, note_module, registration_for, registrations_in
 from tauraft.fsm.schema import (
     HAS_MAPPING,
     MAY_ALTER,
@@ -61,7 +63,8 @@ _KNOWN: Final[dict[Any, Schema]] = {
     time: Scalar("time", time, SINCE_LEVEL_3),
     timedelta: Scalar("timedelta", timedelta, SINCE_LEVEL_3),
 }
-_REGISTERED: Final[dict[Any, Custom]] = {}
+# The plugin whose registered types the current resolution uses, or "" for the first registration of each class.
+_PLUGIN: Final[ContextVar[str]] = ContextVar("tauraft_resolving_plugin", default="")
 # The dataclasses and aliases that are being resolved, outermost first.
 _ENCLOSING: Final[ContextVar[tuple[Any, ...]]] = ContextVar("tauraft_enclosing_types", default=())
 
@@ -78,6 +81,9 @@ def register_type(
     the stored form, which also determines the SQL type. ``encode`` converts an instance to that form and ``decode``
     converts it back. Both must be deterministic. A value is refused with ``TypeError`` unless ``decode(encode(value))``
     equals it.
+
+    Several plugins may register the same class. Each uses the registration from one of its own modules, or else the
+    one whose ``name`` begins like the plugin's name, or else the one from its package.
     """
     if not isinstance(cls, type):
         raise TypeError(f"register_type expects a class, got {cls!r}")
@@ -85,38 +91,54 @@ def register_type(
         raise TypeError(f"name must have the form 'owner.Type', like 'acme.Address'; got {name!r}")
     if not callable(encode) or not callable(decode):
         raise TypeError(f"encode and decode must be functions, got {encode!r} and {decode!r}")
-    if cls in _REGISTERED:
-        raise TypeError(f"{cls.__name__} is already registered as {_REGISTERED[cls].name!r}; register a type only once")
     try:
-        schema_of(cls)
+        is_supported = not isinstance(schema_of(cls), Custom)
     except TypeError:
-        stored = _part(stored_as, f"stored_as of {cls.__name__}")
-        _REGISTERED[cls] = Custom(cls, name, stored, encode, decode)
-    else:
+        is_supported = False
+    if is_supported:
         raise TypeError(
             f"{cls.__name__} cannot be registered, because it is supported without registration; remove the call of "
             "register_type()"
         )
+    module = sys._getframe(1).f_globals.get("__name__", "")
+    note_module(name, module)  # ``stored_as`` may itself contain a class that several plugins have registered
+    stored = _part(stored_as, f"stored_as of {cls.__name__}", name)
+    add_registration(Custom(cls, name, stored, encode, decode), module)
 
 
-def registered(cls: type) -> Custom | None:
-    """Return the schema that ``register_type`` recorded for ``cls`` or its nearest registered base class, or None."""
-    return next((_REGISTERED[base] for base in cls.__mro__ if base in _REGISTERED), None) if _REGISTERED else None
+def schema_of(hint: Any, plugin: str = "") -> Schema:
+    """Return the schema of a type hint. Raises ``TypeError`` if the type is not supported.
+
+    ``plugin`` is the name of the state machine that uses the type. It selects among several registrations of one class.
+    """
+    plugin = plugin or _PLUGIN.get()
+    # Plugins share one schema, and so one codec, unless they have different registrations.
+    shared = _resolve_for(hint, "")
+    if plugin and any(registration_for(cls, plugin) is not used for cls, used in registrations_in(shared).items()):
+        return _resolve_for(hint, plugin)
+    return shared
 
 
-def schema_of(hint: Any) -> Schema:
-    """Return the schema of a type hint. Raises ``TypeError`` if the type is not supported."""
+def _resolve_for(hint: Any, plugin: str) -> Schema:
     try:
         hash(hint)
     except TypeError:
+        return _resolve_as(hint, plugin)
+    return _resolve_once(hint, plugin)
+
+
+def _resolve_as(hint: Any, plugin: str) -> Schema:
+    token = _PLUGIN.set(plugin)
+    try:
         return _resolve(hint)
-    return _resolve_once(hint)
+    finally:
+        _PLUGIN.reset(token)
 
 
 def _resolve(hint: Any) -> Schema:
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin is None and (hint is None or hint is Any or isinstance(hint, type)):
-        known = _KNOWN.get(unpatched(hint)) or _REGISTERED.get(hint)
+        known = _KNOWN.get(unpatched(hint)) or registration_for(hint, _PLUGIN.get())
         if known is not None:
             return known
     if origin in (typing.Union, types.UnionType):
@@ -145,7 +167,7 @@ def _resolve(hint: Any) -> Schema:
     return _container(hint, origin, arguments)
 
 
-_resolve_once: Final = lru_cache(maxsize=8_192)(_resolve)
+_resolve_once: Final = lru_cache(maxsize=8_192)(_resolve_as)
 
 
 def _container(hint: Any, origin: Any, arguments: tuple[Any, ...]) -> Schema:
@@ -264,9 +286,9 @@ def _within(hint: Any, name: str, resolve: Callable[[], Schema]) -> Schema:
         _ENCLOSING.reset(token)
 
 
-def _part(hint: Any, where: str) -> Schema:
+def _part(hint: Any, where: str, plugin: str = "") -> Schema:
     try:
-        return schema_of(hint)
+        return schema_of(hint, plugin)
     except TypeError as error:
         raise TypeError(f"{where}: {error}") from error
 

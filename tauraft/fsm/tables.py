@@ -131,8 +131,8 @@ class Table(MutableMapping[K, V], Generic[K, V]):
     def __init__(self, owner: str, name: str, key_hint: Any, row_hint: Any) -> None:
         self.owner = owner
         self.name = f"{owner}/{name}"
-        self.key_codec: ValueCodec = codec_of(schema_of(key_hint))
-        self.row_codec: ValueCodec = codec_of(schema_of(row_hint), freezes=True)
+        self.key_codec: ValueCodec = codec_of(schema_of(key_hint, owner))
+        self.row_codec: ValueCodec = codec_of(schema_of(row_hint, owner), freezes=True)
         self._pack_key = self.key_codec.pack
         self._pack_row = self.row_codec.pack
         self._plain_fields = _plain_fields_reader(self.row_codec.schema)

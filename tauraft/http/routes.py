@@ -26,6 +26,7 @@ from typing import (
 
 from tauraft.fsm import FSM, Command, Message, Query, TableName, answer_schema
 from tauraft.fsm.codec import message_schema
+from tauraft.fsm.registrations import note_module
 from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.schema import NONE, Schema
 from tauraft.handle import AsyncSubmitter
@@ -190,11 +191,13 @@ def route(
         given = list(inspect.signature(function).parameters.values())[1:]
         if missing := [one for one in (*(one.name for one in given), "return") if one not in hints]:
             raise TypeError(f"the route {name} needs type annotations for: {', '.join(missing)}")
+        user = f"{path.lstrip('/').partition('/')[0]}.{name}"  # selects among several registrations of one class
+        note_module(user, function.__module__)
         parameters = tuple(
-            Member(one.name, schema_of(hints[one.name]), one.default is one.empty, is_int32(hints[one.name]))
+            Member(one.name, schema_of(hints[one.name], user), one.default is one.empty, is_int32(hints[one.name]))
             for one in given
         )
-        answer = schema_of(_event_type(name, hints["return"]) if streams else hints["return"])
+        answer = schema_of(_event_type(name, hints["return"]) if streams else hints["return"], user)
         description = inspect.getdoc(function) or ""
         made = Route(method, path, name, description, function, parameters, answer, rank, needs_session, waits, streams)
         _check(made)

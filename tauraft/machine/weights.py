@@ -7,8 +7,8 @@ from typing import Any, TypeAlias
 
 from tauraft.fsm.codec import codec_of
 from tauraft.fsm.frozen import FrozenMap, OrderedFrozenSet
-from tauraft.fsm.resolve import registered
-from tauraft.fsm.schema import Enumeration, FixedTuple, OneOf, Record, Repeated, Scalar, Schema, Union
+from tauraft.fsm.registrations import registered
+from tauraft.fsm.schema import HAS_CUSTOM, Enumeration, FixedTuple, OneOf, Record, Repeated, Scalar, Schema, Union
 
 Weigh: TypeAlias = Callable[[Any], int]
 
@@ -18,6 +18,10 @@ def weigher(schema: Schema) -> Weigh | None:
 
     Return None if all values of that type are small.
     """
+    if schema.traits & HAS_CUSTOM and not isinstance(schema, Record | FixedTuple):
+        # The value alone does not show which plugin's registration of its class applies.
+        encode = codec_of(schema).encode_accepted
+        return lambda value: len(encode(value))
     match schema:
         case Scalar(name="str" | "bytes"):
             return len

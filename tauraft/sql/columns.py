@@ -24,11 +24,11 @@ import math
 from binascii import b2a_base64
 from collections.abc import Callable, Iterable, Mapping
 from datetime import date, datetime, time, timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from operator import attrgetter, call
 from typing import Any, Final
 
-from tauraft.fsm.resolve import registered
+from tauraft.fsm.registrations import registered, registrations_in
 from tauraft.fsm.schema import Custom, Enumeration, FixedTuple, Map, OneOf, Record, Repeated, Scalar, Schema, Union
 from tauraft.fsm.shapes import view_name
 from tauraft.fsm.union_codec import member_finder
@@ -214,8 +214,11 @@ def _large_to_json(value: bytes) -> str:
     return f'"\\{_BASE64}{b2a_base64(value, newline=False).decode("ascii")}"'
 
 
-def any_to_json(value: Any) -> str:
-    """Convert a value to JSON according to its runtime type. This is used when the declared type is too general."""
+def any_to_json(value: Any, customs: Mapping[type, Custom] | None = None) -> str:
+    """Convert a value to JSON according to its runtime type. This is used when the declared type is too general.
+
+    ``customs`` has the registered types of the value's schema, if that is known.
+    """
     match value:
         case None:
             return "null"
@@ -236,18 +239,18 @@ def any_to_json(value: Any) -> str:
         case enum.Enum():
             return any_to_json(value.value)
         case tuple() | list() | frozenset():
-            return "[" + ",".join(map(any_to_json, value)) + "]"
+            return "[" + ",".join([any_to_json(item, customs) for item in value]) + "]"
         case Mapping() if all(type(name) is str for name in value):
-            return "{" + ",".join(f"{_quote(name)}:{any_to_json(value[name])}" for name in sorted(value)) + "}"
+            return "{" + ",".join(f"{_quote(name)}:{any_to_json(value[name], customs)}" for name in sorted(value)) + "}"
         case Mapping():
-            return any_to_json([{"key": key, "value": item} for key, item in value.items()])
-    custom = registered(type(value))
+            return any_to_json([{"key": key, "value": item} for key, item in value.items()], customs)
+    custom = registered(type(value), customs)
     if custom is not None:
-        return any_to_json(custom.encode(value))
+        return any_to_json(custom.encode(value), customs)
     if not dataclasses.is_dataclass(value):
         return _text_to_json(value)
     named = ((field.name, getattr(value, field.name)) for field in dataclasses.fields(value))
-    return "{" + ",".join(f"{_quote(name)}:{any_to_json(item)}" for name, item in named) + "}"
+    return "{" + ",".join(f"{_quote(name)}:{any_to_json(item, customs)}" for name, item in named) + "}"
 
 
 def _iso_to_json(value: date | datetime | time) -> str:
@@ -304,7 +307,8 @@ def _union(schema: Union) -> SqlType:
     if schema.optional is not None:
         return _nullable(sql_type(schema.optional))
     if schema.tags is None:
-        return _JSON
+        customs = registrations_in(schema)
+        return SqlType("JSON", "JSON", partial(any_to_json, customs=customs)) if customs else _JSON
     members = [(_quote(tag), sql_type(part).to_json) for tag, part in zip(schema.tags, schema.parts, strict=True)]
     find = member_finder(schema, members)
 

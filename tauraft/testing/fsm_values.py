@@ -23,7 +23,8 @@ from typing import Any, Final, NewType, TypeAlias
 from uuid import UUID
 
 from tauraft.fsm.frozen import OrderedFrozenSet
-from tauraft.fsm.resolve import registered, schema_of
+from tauraft.fsm.registrations import registered
+from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.schema import (
     Custom,
     Enumeration,
