@@ -79,9 +79,9 @@ class Waiter:
         if mailbox is None:
             if getattr(_here, "is_engine", False):
                 raise RuntimeError(
-                    "cannot wait for the cluster on tauraft's engine thread, because that would deadlock. A "
-                    "finalizer (`__del__` or a weakref callback) may run on any thread, so it must leave cluster "
-                    "calls to another thread"
+                    "cannot wait for the cluster on tauraft's engine thread, because that would deadlock. A state "
+                    "machine's handler must use `context.read` or `context.run` instead of a cluster object, and "
+                    "a finalizer (`__del__` or a weakref callback) must leave cluster calls to another thread"
                 )
             self.handle: Any = allocate_lock()
             self.handle.acquire()

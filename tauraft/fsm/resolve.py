@@ -301,6 +301,11 @@ def _record(kind: Any, arguments: tuple[Any, ...]) -> Record:
         )
     declared = dataclasses.fields(kind)
     if not set(parameters_of(kind.__init__)[1:]) <= {field.name for field in declared}:
+        if hasattr(kind, "__pydantic_validator__") or hasattr(kind, "__pydantic_model__"):
+            raise TypeError(
+                f"{kind.__name__} is a pydantic dataclass, whose constructor may convert its fields; use "
+                "dataclasses.dataclass, or register the class with tauraft.fsm.register_type()"
+            )
         raise TypeError(
             f"{kind.__name__}.__init__ has a parameter that is not a field, so the object cannot be rebuilt from its "
             "fields; replace the InitVar or the extra argument with a classmethod that creates the instance"

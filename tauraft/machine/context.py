@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
 
 from tauraft.errors import InvalidCommand, Refused, TauraftError, hide_text
 from tauraft.fsm import FSM, Command, Message, PastTable, Table, Ticket
@@ -120,6 +120,17 @@ class CommandContext:
         except TauraftError as error:
             if self.level >= levels.IGNORES_ERROR_TEXTS:
                 hide_text(error)  # the handler could store the text, or return it (SAFETY 53)
+            raise
+        except TypeError as error:
+            if not isinstance(given := cast(object, part), Message):
+                raise
+            cause = (
+                f"context.run expects the bytes of an encoded message, got {type(given).__name__}; pass "
+                "tauraft.fsm.payloads.encode_message(message)"
+            )
+            if self.level >= levels.IGNORES_ERROR_TEXTS:
+                raise TypeError(cause) from None
+            error.add_note(cause)  # at earlier levels the text must stay, because the handler may have stored it
             raise
         finally:
             self.fsm, self.message, self._random = kept
