@@ -39,7 +39,7 @@ from tauraft.testing.fsm_player import (
 )
 from tauraft.testing.fsm_rules import FSMViolation as FSMViolation, Referee, violation
 from tauraft.testing.fsm_values import Fact, Facts, Generator, Samples, checked_samples, constants_in, facts_in
-from tauraft.testing.hash_order import first_difference
+from tauraft.testing.hash_order import first_difference, has_no_file, must_be_at_top_level
 from tauraft.types import as_seconds
 
 NEW_STEPS: Final = 10  # the number of steps that each sequence adds to its starting point
@@ -71,6 +71,7 @@ def check_fsm(
 
     Args:
         fsm: The state machine's class. It must be defined at module level, because other processes import it.
+            Those processes cannot import a notebook, so there the report lists the rule ``hash-order`` as skipped.
         examples: How many sequences of steps to run.
         scenario: The steps that every sequence starts with, to reach a state that random commands would not reach. Pass
             a list of commands, or a function that takes a ``Scenario``.
@@ -254,7 +255,15 @@ class _Search:
                 finished.append((run.moves, run.player.replica.inputs))
         except FSMViolation as found:
             raise self._shorten(found, run.moves) from None
-        self._check_hash_order(finished)
+        for fsm in self._fsms:
+            must_be_at_top_level(fsm)
+        if fileless := [fsm.__name__ for fsm in self._fsms if has_no_file(fsm.__module__)]:
+            self.coverage.skipped["hash-order"] = (
+                f"other processes must import {fileless[0]}, which is not defined in a file. Move it to a module to "
+                "check that it depends neither on the order of a set nor on the time zone"
+            )
+        else:
+            self._check_hash_order(finished)
 
     def _start(self, prefix: Sequence[_Move] = ()) -> _Run:
         return _Run(Player(self._observed, self._first), self._registry, self.coverage, prefix)

@@ -10,7 +10,7 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
 from types import CodeType, FrameType
@@ -19,6 +19,7 @@ from typing import Any, Final
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Message, Query, Ticket
 from tauraft.fsm.payloads import encode_answer
+from tauraft.testing.hash_order import has_no_file
 
 MAX_REASON_CHARS: Final = 120
 _UPGRADE: Final = "upgrade"
@@ -38,6 +39,7 @@ class FSMReport:
         missed_lines: The lines that never ran, by function. This covers the functions that were called at least once
             and are defined in the same file as the state machine or one of its handlers.
         crashes: The handlers that raised something other than ``Refused``, each with the first such exception.
+        skipped: The rules that could not be checked, each with the reason.
     """
 
     fsm: str
@@ -45,6 +47,7 @@ class FSMReport:
     unreached: Mapping[str, str]
     missed_lines: Mapping[str, tuple[int, ...]]
     crashes: Mapping[str, str]
+    skipped: Mapping[str, str] = field(default_factory=dict)
 
     def gaps(self, max_functions: int | None = None) -> list[str]:
         """Describe each handler that never succeeded or that crashed, and each function that ran only in part.
@@ -58,6 +61,7 @@ class FSMReport:
                 f"{more} more functions ran only in part; print the returned report to see them"
             ]
         return [
+            *(f"the rule {rule} was not checked: {why}" for rule, why in self.skipped.items()),
             *(f"{name} {why}" for name, why in self.unreached.items()),
             *(f"{name} crashed with {error}" for name, error in self.crashes.items() if name not in self.unreached),
             *functions,
@@ -102,6 +106,8 @@ class Coverage:
         self._first_callers: dict[CodeType, str] = {}  # the handler through which each function was first reached
         modules = [sys.modules.get(kind.__module__) for kind in fsm.__mro__ if kind is not FSM]
         self._files = {getattr(module, "__file__", None) for module in modules}
+        self._fileless = {kind.__module__ for kind in fsm.__mro__ if has_no_file(kind.__module__)}
+        self.skipped: dict[str, str] = {}
         for kind in fsm.messages():
             why = "no timer with this command fired" if kind.by_timer else "it was never sent; raise examples="
             self._expect("message", kind, kind.__name__, why)
@@ -184,7 +190,11 @@ class Coverage:
         return result
 
     def _trace_call(self, handler: str, frame: FrameType, event: str, argument: Any) -> Any:
-        if frame.f_code.co_filename not in self._files:
+        # Each cell of a notebook has its own file name. The methods that ``dataclass`` generates share its globals.
+        is_in_cell = (
+            frame.f_globals.get("__name__") in self._fileless and "__create_fn__" not in frame.f_code.co_qualname
+        )
+        if frame.f_code.co_filename not in self._files and not is_in_cell:
             return None
         self._lines.setdefault(frame.f_code, set())
         self._first_callers.setdefault(frame.f_code, handler)
@@ -212,6 +222,7 @@ class Coverage:
             {name: tally.why_unreached() for name, tally in tallies if not tally.has_succeeded},
             missed,
             {name: tally.crash for name, tally in tallies if tally.crash},
+            self.skipped,
         )
 
 

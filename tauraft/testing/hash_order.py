@@ -29,16 +29,20 @@ def first_difference(fsms: Sequence[type[FSM]], sequences: Sequence[Sequence[Inp
 
     Return the index of the first sequence whose results differ between the processes, or None if none does.
     """
-    for fsm in fsms:
-        _must_be_importable(fsm)
     places = [(fsm.__module__, getattr(sys.modules[fsm.__module__], "__file__", ""), fsm.__qualname__) for fsm in fsms]
     request = msgpack.packb([places, sequences])
     results = zip(*[_run_child(request, seed) for seed in TIME_ZONES], strict=True)
     return next((index for index, fingerprints in enumerate(results) if len(set(fingerprints)) > 1), None)
 
 
-def _must_be_importable(fsm: type[FSM]) -> None:
-    """Raise ``TypeError`` if another process could not import ``fsm``."""
+def has_no_file(module_name: str) -> bool:
+    """Return whether a module exists only in this process, as the cells of a notebook or an interactive prompt do."""
+    module = sys.modules.get(module_name)
+    return getattr(module, "__spec__", None) is None and not os.path.isfile(getattr(module, "__file__", None) or "")
+
+
+def must_be_at_top_level(fsm: type[FSM]) -> None:
+    """Raise ``TypeError`` if ``fsm`` is defined inside a function, where no other process could find it."""
     if "<locals>" in fsm.__qualname__:
         raise TypeError(
             f"{fsm.__qualname__} is defined inside a function, but check_fsm imports it in other processes; "
