@@ -8,6 +8,9 @@ index.
 A difference is reported but does not stop the node, because a non-deterministic handler would otherwise keep the node
 from ever starting again. The file is only a diagnostic: it is not synced, and one that is missing or damaged is
 ignored.
+
+After a difference, the file is left as it is, because it describes the rows that callers saw. Every start then reports
+the difference again, until the handler is restored or a snapshot covers that log index.
 """
 
 from __future__ import annotations
@@ -87,13 +90,15 @@ class ReplayCheck:
                 f"replaying the log gave {name} different rows than it had when this node last ran (at log entry "
                 f"{self._saved.index}). A handler was edited without a new version, or is not deterministic. To keep "
                 "the earlier results, stop the node before its next snapshot, restore the handler, and make the "
-                "change in a class with a higher version"
+                f"change in a class with a higher version. To accept the new rows, stop the node and delete {self._path}"
             )
             self.has_differed = True
             self._machine.warnings.append(warning)
             _log.error("%s: %s", self._replica.namespace, warning)
 
     def _save(self, *, only_if_changed: bool) -> None:
+        if self.has_differed:
+            return
         machine = self._machine
         # Do not save after an entry has run out of memory halfway, which leaves its scope open and its rows half
         # changed.

@@ -1,6 +1,7 @@
 """Tests the startup warnings about a plugin that was edited, or that an earlier version activated despite a flaw."""
 
 from enum import Enum
+from pathlib import Path
 
 import pytest
 
@@ -61,3 +62,18 @@ def test_a_flawed_plugin_that_is_already_active_gets_a_warning_and_goes_on(run, 
         run(plugin.Things, plugin.Put("a"))
     answer, (warning,) = run(plugin.Things, plugin.Put("b"))
     assert answer == "b" and "is ambiguous" in warning
+
+
+@pytest.mark.middle
+def test_an_edited_handler_is_reported_at_each_start_until_it_is_restored(run):
+    run(tally(1), Add(1))
+    assert [len(run(tally(10), Add(0))[1]) for _ in range(2)] == [1, 1]
+    assert run(tally(1), Add(0)) == (1, [])
+
+
+@pytest.mark.middle
+def test_deleting_the_file_that_the_warning_names_accepts_an_edited_handler(run):
+    run(tally(1), Add(1))
+    _, (warning,) = run(tally(10), Add(0))
+    Path(warning.rpartition("delete ")[2]).unlink()
+    assert run(tally(10), Add(0)) == (10, [])
