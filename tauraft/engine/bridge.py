@@ -831,6 +831,10 @@ class InFlightWork:
         """Return the same as ``is_here`` for the task or thread with the number ``scope``."""
         return scope in self._scopes.copy().values()
 
+    def is_only_here(self) -> bool:
+        """Return whether no other task or thread has work in progress."""
+        return set(self._scopes.copy().values()) <= {scope_here()}
+
     def rests(self, completions: Completions) -> SignalState:
         """Return a flag that is set when all ``Work`` that was started with ``begin`` has ended.
 

@@ -130,6 +130,7 @@ class Engine:
         self._ready = threading.Event()
         self._thread = threading.Thread(target=self._main, name="tauraft-engine", daemon=True)
         self._failure: BaseException | None = None
+        self._hung_nodes: set[object] = set()
 
     # ---- methods that any thread may call ----
 
@@ -213,7 +214,19 @@ class Engine:
     def stop(self, timeout: float = STOP_TIMEOUT_S) -> None:
         """Stop the engine's loop and cancel its tasks. This must not be called on the engine thread."""
         self.post(lambda _: self._stop.set(), None)
-        self._thread.join(timeout)
+        self._thread.join(0 if self.is_hung else timeout)
+
+    def note_hang(self, node: object, hangs: bool) -> None:
+        """Record whether a plugin's handler in ``node`` has been blocking the engine's thread for seconds."""
+        if hangs:
+            self._hung_nodes.add(node)
+        else:
+            self._hung_nodes.discard(node)
+
+    @property
+    def is_hung(self) -> bool:
+        """Whether a plugin's handler blocks the engine's thread, so that waiting for the engine may never end."""
+        return bool(self._hung_nodes)
 
     @property
     def has_failed(self) -> bool:

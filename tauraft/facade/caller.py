@@ -8,7 +8,7 @@ The sync version, ``tauraft/facade/_blocking/caller.py``, is generated from this
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 from tauraft import errors
@@ -19,6 +19,7 @@ from tauraft.facade.caller_core import (
     CallerCore,
     Host,
     HostKeeperCore,
+    logger,
     transaction_of,
     unpacked,
 )
@@ -31,6 +32,7 @@ R = TypeVar("R")
 # The minimum time that a close waits for the session to end, which takes two round trips. It applies even if the close
 # is cancelled or its timeout has expired.
 CLOSE_GRACE_S: Final = 0.5
+HANG_POLL_S: Final = 1.0  # how often a close checks whether a plugin's handler hangs
 
 
 class AsyncCaller(CallerCore):
@@ -60,14 +62,34 @@ class AsyncCaller(CallerCore):
         Return whether it finished within ``timeout`` seconds (``shutdown_timeout`` if None).
         """
         resting = self._resting()
-        return resting is None or await AsyncSignal(resting).wait(self.shutdown_timeout if timeout is None else timeout)
+        if resting is None:
+            return True
+        for wait_s in self._polls(self.shutdown_timeout if timeout is None else timeout):
+            if await AsyncSignal(resting).wait(wait_s):
+                return True
+            if self.engine.is_hung and self.work.is_only_here():
+                break
+        return False
+
+    def _polls(self, timeout: float | None) -> Iterator[float | None]:
+        """Split ``timeout`` into short waits, between which the caller can notice that the engine hangs."""
+        # The engines of the test kit count a wait as simulated time, so they get it in one piece.
+        while self.own_engine is None and (timeout is None or timeout > HANG_POLL_S):
+            yield HANG_POLL_S
+            timeout = None if timeout is None else timeout - HANG_POLL_S
+        yield timeout
 
     async def close(self, timeout: float | None = None) -> None:
         if self._is_closed_already():
             return
         try:
             reply = self._tell(AsyncPending, self._begin_close)
-            await reply.comes_within(None if timeout is None else max(timeout, CLOSE_GRACE_S) + self._leaving_s)
+            for wait_s in self._polls(None if timeout is None else max(timeout, CLOSE_GRACE_S) + self._leaving_s):
+                if await reply.comes_within(wait_s):
+                    break
+                if self.engine.is_hung:
+                    logger.error("closing without a graceful shutdown, because a plugin's handler does not return")
+                    break
             if reply.error is not None:
                 raise reply.error
         except BaseException:

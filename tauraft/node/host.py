@@ -453,7 +453,7 @@ class NodeHost:
             replicas = [namespace.replica for namespace in list(self._last.values())]
             return [replica.machine.monitor for replica in replicas if replica is not None]
 
-        return Watchdog(monitors).running()
+        return Watchdog(monitors, lambda hangs: self.engine.note_hang(self, hangs)).running()
 
     def _refuse_to_hide(self) -> None:
         if self._directory is not None:

@@ -27,11 +27,14 @@ _log = get_logger("tauraft.plugins")
 class Watchdog:
     """Watches for plugin handlers that hang in the thread which created this object.
 
-    The function ``monitors`` is called from the watchdog's own thread.
+    The function ``monitors`` is called from the watchdog's own thread. So is ``on_check``, which learns after each
+    check whether a handler hangs.
     """
 
-    def __init__(self, monitors: Callable[[], Iterable[HandlerMonitor]]) -> None:
-        self._monitors = monitors
+    def __init__(
+        self, monitors: Callable[[], Iterable[HandlerMonitor]], on_check: Callable[[bool], object] = bool
+    ) -> None:
+        self._monitors, self._on_check = monitors, on_check
         self._watched_thread = threading.get_ident()
         self._last: Handler | None = None
         self._checks = 0
@@ -44,6 +47,7 @@ class Watchdog:
         def watch() -> None:
             while not stop.wait(CHECK_EVERY_S):
                 self.check()
+            self._on_check(False)
 
         with suppress(RuntimeError):  # no thread can be started; the node also works without a watchdog
             threading.Thread(target=watch, name="tauraft-watchdog", daemon=True).start()
@@ -58,6 +62,7 @@ class Watchdog:
         namespace, handler = next(running, ("", None))
         self._checks = self._checks + 1 if handler is self._last else 0
         self._last = handler
+        self._on_check(handler is not None and self._checks >= FIRST_REPORT_CHECKS)
         if handler is None or self._checks % REPEAT_REPORT_CHECKS != FIRST_REPORT_CHECKS:
             return
         frame = sys._current_frames().get(self._watched_thread)
