@@ -33,6 +33,7 @@ import inspect
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from random import Random
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Protocol, Self, TypeVar, overload
 
@@ -303,6 +304,10 @@ class Context(Protocol):
         """The cluster's wall clock in nanoseconds. Use it only for calendar times, and ``now_ns`` for durations."""
 
     @property
+    def wall_time(self) -> datetime:
+        """The cluster's wall clock as a ``datetime`` in UTC. This is ``wall_ns``, rounded down to microseconds."""
+
+    @property
     def session(self) -> int | None:
         """The id of the session that sent the command, or None if a timer runs the command."""
 
@@ -339,16 +344,29 @@ class Context(Protocol):
         """
 
     def schedule(
-        self, key: str, at_ns: int, command: Command[Any], *, clock: Literal["cluster", "wall"] = "cluster"
+        self,
+        key: str,
+        at_ns: timedelta | datetime | int,
+        command: Command[Any],
+        *,
+        clock: Literal["cluster", "wall"] | None = None,
     ) -> None:
         """Set a timer that runs ``command`` at ``at_ns``. It replaces this state machine's timer with the same key.
+
+        ``at_ns`` is one of these:
+
+        - A ``timedelta``, which counts from now on the cluster clock (``now_ns``).
+        - A ``datetime`` with a time zone, which is a time on the wall clock (``wall_time``).
+        - An int, which is a time in nanoseconds on the cluster clock, or with ``clock="wall"`` on the wall clock.
+
+        The first two need cluster level 4. They raise ``ValueError`` if ``clock`` names the other clock, if the
+        ``datetime`` has no time zone, or if the time does not fit into 64 bits of nanoseconds (after the year 2262).
 
         The command runs without a session. If the time has already passed, the command runs right after the timers that
         were due earlier. If a timer's handler sets a new timer for a past time, the new timer fires 10 ms later.
 
-        With ``clock="wall"``, ``at_ns`` is a time on the cluster's wall clock. If that clock is set back, tauraft fires
-        all such timers at once, so that their plugins can reschedule them. The handler must therefore check ``wall_ns``
-        to see whether its time has really come.
+        If the wall clock is set back, tauraft fires all timers on that clock at once, so that their plugins can
+        reschedule them. The handler must therefore check ``wall_time`` to see whether its time has really come.
         """
 
     def cancel(self, key: str) -> None:
@@ -371,8 +389,16 @@ class Context(Protocol):
         This asks the active state machines that inherit from ``tauraft.fsm.holds.IssuesTokens``.
         """
 
-    def run(self, part: bytes) -> bytes:
-        """Run an encoded command or query of any plugin inside the current command, and return its encoded answer.
+    @overload
+    def run(self, part: Message[R]) -> R: ...
+    @overload
+    def run(self, part: bytes) -> bytes: ...
+    def run(self, part: Message[R] | bytes) -> R | bytes:
+        """Run a command or query of any plugin inside the current command, and return its answer.
+
+        The nested handler gets a copy of the message, and you get a copy of the answer. ``part`` may also be the bytes
+        of an encoded message, such as one of ``encoded_parts``, and the answer is then encoded too. Below cluster
+        level 4, only bytes are accepted.
 
         The nested command runs in the same session, and is rolled back if the current command fails. If the nested
         command is refused, only its own changes are rolled back, and ``run`` raises its error. If it would have to
@@ -417,6 +443,10 @@ class QueryContext(Protocol):
     @property
     def wall_ns(self) -> int:
         """The cluster's wall clock in nanoseconds, read at the same moment as ``now_ns``."""
+
+    @property
+    def wall_time(self) -> datetime:
+        """``wall_ns`` as a ``datetime`` in UTC, rounded down to microseconds. Reading it costs as much as ``now_ns``."""
 
     @property
     def level(self) -> int:

@@ -6,20 +6,27 @@ A context holds the revision, the times, the session and the random generator, a
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable
+from datetime import timedelta
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, overload
 
 from tauraft.errors import InvalidCommand, Refused, TauraftError, hide_text
 from tauraft.fsm import FSM, Command, Message, PastTable, Table, Ticket
+from tauraft.fsm.dates import datetime
+from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.fsm.wording import worded
 from tauraft.machine import levels
+from tauraft.machine.times import deadline_of, wall_time_of
 from tauraft.names import SYSTEM
 
 if TYPE_CHECKING:
     from tauraft.machine.runner import Runner
 
 AGAIN_NS: Final = 10_000_000  # the delay when a timer's command schedules a timer that is already due
+# Below this level, ``schedule`` and ``run`` fail for typed arguments, because released versions logged such failures.
+TYPED_ARGUMENTS: Final = 4
 R = TypeVar("R")
 K = TypeVar("K")
 V = TypeVar("V")
@@ -57,6 +64,10 @@ class CommandContext:
         return self._machine.level
 
     @property
+    def wall_time(self) -> datetime:
+        return wall_time_of(self.wall_ns)
+
+    @property
     def id_floor(self) -> int:
         return self._machine.system.id_floor
 
@@ -76,9 +87,23 @@ class CommandContext:
         self._machine.answer_ticket(ticket, value)
 
     def schedule(
-        self, key: str, at_ns: int, command: Command[Any], *, clock: Literal["cluster", "wall"] = "cluster"
+        self,
+        key: str,
+        at_ns: timedelta | datetime | int,
+        command: Command[Any],
+        *,
+        clock: Literal["cluster", "wall"] | None = None,
     ) -> None:
         payload = self._machine.registry.encode(command)
+        if isinstance(at_ns, (timedelta, datetime)):
+            if self.level < TYPED_ARGUMENTS:
+                # This is the error of released versions. Its text must stay, because the handler may have stored it.
+                try:
+                    operator.le(at_ns, 0)
+                except TypeError as error:
+                    error.add_note(self._needs_level("schedule", at_ns))
+                    raise
+            at_ns, clock = deadline_of(at_ns, clock, self.now_ns)
         clock_ns = self.wall_ns if clock == "wall" else self.now_ns
         if at_ns <= clock_ns:
             # Queue the overdue timer behind the timers that are already due. If a timer's command scheduled it, also
@@ -110,31 +135,36 @@ class CommandContext:
     def is_held(self, token: int) -> bool:
         return self._machine.is_held(token)
 
-    def run(self, part: bytes) -> bytes:
+    @overload
+    def run(self, part: Message[R]) -> R: ...
+    @overload
+    def run(self, part: bytes) -> bytes: ...
+    def run(self, part: Any) -> Any:
         if self.message is None:
             raise TypeError("context.run may only be called by the handler of a command")
         kept = self.fsm, self.message, self._random
         tables = self._machine.tables
         try:
+            if isinstance(part, Message) and self.level >= TYPED_ARGUMENTS:
+                return decode_answer(part, self._machine.run_part(encode_message(part), self.session, self.sequence))
             return self._machine.run_part(part, self.session, self.sequence)
         except TauraftError as error:
             if self.level >= levels.IGNORES_ERROR_TEXTS:
                 hide_text(error)  # the handler could store the text, or return it (SAFETY 53)
             raise
         except TypeError as error:
-            if not isinstance(given := cast(object, part), Message):
-                raise
-            cause = (
-                f"context.run expects the bytes of an encoded message, got {type(given).__name__}; pass "
-                "tauraft.fsm.payloads.encode_message(message)"
-            )
-            if self.level >= levels.IGNORES_ERROR_TEXTS:
-                raise TypeError(cause) from None
-            error.add_note(cause)  # at earlier levels the text must stay, because the handler may have stored it
+            if isinstance(part, Message) and self.level < TYPED_ARGUMENTS:
+                error.add_note(self._needs_level("run", part))  # the text must stay: the handler may have stored it
             raise
         finally:
             self.fsm, self.message, self._random = kept
             tables.writer = self.fsm
+
+    def _needs_level(self, method: str, argument: object) -> str:
+        return (
+            f"context.{method} accepts a {type(argument).__name__} only from cluster level {TYPED_ARGUMENTS} on, and this "
+            f"command ran at level {self.level}; upgrade tauraft on all members"
+        )
 
 
 class SessionlessContext(CommandContext):
@@ -200,6 +230,10 @@ class AnswerContext:
     def wall_ns(self) -> int:
         self._machine.time_reads += 1
         return self._wall_ns
+
+    @property
+    def wall_time(self) -> datetime:
+        return wall_time_of(self.wall_ns)
 
     @property
     def revision(self) -> int:

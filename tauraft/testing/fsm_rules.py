@@ -190,7 +190,7 @@ class _CallWatch:
 
 
 _REMEDIES: Final = {
-    "clock": "clocks differ between replicas, so use context.now_ns or context.wall_ns",
+    "clock": "clocks differ between replicas, so use context.wall_time or context.now_ns",
     "random": "random numbers differ between replicas, so use context.random",
     "io": "every replica runs each handler, and again after a restart, so do I/O in the caller",
 }

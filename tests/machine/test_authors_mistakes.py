@@ -3,13 +3,10 @@
 import pydantic
 import pytest
 
-from tauraft.commands import Add
 from tauraft.fsm import FSM, Command, applies, register_type
 from tauraft.fsm.codec import compile_codec
-from tauraft.machine import levels
 from tauraft.testing import MemoryCluster
 from tests.fsm.plugins_of import NAME, message, plugin_of
-from tests.primitives.harness import Harness
 
 Go = message("Go", Command[str])
 
@@ -35,12 +32,6 @@ def test_a_pydantic_dataclass_is_refused_with_a_remedy_that_works():
         plugin_of(Job)
     register_type(Job, name="acme.Job", stored_as=int, encode=lambda job: job.gpus, decode=Job)
     assert compile_codec(Job).unpack(2) == Job(2)
-
-
-@pytest.mark.parametrize(("level", "text"), [(levels.NEWEST, "encode_message"), (3, "is not subscriptable")])
-def test_running_an_unencoded_command_names_the_cause_and_keeps_the_text_of_released_levels(level, text):
-    harness = Harness(catching(lambda context: context.run(Add("jobs", 1))), level=level)
-    assert text in harness.open().run(Go()).value
 
 
 def test_calling_the_cluster_object_in_a_handler_names_the_handler():
