@@ -55,7 +55,7 @@ from tauraft.engine.ownership import Acquisitions, RemembersCaller
 from tauraft.engine.supervisor import Supervisor
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_name
-from tauraft.fsm.payloads import decode_answer as decode_part, encode_message as encode_part
+from tauraft.fsm.payloads import decode_part, encode_part
 from tauraft.fsm.uncollected import never_collect
 from tauraft.limits import MAX_DURATION_S
 from tauraft.types import Consistency, Owner, as_seconds

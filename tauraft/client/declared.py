@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from tauraft.client.waiters import NEVER, Step, Submission, timed_out
+from tauraft.fsm.caller_types import Types
 from tauraft.logs import get_logger
 
 _log = get_logger("tauraft.client")
@@ -23,7 +24,7 @@ class Declared:
     """This client's last ``MAX_DECLARED`` declarations, such as cron jobs and queue settings, in order."""
 
     def __init__(self) -> None:
-        self._payloads: dict[bytes, None] = {}
+        self._payloads: dict[bytes, Types] = {}
 
     def note(self, submission: Submission) -> None:
         """Remember an answered command, so that it can be resent if the client moves to another cluster.
@@ -33,7 +34,7 @@ class Declared:
         # A waiting command is never resent, because no caller would be there to take its answer.
         if submission.declares and not submission.waits:
             self._payloads.pop(submission.payload, None)
-            self._payloads[submission.payload] = None
+            self._payloads[submission.payload] = submission.types
             if len(self._payloads) > MAX_DECLARED:
                 del self._payloads[next(iter(self._payloads))]
 
@@ -42,6 +43,7 @@ class Declared:
         again = [Submission(payload, False, 0, NEVER, _declared_again) for payload in self._payloads]
         for submission in again:
             submission.is_unwatched = submission.declares = True
+            submission.types = self._payloads[submission.payload]
         return again
 
 

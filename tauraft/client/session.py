@@ -51,6 +51,7 @@ from tauraft.client.acknowledging import Acknowledging
 from tauraft.client.declared import Declared, unanswered
 from tauraft.client.renewals import Renewals
 from tauraft.client.requests import Requests
+from tauraft.client.type_checks import TypeChecks
 from tauraft.client.waiters import (
     NEVER,
     Deadlines,
@@ -65,6 +66,7 @@ from tauraft.client.waiters import (
     timed_out,
 )
 from tauraft.client.watch import Subscription, Subscriptions
+from tauraft.fsm.caller_types import NO_TYPES, Types
 from tauraft.limits import MAX_UNANSWERED, MAX_UNANSWERED_BYTES, SECOND_NS
 from tauraft.protocol import (
     TRY_NS,
@@ -189,6 +191,7 @@ class Session:
         # the current message.
         self._is_followed = is_followed
         self._requests = Requests(is_followed)
+        self._type_checks = TypeChecks(self._requests.next_number)
         self._watches = Subscriptions(clock, reschedule)
         self._deadlines = Deadlines()
         self._armed_ns = 0
@@ -254,6 +257,7 @@ class Session:
         is_unwatched: bool = False,
         is_upkeep: bool = False,
         declares: bool = False,
+        types: Types = NO_TYPES,
     ) -> Submission:
         """Accept one command, and call ``done`` with its answer or error later.
 
@@ -264,6 +268,7 @@ class Session:
         - ``is_unwatched`` means that the caller continues without waiting for the answer. Its later queries must still
           see the command's effect, so they are held back until the answer arrives.
         - ``is_upkeep`` means that the command renews something, such as a lease. It is sent ahead of queued commands.
+        - ``types`` is the result of ``types_of`` for the command's class.
 
         Raises ``Overloaded``, ``SessionLost`` or ``AlreadyClosed`` if the command is not accepted.
         """
@@ -288,7 +293,7 @@ class Session:
             # Give the cluster a slightly longer timeout, so that it withdraws the wait itself if this client cannot.
             wait_ns = 0 if timeout_ns is None or waits is False else timeout_ns + GRACE_NS
         submission = Submission(payload, waits, wait_ns, deadline, done)
-        submission.remind, submission.declares = remind, declares
+        submission.remind, submission.declares, submission.types = remind, declares, types
         if is_unwatched:
             submission.is_unwatched, submission.mark = True, self._requests.wait_for_command()
             submission.done = partial(self._unwatched_answered, submission.mark, done)
@@ -334,12 +339,14 @@ class Session:
         if submission.step is Step.WITHDRAWING:
             self._order_after(submission)
 
-    def ask(self, payload: bytes, *, consistency: str, timeout_ns: int, done: Done) -> Request:
+    def ask(self, payload: bytes, *, consistency: str, timeout_ns: int, done: Done, types: Types = NO_TYPES) -> Request:
         """Send a query to the current replica. If the link breaks, the query is resent on the next one."""
         number = self._requests.next_number()
         consistency = "stale" if self._only_reads else consistency
 
         def make() -> Ask:
+            if types and not types.items() <= self._type_checks.sent.items() and self._link is not None:
+                self._type_checks.send(self._link, types, payload)
             return Ask(number, consistency, payload, self.seen_index, self._seen_now_ns)
 
         return self._request(number, make, timeout_ns, done, in_order=consistency != "stale")
@@ -448,6 +455,7 @@ class Session:
         Call this once the replica has answered the link's ``Hello``.
         """
         self._link, self._attached = link, False
+        self._type_checks = TypeChecks(self._requests.next_number)
         self._acknowledged.may_be_lost()
         if self._has_moved and self._here != self._cluster and self.state in (State.OPEN, State.CLOSING):
             self._begin_anew()
@@ -594,7 +602,9 @@ class Session:
     def _send(self, submission: Submission) -> None:
         if not self._attached or self._link is None:
             return
-        sequence = submission.sequence
+        sequence, types = submission.sequence, submission.types
+        if types and not types.items() <= self._type_checks.sent.items():
+            self._type_checks.send(self._link, types, submission.payload)
         if submission.step is Step.WITHDRAWING:
             below = self._acknowledged.below(self._outstanding, self._next_sequence)
             self._link.send(Withdraw(self.id, sequence, below))
@@ -674,14 +684,17 @@ class Session:
         if submission is None or answer.session != self.id:
             return
         self._acknowledged.answered(len(answer.data))
+        unreadable = None
+        if self._type_checks.differences:
+            unreadable = self._type_checks.unreadable(submission.types, submission.payload)
         if answer.kind is AnswerKind.VALUE:
             self._declared.note(submission)
             if self._acknowledge_at_ns == NEVER:
                 self._acknowledge_in(ACKNOWLEDGE_AFTER_NS)
             if submission.step is Step.SENT:
-                if submission.waits is False:
+                if submission.waits is False or unreadable:
                     self._done_with(submission)
-                    submission.finish(answer.data, None)
+                    submission.finish(None if unreadable else answer.data, unreadable)
                 else:
                     submission.step = Step.ANSWERED
                     # An answered command no longer counts against the byte limit, even before its caller takes the
@@ -699,7 +712,7 @@ class Session:
         if answer.kind is AnswerKind.ERROR:
             submission.finish(None, error_of(answer.data))
         elif answer.kind is AnswerKind.STANDS:
-            submission.finish(answer.data, None)
+            submission.finish(None if unreadable else answer.data, unreadable)
         else:
             submission.finish(None, timed_out())
 
@@ -736,6 +749,8 @@ class Session:
             request = self._requests.take(failed.request)
             if request is not None:
                 request.finish(None, error)
+            else:
+                self._type_checks.refused(failed.request)
             return
         submission = self._outstanding.get(failed.sequence)
         if submission is None or submission.step not in (Step.SENT, Step.WITHDRAWING):
@@ -875,6 +890,8 @@ class Session:
         request = self._requests.take(response.request)
         if request is not None:
             request.finish(response.data, None)
+        elif not self._watches.described(response):
+            self._type_checks.answered(response.request, response.data)
 
     # ---- open, attach, renew, end ----
 

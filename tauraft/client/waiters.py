@@ -12,6 +12,7 @@ from enum import Enum, auto
 from typing import Final, TypeAlias
 
 from tauraft.errors import TauraftError, Unavailable, WaitTimeout, decode
+from tauraft.fsm.caller_types import NO_TYPES
 from tauraft.protocol import Ask, Call
 
 Done: TypeAlias = Callable[[bytes | None, BaseException | None], object]
@@ -37,11 +38,12 @@ class Submission:
 
     __slots__ = (
         "after", "deadline_ns", "declares", "done", "is_overdue", "is_queued", "is_reminded", "is_unwatched", "mark",
-        "payload", "remind", "sequence", "step", "times_sent", "wait_ns", "waits",
+        "payload", "remind", "sequence", "step", "times_sent", "types", "wait_ns", "waits",
     )  # fmt: skip
 
     def __init__(self, payload: bytes, waits: bool | None, wait_ns: int, deadline_ns: int, done: Done | None) -> None:
         self.payload = payload
+        self.types = NO_TYPES  # The types that the replica must compare with its own (``type_checks.py``).
         self.waits = waits
         self.wait_ns = wait_ns
         self.deadline_ns = deadline_ns

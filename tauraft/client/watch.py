@@ -25,11 +25,24 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from tauraft import errors
 from tauraft.client.leader_contact import LeaderContact
+from tauraft.client.row_readers import RowReader, choose_reader, readers_of, unreadable_rows
 from tauraft.engine.bridge import Feed
 from tauraft.fsm import TableName
 from tauraft.fsm.codec import CodecError, compile_codec
 from tauraft.limits import MAX_KEY_BYTES
-from tauraft.protocol import Credit, Events, Link, Unwatch, Watch, Watching, WatchStart, decode_records
+from tauraft.protocol import (
+    Credit,
+    Events,
+    Link,
+    Response,
+    TableLayouts,
+    Unwatch,
+    Watch,
+    Watching,
+    WatchStart,
+    decode_layouts,
+    decode_records,
+)
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -90,6 +103,7 @@ class WatchRequest:
     high: bytes
     since: int | None
     with_state: bool
+    readers: tuple[RowReader, ...]
     requires_leader: bool = False
     watcher: str = ""  # Names the caller for which a gateway watches (``protocol.delegation.watcher_suffix``).
     keeps_state_rows: bool = True  # If False, the rows of a ``State`` are dropped as they arrive.
@@ -125,7 +139,7 @@ def watch_request(
             )
     if not isinstance(table, TableName):
         raise TypeError(f"table must be a TableName, got {type(table).__name__}; to watch keys, use cluster.kv.watch")
-    codec = compile_codec(table.key)
+    codec = compile_codec(table.key, table.fsm)
     first = key if key is not None else low
     last = key if key is not None else high
     begin, end = (b"" if bound is None else codec.encode(bound) for bound in (first, last))
@@ -137,11 +151,13 @@ def watch_request(
         end,
         since_revision,
         with_state,
+        readers_of(table),
     )
 
 
-# An undecoded item of a feed: (is_state, revision, session, now_ns, rows).
-Arrived: TypeAlias = tuple[bool, int, int | None, int, list[Any]]
+# An undecoded item of a feed: (is_state, revision, session, now_ns, rows, reader, layouts). The reader is a text if
+# no reader fits the replica's layouts.
+Arrived: TypeAlias = tuple[bool, int, int | None, int, list[Any], RowReader | str, TableLayouts | None]
 
 
 def decode_arrived(table: TableName[Any, Any], arrived: Arrived) -> Frame[Any, Any] | State[Any, Any]:
@@ -149,8 +165,12 @@ def decode_arrived(table: TableName[Any, Any], arrived: Arrived) -> Frame[Any, A
 
     Raises ``InvalidCommand`` if the keys or rows do not have the types that ``table`` declares.
     """
-    is_state, revision, session, now_ns, rows = arrived
-    key_of, row_of = compile_codec(table.key).decode, compile_codec(table.row, table.fsm).decode
+    is_state, revision, session, now_ns, rows, reader, layouts = arrived
+    if isinstance(reader, str):
+        if is_state and not rows:
+            return State(revision, now_ns, ())
+        raise unreadable_rows(table, reader)
+    key_of, row_of = reader.key_of, reader.row_of
     try:
         if is_state:
             return State(revision, now_ns, tuple((key_of(key), row_of(row)) for key, row in rows))
@@ -159,10 +179,8 @@ def decode_arrived(table: TableName[Any, Any], arrived: Arrived) -> Frame[Any, A
             for key, old, new in rows
         )
     except CodecError as error:
-        raise errors.InvalidCommand(
-            f"the rows of {table.full} have different types in the cluster than in this process: {error}; "
-            "install the plugin version that the cluster runs, and restart this process"
-        ) from error
+        why = "" if layouts is None else reader.difference(layouts, is_strict=True)
+        raise unreadable_rows(table, why or str(error)) from error
     return Frame(revision, session, now_ns, changes)
 
 
@@ -182,6 +200,8 @@ class Subscription:
         self._is_over = False
         self._cluster_id = b""  # The cluster of the replica that serves the watch.
         self._cursor: tuple[bytes, int] | None = None
+        self._layouts: TableLayouts | None = None  # The types of the events that the current replica sends next.
+        self._reader: RowReader | str = request.readers[0]
         self._parts: list[Any] = []
         self._parts_are: tuple[bool, int] | None = None  # (is_state, revision) of the buffered parts.
         self._buffered = 0  # The bytes that have arrived and that the caller has not taken.
@@ -195,7 +215,7 @@ class Subscription:
         if self._is_over:
             return
         self._link = link
-        self._drop_parts()
+        self.use_layouts(None)
         self._received = self._received_told = 0
         self._credit = self._credit_told = max(0, WINDOW_BYTES - self._buffered)
         request, cursor = self.request, self._cursor
@@ -211,6 +231,11 @@ class Subscription:
 
     def link_down(self) -> None:
         self._link = None
+        self._drop_parts()
+
+    def use_layouts(self, layouts: TableLayouts | None) -> None:
+        """Choose how to read the events that follow. Events that are already queued keep their reader."""
+        self._layouts, self._reader = layouts, choose_reader(self.request.readers, layouts)
         self._drop_parts()
 
     def watching(self, message: Watching) -> None:
@@ -239,7 +264,7 @@ class Subscription:
             if is_last:
                 whole, self._parts, self._parts_are = self._parts, [], None
                 # The first frame that a message completes is charged with the size of the whole message.
-                self.feed.put((is_state, revision, session, now_ns, whole), size)
+                self.feed.put((is_state, revision, session, now_ns, whole, self._reader, self._layouts), size)
                 size = 0
                 # This frame is complete, so another link may resume after it.
                 self._cursor = (self._cluster_id, revision)
@@ -267,11 +292,11 @@ class Subscription:
 
     # ---- the caller's side, in the engine's loop ----
 
-    def end(self) -> None:
+    def end(self, error: BaseException | None = None) -> None:
         link = self._link
         if link is not None:
             link.send(Unwatch(self.number))
-        self.fail(errors.AlreadyClosed("this watch has ended; make a new one"))
+        self.fail(error or errors.AlreadyClosed("this watch has ended; make a new one"))
 
     def _taken(self, size: int) -> None:
         self._buffered -= size
@@ -334,6 +359,19 @@ class Subscriptions:
         found = self._by_number.get(message.watch)
         if found is not None:
             found.watching(message)
+
+    def described(self, message: Response) -> bool:
+        """Pass a table's layouts to its watch. Return False if ``message`` belongs to no watch."""
+        found = self._by_number.get(message.request)
+        if found is None:
+            return False
+        request, layouts = found.request, decode_layouts(message.data)
+        found.use_layouts(layouts)
+        if (request.low or request.high) and (why := request.readers[0].key_difference(layouts)):
+            # The replica has misread the keys to watch, so do not wait for an event, which may never come.
+            self._remove(found.number)
+            found.end(unreadable_rows(request.table, why))
+        return True
 
     def events(self, message: Events) -> None:
         found = self._by_number.get(message.watch)

@@ -49,8 +49,9 @@ from tauraft.facade.hold_renewals import HoldRenewals
 from tauraft.facade.reminders import reminders_of
 from tauraft.facade.tenure import EngineTenure, RecallListener
 from tauraft.fsm import Command, Query
+from tauraft.fsm.caller_types import Types, types_of
 from tauraft.fsm.checks import one_of
-from tauraft.fsm.payloads import decode_answer, encode_message
+from tauraft.fsm.payloads import decode_answer, encode_message, encode_part
 from tauraft.handle import RaftStanding, Recall, Reminder
 from tauraft.limits import FINAL_BACKUP_S, MAX_COMMAND_BYTES, MAX_PARTS
 from tauraft.logs import get_logger
@@ -331,30 +332,38 @@ class CallerCore(OfThisProcess):
     def submit_soon(self, command: Command[Any]) -> None:
         if self.phase == _RUNNING:
             self.must_be_own()
-            self.post_if_open(self._begin_soon, encode_message(command))
+            self.post_if_open(self._begin_soon, (encode_message(command), types_of(type(command), False)))
 
     # ---- in the engine's loop ----
 
     def send_without_waiting(self, command: Command[Any]) -> None:
-        self._begin_unwatched(encode_message(command))
+        self._begin_unwatched(encode_message(command), types_of(type(command), False))
 
-    def _begin_soon(self, payload: bytes) -> None:
+    def _begin_soon(self, encoded: tuple[bytes, Types]) -> None:
         assert self._engine is not None
         # Use ``_engine`` directly, because the ``engine`` property raises if this object has been closed meanwhile.
         self._engine.expect_successor()
-        self._begin_unwatched(payload)
+        self._begin_unwatched(*encoded)
 
-    def _begin_unwatched(self, payload: bytes) -> None:
+    def _begin_unwatched(self, payload: bytes, types: Types) -> None:
         """Submit a command without waiting, and retry until it is accepted or the session ends."""
         if self._session is None:
             return
 
         def done(data: bytes | None, error: BaseException | None) -> None:
-            self.retry_later(error, lambda: self._begin_unwatched(payload))
+            if isinstance(error, errors.InvalidCommand) and types:
+                logger.warning("%s: %s", self.namespace, error)
+            self.retry_later(error, lambda: self._begin_unwatched(payload, types))
 
         try:
             self._session.submit(
-                payload, waits=False, timeout_ns=NEVER // 2, plain_timeout_ns=0, done=done, is_unwatched=True
+                payload,
+                waits=False,
+                timeout_ns=NEVER // 2,
+                plain_timeout_ns=0,
+                done=done,
+                is_unwatched=True,
+                types=types,
             )
         except errors.TauraftError as error:
             done(None, error)
@@ -388,6 +397,7 @@ class CallerCore(OfThisProcess):
                 plain_timeout_ns=0,
                 done=done,
                 is_unwatched=True,
+                types=types_of(type(command)),
             )
         except errors.TauraftError as error:
             done(None, error)
@@ -653,7 +663,7 @@ class CallerCore(OfThisProcess):
             raise TypeError(f"submit takes a Command, not {type(command).__name__}")
         waits: bool | None = getattr(type(command), "waits", None)
         timeout_ns = None if timeout is None else int(timeout * 1e9)
-        payload = encode_message(command)
+        payload, types = encode_message(command), types_of(type(command))
         # A close refuses calls that take new work. Exempt a call from work that is already in progress, because that
         # work may need the call in order to finish.
         takes_work = command.takes_work and not self.work.is_here()
@@ -680,6 +690,7 @@ class CallerCore(OfThisProcess):
                 done=done,
                 remind=remind,
                 declares=command.declares,
+                types=types,
             )
 
         return kind(way, ask, self._abandon, None if waits is False else self._taken)
@@ -695,11 +706,11 @@ class CallerCore(OfThisProcess):
             raise TypeError(f"query takes a Query, not {type(query).__name__}")
         check_consistency(consistency, "consistency")
         timeout_ns = self._plain_ns if timeout is None else int(timeout * 1e9)
-        payload = encode_message(query)
+        payload, types = encode_message(query), types_of(type(query))
         return kind(
             way,
             lambda session, reply: session.ask(
-                payload, consistency=consistency, timeout_ns=timeout_ns, done=reply.complete
+                payload, consistency=consistency, timeout_ns=timeout_ns, done=reply.complete, types=types
             ),
             self._abandon,
         )
@@ -847,7 +858,7 @@ def transaction_of(commands: Sequence[Command[Any]]) -> Transaction:
     for command in commands:
         if not isinstance(command, Command):
             raise TypeError(f"transaction takes Commands, not {type(command).__name__}")
-    return Transaction(tuple(encode_message(command) for command in commands))
+    return Transaction(tuple(map(encode_part, commands)))
 
 
 def unpacked(data: bytes) -> Any:

@@ -21,7 +21,7 @@ from tauraft.facade.caller_core import CallerCore, transaction_of
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_seconds, check_text
 from tauraft.fsm.codec import INT_MAX
-from tauraft.fsm.payloads import decode_answer, encode_message
+from tauraft.fsm.payloads import decode_answer, encode_part
 from tauraft.handle import AsyncWatch, check_timeout
 from tauraft.keys import Rank
 from tauraft.limits import MAX_NAME_BYTES, MAX_REQUEST_ID_BYTES, MAX_SESSION_TTL_S, MIN_SESSION_TTL_S, SECOND_NS
@@ -122,7 +122,7 @@ class Delegate:
                 raise errors.InvalidArgument("request_id must not be empty; nothing was sent", option="request_id")
         wait = check_seconds(wait, "wait", 0.0)
         session_id, secret = (0, b"") if session is None else _parse(session)
-        commands = (encode_message(command),)
+        commands = (encode_part(command),)
         wrapped = RunFor(self.peer, self.rank, commands, session_id, secret, request_id or "", int(wait * SECOND_NS))
         answer: R = decode_answer(command, await self._send(wrapped, timeout, wait))
         return answer
@@ -144,7 +144,7 @@ class Delegate:
         """Run a read-only query and return its answer."""
         if not isinstance(query, Query):
             raise TypeError(f"query takes a Query, not {type(query).__name__}")
-        data = await self._ask(AskFor(self.peer, self.rank, (encode_message(query),)), consistency, timeout)
+        data = await self._ask(AskFor(self.peer, self.rank, (encode_part(query),)), consistency, timeout)
         answer: R = decode_answer(query, data)
         return answer
 

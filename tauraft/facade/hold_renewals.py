@@ -23,7 +23,8 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from tauraft import errors
-from tauraft.fsm.payloads import decode_answer, encode_message
+from tauraft.fsm.caller_types import types_of
+from tauraft.fsm.payloads import decode_answer, encode_message, encode_part
 from tauraft.protocol.system import Transaction
 
 if TYPE_CHECKING:
@@ -153,7 +154,7 @@ class HoldRenewals:
         if not renewed:
             return
         is_alone = len(renewed) == 1
-        command = renewed[0][1] if is_alone else Transaction(tuple(encode_message(one[1]) for one in renewed))
+        command = renewed[0][1] if is_alone else Transaction(tuple(encode_part(one[1]) for one in renewed))
 
         def done(data: bytes | None, error: BaseException | None) -> None:
             self._under_way -= 1
@@ -182,6 +183,7 @@ class HoldRenewals:
             self._session.submit(
                 encode_message(command),
                 waits=False,
+                types=types_of(type(command)),
                 timeout_ns=least_ns,
                 plain_timeout_ns=least_ns,
                 done=done,

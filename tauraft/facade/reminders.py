@@ -23,6 +23,7 @@ from tauraft import errors
 from tauraft.client.waiters import Step
 from tauraft.engine.bridge import Reply, run_callback_in_thread
 from tauraft.engine.engine import Engine
+from tauraft.fsm.caller_types import types_of
 from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.handle import HoldReminder, Reminder
 from tauraft.logs import get_logger
@@ -85,7 +86,11 @@ class Reminders:
         query = reminder.ask(reply.session.id)
         try:
             reply.session.ask(
-                encode_message(query), consistency="linearizable", timeout_ns=int(caller.timeout * 1e9), done=done
+                encode_message(query),
+                consistency="linearizable",
+                timeout_ns=int(caller.timeout * 1e9),
+                done=done,
+                types=types_of(type(query)),
             )
         except errors.TauraftError:
             return False  # the waiting call fails with the same error, so there is nothing to log

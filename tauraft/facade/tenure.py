@@ -17,6 +17,7 @@ from tauraft.client.renewals import margin_ns
 from tauraft.client.waiters import NEVER, Submission
 from tauraft.engine.bridge import SignalState, Work, blocks_here
 from tauraft.fsm import Command
+from tauraft.fsm.caller_types import types_of
 from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.fsm.uncollected import never_collect
 from tauraft.handle import Recall
@@ -324,7 +325,12 @@ class RecallListener:
 
         try:
             submission = self._caller.session.submit(
-                encode_message(command), waits=True, timeout_ns=None, plain_timeout_ns=0, done=done
+                encode_message(command),
+                waits=True,
+                timeout_ns=None,
+                plain_timeout_ns=0,
+                done=done,
+                types=types_of(type(command)),
             )
         except errors.TauraftError as error:
             self._failed(error)

@@ -32,7 +32,7 @@ from __future__ import annotations
 import inspect
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from random import Random
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Protocol, Self, TypeVar, overload
@@ -171,10 +171,21 @@ class TableName(Generic[K, V]):
     table: str
     key: type[K]
     row: type[V]
+    _earlier: tuple[tuple[Any, Callable[[Any], V]], ...] = field(default=(), repr=False, kw_only=True)
 
     @property
     def full(self) -> str:
         return f"{self.fsm}/{self.table}"
+
+    def or_earlier(self, row: type[R], convert: Callable[[R], V]) -> TableName[K, V]:
+        """Return a copy whose watches also work while the cluster runs a plugin version with the row type ``row``.
+
+        A watch passes each such row to ``convert``, so it yields the newest type before and after the upgrade. Call
+        this once for each earlier row type. The types are told apart by their fields, and the key type must be the same.
+        """
+        if not callable(convert):
+            raise TypeError(f"convert must be a function, got {type(convert).__name__}")
+        return replace(self, _earlier=(*self._earlier, (row, convert)))
 
 
 C = TypeVar("C", bound=Command[Any], covariant=True)

@@ -12,11 +12,12 @@ from functools import lru_cache
 from typing import Any, cast
 
 from tauraft import errors
-from tauraft.fsm import Message, answer_schema
+from tauraft.fsm import Command, Message, answer_schema
+from tauraft.fsm.caller_types import ADVICE, BUNDLED, note_part, why_answer_is_unreadable
 from tauraft.fsm.checks import plain
 from tauraft.fsm.codec import BAD_VALUE, ValueCodec, codec_of, message_codec, message_schema
 from tauraft.fsm.legacy import BELOW_LEVEL_3
-from tauraft.fsm.packing import is_same, pack_bytes, unpack_bytes
+from tauraft.fsm.packing import CodecError, is_same, pack_bytes, unpack_bytes
 from tauraft.fsm.schema import HAS_CUSTOM, HAS_ENUM, MAY_ALTER
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_COMMAND_BYTES
@@ -67,6 +68,17 @@ def encode_message(message: Message[Any]) -> bytes:
             ),
             option="command",
         )
+    return payload
+
+
+def encode_part(message: Message[Any]) -> bytes:
+    """Encode a command or query that another message will contain, in a field that ``encoded_parts`` lists.
+
+    Raises ``TypeError`` if a field does not have its declared type, and ``TooLarge`` if the message is too large.
+    """
+    payload = encode_message(message)
+    if not message.fsm.startswith(BUNDLED):
+        note_part(type(message))
     return payload
 
 
@@ -142,9 +154,37 @@ def check_answer(data: bytes) -> bytes:
 
 
 def decode_answer(message: Message[Any], data: bytes) -> Any:
-    """Decode the answer to ``message``. Raises ``CodecError`` if the answer does not have the declared type.
+    """Decode the answer to ``message``.
 
-    That can happen if the replica runs a different version of the plugin.
+    If the replica has another release of the plugin, the answer may not have the declared type. The error is then
+    ``InvalidCommand`` for a query, and ``PluginMissing`` for a command, which has taken effect.
     """
     kind: Any = type(message)
-    return _answers(kind).unpack(unpack_bytes(data))
+    try:
+        return _answers(kind).unpack(unpack_bytes(data))
+    except CodecError as error:
+        why = why_answer_is_unreadable(kind, error)
+        if isinstance(message, Command):
+            raise answer_lost(why) from error
+        raise errors.InvalidCommand(f"the answer cannot be read: {why}. {ADVICE}") from error
+
+
+def decode_part(message: Message[Any], data: bytes) -> Any:
+    """Decode the answer to a command or query that ran as a part of another command.
+
+    Raises ``PluginMissing`` if the answer does not have the declared type. The whole command has then taken effect.
+    """
+    kind: Any = type(message)
+    try:
+        return _answers(kind).unpack(unpack_bytes(data))
+    except CodecError as error:
+        raise answer_lost(why_answer_is_unreadable(kind, error)) from error
+
+
+def answer_lost(why: str) -> errors.PluginMissing:
+    """Return the error for a command that has taken effect, but whose answer this process cannot read."""
+    # This must be neither ``Refused``, which promises that nothing changed, nor ``Unavailable``, which invites a retry.
+    return errors.PluginMissing(
+        f"the command has taken effect, so do not send it again, but its answer cannot be read: {why}. {ADVICE}",
+        outcome="unknown",
+    )

@@ -21,13 +21,14 @@ Other modules define what the payloads mean (``fsm.payloads``), when a message i
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from enum import IntEnum
 from operator import attrgetter
 from typing import Any, Final, Protocol, TypeAlias
 
 import msgpack
 
-from tauraft.fsm.codec import limit_elements, pack_bytes
+from tauraft.fsm.codec import CodecError, limit_elements, pack_bytes, unpack_bytes
 from tauraft.limits import (
     MAX_ANSWER_BYTES,
     MAX_COMMAND_BYTES,
@@ -310,7 +311,11 @@ class Gone:
 
 @transient
 class Response:
-    """The reply to a query or call. For a query, ``now_ns`` is the cluster time at which it was answered."""
+    """The reply to a query or call. For a query, ``now_ns`` is the cluster time at which it was answered.
+
+    If ``request`` is the id of a watch, ``data`` has the ``TableLayouts`` of the events that follow. Clients that run
+    tauraft 0.4.0 or earlier ignore that message.
+    """
 
     request: int
     index: int
@@ -628,6 +633,19 @@ def decode_records(data: bytes) -> list[Record]:
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise MalformedFrame("the watch events are not a valid msgpack list of records") from error
     return [tuple(record) for record in records]
+
+
+# The layouts of a table's keys and of its rows (``tauraft.fsm.caller_types``).
+TableLayouts: TypeAlias = tuple[bytes, bytes]
+
+
+def decode_layouts(data: bytes) -> TableLayouts:
+    """Decode the layouts that a replica reports for a watch. Raises ``MalformedFrame`` if they are invalid."""
+    with suppress(CodecError):
+        match unpack_bytes(data):
+            case [bytes(key), bytes(row)]:
+                return key, row
+    raise MalformedFrame("expected the layouts of a watched table as a pair of byte strings")
 
 
 def _decode(frame: bytes, table: dict[int, tuple[type[Any], tuple[_Check, ...]]]) -> Any:

@@ -19,6 +19,7 @@ from tauraft.records import dataclass
 
 SET_PRESENCE: Final = "relay_presence"
 HOST_SESSIONS: Final = "relay_sessions"
+COMPARE_TYPES: Final = "compare_types"
 
 
 class Access(Enum):
@@ -129,6 +130,8 @@ CALLS: Final[Mapping[str, CallRule]] = {
     "await_recovery": CallRule(
         Access.OPERATOR, takes={"cluster_id": bytes, "successor": bytes | None, "peer_id": str, "log": list | tuple}
     ),
+    # ``service.type_checks`` answers this call. No hook may refuse it, because that would let the client misread.
+    COMPARE_TYPES: CallRule(Access.CLIENT, is_idempotent=True, is_served_while_suspended=True),
     # Relaying.
     SET_PRESENCE: CallRule(Access.RELAYING_MEMBER),
     HOST_SESSIONS: CallRule(Access.RELAYING_MEMBER),
@@ -142,7 +145,7 @@ def administration_rule(method: str) -> CallRule:
     Raises ``InvalidCommand`` for any other name. Released clients and members take that error to mean that this node's
     version lacks the call, and some of them then fall back to another method.
     """
-    if method not in CALLS or method in RELAY_CALLS:
+    if method not in CALLS or method in RELAY_CALLS or method == COMPARE_TYPES:
         raise InvalidCommand(f"this node does not know the administrative request {method}")
     return CALLS[method]
 

@@ -286,6 +286,12 @@ class Replica:
         row = self.machine.system.replicas.get(peer_id)
         return () if row is None else row.addresses
 
+    def message_classes(self) -> list[type[Message[Any]]]:
+        registry = self.machine.registry
+        return [
+            kind for name, version, _ in registry.supported() for kind in registry.class_of(name, version).messages()
+        ]
+
     def add_listener(self, listener: ReplicaListener) -> None:
         self._listeners.append(listener)
 

@@ -8,7 +8,7 @@ implementation calls its listeners only after a whole entry is applied, so that 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from tauraft.errors import Suspended
@@ -155,6 +155,9 @@ class ServedReplica(Protocol):
 
     def decode(self, payload: bytes) -> Message[Any]:
         """Decode the message in ``payload``. Raise ``InvalidCommand`` if it is invalid."""
+
+    def message_classes(self) -> Iterable[type[Message[Any]]]:
+        """Return the classes of the commands and queries of every plugin version that this process has."""
 
     def add_listener(self, listener: ReplicaListener) -> None: ...
 

@@ -41,6 +41,7 @@ class ClientConnection(Protocol):
     rank: Rank
     presence: str  # the presence id of the client's process (``storage.presence``), if it runs on this host
     sessions: set[int]
+    differences: dict[tuple[str, str], str]  # by (fsm, tag): how the client's types differ (``type_checks``)
     calls: int
     is_greeted: bool
     is_closed: bool
@@ -76,6 +77,7 @@ class LocalConnection:
         self.peer_id, self.rank = peer_id, Rank.MEMBER
         self.presence = presence
         self.sessions: set[int] = set()
+        self.differences: dict[tuple[str, str], str] = {}
         self.calls = 0
         self.is_greeted = False
         self.is_closed = False
@@ -144,6 +146,7 @@ class StreamConnection:
         self.peer_id, self.rank = peer_id, stream.rank
         self.presence = presence
         self.sessions: set[int] = set()
+        self.differences: dict[tuple[str, str], str] = {}
         self.calls = 0
         self.is_greeted = False
         self.is_closed = False

@@ -86,7 +86,7 @@ from tauraft.protocol import (
     system as system,
 )
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT, ACKNOWLEDGEMENT_ANSWER
-from tauraft.protocol.calls import RELAY_CALLS, is_served_while_suspended
+from tauraft.protocol.calls import COMPARE_TYPES, RELAY_CALLS, is_served_while_suspended
 from tauraft.protocol.delegation import split_watcher
 from tauraft.replica import Authority, LeaderInfo, ServedReplica, Suspension, refusal, watch_refusal
 from tauraft.service.client_ends import ClientConnection, LocalConnection, StreamConnection, failure
@@ -96,6 +96,7 @@ from tauraft.service.reason_teller import ReasonTeller
 from tauraft.service.relay import Relay
 from tauraft.service.requests import Administer, Requests, plain
 from tauraft.service.shares import FairLimit, too_many
+from tauraft.service.type_checks import compare_types, misfit
 from tauraft.service.watch_service import WatchService
 from tauraft.transport.peer_log import PeerLog
 from tauraft.transport.transport import MessageStream, StreamClosed, offer_to
@@ -711,6 +712,8 @@ class CommandService:
             end.deliver(Answer(message.session, message.sequence, index, AnswerKind.VALUE, ACKNOWLEDGEMENT_ANSWER))
             return
         refusal = self._refusal(end, "submit", message.payload)
+        if end.differences and refusal is None and self._is_new(message):
+            refusal = misfit(self._replica, end, message.payload)
         if refusal is not None:
             end.deliver(failure(0, message.session, message.sequence, error=refusal))
             return
@@ -724,6 +727,13 @@ class CommandService:
             message.kept,
         )
         self._accept_submission(end, item, is_withdrawal=False)
+
+    def _is_new(self, message: Submit) -> bool:
+        """Return whether a command can still be refused, because the cluster has not applied an earlier copy of it."""
+        try:
+            return self._replica.stored(message.session, message.sequence) is StoredState.UNKNOWN
+        except errors.SessionLost:
+            return False
 
     def _refusal(self, end: ClientConnection, verb: str, payload: bytes) -> errors.Refused | None:
         if self._authority is None:
@@ -817,6 +827,13 @@ class CommandService:
     def _call(self, end: ClientConnection, call: Call) -> None:
         if call.method in RELAY_CALLS and self.relay is not None:
             end.deliver(self.relay.answer(end, call, self._close_once))
+        elif call.method == COMPARE_TYPES:
+            reply = compare_types(self._replica, end, call)
+            if end in self._relayed:
+                # This member still serves stale reads, but the other member encodes the answers to commands.
+                self._relayed[end].send(call, opens=False)
+            else:
+                end.deliver(reply)
         else:
             self._requests.call(end, call, self._start)
 

@@ -47,13 +47,15 @@ class RelayedLink:
         self._has_unsent = trio.Event()
         self._scope = trio.CancelScope()
 
-    def send(self, message: ToReplica) -> None:
+    def send(self, message: ToReplica, *, opens: bool = True) -> None:
+        """Queue a message for the other member. Unless it ``opens`` the connection, it waits for the next message."""
         if isinstance(message, Call) and not is_idempotent(message.method):
             self.calls_in_flight.add(message.request)
         frame = encode(message)
         self._unsent.append(frame)
         self._unsent_bytes += len(frame)
-        self._has_unsent.set()
+        if opens:
+            self._has_unsent.set()
         if self._unsent_bytes > MAX_HELD_BYTES:
             self.close()
 

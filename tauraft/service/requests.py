@@ -34,6 +34,7 @@ from tauraft.service.client_ends import ClientConnection, failure
 from tauraft.service.lagging_reads import LaggingReads
 from tauraft.service.shares import FairLimit, too_many
 from tauraft.service.sql_turns import SqlTurns
+from tauraft.service.type_checks import misfit
 
 MAX_CALLS: Final = 64
 OVERDUE_AFTER_SWEEPS: Final = 7
@@ -99,7 +100,9 @@ class Requests:
             if forbidden is not None:
                 self.fail(end, ask.request, forbidden)
                 return
-        if ask.consistency == "stale" and ask.seen_index <= self._replica.applied_index:
+        if end.differences and (refused := misfit(self._replica, end, ask.payload)) is not None:
+            self.fail(end, ask.request, refused)
+        elif ask.consistency == "stale" and ask.seen_index <= self._replica.applied_index:
             self._replica.attend()
             self._serve(end, ask)
         elif not self.when_caught_up(

@@ -25,7 +25,8 @@ from typing import Any, Final, Protocol
 import trio
 
 from tauraft import errors
-from tauraft.fsm.codec import CodecError
+from tauraft.fsm.caller_types import BUNDLED, difference, layout_of
+from tauraft.fsm.codec import CodecError, ValueCodec, pack_bytes
 from tauraft.fsm.tables import ABSENT, Change, Table
 from tauraft.limits import MAX_EVENTS_BYTES, MAX_WATCHES
 from tauraft.machine import ChangeLog, RevisionChanges
@@ -33,6 +34,7 @@ from tauraft.protocol import (
     Credit,
     Events,
     Record,
+    Response,
     ToClient,
     Unwatch,
     Watch,
@@ -81,8 +83,8 @@ class _Link:
 
 class _Watcher:
     __slots__ = (
-        "credit", "is_live", "is_over", "is_queued", "link", "message", "number", "outbox", "outbox_bytes", "part", "position",
-        "range", "received", "sent", "state_next", "state_revision", "told",
+        "codecs", "credit", "is_live", "is_over", "is_queued", "link", "message", "number", "outbox", "outbox_bytes",
+        "part", "position", "range", "received", "sent", "state_next", "state_revision", "told",
     )  # fmt: skip
 
     def __init__(self, link: _Link, message: Watch) -> None:
@@ -99,6 +101,7 @@ class _Watcher:
         self.state_next: Any = ABSENT
         self.told = 0  # the newest revision that was reported to the client
         self.range: _Range | None = None  # None until the watch has started
+        self.codecs: tuple[ValueCodec, ValueCodec] | None = None  # the key and row types that the client was told
         self.outbox: list[Record] = []
         self.outbox_bytes = 0
 
@@ -220,13 +223,7 @@ class WatchService:
             missing = errors.InvalidCommand(f"there is no table {message.table} on this cluster: is its plugin active?")
             self._end(watcher, missing)
             return
-        try:
-            keys = watcher.range = _Range(table, message.low, message.high)
-        except CodecError as error:
-            self._end(
-                watcher,
-                errors.InvalidCommand(f"the key to watch does not match the key type of {message.table}: {error}"),
-            )
+        if not self._bind(watcher, table):
             return
         watcher.position = log.revision
         match message.start:
@@ -247,11 +244,40 @@ class WatchService:
         watcher.link.end.deliver(
             Watching(message.watch, watcher.position, self._replica.applied_index, self._replica.cluster_id)
         )
+        self._queue(watcher)
+
+    def _bind(self, watcher: _Watcher, table: Table[Any, Any]) -> bool:
+        """Decode the watched keys with the table's types, and report those types to the client, if they are new.
+
+        Call this when a watch starts, and whenever an upgrade or a snapshot may have replaced its table. Return False
+        if the watch has ended because its keys do not fit.
+        """
+        message, before, codecs = watcher.message, watcher.codecs, (table.key_codec, table.row_codec)
+        if watcher.is_over or (before is not None and before[0] is codecs[0] and before[1] is codecs[1]):
+            return not watcher.is_over
+        try:
+            if before is not None and (message.low or message.high):
+                # The client has encoded its keys for the earlier type, and they may now decode to different keys.
+                old, new = layout_of(before[0].schema), layout_of(table.key_codec.schema)
+                if found := difference(new, old, "the key"):
+                    raise CodecError(found)
+            keys = _Range(table, message.low, message.high)
+        except CodecError as error:
+            self._end(
+                watcher,
+                errors.InvalidCommand(f"the key to watch does not match the key type of {message.table}: {error}"),
+            )
+            return False
+        self._unindex(watcher)
+        watcher.range, watcher.codecs = keys, codecs
         if keys.is_exact:
             self._exact.setdefault(message.table, {}).setdefault(keys.low, {})[watcher] = None
         else:
             self._ranges.setdefault(message.table, {})[watcher] = keys
-        self._queue(watcher)
+        if not message.table.startswith(BUNDLED):
+            layouts = pack_bytes([layout_of(codec.schema) for codec in codecs])
+            watcher.link.end.deliver(Response(watcher.number, 0, layouts))
+        return not watcher.is_over
 
     def _refuse(self, end: End, number: int, error: errors.TauraftError) -> None:
         end.deliver(failure(number, 0, 0, error=error))
@@ -265,10 +291,14 @@ class WatchService:
             return
         watcher.is_over = True
         watcher.is_live = False
-        link, table = watcher.link, watcher.message.table
+        link = watcher.link
         link.in_flight -= watcher.sent - watcher.received
         del link.watchers[watcher.number]
         self._watches.release(link)
+        self._unindex(watcher)
+
+    def _unindex(self, watcher: _Watcher) -> None:
+        table = watcher.message.table
         self._ranges.get(table, {}).pop(watcher, None)
         keys = self._exact.get(table)
         if keys is not None and watcher.range is not None:
@@ -289,6 +319,8 @@ class WatchService:
             # background task will detect the gap.
             was_replaced, self._restarts = log.restarts != self._restarts, log.restarts
             for watcher in self._all():
+                if watcher.range is not None and (table := log.table(watcher.message.table)) is not None:
+                    self._bind(watcher, table)
                 if watcher.is_live:
                     self._fall_behind(watcher, max(watcher.position, seen))
                 if was_replaced and watcher.position == log.base_of(watcher.message.table):
@@ -397,7 +429,7 @@ class WatchService:
         if watcher.state_revision is None and watcher.position < log.base_of(watcher.message.table):
             watcher.state_revision, watcher.state_next = log.revision, ABSENT
         if watcher.state_revision is not None:
-            return self._send_state(watcher, keys)
+            return self._send_state(watcher)
         start = log.number_after(watcher.position)
         frames = log.frames(start, FRAMES_A_SLICE)
         name, holds = watcher.message.table, keys.holds
@@ -412,7 +444,7 @@ class WatchService:
         watcher.is_live = start + len(frames) == log.end
         return not watcher.is_live
 
-    def _send_state(self, watcher: _Watcher, keys: _Range) -> bool:
+    def _send_state(self, watcher: _Watcher) -> bool:
         log, table = self._log, self._log.table(watcher.message.table)
         revision = watcher.state_revision
         assert revision is not None
@@ -420,8 +452,11 @@ class WatchService:
             # Too much changed while the state was being sent, so start again with the current state.
             watcher.state_revision, watcher.state_next = log.revision, ABSENT
             return table is not None
-        if not self._has_room(watcher):
+        # The table may be new although nothing has restarted, if its plugin was retired and then activated again.
+        if not self._bind(watcher, table) or not self._has_room(watcher):
             return False
+        keys = watcher.range
+        assert keys is not None
         past = log.at(table, revision)
         if keys.is_exact:
             row = past.get(keys.low)

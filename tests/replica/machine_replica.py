@@ -137,6 +137,9 @@ class MachineReplica:
     def decode(self, payload: bytes) -> Message[Any]:
         return self.registry.decode(payload)
 
+    def message_classes(self) -> list[type[Message[Any]]]:
+        return [kind for fsm in self.machine.active_fsms() for kind in fsm.messages()]
+
     def add_listener(self, listener: ReplicaListener) -> None:
         self._listeners.append(listener)
 

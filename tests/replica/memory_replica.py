@@ -272,6 +272,9 @@ class MemoryReplica:
         message: Message[Any] = message_codec(KINDS[fsm, tag]).unpack(fields)
         return message
 
+    def message_classes(self) -> list[type[Message[Any]]]:
+        return list(KINDS.values())
+
     def add_listener(self, listener: ReplicaListener) -> None:
         self._listeners.append(listener)
 

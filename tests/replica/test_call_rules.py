@@ -12,14 +12,14 @@ import trio
 from tauraft import errors
 from tauraft.keys import Rank
 from tauraft.protocol import Call, Failed, Response, ToClient
-from tauraft.protocol.calls import CALLS, RELAY_CALLS, is_linearizable_read, is_relayed
+from tauraft.protocol.calls import CALLS, COMPARE_TYPES, RELAY_CALLS, is_linearizable_read, is_relayed
 from tauraft.service.client_ends import LocalConnection
 from tauraft.simulator.world import World, run_world
 from tests.replica.memory_replica import S
 from tests.replica.test_session_over_service import Result, attached, run, world
 from tests.replica.test_what_clients_may_ask_for import Heard
 
-ADMINISTRATION_CALLS = CALLS.keys() - RELAY_CALLS
+ADMINISTRATION_CALLS = CALLS.keys() - RELAY_CALLS - {COMPARE_TYPES}
 
 
 def answers_to(methods: list[str], rank: Rank) -> dict[str, ToClient]:

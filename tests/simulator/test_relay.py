@@ -16,6 +16,8 @@ import trio
 from tauraft import errors
 from tauraft.client.watch import watch_request
 from tauraft.fsm import Command
+from tauraft.fsm.caller_types import types_of
+from tauraft.fsm.payloads import encode_message
 from tauraft.keys import Rank
 from tauraft.protocol import Call, Failed, Response
 from tauraft.protocol.calls import HOST_SESSIONS, SET_PRESENCE
@@ -396,3 +398,29 @@ def test_only_a_member_closes_sessions_and_only_its_own(
     answer = answer_relay_call(end, Call(1, method, arguments), presences.__getitem__, closed.append)
     assert isinstance(answer, Failed if closes is None else Response)
     assert (closed, end.presence) == (closes or [], "")
+
+
+def test_types_are_compared_for_relayed_commands_and_for_local_stale_reads() -> None:
+    @dataclass(frozen=True)
+    class OtherAdd(Command[str], fsm=Add.fsm, tag=Add.tag):
+        name: str
+
+    async def story(world: World, leader: SimulatedNode, here: SimulatedNode, third: SimulatedNode) -> None:
+        await cut_from_leader(world, leader, here)
+        async with world.client(home=here) as client:
+            told: list[BaseException | None] = []
+            payload, types, session = encode_message(OtherAdd("sum")), types_of(OtherAdd), client.connector.session
+            session.ask(payload, consistency="stale", timeout_ns=10**10, done=lambda _, e: told.append(e), types=types)
+            session.submit(
+                payload,
+                waits=False,
+                timeout_ns=None,
+                plain_timeout_ns=10**10,
+                done=lambda _, e: told.append(e),
+                types=types,
+            )
+            await world.wait_until(lambda: len(told) == 2, 5)
+            assert through(here)
+            assert all("was int and is now str" in str(error) for error in told)
+
+    play(story)

@@ -25,7 +25,7 @@ from tauraft.handle import Frame, RowChange, State
 from tauraft.keys import Rank
 from tauraft.machine.apply import Machine
 from tauraft.machine.registry import Registry
-from tauraft.protocol import Events, ToClient, Watch, Watching, WatchStart, encode_records
+from tauraft.protocol import Events, Response, ToClient, Watch, Watching, WatchStart, encode_records
 from tauraft.protocol.system import Activate
 from tauraft.service import watch_service
 from tauraft.service.watch_service import TOLD_AT_ONCE, WatchService, _Link, _Watcher
@@ -391,7 +391,7 @@ def test_a_watch_goes_on_at_a_replica_that_has_yet_to_apply_what_made_its_table(
         replica.machine = applied
         [done] = confirmed
         done(replica.applied_index)
-        assert [type(message) for message in told] == [Watching]
+        assert [type(message) for message in told] == [Response, Watching]
 
     trio.run(story)
 
