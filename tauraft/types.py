@@ -125,6 +125,10 @@ class Status:
 
     ``stop_reserved_s`` is how much longer this node counts as stopped because of ``can_stop(reserve=True)``, or 0 if it
     has no reservation.
+
+    ``old_versions_needed_by`` has a key for each plugin that was upgraded or retired, for as long as some member has an
+    old version of it installed. The value lists the peer ids of the members that may still need an old version. Once it
+    is empty, the classes of the versions before the active one can be removed, or all classes of a retired plugin.
     """
 
     namespace: str
@@ -148,6 +152,7 @@ class Status:
     quota_bytes: int | None = None  # None if there is no quota
     stop_reserved_s: float = 0.0
     backup_age_s: float | None = None  # the age of the newest automatic backup, or None if the node knows of none
+    old_versions_needed_by: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
     @property
     def plugins_of_others(self) -> dict[str, int]:

@@ -16,7 +16,16 @@ from tauraft.core import Member, Role
 from tauraft.limits import SECOND_NS
 from tauraft.machine import Trial, TrialState, judge, levels
 from tauraft.names import SYSTEM
-from tauraft.replica import HealthState, ObservedHealth, Replica, name_of, unavailable_reason, voters_running
+from tauraft.replica import (
+    RETIRED,
+    HealthState,
+    ObservedHealth,
+    Replica,
+    name_of,
+    unavailable_reason,
+    versions_of,
+    voters_running,
+)
 
 WARN_AFTER_S: Final = 3.0  # every member is catching up for a moment after a start or an election
 RESTART_SAFELY: Final = "restart one member at a time, each when `tauraft can-stop` agrees"
@@ -49,7 +58,22 @@ def status(replica: Replica) -> dict[str, Any]:
         "quota_bytes": quota.quota_bytes(replica),
         "failures_tolerated": failures_tolerated(replica),
         "backup_age_s": backup_age_s(replica),
+        "old_versions_needed_by": old_versions_needed_by(replica),
         "hold_off": _of_hold_off(replica),  # also among the warnings; ``facade.reminders`` logs it
+    }
+
+
+def old_versions_needed_by(replica: Replica) -> dict[str, list[str]]:
+    """Return the peer ids of the members that may still need an old version, for each plugin that has one installed.
+
+    A member counts until it has reported otherwise, so one that is down or runs tauraft 0.4.0 counts too (SAFETY 62).
+    """
+    members, cleared = sorted(replica.raft.membership.all_members()), replica.health.cleared()
+    installed = {offer[:2] for row in replica.machine.system.replicas.values() for offer in row.supported}
+    return {
+        name: [member.peer_id for member in members if cleared.get(member, {}).get(name) != active]
+        for name, active in versions_of(replica.machine).items()
+        if any(fsm == name and (active == RETIRED or version < active) for fsm, version in installed)
     }
 
 

@@ -86,9 +86,18 @@ def status(target: Target) -> None:
         *([] if found.used_bytes is None else [f"state     {format_size(found.used_bytes)}  quota {quota}"]),
         *([] if found.backup_age_s is None else [f"backup    the newest is {found.backup_age_s:,.0f} s old"]),
         *([f"plugins   {theirs}"] if theirs else []),
+        *(f"old code  {_old_versions_in_words(found, name)}" for name in sorted(found.old_versions_needed_by)),
         *(f"warning   {warning}" for warning in found.warnings),
     ]
     target.show(to_json(found), "\n".join(lines))
+
+
+def _old_versions_in_words(found: Status, name: str) -> str:
+    what = f"{name} before version {found.plugins[name]}" if name in found.plugins else f"the retired plugin {name}"
+    needing = [_in_words(member) for member in found.members if member.peer_id in found.old_versions_needed_by[name]]
+    if not found.old_versions_needed_by[name]:
+        return f"{what} is no longer needed, except to read earlier backups"
+    return f"{what} cannot be removed yet; it may be needed by {', '.join(needing) or 'this node'}"
 
 
 def _health_in_words(found: Status) -> str:

@@ -35,6 +35,7 @@ def status_of(told: Mapping[str, Any]) -> Status:
         "members": members,
         "leader": next((member for member in members if member.is_leader), None),
         "warnings": tuple(told.get("warnings", ())),
+        "old_versions_needed_by": {name: tuple(ids) for name, ids in told.get("old_versions_needed_by", {}).items()},
         "holder_pid": told.get("holder_pid", 0),
     }
     return Status(**known)

@@ -215,7 +215,8 @@ class Registry:
             raise PluginMissing(
                 f"this cluster runs {name} version {version}, and this process has only version {', '.join(others)}. "
                 f"Add the state machine class of version {version} to plugins= or `--plugin`, and start again. The "
-                "class is needed for as long as the cluster runs that version",
+                "class is needed while the cluster runs that version, and after an upgrade until `tauraft status` says "
+                "that it is no longer needed. A backup that was taken before the upgrade always needs it",
                 package=package,
             )
         # A plugin that a script passes in ``plugins=`` belongs to no package.

@@ -92,7 +92,7 @@ class ReplayCheck:
                 "the earlier results, stop the node before its next snapshot, restore the handler, and make the "
                 f"change in a class with a higher version. To accept the new rows, stop the node and delete {self._path}"
             )
-            self.has_differed = True
+            self.has_differed = self._replica.old_versions.has_replay_differed = True
             self._machine.warnings.append(warning)
             _log.error("%s: %s", self._replica.namespace, warning)
 

@@ -16,7 +16,7 @@ delegates to these modules:
 - The members' health: ``health``, ``health_monitor``, ``health_of_cluster``, ``health_of_follower``, ``health_frames``,
   ``lag``.
 - Diagnostics: ``leaderless``, ``progress``, ``durations``, ``disk_speed``, ``backup_report``.
-- Periodic maintenance: ``upkeep``, ``quota_keeper``.
+- Periodic maintenance: ``upkeep``, ``quota_keeper``, ``old_versions``.
 - Keeping live members as voters: ``membership_upkeep``, ``absences``, ``replacement``.
 - Opening and configuring a replica: ``opening``, ``replica_config``.
 - The interface that ``tauraft.service`` uses: ``served``.
@@ -28,6 +28,7 @@ from tauraft.replica.clock import Clock
 from tauraft.replica.coalescer import Coalescer
 from tauraft.replica.health import HealthState, ObservedHealth, spare_voters
 from tauraft.replica.leaderless import name_of, unavailable_reason, voters_running
+from tauraft.replica.old_versions import RETIRED, versions_of
 from tauraft.replica.opening import open_replica
 from tauraft.replica.pacer import Timing
 from tauraft.replica.progress import Progress
@@ -43,5 +44,5 @@ from tauraft.replica.upkeep import Whereabouts
 __all__ = [
     "Authority", "BackupReport", "Clock", "Coalescer", "HealthState", "LeaderInfo", "ObservedHealth", "Progress", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
     "Whereabouts", "confirm_read", "name_of", "open_replica", "refusal", "refused_to", "run_at_once", "spare_voters", "unavailable_reason", "voters_running",
-    "refused_to_delegate", "watch_refusal", "MAX_AUTOMATIC_BYTES", "capacity_bytes",
+    "refused_to_delegate", "watch_refusal", "MAX_AUTOMATIC_BYTES", "capacity_bytes", "RETIRED", "versions_of",
 ]  # fmt: skip

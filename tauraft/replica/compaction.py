@@ -104,6 +104,7 @@ class Compaction:
         self._raft, self._log, self._machine = raft, log, machine
         self._snapshots, self._recorder, self._channel = snapshots, recorder, channel
         self.snapshot_commands = snapshot_commands
+        self.owed_index: Index = 0  # a graceful shutdown leaves a snapshot that includes this entry (``old_versions``)
         self._retention = LogRetention(log.store.first_index - 1, log.snapshot.index)
         self.wrote = self._retention.wrote
         self._wanted = trio.Event()
@@ -150,6 +151,12 @@ class Compaction:
                 self.cut(meta, (begun.index - before.index) // 4)
             return meta.index
 
+    async def take_soon(self) -> None:
+        """Request a snapshot from the background task, and wait until its current or next attempt has ended."""
+        tried = self._tried
+        self._wanted.set()
+        await tried.wait()
+
     async def snapshot_from(self, index: Index, timeout_s: float) -> SnapshotReader:
         """Open a snapshot that covers at least entry ``index``, taking a new one if necessary.
 
@@ -160,9 +167,7 @@ class Compaction:
             while self._machine.applied_index < index:  # a snapshot cannot include the entry before it is applied
                 await trio.sleep(APPLIED_POLL_S)
             while self._log.snapshot.index < index:
-                tried = self._tried
-                self._wanted.set()
-                await tried.wait()
+                await self.take_soon()
         if self._log.snapshot.index < index:
             raise SnapshotNotFound(
                 f"no snapshot that includes log entry {index} is ready yet; one is being taken, so try again shortly"
@@ -182,11 +187,10 @@ class Compaction:
     async def take_last(self) -> None:
         """Take a snapshot before shutdown to speed up the next start, unless replaying the log would be faster."""
         newest = self._newest_applied()
-        if newest.commands_since(self._machine) >= max(self.snapshot_commands // LAST_PART, newest.snapshot_cost):
-            tried = self._tried
-            self._wanted.set()
+        is_long = newest.commands_since(self._machine) >= max(self.snapshot_commands // LAST_PART, newest.snapshot_cost)
+        if is_long or self._log.snapshot.index < self.owed_index:
             with trio.move_on_after(LAST_S):
-                await tried.wait()
+                await self.take_soon()
 
     def _newest_applied(self) -> _Applied:
         if self._newest.generation != self._machine.generation:  # the leader's snapshot has replaced the state
@@ -214,6 +218,14 @@ class Compaction:
         up_to = self._retention.compact_to(
             meta.index, self._snapshots.newest_bytes, keep_entries, self._ends_of_followers()
         )
+        self._compact(up_to)
+
+    def discard_through(self, index: Index) -> None:
+        """Delete the log entries up to ``index``, which a snapshot covers, unless a follower still needs some."""
+        if min(self._ends_of_followers(), default=index) >= index:
+            self._compact(index)
+
+    def _compact(self, up_to: Index) -> None:
         try:
             self._log.store.compact_prefix(up_to)
         except StorageFull as full:

@@ -7,6 +7,7 @@ tauraft version can add fields at the end.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import field
 from typing import Any, Final
 
 from tauraft.core import Member, Term
@@ -23,7 +24,7 @@ class Report:
 
     ``boot`` identifies the member's process, and ``sent_ns`` is a time on that process's clock. ``term`` and
     ``version`` identify the newest view that the member has. ``was_slow_leader`` says whether the member recently led
-    with a slow disk (see ``handover``).
+    with a slow disk (see ``handover``). ``cleared`` is its ``OldVersions.cleared``, which tauraft 0.4.0 does not send.
     """
 
     incarnation: int
@@ -33,18 +34,20 @@ class Report:
     version: int
     health: ObservedHealth
     was_slow_leader: bool = False
+    cleared: Mapping[str, int] = field(default_factory=dict)
 
     def encode(self, cluster_id: bytes) -> bytes:
         head = [cluster_id, self.incarnation, self.boot, self.sent_ns, self.term, self.version]
-        return wire.pack(wire.REPORT, [*head, _plain(self.health), self.was_slow_leader])
+        return wire.pack(wire.REPORT, [*head, _plain(self.health), self.was_slow_leader, [*self.cleared.items()]])
 
     @classmethod
     def decode(cls, frame: bytes, cluster_id: bytes) -> Report | None:
         """Decode a frame, or return None if it is from another cluster. Raise ``WireError`` if it is malformed."""
+        values = wire.unpack(frame)
         theirs, incarnation, boot, sent_ns, term, version, health, was_slow_leader = _leading(
-            wire.unpack(frame), bytes, int, int, int, int, int, list, bool
+            values, bytes, int, int, int, int, int, list, bool
         )
-        report = cls(incarnation, boot, sent_ns, term, version, _health(health), was_slow_leader)
+        report = cls(incarnation, boot, sent_ns, term, version, _health(health), was_slow_leader, _cleared(values[8:]))
         return report if theirs == cluster_id else None
 
 
@@ -57,6 +60,7 @@ class View:
         boot: A copy of the report's ``boot``, which identifies the follower's process.
         answers_ns: A copy of the report's ``sent_ns``.
         wants_report: If true, the leader resends this view until the follower sends a new report.
+        cleared: Each member's ``OldVersions.cleared``, as far as the leader knows it.
     """
 
     term: Term
@@ -65,9 +69,13 @@ class View:
     answers_ns: int
     wants_report: bool
     members: Mapping[Member, ObservedHealth]
+    cleared: Mapping[Member, Mapping[str, int]] = field(default_factory=dict)
 
     def encode(self, cluster_id: bytes) -> bytes:
-        members = [[*member, _plain(health)] for member, health in self.members.items()]
+        members = [
+            [*member, _plain(health), [*self.cleared.get(member, {}).items()]]
+            for member, health in self.members.items()
+        ]
         head = [cluster_id, self.term, self.version, self.boot, self.answers_ns, self.wants_report]
         return wire.pack(wire.VIEW, [*head, members])
 
@@ -79,7 +87,8 @@ class View:
         )
         rows = [_leading(row, str, int, list) for row in listed]
         members = {Member(peer_id, incarnation): _health(health) for peer_id, incarnation, health in rows}
-        return cls(term, version, boot, answers_ns, wants_report, members) if theirs == cluster_id else None
+        cleared = {Member(row[0], row[1]): found for row in listed if (found := _cleared(row[3:]))}
+        return cls(term, version, boot, answers_ns, wants_report, members, cleared) if theirs == cluster_id else None
 
 
 def _plain(health: ObservedHealth) -> list[Any]:
@@ -93,6 +102,12 @@ def _health(values: list[Any]) -> ObservedHealth:
     state, *rest = _leading(values, str, str, bool, bool, bool, int, float, int, float)
     # A later tauraft version may have more states.
     return ObservedHealth(_STATES.get(state, HealthState.UNKNOWN), *rest)
+
+
+def _cleared(rest: list[Any]) -> dict[str, int]:
+    """Decode the pairs of plugin and version at the start of ``rest``, which is empty in a frame of tauraft 0.4.0."""
+    (pairs,) = _leading(rest, list) if rest else ([],)
+    return dict(_leading(pair, str, int) for pair in pairs)
 
 
 def _leading(values: Any, *types: type) -> list[Any]:

@@ -25,6 +25,7 @@ from tauraft.replica.health_frames import Report, View
 from tauraft.replica.health_of_cluster import ClusterHealth, shares_health
 from tauraft.replica.heartbeats import MemberSays
 from tauraft.replica.lag import HealthLimits, LagTracker, Phase, Timeline
+from tauraft.replica.old_versions import Versions
 from tauraft.replica.stored_log import StoredLog
 from tauraft.transport.transport import Channel
 
@@ -78,6 +79,13 @@ class HealthMonitor:
         others = sorted(self._raft.membership.all_members() - {me})
         return {member: self._other(member, now_ns) for member in others} | {me: self._own(now_ns)}
 
+    def cleared(self) -> dict[Member, Versions]:
+        """Return the ``OldVersions.cleared`` of each member of which it is known."""
+        if self._cluster is not None:
+            return self._cluster.cleared()
+        others = {} if self._view is None else self._view.cleared
+        return {**others, self._replica.me: self._replica.old_versions.cleared}
+
     def failures_tolerated(self) -> int:
         """Return how many more voters can fail while writes still work, or 0 if writes fail already."""
         replica = self._replica
@@ -125,6 +133,10 @@ class HealthMonitor:
         if self._cluster is not None:
             self._cluster.ask_for_reports()
             self._settled_at = None
+
+    def report_soon(self) -> None:
+        """Share this replica's report at the next turn, even if its health is unchanged and the cluster is idle."""
+        self._must_report = self.is_due = True
 
     def _refresh(self) -> int:
         now_ns = self._replica.clock.monotonic_ns()
@@ -413,5 +425,6 @@ class HealthMonitor:
         replica = self._replica
         term, version = (0, 0) if self._view is None else (self._view.term, self._view.version)
         own, was_slow_leader = self._measured(now_ns), replica.handover.was_slow_leader(now_ns)
-        report = Report(replica.me.incarnation, self._boot, now_ns, term, version, own, was_slow_leader)
+        cleared = replica.old_versions.cleared
+        report = Report(replica.me.incarnation, self._boot, now_ns, term, version, own, was_slow_leader, cleared)
         return report.encode(replica.cluster_id)

@@ -19,6 +19,7 @@ from tauraft.replica.health import RECEIVES_SNAPSHOT, HealthState, ObservedHealt
 from tauraft.replica.health_frames import Report, View
 from tauraft.replica.health_of_follower import FollowerHealth
 from tauraft.replica.lag import HealthLimits, Timeline
+from tauraft.replica.old_versions import Versions
 from tauraft.replica.stored_log import StoredLog
 from tauraft.transport.transport import Channel
 
@@ -68,7 +69,7 @@ class ClusterHealth:
         if replica.raft.membership is not self._membership:
             self._adopt_membership(now_ns)
         first_index = replica.raft.log.first_index
-        summary: list[object] = [self._membership, own]
+        summary: list[object] = [self._membership, own, self.cleared()]
         for member, match in replica.raft.acknowledged().items():
             follower = self.followers[member]
             if follower.current_report is None:
@@ -126,7 +127,8 @@ class ClusterHealth:
     def _send_view(self, member: Member, follower: FollowerHealth, now_ns: int) -> None:
         follower.view_sent_ns, follower.is_owed_view = now_ns, False
         boot, answers_ns = (0, 0) if follower.report is None else (follower.report.boot, follower.report.sent_ns)
-        view = View(self.term, self._version, boot, answers_ns, not self._has_view(follower), self.members(now_ns))
+        wants_report = not self._has_view(follower)
+        view = View(self.term, self._version, boot, answers_ns, wants_report, self.members(now_ns), self.cleared())
         frame, seen = view.encode(self._replica.cluster_id), view.members[member]
         # On the usual stream, the view would be queued behind the log entries that a lagging member has yet to receive.
         is_congested = not seen.counts_for_quorum and seen.is_progressing and seen.lag_bytes > BACKLOG_BYTES
@@ -155,6 +157,11 @@ class ClusterHealth:
     def members(self, now_ns: int) -> dict[Member, ObservedHealth]:
         found = {member: self._measured(follower, now_ns) for member, follower in self.followers.items()}
         return found | {self._replica.me: self._own(now_ns)}
+
+    def cleared(self) -> dict[Member, Versions]:
+        """Return each member's ``OldVersions.cleared``. A report stays true when its member stops or restarts."""
+        found = {member: one.report.cleared for member, one in self.followers.items() if one.report is not None}
+        return found | {self._replica.me: self._replica.old_versions.cleared}
 
     def _measured(self, follower: FollowerHealth, now_ns: int) -> ObservedHealth:
         """Return a follower's health state together with its lag and disk timing."""

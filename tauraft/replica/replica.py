@@ -64,6 +64,7 @@ from tauraft.replica.leadership import Leadership
 from tauraft.replica.lost_tail import LostTail
 from tauraft.replica.member_filter import MemberFilter
 from tauraft.replica.membership_upkeep import MembershipUpkeep
+from tauraft.replica.old_versions import OldVersions
 from tauraft.replica.pacer import Pacer
 from tauraft.replica.proposer import Proposer
 from tauraft.replica.quiescence import Quiescence
@@ -147,6 +148,7 @@ class Replica:
         self._lost_tail = LostTail(raft, log, self.trust, self.read_index)
         self.admission = Admission(machine, parts.authority)
         self.trials = Trials(machine, me, parts.run_trial or snapshots.run_in_worker)
+        self.old_versions = OldVersions(self, log)
         self.health = HealthMonitor(self, log, self._boot, channel)
         self.quota_keeper = QuotaKeeper(parts.namespace, raft, machine, clock, parts.memory)
         recorder.budget_bytes = self.quota_keeper.history_budget_bytes
@@ -214,6 +216,7 @@ class Replica:
         self.when_applied(self.raft.commit, self.raft.campaign_at_start)
         async with trio.open_nursery() as tasks:
             self.snapshots.spawn = lambda task: tasks.start_soon(task)
+            self.old_versions.start()
             tasks.start_soon(self._run_turns)
             tasks.start_soon(self.compaction.run)
             tasks.start_soon(self.recorder.run)
@@ -857,6 +860,7 @@ class Replica:
 
     def entry_applied(self, index: Index, outcomes: Sequence[Outcome], events: Sequence[SessionEvent]) -> None:
         self.compaction.applied()
+        self.old_versions.applied()
         if self.machine.system.endings.rows:
             self.dissolved.set()
         if not self.upkeep.is_settled and (self.raft.is_leader or not self.machine.system.manifest.rows):

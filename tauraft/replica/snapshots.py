@@ -19,7 +19,7 @@ the snapshot on disk is the replica's state. Next the old rows are freed, and fi
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, Final
@@ -353,6 +353,10 @@ class SnapshotMover:
     def open(self, meta: SnapshotMeta) -> SnapshotReader:
         """Open the snapshot described by ``meta`` for reading. Raise ``SnapshotNotFound`` if it no longer exists."""
         return self._store.find(meta.id)
+
+    def stored(self) -> Sequence[Manifest]:
+        """Return the manifests of this replica's snapshots, newest first."""
+        return self._store.list()
 
     # Fetching.
 

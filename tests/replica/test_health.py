@@ -497,8 +497,8 @@ def test_the_lag_in_bytes_spans_segments_and_survives_a_restart() -> None:
 
 def test_a_frame_of_a_later_release_may_have_more_fields_and_states() -> None:
     view = View(2, 3, 4, 5, True, {A: health.HEALTHY})
-    *head, [[peer_id, incarnation, [_, *rest]]] = wire.items(view.encode(CLUSTER_ID))
-    later = wire.pack(wire.VIEW, [*head, [[peer_id, incarnation, ["draining", *rest, 1], 2]], 3])
+    *head, [[peer_id, incarnation, [_, *rest], cleared]] = wire.items(view.encode(CLUSTER_ID))
+    later = wire.pack(wire.VIEW, [*head, [[peer_id, incarnation, ["draining", *rest, 1], cleared, 2]], 3])
     found = View.decode(later, CLUSTER_ID)
     assert found is not None and (found.members[A].state, found.members[A].is_ready) == ("unknown", True)
     assert View.decode(later, b"another cluster") is None

@@ -1,0 +1,71 @@
+"""Tests the removal of a plugin's old class with real nodes, the command line and backups. Covers: SAFETY 62."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import tauraft
+from tauraft.machine import Machine, load_plugins
+from tauraft.node.new_cluster import load_backup
+from tauraft.replica.old_versions import OldVersions
+from tauraft.storage.backup_file import BackupFile
+from tauraft.storage.snapshot_store import SnapshotStore
+from tests.cluster.harness import eventually
+from tests.simulator.test_upgrades import BOTH, NAME, Add, TallyV1, TallyV2
+
+pytestmark = pytest.mark.middle
+
+
+@pytest.fixture
+def start(tmp_path):
+    def start(*plugins):
+        options = {"data_dir": str(tmp_path / "data"), "preset": "local", "force_bootstrap": True, "discovery": []}
+        return tauraft.Cluster("/raft/old", plugins=list(plugins), **options)
+
+    with start(TallyV1) as cluster:
+        cluster.submit(Add("a"))
+    return start
+
+
+def printed_status(tmp_path: Path) -> str:
+    command = [sys.executable, "-m", "tauraft", "-n", "/raft/old", "--data-dir", str(tmp_path / "data"), "status"]
+    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
+
+
+def test_the_status_says_when_the_old_class_can_be_removed(start, tmp_path):
+    with start(*BOTH) as cluster:
+        eventually(lambda: cluster.status().old_versions_needed_by == {NAME: ()}, "no member needs version 1")
+        assert f"old code  {NAME} before version 2 is no longer needed" in printed_status(tmp_path)
+    with start(TallyV2) as cluster:
+        assert cluster.submit(Add("a")) == 20
+
+
+def test_a_graceful_shutdown_right_after_an_upgrade_leaves_a_snapshot_of_the_new_version(start, monkeypatch):
+    monkeypatch.setattr(OldVersions, "_has_reliable_rows", lambda self: False)  # the background task comes too late
+    with start(*BOTH) as cluster:
+        eventually(lambda: cluster.status().plugins[NAME] == 2, "version 2 is active")
+    with start(TallyV2) as cluster:
+        assert cluster.submit(Add("a")) == 20
+
+
+def test_an_upgrade_does_not_make_the_rows_of_an_edited_handler_permanent(start, tmp_path):
+    class Edited(TallyV1, version=1):
+        def add(self, command, context):
+            self.sums[command.name] = 7
+            return 7
+
+    with start(Edited, TallyV2) as cluster:
+        eventually(lambda: cluster.status().plugins[NAME] == 2, "version 2 is active")
+        assert f"old code  {NAME} before version 2 cannot be removed yet" in printed_status(tmp_path)
+    with start(*BOTH) as cluster:
+        assert cluster.submit(Add("a")) == 20
+
+
+def test_the_error_for_a_backup_from_before_the_upgrade_says_that_it_needs_the_old_class(start, tmp_path):
+    with start(TallyV1) as cluster:
+        (tmp_path / "before.tar").write_bytes(b"".join(cluster.backup()))
+    machine = Machine(load_plugins([TallyV2]))
+    with pytest.raises(tauraft.PluginMissing, match="A backup that was taken before the upgrade always needs it"):
+        load_backup(BackupFile(str(tmp_path / "before.tar")), SnapshotStore(str(tmp_path)), machine)
