@@ -159,7 +159,7 @@ class Backups:
             "revision": header.revision,
             "index": reader.meta.index,
             "at": at.isoformat(),
-            "plugins": {name: version for name, version, _, _ in header.active},
+            "plugins": header.versions,
         }
 
     def _close_idle(self) -> None:

@@ -14,7 +14,7 @@ from tauraft.addresses import is_loopback
 from tauraft.administration import quota
 from tauraft.core import Member, Role
 from tauraft.limits import SECOND_NS
-from tauraft.machine import Trial, TrialState, judge, levels
+from tauraft.machine import Migration, Trial, TrialState, judge, levels, may_pass_later
 from tauraft.names import SYSTEM
 from tauraft.replica import (
     RETIRED,
@@ -164,6 +164,7 @@ def warnings(replica: Replica) -> list[str]:
     said.append(_of_hold_off(replica))
     said.append(held_back(replica))
     said += _pending_upgrades(replica)
+    said += [_of_migration(replica, name, row) for name, row in replica.machine.system.migrations.items()]
     said += [_of_trial(replica, name, trial) for name, trial in replica.machine.system.trials.items()]
     return [text for text in said if text]
 
@@ -322,11 +323,23 @@ def _pending_upgrades(replica: Replica) -> list[str]:
     return said
 
 
+def _of_migration(replica: Replica, name: str, row: Migration) -> str:
+    if row.postponed is None:
+        progress = f"{row.done:,} of {row.total:,} rows ({100 * row.done // max(1, row.total)}%)"
+        return (
+            f"{name} is being migrated to version {row.version}: {progress}; its callers wait, and other plugins go on"
+        )
+    return f"{name} is catching up after a migration: {replica.machine.system.postponed:,} calls and timers are left"
+
+
 def _of_trial(replica: Replica, name: str, trial: Trial) -> str:
     """Explain why a plugin's new version is not active yet, from the results of its trial upgrade.
 
     Return an empty string if no voter has that version installed any more.
     """
+    migration = replica.machine.system.migrations.get(name)
+    if migration is not None and migration.postponed is None:
+        return ""
     voters = sorted(replica.raft.membership.voters)
     rows = [replica.machine.system.replicas.get(voter.peer_id) for voter in voters]
     if not any(row is not None and (name, trial.version, trial.digest) in row.supported for row in rows):
@@ -345,4 +358,6 @@ def _of_trial(replica: Replica, name: str, trial: Trial) -> str:
     else:
         missing = ", ".join(name_of(replica, voter) for voter in voters if voter not in results)
         return f"{name} version {trial.version} {stays}: its trial is waiting for the result from {missing or 'the leader'}"
+    if may_pass_later(trial):
+        return f"{name} version {trial.version} {stays}: {why}. The cluster tries again by itself"
     return f"{name} version {trial.version} {stays}: {why}; fix it and {RESTART_SAFELY}, which triggers a new trial"

@@ -38,10 +38,12 @@ from random import Random
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Protocol, Self, TypeVar, overload
 
 from tauraft.errors import InvalidCommand, Refused
-from tauraft.fsm.attributes import check_assignment, own_tables, use_table
+from tauraft.fsm.attributes import attach_indexes, check_assignment, own_tables, use_index, use_table
 from tauraft.fsm.codec import codec_of, message_schema, plugin_of
 from tauraft.fsm.frozen import FrozenMap
 from tauraft.fsm.hints import hint_of, own_annotations, parameters_of
+from tauraft.fsm.indexes import DeclaredIndex, Index, IndexWriter, resolve_index
+from tauraft.fsm.migrations import DeclaredMigration, migrates, migrations_of
 from tauraft.fsm.registrations import note_module
 from tauraft.fsm.resolve import has_order, register_type, schema_of
 from tauraft.fsm.schema import MUTABLE, NONE, SINCE_LEVEL_3, Schema, walk
@@ -50,8 +52,8 @@ from tauraft.fsm.wording import worded
 from tauraft.types import Sample
 
 __all__ = [
-    "FSM", "Command", "Context", "FrozenMap", "Message", "PastTable", "Query", "QueryContext", "Table", "TableName", "Ticket",
-    "answer_hint", "answers", "applies", "register_type", "session_ended", "withdraws",
+    "FSM", "Command", "Context", "FrozenMap", "Index", "Message", "PastTable", "Query", "QueryContext", "Table", "TableName", "Ticket",
+    "answer_hint", "answers", "applies", "migrates", "register_type", "session_ended", "withdraws",
 ]  # fmt: skip
 
 R = TypeVar("R")
@@ -498,7 +500,10 @@ class FSM:
     versions.
 
     To replace a handler in a new version, override its method or declare another handler for the same message. To
-    remove a handler, set its name to None. To remove a table, list it in ``drops=``.
+    remove a handler, set its name to None. To remove a table or an index, list it in ``drops=``.
+
+    If the type of a table's key or row changes, write the new version as a class of its own instead, because the old
+    handlers do not fit the new type. Convert the rows with ``migrates``.
 
     Keep all state in tables. A handler that sets any other attribute causes a warning in the log. Do not name a method
     ``version``, because tauraft overwrites that attribute.
@@ -524,6 +529,8 @@ class FSM:
     # The methods that tauraft's own attributes have overwritten; see ``tauraft.fsm.flaws``.
     _lost_methods: ClassVar[tuple[str, ...]] = ()
     _session_ended: ClassVar[tuple[Callable[..., None], ...]] = ()
+    _indexes: ClassVar[dict[str, DeclaredIndex]] = {}
+    _migrations: ClassVar[tuple[DeclaredMigration, ...]] = ()
 
     def __init_subclass__(
         cls,
@@ -554,6 +561,7 @@ class FSM:
         cls.table_schemas = {
             table: _table_schemas(f"{cls.__name__}.{table}", name, *hints) for table, hints in cls.table_hints.items()
         }
+        cls._indexes, cls._migrations = _indexes_of(cls), migrations_of(cls)
         cls._handlers, cls._session_ended = _handlers_of(cls)
         cls.tags = frozenset(kind.tag for kind in cls.messages())
         if type(cls.teardown) is not int:
@@ -569,6 +577,9 @@ class FSM:
         fsm = super().__new__(cls)
         for name, (key_hint, row_hint) in cls.table_hints.items():
             use_table(fsm, name, Table(cls.fsm_name, name, key_hint, row_hint))
+        for name, index in cls._indexes.items():
+            use_index(fsm, IndexWriter.empty(name, index, own_tables(fsm)[index.table]))
+        attach_indexes(fsm)
         return fsm
 
     def __init__(self) -> None:
@@ -590,7 +601,10 @@ class FSM:
         return iter(own_tables(self).values())
 
     def upgrade(self, from_version: int, context: Context) -> None:
-        """Migrate the rows of an older version to this version.
+        """Finish the upgrade from an older version, for example by setting timers or by filling a small table.
+
+        The whole cluster waits while this method runs, so convert a table that may be large with ``migrates`` instead.
+        Those conversions are complete when it is called. A cluster goes through all installed versions in order.
 
         This method runs twice: first as a trial on a copy of the state, and then for real, in the log entry that
         activates this version. Tables that keep their name already contain their old rows. ``context.read(Old)``, where
@@ -680,7 +694,7 @@ def _tables_of(cls: type[FSM]) -> dict[str, tuple[Any, Any]]:
             raise TypeError(
                 f"{cls.__name__}: cannot resolve its annotations: {error}; define rows and keys at module level"
             ) from error
-        if typing.get_origin(hint) is ClassVar:
+        if typing.get_origin(hint) in (ClassVar, Index) or hint is Index:
             continue
         if typing.get_origin(hint) is not Table:
             raise TypeError(f"{cls.__name__}.{name}: an FSM keeps all state in tables; annotate it as Table[key, row]")
@@ -690,6 +704,31 @@ def _tables_of(cls: type[FSM]) -> dict[str, tuple[Any, Any]]:
             raise TypeError(f"{cls.__name__}.{name}: a table needs a key type and a row type: Table[key, row]")
         found[name] = typing.get_args(hint)
     return found
+
+
+def _indexes_of(cls: type[FSM]) -> dict[str, DeclaredIndex]:
+    """Return the indexes that the class declares or inherits. A dropped index stays dropped in later versions."""
+    found: dict[str, tuple[object, Any]] = {}
+    for owner in reversed(cls.__mro__):
+        drops = vars(owner).get("drops", ()) if issubclass(owner, FSM) else ()
+        found = {
+            name: (declared, hint)
+            for name, (declared, hint) in found.items()
+            if name not in drops and getattr(declared, "_table_name", None) not in drops
+        }
+        annotated = _annotated(owner)
+        for name in dict.fromkeys([*vars(owner), *annotated]):
+            declared = vars(owner).get(name)
+            hint = hint_of(owner, name) if name in annotated and name not in (*cls.table_hints, *cls.drops) else None
+            if isinstance(declared, Index) or hint is Index or typing.get_origin(hint) is Index:
+                found[name] = declared, hint_of(owner, name) if name in annotated else None
+    for name in found:
+        if hasattr(FSM, name):
+            raise TypeError(f"{cls.__name__}.{name}: the FSM base class reserves {name!r}; give the index another name")
+    return {
+        name: resolve_index(f"{cls.__name__}.{name}", cls.fsm_name, declared, hint, cls.table_hints)
+        for name, (declared, hint) in found.items()
+    }
 
 
 def _checked(schema: Schema) -> Schema:

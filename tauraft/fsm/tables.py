@@ -45,6 +45,9 @@ from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_KEY_BYTES, MAX_ROW_BYTES
 from tauraft.records import dataclass
 
+if TYPE_CHECKING:
+    from tauraft.fsm.indexes import TableIndexes
+
 K = TypeVar("K")
 V = TypeVar("V")
 D = TypeVar("D")
@@ -56,6 +59,9 @@ BYTES_LIKE_A_ROW: Final = 4_096  # for reporting progress, each this many bytes 
 FEW_CHANGES: Final = 8
 MANY_ROWS: Final = 32  # with at least this many rows, checking and encoding them together is faster than one by one
 MODULUS = 1 << DIGEST_BITS
+# Ends the name of a table that is being built for a plugin's next version. Hashes leave it out, so that the table can
+# get its final name without being hashed again.
+STAGED: Final = " (next version)"
 _HASHER: Final = blake2b(digest_size=DIGEST_BITS // 8)  # copying a hasher is faster than creating one
 
 # Bypasses sorting, so use it only for a key that is already in the SortedDict.
@@ -117,7 +123,10 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         "_set",
         "_untrack",
         "digest",
+        "indexes",
         "is_flat",
+        "is_hidden",
+        "is_staged",
         "key_codec",
         "name",
         "owner",
@@ -126,6 +135,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         "shape",
         "size_bytes",
         "stale",
+        "visited",
     )
 
     def __init__(self, owner: str, name: str, key_hint: Any, row_hint: Any) -> None:
@@ -147,6 +157,10 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         # the old row of each key that has changed since they were updated.
         self.digest = self.size_bytes = 0
         self.stale: dict[Any, Any] = {}
+        self.indexes: TableIndexes | None = None
+        # Watches, history and SQL leave out a hidden table: the entries of an index, or a staged table.
+        self.is_hidden = self.is_staged = False
+        self.visited = 0  # how many keys iterations have yielded in this process
 
     def __getitem__(self, key: K) -> V:
         row: V = self.rows[key]
@@ -209,6 +223,8 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             raise self._too_large("row", packed_row, MAX_ROW_BYTES)
         if is_tracked(row):
             self._untrack(row)
+        if self.indexes is not None:
+            self._update_indexes(key, old, row)
         tables = self._record(key, old)
         tables.size_bound += ROW_BYTES + (key_bytes + row_bytes) * (1 if self.is_flat else 1 + VALUE_BYTES)
         if old is not ABSENT:
@@ -226,6 +242,8 @@ class Table(MutableMapping[K, V], Generic[K, V]):
 
         Nothing is added if, for example, a key exists already or a row needs a type conversion.
         """
+        if self.indexes is not None:
+            return False
         keys, rows, tables = list(batch), list(batch.values()), self._set
         if tables is None or not tables.marks or tables.writer != self.owner or any(map(self.rows.__contains__, keys)):
             return False
@@ -266,6 +284,8 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         except TypeError:
             # The key only equals the stored one, as 1.0 equals 1. The digest and a rollback need the stored key.
             key = next(self.rows.irange(key))
+        if self.indexes is not None:
+            self._update_indexes(key, old, ABSENT)
         self._record(key, old)
         self.shape += 1
         try:
@@ -308,6 +328,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
     def _guarded(self, keys: Iterator[K]) -> Iterator[K]:
         shape = self.shape
         for key in keys:
+            self.visited += 1
             yield key
             if self.shape != shape:
                 raise RuntimeError(
@@ -316,6 +337,11 @@ class Table(MutableMapping[K, V], Generic[K, V]):
                         name=self.name,
                     )
                 )
+
+    def _update_indexes(self, key: Any, old: Any, new: Any) -> None:
+        # Recording the row first checks that it may be written. Nothing is lost if it then stays as it is.
+        assert self.indexes is not None
+        self.indexes.replace(self._record(key, old), key, old, new)
 
     def _record(self, key: Any, old: Any) -> TableSet:
         tables = self._set
@@ -379,6 +405,16 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         self.digest, self.size_bytes, self.stale = digest, size_bytes, {}
         self.shape += 1
         return before
+
+    def stage(self) -> None:
+        """Mark the table as one of a plugin's next version, before it is added to a ``TableSet``."""
+        self.name += STAGED
+        self.is_hidden = self.is_staged = True
+
+    def unstage(self, *, is_hidden: bool) -> None:
+        """Give a staged table its final name. Call ``TableSet.consist_of`` afterwards."""
+        self.name = self.name.removesuffix(STAGED)
+        self.is_hidden, self.is_staged = is_hidden, False
 
     def clear_unrecorded(self) -> Any:
         """Empty the table without recording the change for rollback or watches, and return the old rows."""
@@ -471,6 +507,7 @@ class TableSet:
         # ``is_change`` counts the rows that were written without a change, and ``Machine`` resets the counts after each
         # log entry. ``copied_rows`` are those of them that are now another object, which differs between replicas.
         self.rewritten_rows = self.copied_rows = 0
+        self.hidden_rows = 0  # the changed rows that ``commit`` has left out; ``Machine`` resets this too
 
     @property
     def in_scope(self) -> bool:
@@ -520,7 +557,7 @@ class TableSet:
     def commit(self) -> list[Change]:
         """Commit the innermost transaction.
 
-        Return the list of changes if it was the outermost one, and ``[]`` otherwise.
+        Return the list of changes if it was the outermost one, and ``[]`` otherwise. Hidden tables are left out.
         """
         self.marks.pop()
         journal = self.journal
@@ -539,6 +576,9 @@ class TableSet:
                     stale[key] = old
                 elif stale[key] is new:
                     del stale[key]  # the row was added and removed again, as is common for waiters and timers
+                if table.is_hidden:
+                    self.hidden_rows += 1
+                    continue
                 change = (table.name, key, old, new)
                 untrack(change)
                 changes.append(change)
@@ -586,9 +626,12 @@ class TableSet:
     # Size.
 
     def size_bytes(self) -> int:
-        """Return the size of all committed rows, and bring the ``size_bytes`` of each table up to date."""
+        """Return the size of all committed rows, and bring the ``size_bytes`` of each table up to date.
+
+        Staged tables do not count. Otherwise one plugin's migration could use up the quota of all others.
+        """
         self.fold(self.stale_rows)
-        return sum([table.size_bytes for table in self._tables.values()])
+        return sum([table.size_bytes for table in self._tables.values() if not table.is_staged])
 
     def size_unless_below(self, threshold_bytes: int) -> int:
         """Return a cheap upper bound on the state's size, or the exact size if that bound reaches ``threshold_bytes``.
@@ -660,6 +703,13 @@ class LoadedRows:
         return sum(self.digests.values()) % MODULUS
 
 
+def take_apart(maps: Iterable[Any]) -> None:
+    """Free old rows one by one, because freeing a million at once would hold the GIL for a fifth of a second."""
+    for rows in maps:
+        while rows:
+            rows.popitem()
+
+
 def _plain_fields_reader(schema: Schema) -> Callable[[Any], Any] | None:
     """Return a function that reads those fields of a row in which unequal values always have different bytes."""
     fields = schema.fields if isinstance(schema, Record) else ()
@@ -705,7 +755,7 @@ def _first_changes(journal: Sequence[Any]) -> Iterable[Sequence[Any]]:
 
 
 def row_hash(table: str, key: bytes, row: bytes) -> int:
-    hasher = _HASHER.copy()
+    table, hasher = table.removesuffix(STAGED), _HASHER.copy()
     hasher.update(b"%d:%d:%b%b" % (len(table), len(key), table.encode(), key))
     hasher.update(row)
     return int.from_bytes(hasher.digest())
@@ -713,7 +763,7 @@ def row_hash(table: str, key: bytes, row: bytes) -> int:
 
 def rows_hash(table: str, keys: Sequence[bytes], rows: Sequence[bytes]) -> int:
     """Return the sum of ``row_hash`` over the rows of one table. It is a third faster than one call per row."""
-    begun = {}
+    table, begun = table.removesuffix(STAGED), {}
     for length in set(map(len, keys)):
         hasher = _HASHER.copy()
         hasher.update(b"%d:%d:%b" % (len(table), length, table.encode()))
@@ -740,10 +790,10 @@ class FrozenView:
     """
 
     def __init__(self, tables: Sequence[Table[Any, Any]], closed: Callable[[FrozenView], None]) -> None:
-        self._tables = tables
+        self._tables = [(table.name, table) for table in tables]  # an upgrade renames its staged tables
         # Keyed by identity, because an upgrade may replace a table with another of the same name. The value is None
         # until a row changes, since most tables do not change while a view is open.
-        self._kept: dict[int, Any] = {id(table): None for table in self._tables}
+        self._kept: dict[int, Any] = {id(table): None for table in tables}
         self._walked: dict[int, Any] = {}  # for each table, the last key that was iterated over
         self._closed = closed
 
@@ -765,8 +815,8 @@ class FrozenView:
 
         Tables come in the order in which they were added, and the rows of each table in key order.
         """
-        for table in self._tables:
-            name, now = table.name, table.rows
+        for name, table in self._tables:
+            now = table.rows
             last: Any = ABSENT
             while keys := self._next_keys(now, self._kept[id(table)], last, max_rows):
                 last = self._walked[id(table)] = keys[-1]

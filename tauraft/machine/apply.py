@@ -33,11 +33,12 @@ from tauraft.errors import (
 )
 from tauraft.fsm import FSM, Message
 from tauraft.fsm.attributes import own_tables, use_table
-from tauraft.fsm.codec import INT_MAX, CodecError
+from tauraft.fsm.codec import CodecError
 from tauraft.fsm.legacy import BELOW_LEVEL_3, BELOW_LEVEL_4, at_level
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_OUTSTANDING, MAX_PART_DEPTH, MAX_SESSION_BYTES
 from tauraft.machine import levels
+from tauraft.machine.activation import TIMER as MIGRATION_TIMER
 from tauraft.machine.batch import Batch, decode_batch
 from tauraft.machine.change_log import RevisionChanges
 from tauraft.machine.delegation_runner import DelegationRunner
@@ -61,6 +62,7 @@ from tauraft.machine.tables import (
     Decision,
     Ending,
     MemoryRow,
+    Migration,
     QuotaRow,
     ReplicaRow,
     StoredSchema,
@@ -121,8 +123,6 @@ class Machine(DelegationRunner):
         self.on_changes: list[Callable[[Sequence[RevisionChanges]], object]] = []
         # Called when a ``TryVersion`` command is applied.
         self.on_trial: Callable[[TryVersion], object] = lambda command: None
-        # The plugins that this entry upgraded or retired, whose older rows no longer fit their tables.
-        self._reshaped: list[str] = []
         self.warnings: list[str] = []  # warnings about this process's plugins, for the status; not replicated
         self.watched_index = 0  # When this entry has been applied, ``on_watched_index`` is called.
         self.on_watched_index: Callable[[], object] = lambda: None
@@ -212,6 +212,8 @@ class Machine(DelegationRunner):
             self._outcomes, self._events, self._changes, self.log_lines = [], [], [], []
             self.skip(entry.index, entry.term)
             return (), ()
+        if self.paused and self.successor is None and (row := self.system.migrations[self.paused]).postponed is None:
+            self._must_resume_migration(row)
         batch = self.batch_of(entry)
         for item in batch.items:
             if not item[0] and (_ACTIVATES in item[4] or _DESCRIBES in item[4]):
@@ -230,6 +232,8 @@ class Machine(DelegationRunner):
         self.tables.writer = SYSTEM
         if self.timers.is_any_due(self.now_ns, self.wall_ns):
             self._fire_timers()
+            if self.paused and MIGRATION_TIMER not in self.system.timer_places.rows:
+                self._continue_migration()
         if self.requests.records:
             self.requests.remove_expired(self.now_ns)
         for place, (session, sequence, acked_below, wait_ns, payload, *kept) in enumerate(batch.items):
@@ -252,10 +256,11 @@ class Machine(DelegationRunner):
             change_log.record(self._changes)
         changed_rows = sum(map(len, map(_changes_of, self._changes)))
         tables = self.tables
+        changed_rows += tables.hidden_rows
         self.changed_rows += changed_rows + tables.rewritten_rows
         if self.level < levels.IGNORES_IDENTITY:
             self.checkpoints.count_by_identity(tables.rewritten_rows, tables.copied_rows)
-        tables.rewritten_rows = tables.copied_rows = 0
+        tables.rewritten_rows = tables.copied_rows = tables.hidden_rows = 0
         if self.checkpoints.is_due(self.now_ns, changed_rows):
             self.checkpoints.add(entry.index, self.digests())
         if entry.index == self.watched_index:
@@ -425,19 +430,11 @@ class Machine(DelegationRunner):
             if found is None:
                 return
             timer = found[1]
-            if self._why_suspended(timer.fsm) is not None:
-                self._in_own_scope(
-                    lambda timer=timer: self.timers.schedule(timer.fsm, timer.key, INT_MAX, timer.payload, False)  # type: ignore[misc]
-                )
-                continue
             message = self._kept(timer.payload)
-            if message is None:
-                continue
-            if message.fsm == SYSTEM:
+            if message is not None and message.fsm == SYSTEM and self._why_suspended(timer.fsm) is None:
                 self._run_of_system(message)
             else:
-                self._execute(message, None, 0)
-                self._deliver_effects()
+                self._run_timer(timer, message)
 
     # Commands of the system.
 
@@ -464,8 +461,10 @@ class Machine(DelegationRunner):
                 self._withdraw(message)
             case RunDeferred():
                 self._run_deferred(message)
+            case Activate() if message.fsm_name == SYSTEM:
+                self._raise_level(message.version)
             case Activate():
-                self._activate(message)
+                self._activate_plugin(message)
             case Describe():
                 self._describe(message)
             case Suspend():
@@ -527,6 +526,10 @@ class Machine(DelegationRunner):
         self._in_own_scope(lambda: self.system.quotas.__setitem__(0, row))
         self._quota_bytes = size_bytes or NO_QUOTA
 
+    def _rebase_quota(self) -> None:
+        if (quota := self.system.quota) is not None:
+            self._set_quota(quota.size_bytes, quota.is_automatic)
+
     def plan_evictions(self, size_bytes: int, spared: int) -> list[EvictHistory]:
         """Return the commands that evict the next batch of history, up to ``size_bytes``. Call this between entries."""
         planned = []
@@ -573,15 +576,19 @@ class Machine(DelegationRunner):
         """Prepare a restored state to start a new cluster, whose revisions continue at ``floor``.
 
         - If the old cluster was dissolved into another, or an operator chose between the two, that record is deleted.
+        - A migration that is under way is given up. The new cluster begins it again.
         - Plugins that are not installed in this process are suspended.
         - Each installed plugin's digest (the hash of its declarations) is recomputed, because the restored state may
           come from the first tauraft version, which used another format.
         """
         self.revision = floor
+        self.abandon_migration(self.paused)
 
         def begin() -> None:
             if raises_ids:
                 self.system.raise_id_floor(floor)
+            if self.paused:
+                self.system.trials.pop(self.paused, None)
             self.system.endings.pop(0, None)
             self.system.decisions.pop(0, None)
             for name, fsm in self._fsms.items():
@@ -625,6 +632,11 @@ class Machine(DelegationRunner):
                 if stored is not None and not isinstance(self._fsms.get(command.fsm_name), Unknown):
                     self.registry.must_match(command.fsm_name, stored)
 
+    def _must_resume_migration(self, row: Migration) -> None:
+        """Raise ``PluginMissing``, because the state was loaded without the classes of the migration that it is in."""
+        for version in (self.system.manifest[self.paused], row):
+            self.registry.must_run(self.paused, version.version, version.digest, version.package)
+
     def _schema_after(self, activation: Activate, batch: Batch, index: int) -> bytes | None:
         """Return the schema that the log stores soon after ``activation``, which is in the entry ``index``, or None."""
         wanted = activation.fsm_name, activation.version
@@ -643,45 +655,6 @@ class Machine(DelegationRunner):
             if row is not None and row != schemas.get(name):
                 self._in_own_scope(lambda: schemas.__setitem__(name, row))
 
-    def _activate(self, command: Activate) -> None:
-        name = command.fsm_name
-        active, old = self.system.manifest.get(name), self._fsms.get(name)
-        if name == SYSTEM:
-            self._raise_level(command.version)
-            return
-        if name in self.registry.left_out:
-            return
-        if active is not None and active.version >= command.version:
-            return
-        self.revision += 1
-        first = self.revision
-        error = self.upgrade(name, command.version)
-        if error is not None:
-            # The exception's class may differ between Python versions and between releases of the plugin.
-            is_named = self.level < levels.IGNORES_ERROR_TEXTS
-            self._note_failed(command, type(error).__name__ if is_named else "upgrade() raised an exception")
-            return
-        self.tables.writer = SYSTEM
-        self.system.manifest[name] = ActiveVersion(command.version, command.digest, command.package)
-        self.system.trials.pop(name, None)
-        self.system.retired.pop(name, None)
-        self.system.schemas.pop(name, None)
-        self._finish_scope(first)
-        if old is not None:
-            self._reshaped.append(name)
-            if (quota := self.system.quota) is not None:
-                self._set_quota(
-                    quota.size_bytes, quota.is_automatic
-                )  # an upgrade may grow the state beyond the reserve
-            why = worded(
-                "the plugin was upgraded to version {version}, which does not have this command",
-                version=command.version,
-            )
-            self._end_waits(name, self._fsms[name].tags, why)
-            if active is not None and active.suspended:
-                self._tell_missed(self._fsms[name])
-        self._deliver_effects()
-
     def _raise_level(self, level: int) -> None:
         if level <= self.level:
             return  # a duplicate proposal
@@ -697,18 +670,6 @@ class Machine(DelegationRunner):
                     # Undo any replacement of a table, which handlers could do below level 3.
                     use_table(fsm, name, table)
 
-    def _note_failed(self, command: Activate, error: str) -> None:
-        """Record that activating this version failed, so that the leader does not propose it again.
-
-        The failure is cleared only by a new ``TryVersion`` command, which makes the members test the upgrade again on a
-        copy of the plugin's rows (docs/internals/releases.md).
-        """
-        trial = self.system.trials.get(command.fsm_name)
-        if trial is None or (trial.version, trial.digest) != (command.version, command.digest):
-            trial = Trial(command.version, command.digest, self.revision)
-        failed = replace(trial, failure=error)
-        self._in_own_scope(lambda: self.system.trials.__setitem__(command.fsm_name, failed))
-
     def _suspend(self, command: Suspend) -> None:
         active = self.system.manifest.get(command.fsm_name)
         if active is None or active.version != command.version or active.suspended:
@@ -716,6 +677,10 @@ class Machine(DelegationRunner):
         self.revision += 1
         suspended = replace(active, suspended=command.why)
         self._in_own_scope(lambda: self.system.manifest.__setitem__(command.fsm_name, suspended))
+        row = self.system.migrations.get(command.fsm_name)
+        if row is not None and row.postponed is None:  # the migration itself may be what differs between the replicas
+            self.abandon_migration(command.fsm_name)
+            self._note_failed(Activate(command.fsm_name, row.version, row.digest), "the plugin was suspended meanwhile")
 
     def _retire(self, command: Retire) -> None:
         name = command.fsm_name
@@ -723,6 +688,7 @@ class Machine(DelegationRunner):
         if fsm is None:
             return
         self.revision += 1
+        self.abandon_migration(name)
         self._fsms = {other: active for other, active in self._fsms.items() if other != name}
         self._handlers.clear()
         self.tables.consist_of([table for table in self.tables if table.owner != name])
@@ -735,6 +701,7 @@ class Machine(DelegationRunner):
     def forget_plugin(self, name: str) -> None:
         """Delete a plugin's system records: its version, trial, schema, timers and queued handler calls."""
         system = self.system
+        self.abandon_migration(name)
 
         def forget() -> None:
             system.manifest.pop(name, None)
@@ -742,6 +709,8 @@ class Machine(DelegationRunner):
             system.schemas.pop(name, None)
             for place in [place for place, call in system.missed_calls.items() if call.fsm == name]:
                 del system.missed_calls[place]
+            if name == self.paused:
+                system.postponed_calls.clear()
             for owner, key in [place for place in system.timer_places if place[0] == name]:
                 self.timers.cancel(owner, key)
 
@@ -764,7 +733,7 @@ class Machine(DelegationRunner):
         if active is None:  # the plugin has no rows to migrate, so the leader activates it without a trial
             self._in_own_scope(lambda: self.system.trials.pop(command.fsm_name, None))
             return
-        if active.version >= command.version:
+        if active.version >= command.version or command.fsm_name == self.paused:
             return
         self.revision += 1
         trial = Trial(command.version, command.digest, self.revision)
@@ -786,7 +755,7 @@ class Machine(DelegationRunner):
         ``other`` runs. Their tables start empty, and the caller copies the rows in.
         """
         self.revision, self.now_ns, self.wall_ns, self.level = other.revision, other.now_ns, other.wall_ns, other.level
-        self.timers.order = other.timers.order
+        self.timers.order, self.is_trial = other.timers.order, True
         for name in names:
             fsm = self.registry.make(name, other._fsms[name].version)
             self._fsms[name] = fsm
@@ -812,7 +781,7 @@ class Machine(DelegationRunner):
         dropped = [table for table in self.tables if table.owner != SYSTEM or table.name in TIMER_TABLES]
         before = [table.clear_unrecorded() for table in dropped]
         self.tables.consist_of(self.system.tables())
-        self._fsms = {}
+        self._fsms, self.successor = {}, None
         self._handlers.clear()
         self.requests = RequestLedger()
         self.is_discarded = True
@@ -827,7 +796,8 @@ class Machine(DelegationRunner):
         Return the old rows, which the caller should free in a worker thread.
         """
         before = self.tables.adopt([*self.system.tables(), *state.tables], state.loaded)
-        self._fsms, self.is_discarded = state.fsms, False
+        self._fsms, self.successor, self.is_discarded = state.fsms, state.successor, False
+        self.paused = next(iter(self.system.migrations), "")
         self._handlers.clear()
         self.sessions.replace(state.sessions)
         self.requests = state.requests or RequestLedger()

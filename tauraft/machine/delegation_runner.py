@@ -32,11 +32,11 @@ from tauraft.limits import (
     REQUEST_ID_NS,
     SECOND_NS,
 )
+from tauraft.machine.activation import ActivationRunner
 from tauraft.machine.context import SessionlessContext, needs_session
-from tauraft.machine.hold_off import HoldOffRunner
 from tauraft.machine.registry import Registry
 from tauraft.machine.request_ledger import Request, RequestLedger, most_ids
-from tauraft.machine.runner import Result
+from tauraft.machine.runner import POSTPONED, Result
 from tauraft.machine.sessions import OpenTicket, Session, SharedWait, StoredAnswer
 from tauraft.names import SYSTEM
 from tauraft.protocol import TRY_NS, AnswerKind
@@ -56,7 +56,7 @@ from tauraft.protocol.system import Deferred, Open, Withdraw
 _Answer = tuple[AnswerKind, bytes]
 
 
-class DelegationRunner(HoldOffRunner):
+class DelegationRunner(ActivationRunner):
     """The part of ``Machine`` that runs commands which a gateway, such as an HTTP server, sends for its clients."""
 
     def __init__(self, registry: Registry) -> None:
@@ -234,9 +234,12 @@ class DelegationRunner(HoldOffRunner):
         usual = self._context
         self._context = self._sessionless.replacing(usual)
         try:
-            kind, data, _ = self._execute(message, self.revision + 1, 1, self._run_without_holding)
+            result = self._execute(message, self.revision + 1, 1, self._run_without_holding)
         finally:
             self._context = usual
+        if result is POSTPONED:
+            raise self._why_paused()  # it has no session to wait in, and a retry with the same request id must run it
+        kind, data, _ = result
         assert kind is not None
         self._add_to_checksum(message.fsm, kind, data)
         if request is not None:

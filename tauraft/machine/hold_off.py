@@ -119,10 +119,10 @@ class HoldOffRunner(SessionRunner):
             self._store(session, sequence, AnswerKind.ERROR, errors.encode(error), ticket.hash, None)
             self._cancel_timeout(session.id, sequence)
             return
-        kind, data, may_withdraw = self._execute(message, session.id, sequence)
+        kind, data, may_withdraw = self._execute_or_defer(message, deferred.command, session.id, sequence)
         revision = self._context.revision
         if kind is None:
-            session.wait(sequence, OpenTicket(deferred.command, ticket.hash, revision))
+            session.wait(sequence, OpenTicket(data or deferred.command, ticket.hash, revision))
         else:
             undo = deferred.command if may_withdraw else None
             self._store(session, sequence, kind, data, ticket.hash, undo, message.fsm, revision)

@@ -18,11 +18,13 @@ import msgpack
 from tauraft.core import SnapshotMeta
 from tauraft.errors import PluginMissing
 from tauraft.fsm import FSM, Table
+from tauraft.fsm.attributes import all_tables
 from tauraft.fsm.loading import RowLoader, batches
-from tauraft.fsm.tables import MODULUS, LoadedRows, rows_hash
+from tauraft.fsm.tables import MODULUS, STAGED, LoadedRows, rows_hash
 from tauraft.limits import SNAPSHOT_WRITE_BYTES
 from tauraft.machine.request_ledger import KEY_BYTES, Record, RequestLedger, in_batches
 from tauraft.machine.sessions import Session
+from tauraft.machine.successor import Successor
 from tauraft.machine.unknown import Unknown
 from tauraft.names import SYSTEM
 from tauraft.records import dataclass
@@ -41,7 +43,7 @@ class Header(NamedTuple):
     """The part of a snapshot's state that is not stored in rows.
 
     ``active`` lists (name, version, digest, package) for each active plugin. The list also has an item named ``SYSTEM``
-    for tauraft itself, whose version is the cluster level.
+    for tauraft itself, whose version is the cluster level. During a migration, the plugin's next version follows last.
     """
 
     revision: int
@@ -51,6 +53,14 @@ class Header(NamedTuple):
     user_commands: int
     digest: bytes
     active: list[tuple[str, int, bytes, str]]
+
+    @property
+    def versions(self) -> dict[str, int]:
+        """The active version of each plugin."""
+        found: dict[str, int] = {}
+        for name, version, _, _ in self.active:
+            found.setdefault(name, version)
+        return found
 
 
 def read_header(extra: bytes) -> Header:
@@ -79,6 +89,7 @@ class PreparedState:
     order: int
     user_commands: int
     requests: RequestLedger | None = None
+    successor: Successor | None = None
 
 
 class MachineView:
@@ -89,6 +100,8 @@ class MachineView:
     def __init__(self, machine: Machine) -> None:
         self.index, self.term, self.membership = machine.applied_index, machine.applied_term, machine.membership
         active = [[name, row.version, row.digest, row.package] for name, row in machine.system.manifest.items()]
+        migrations = machine.system.migrations.items()
+        active += [[name, row.version, row.digest, row.package] for name, row in migrations if row.postponed is None]
         digest = machine.tables.digest().to_bytes(16, "big")
         self.extra: bytes = msgpack.packb(
             [SNAPSHOT_FORMAT, machine.revision, machine.now_ns, machine.wall_ns, machine.timers.order,
@@ -164,8 +177,11 @@ class ImageReader:
         self._fsms: dict[str, FSM] = {}
         # A plugin that was edited is refused only once its stored schema has been read, so that the error names the edit.
         self._edited: tuple[str, int, bytes, str] | None = None
+        self._successor: Successor | None = None
         for name, version, plugin_digest, package in self._header.active:
-            if name == SYSTEM or name in registry.left_out:
+            if version != self._header.versions[name]:
+                self._resume_migration(name, version, plugin_digest, package)
+            elif name == SYSTEM or name in registry.left_out:
                 registry.must_run(name, version, plugin_digest, package)
             elif registry.keeps_unknown and not registry.can_run(name, version, plugin_digest):
                 self._fsms[name] = Unknown(name, version)
@@ -182,6 +198,24 @@ class ImageReader:
         self._hashes_left_out = 0
         self._undecoded: list[tuple[Unknown, str, Sequence[bytes], Sequence[bytes]]] = []
 
+    def _resume_migration(self, name: str, version: int, digest: bytes, package: str) -> None:
+        """Prepare the staged tables of the version to which ``name`` is being migrated.
+
+        A restore needs neither that version nor its rows, because it gives the migration up.
+        """
+        old, registry = self._fsms.get(name), self._registry
+        if (
+            old is None
+            or isinstance(old, Unknown)
+            or (registry.keeps_unknown and not registry.can_run(name, version, digest))
+        ):
+            return
+        registry.must_run(name, version, digest, package)
+        try:
+            self._successor = Successor(registry.make(name, version), old)
+        except TypeError as error:
+            raise _other_migration(name, version, package) from error
+
     def add(self, rows: Iterable[tuple[str, bytes, bytes]]) -> None:
         for table, keys, values in batches(rows):
             owner = table.rpartition("/")[0]
@@ -196,10 +230,12 @@ class ImageReader:
                             self._requests.append(Record.decode(key, value))
                         else:
                             self._sessions.append(Session.decode(value))
-                elif owner in self._registry.left_out:
+                elif owner in self._registry.left_out or (table.endswith(STAGED) and self._successor is None):
                     self._hashes_left_out += rows_hash(table, keys, values)
                 elif isinstance(fsm, Unknown):
                     self._undecoded.append((fsm, table, keys, values))
+                elif table not in self._known and table.endswith(STAGED):
+                    raise _other_migration(*self._header.active[-1][:2], self._header.active[-1][3])
                 elif table not in self._known:
                     raise SnapshotCorrupt(f"the snapshot has rows of an unknown table, {table}")
                 else:
@@ -219,11 +255,12 @@ class ImageReader:
         return PreparedState(
             self._meta, self._fsms, self._plugins_tables(), loaded, self._sessions,
             header.revision, header.now_ns, header.wall_ns, header.order, header.user_commands,
-            RequestLedger(self._requests),
+            RequestLedger(self._requests), self._successor,
         )  # fmt: skip
 
     def _plugins_tables(self) -> list[Table[Any, Any]]:
-        return [table for fsm in self._fsms.values() for table in fsm.tables()]
+        staged = [] if self._successor is None else self._successor.staged
+        return [*(table for fsm in self._fsms.values() for table in all_tables(fsm)), *staged]
 
     def _refuse_edited(
         self, edited: tuple[str, int, bytes, str], table: str, keys: Sequence[bytes], rows: Sequence[bytes]
@@ -264,6 +301,14 @@ class ImageReader:
                 f"in a new version {fsm.version + 1} of the plugin instead, and start again",
                 package=self._registry.package_of(fsm.fsm_name, fsm.version),
             ) from error
+
+
+def _other_migration(name: str, version: int, package: str) -> PluginMissing:
+    return PluginMissing(
+        f"this cluster is migrating {name} to version {version}, and this process has other migrations for that "
+        "version; install the package that the other members have, and start again",
+        package=package,
+    )
 
 
 def read_image(

@@ -44,6 +44,7 @@ EVICTS_HISTORY: Final = 4  # history gives way at the quota, and the command ``E
 LIMITS_UPDATES: Final = 4  # small updates may use only a quarter of the quota's reserve
 HOLDS_OFF: Final = 4  # a restored cluster defers the commands that take holds (``hold_off``)
 NOTES_ABSENCES: Final = 4  # the command ``NoteAbsence``
+MIGRATES: Final = 4  # an upgrade converts rows in portions, and is refused if it would lose work in flight
 NEWEST: Final = 4
 
 DIGEST: Final = b""  # levels have no digest, unlike plugin versions

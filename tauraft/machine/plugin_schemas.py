@@ -12,8 +12,8 @@ The leader writes a plugin's first schema to the log (``Describe``) before it ac
 tauraft version created has no stored schemas until it reaches level 3. It then stores the schemas of the plugins as
 they are installed on its leader.
 
-A stored schema is a msgpack map from "table NAME", "key of table NAME" and "command TAG" to the descriptions that
-``tauraft.fsm.compatibility`` defines.
+A stored schema is a msgpack map from "table NAME", "key of table NAME", "index NAME" and "command TAG" to the
+descriptions that ``tauraft.fsm.compatibility`` defines.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ def schema_bytes(fsm: type[FSM]) -> bytes:
     parts = {}
     for table, (key, row) in fsm.table_schemas.items():
         parts[f"key of table {table}"], parts[f"table {table}"] = describe(key), describe(row)
+    for name, index in fsm._indexes.items():
+        parts[f"index {name}"] = describe(index.value_schema)
     for kind in fsm.messages():
         if issubclass(kind, Command):
             parts[f"command {kind.tag}"] = describe_message(message_schema(kind))

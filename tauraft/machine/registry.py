@@ -395,6 +395,10 @@ def _declarations(fsm: type[FSM]) -> tuple[list[object], dict[str, str]]:
         for name, (key, row) in fsm.table_schemas.items()
         if name not in added
     }
+    tables |= {
+        f"{name}: index of {index.table} by {shape(index.value_schema)}, unique {index.is_unique}": f"the index {name}"
+        for name, index in fsm._indexes.items()
+    }
     # Include each command's answer type, because an answer of another type is an error and rolls the command back.
     messages = sorted(
         (f"{kind.tag} -> {shape(answer_schema(kind))}", f"the command {kind.tag}")

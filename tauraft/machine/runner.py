@@ -2,7 +2,7 @@
 
 Each command runs in a *scope*: a transaction on the tables, which is committed or rolled back as a whole.
 
-``Runner`` runs one command, query, transaction part or plugin upgrade, and tracks the active version of each plugin.
+``Runner`` runs one command, query or transaction part, and tracks the active version of each plugin.
 ``Machine`` (apply.py) builds on it: it decides what runs in which order, and stores the answers in the sessions.
 
 If a plugin's code raises any exception, even ``SystemExit``, its changes are rolled back identically on every replica.
@@ -20,6 +20,7 @@ from typing import Any, Final, TypeAlias, TypeVar, cast
 from tauraft import errors
 from tauraft.errors import InvalidCommand, PluginSuspended, Refused, Suspended, TooLarge
 from tauraft.fsm import FSM, Message, Query, Ticket, reserve_commands
+from tauraft.fsm.attributes import all_tables
 from tauraft.fsm.codec import INT_MAX, compile_codec, names_of
 from tauraft.fsm.history import KeepsHistory
 from tauraft.fsm.holds import IssuesTokens
@@ -34,9 +35,9 @@ from tauraft.machine.decimals import standard_decimals
 from tauraft.machine.handler_monitor import HandlerMonitor, blame
 from tauraft.machine.registry import Registry
 from tauraft.machine.sessions import Sessions
+from tauraft.machine.successor import Successor
 from tauraft.machine.tables import System
 from tauraft.machine.timers import Timers
-from tauraft.machine.upgrades import convert_rows, share_tables
 from tauraft.machine.whole_stack import follows_recursion_error, run_with_whole_stack
 from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind
@@ -50,6 +51,8 @@ F = TypeVar("F", bound=FSM)
 # The result of a command: (kind of answer, encoded answer, whether it can be withdrawn). The kind is None if the
 # command waits.
 Result: TypeAlias = tuple[AnswerKind | None, bytes, bool]
+# The result of a command that was rolled back because it needs the paused plugin. Compare it by identity.
+POSTPONED: Final[Result] = (None, b"postponed", False)
 # What a rollback restores besides the tables: the number of open scopes, the number of pending answers, the revision,
 # the timer counter and the count of user commands.
 _Mark: TypeAlias = tuple[int, int, int, int, int, int]
@@ -92,6 +95,10 @@ class Runner:
         self._has_whole_stack = False
         self.monitor = HandlerMonitor()
         self._leaving: FSM | None = None  # during an upgrade, the plugin's old version
+        self.paused = ""  # the plugin in ``system.migrations``, whose handlers must not run (SAFETY 64)
+        self.successor: Successor | None = None  # the next version of the paused plugin, while its rows are converted
+        # Whether the running command has needed the paused plugin, or None if no command is running.
+        self._is_postponed: bool | None = None
         # Called with each exception from plugin code, after the rollback. It is only meant for logging.
         self.on_plugin_error: Callable[[BaseException], object] = lambda error: None
 
@@ -120,6 +127,8 @@ class Runner:
         suspended = self._why_suspended(query.fsm)
         if suspended is not None:
             raise suspended
+        if query.fsm == self.paused:
+            self._must_be_current()
         try:
             return self.monitor.call(query.fsm, query.tag, handler, fsm, query, self._reading(query.fsm, now_ns))
         except Exception:
@@ -150,7 +159,8 @@ class Runner:
             try:
                 found = self.monitor.call(name, "measurements", _measure, fsm, self._reading(name, now_ns))
             except BaseException as error:  # even MemoryError: measuring changes nothing, so this replica can go on
-                self.on_plugin_error(error)
+                if not (type(error) is PluginSuspended and error.plugin == self.paused):
+                    self.on_plugin_error(error)
                 continue
             yield from found[:MAX_MEASUREMENTS]
             if len(found) > MAX_MEASUREMENTS:
@@ -184,7 +194,29 @@ class Runner:
                 )
             )
             raise Refused("not-active", f"{fsm.fsm_name} {why}")
+        if fsm.fsm_name == self.paused:
+            self._must_be_current()
         return found
+
+    def _must_be_current(self) -> None:
+        """Make a reader of the paused plugin wait if the plugin has yet to see a due timer or the end of a session.
+
+        Code that runs in an entry but outside a command, such as a ``@session_ended`` handler, cannot wait.
+        """
+        can_wait = self._is_postponed is not None or not self.tables.in_scope
+        if can_wait and (self.system.postponed_calls.rows or self.system.postponed_timers.rows):
+            raise self._postpone()
+
+    def _postpone(self) -> PluginSuspended:
+        """Postpone the running command, even if a handler catches the error that this returns."""
+        if self._is_postponed is not None:
+            self._is_postponed = True
+        return self._why_paused()
+
+    def _why_paused(self) -> PluginSuspended:
+        return PluginSuspended(
+            f"{self.paused} is being upgraded; nothing changed. Try again", plugin=self.paused, retry_after=1.0
+        )
 
     def is_held(self, token: int) -> bool:
         """Return whether any active plugin reports this fencing token as held. Call this only while a command runs."""
@@ -202,6 +234,8 @@ class Runner:
                 continue  # a bug in one plugin must not break the fencing of the others
             self.tables.commit()
             if answer:
+                if name == self.paused:
+                    self._must_be_current()
                 return True
         return False
 
@@ -261,14 +295,25 @@ class Runner:
 
         A session's command is also rolled back if it exceeds the quota. A timer's command is exempt from the quota,
         because no caller could retry it. If ``run`` is passed, it is called instead of ``_run_command``.
+
+        A command that needs the paused plugin is rolled back too, and its result is ``POSTPONED``.
         """
         first, commands = self.revision + 1, self.user_commands
         effects, order, lines = len(self._effects), self.timers.order, len(self.log_lines)
+        self._is_postponed = False
         try:
             result = self._attempt(run or self._run_command, message, session_id, sequence)
         except MemoryError as error:
             blame(error, (message.fsm, message.tag))  # the error may also come from encoding the handler's result
             raise
+        is_postponed, self._is_postponed = self._is_postponed, None
+        if is_postponed:
+            if isinstance(result, Raised):
+                result.release()
+            else:
+                self._undo((len(self.tables.marks) - 1, effects, first - 1, order, commands, lines))
+            self.revision = self._context.revision = first
+            return POSTPONED
         if self.tables.size_bound > self._quota_bytes and session_id is not None and not isinstance(result, Raised):
             result = (
                 self._check_quota((len(self.tables.marks) - 1, effects, first - 1, order, commands, lines)) or result
@@ -313,6 +358,8 @@ class Runner:
         fsm = self._fsms.get(name)
         if self.level < levels.EVICTS_HISTORY or not isinstance(fsm, KeepsHistory) or self._why_suspended(name):
             return eviction.Eviction()
+        if name == self.paused:
+            return eviction.Eviction()  # a migration reads its rows by position
         context = AnswerContext(self, name, self.now_ns, self.wall_ns)
         writer, self.tables.writer = self.tables.writer, SYSTEM  # so that the plugin cannot write
         found = self._attempt(self.monitor.call, name, "evictable", eviction.choose, fsm, context, wanted)
@@ -373,7 +420,7 @@ class Runner:
                 return run_with_whole_stack(lambda: self._attempt(run, *arguments))
             finally:
                 self._has_whole_stack = False
-        if not issubclass(type(raised.error), (Refused, TooLarge)):
+        if not issubclass(type(raised.error), (Refused, TooLarge)) and not self._is_postponed:
             self.on_plugin_error(raised.error)
         return raised
 
@@ -490,6 +537,8 @@ class Runner:
         self.revision += 1
         if type(message) is Barrier:
             return self.revision, False
+        if message.fsm == self.paused:
+            raise self._postpone()
         found = self._handlers.get(type(message))
         if found is None:
             fsm = self._fsms.get(message.fsm)
@@ -554,45 +603,8 @@ class Runner:
         act()
         self._finish_scope()
 
-    # Versions of plugins.
-
-    def upgrade(self, name: str, version: int) -> BaseException | None:
-        """Switch a plugin to ``version``.
-
-        On success the transaction on the tables stays open, and the caller must commit it with ``_finish_scope``. If
-        the plugin's code raises, roll everything back and return the exception.
-        """
-        tables, fsms = list(self.tables), self._fsms
-
-        def run() -> None:
-            self.tables.consist_of(tables)  # reset, in case this is the retry after a RecursionError
-            self._fsms = dict(fsms)
-            self.monitor.call(name, "upgrade", self._take_over, name, version)
-
-        result = self._attempt(run)
-        self._leaving = None
-        self._handlers.clear()
-        if not isinstance(result, Raised):
-            return None
-        self.tables.consist_of(tables)
-        self._fsms = fsms
-        return result.release()
-
-    def _take_over(self, name: str, version: int) -> None:
-        fresh, old = self.registry.make(name, version), self._fsms.get(name)
-        conversions = [] if old is None else share_tables(fresh, old, self.level)
-        self.tables.consist_of([*(table for table in self.tables if table.owner != name), *fresh.tables()])
-        self._fsms[name] = fresh
-        if old is None:
-            return
-        self.tables.writer = name
-        self._context.enter(name, None, 0, self.revision, None)
-        convert_rows(conversions)
-        self._leaving = old
-        fresh.upgrade(old.version, self._context)
-
     def _add_tables(self, fsm: FSM) -> None:
-        for table in fsm.tables():
+        for table in all_tables(fsm):
             self.tables.add(table)
 
 

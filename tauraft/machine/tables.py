@@ -71,6 +71,42 @@ class MissedCall:
 
 
 @dataclass(frozen=True, slots=True)
+class Migration:
+    """The progress of a plugin's upgrade to ``version``, during which the plugin is paused (``machine.activation``).
+
+    ``done`` of ``total`` rows are converted. ``postponed`` is None until the conversion has ended or failed. From then
+    on, it is the amount of postponed work that was left after the last portion.
+    """
+
+    version: int
+    digest: bytes
+    package: str
+    total: int
+    done: int = 0
+    postponed: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class PostponedCall:
+    """Like ``MissedCall``, for a paused plugin. ``has_ended`` says whether a withdrawn command's session had ended."""
+
+    session: int
+    sequence: int = 0
+    payload: bytes = b""
+    revision: int = 0
+    has_ended: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class PostponedCommand:
+    """A command that waits in its session for a paused plugin. With ``is_try``, it must not wait once it has run."""
+
+    session: int
+    sequence: int
+    is_try: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class TrialResult:
     """One replica's result of a trial upgrade: the digest of the upgraded copy (``state``), or else an ``error``."""
 
@@ -218,6 +254,15 @@ class System(FSM, name=SYSTEM, version=1):
     quotas: Table[int, QuotaRow]
     memory: Table[str, MemoryRow]  # by peer id; empty below level 3
     absences: Table[str, Absence]  # by peer id; empty below level 4
+    # The paused plugin, of which there is at most one, and its queues (``machine.pause``). All are empty below level 4.
+    migrations: Table[str, Migration]
+    postponed_calls: Table[int, PostponedCall]
+    postponed_timers: Table[int, None]  # by the ``order`` of a timer whose deadline was moved to the end of time
+    postponed_commands: Table[int, PostponedCommand]
+
+    @property
+    def postponed(self) -> int:
+        return len(self.postponed_calls) + len(self.postponed_timers) + len(self.postponed_commands)
 
     @property
     def quota(self) -> QuotaRow | None:

@@ -1,12 +1,12 @@
-"""Tries a plugin's next version on a copy of the state, before the cluster activates it (docs/internals/releases.md).
+"""Tries a plugin's next version on a copy of the state, before the cluster activates it (docs/internals/upgrades.md).
 
 Such a test run is called a *trial*. Heartbeats and commands continue while a replica runs these steps:
 
 - A log entry begins the trial. It creates a copy-on-write view of the plugin's tables and timers, and of the tables
   that the plugin reads.
 - A background task reads the view in batches.
-- A worker thread loads the rows into a separate state machine, and runs the upgrade there. The two state machines
-  share the row objects.
+- A worker thread loads the rows into a separate state machine, and runs the migration there, a few portions at a time.
+  The two state machines share the row objects.
 - The replica proposes the result, a digest or an error, and repeats the proposal until it is committed.
 
 ``judge`` combines the results of all voters. ``replica.upkeep`` decides when a version is tried or activated, and
@@ -15,17 +15,26 @@ Such a test run is called a *trial*. Heartbeats and commands continue while a re
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Generator, Sequence
 from enum import Enum, auto
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, cast
 
 import trio
 
 from tauraft.core import Member
+from tauraft.fsm import FSM, Table
+from tauraft.fsm.attributes import own_tables
+from tauraft.fsm.codec import names_of, pack_bytes
 from tauraft.fsm.legacy import at_level
-from tauraft.fsm.tables import FrozenView
+from tauraft.fsm.tables import FrozenView, take_apart
 from tauraft.logs import get_logger
+from tauraft.machine import levels
+from tauraft.machine.activation import IN_FLIGHT
 from tauraft.machine.apply import Machine
+from tauraft.machine.pending_work import NotYet, commands_of
+from tauraft.machine.sessions import Session
+from tauraft.machine.skipped_versions import Skipped, versions_between, why_not_skip
 from tauraft.machine.tables import Trial
 from tauraft.machine.timers import TIMER_TABLES
 from tauraft.machine.upgrades import why_not_after
@@ -34,7 +43,11 @@ from tauraft.protocol.system import TryVersion, VersionTried
 
 ROWS_A_SLICE: Final = 500  # reading this many rows takes about 0.5 ms
 ROWS_A_LOAD: Final = 4_000
-MAX_ERROR_CHARS: Final = 300
+PORTIONS_A_STEP: Final = 10  # between two steps of the worker thread, a trial can be cancelled
+MANY_ROWS: Final = 10_000  # a dropped table with this many rows is freed gradually
+VIEWS_POLL_S: Final = 0.5
+MAX_ERROR_CHARS: Final = 500
+NOT_YET: Final = "not yet: "  # begins the error of a trial that the leader repeats by itself
 RunInWorker = Callable[[Callable[[], Any]], Coroutine[Any, Any, Any]]
 _log = get_logger("tauraft.node")
 
@@ -57,8 +70,14 @@ def judge(trial: Trial, voters: Collection[Member]) -> TrialState:
     return TrialState.PASSED if len(heard) == len(voters) else TrialState.WAITS
 
 
+def may_pass_later(trial: Trial) -> bool:
+    """Return whether a failed trial has failed only because of work in flight, or because of the cluster level."""
+    errors = [result.error for result in trial.results if result.error]
+    return trial.failure == IN_FLIGHT or (bool(errors) and all(error.startswith(NOT_YET) for error in errors))
+
+
 class Trials:
-    """Runs trial upgrades of plugins on this replica, and keeps their results.
+    """Runs trial upgrades of plugins on this replica, and keeps their results. It also frees the rows of old versions.
 
     ``run`` is the background task. The other methods are called on the engine's loop and do not block.
     """
@@ -69,7 +88,8 @@ class Trials:
         self._begun: list[_Copy] = []
         self._has_begun = trio.Event()
         self._results: dict[str, VersionTried] = {}  # for the newest trial of each plugin
-        machine.on_trial = self._begin
+        self._dropped: list[Table[Any, Any]] = []
+        machine.on_trial, machine.on_dropped = self._begin, self._free_later
 
     def result(self, fsm_name: str, number: int) -> VersionTried | None:
         """Return this replica's result from a dry run of a plugin upgrade, or None if it has no result yet.
@@ -90,6 +110,18 @@ class Trials:
             self._begun.append(_Copy(self._machine, command))
             self._has_begun.set()
 
+    def _free_later(self, tables: list[Table[Any, Any]]) -> None:
+        self._dropped += [table for table in tables if len(table) >= MANY_ROWS]
+        if self._dropped:
+            self._has_begun.set()
+
+    async def _free_dropped(self) -> None:
+        while self._dropped and not self._begun:
+            if self._machine.tables.views:  # a snapshot or a watch may still be reading the old rows
+                await trio.sleep(VIEWS_POLL_S)
+            else:
+                await self.run_in_worker(partial(take_apart, [self._dropped.pop().clear_unrecorded()]))
+
     async def run(self) -> None:
         """Run each trial upgrade that begins, one at a time, until cancelled."""
         try:
@@ -105,13 +137,18 @@ class Trials:
                         # start.
                         _log.warning("%s version %d cannot be tried: out of memory", copy.name, copy.version)
                         state, error = b"", _said(too_much)
+                    self._dropped += copy.large_tables()
                     if copy not in self._begun:
                         continue  # a newer trial has replaced it
                     self._begun.remove(copy)
+                    if copy.warning and copy.warning not in self._machine.warnings:
+                        _log.warning("%s", copy.warning)
+                        self._machine.warnings.append(copy.warning)
                     if copy.generation == self._machine.generation:
                         self._results[copy.name] = VersionTried(
                             copy.name, copy.number, self._me.peer_id, self._me.incarnation, state, error
                         )
+                await self._free_dropped()
         finally:
             for copy in self._begun:
                 copy.close()
@@ -135,8 +172,11 @@ class Trials:
                     return b"", ""
         finally:
             copy.close()
-        outcome: tuple[bytes, str] = await self.run_in_worker(lambda: copy.upgrade(gathered))
-        return outcome
+        steps = copy.upgrade(gathered)
+        while (outcome := await self.run_in_worker(partial(next, steps))) is None:
+            if copy not in self._begun:
+                return b"", ""
+        return cast("tuple[bytes, str]", outcome)
 
 
 class _Copy:
@@ -154,37 +194,104 @@ class _Copy:
         names = dict.fromkeys(name for name in (self.name, *reads) if name in active)
         self._machine = Machine(machine.registry)
         self._machine.run_as(machine, names)
-        tables = [table for table in machine.tables if table.owner in names or table.name in TIMER_TABLES]
+        self._machine.sessions.replace(
+            Session.decode(session.encode())
+            for session in machine.sessions
+            if any(names_of(payload)[0] == self.name for payload, _ in commands_of(session, machine.registry))
+        )
+        tables = [
+            table
+            for table in machine.tables
+            if (table.owner in names and not table.is_staged) or table.name in TIMER_TABLES
+        ]
         self.view: FrozenView = machine.tables.freeze(tables)
         self.is_closed = False
+        self.warning = ""  # set if the upgrade would stall the cluster
+        # Another plugin's timer may carry a command of this one. Released versions do not copy such timers, and would
+        # therefore get another digest.
+        self._commands = (pack_bytes([self.name, 0, 0])[:-2],) if machine.level >= levels.MIGRATES else ()
+        self._tables = list(self._machine.tables)
+        self._machine.on_dropped = self._tables.extend
 
     def add(self, rows: Sequence[tuple[str, Any, Any]]) -> None:
         tables = self._machine.tables
         for name, key, row in rows:
-            if not name.startswith(f"{SYSTEM}/") or (key[0] if name == _PLACES else row.fsm) == self.name:
+            if name == _PLACES:
+                is_needed = key[0] == self.name
+            else:
+                is_needed = name not in TIMER_TABLES or row.fsm == self.name or row.payload.startswith(self._commands)
+            if is_needed:
                 tables[name].rows[key] = row
 
-    def upgrade(self, rows: Sequence[tuple[str, Any, Any]]) -> tuple[bytes, str]:
+    def upgrade(self, rows: Sequence[tuple[str, Any, Any]]) -> Generator[tuple[bytes, str] | None, None, None]:
         """Add ``rows``, the final batch, to this copy of the state, and run the plugin's upgrade on the copy.
 
-        Return ``(state digest, "")`` on success, or ``(b"", error text)`` on failure.
+        Yield None after each step, and finally ``(state digest, "")`` on success, or ``(b"", error text)`` on failure.
         """
         self.add(rows)
-        machine = self._machine
-        # Use the newest rules at every cluster level. That is safe, because a trial's result is proposed as a command
-        # and is never recomputed in a replay.
-        why_not = why_not_after(machine.registry.class_of(self.name, self.version), type(machine.active_fsms()[0]))
         try:
-            with at_level(machine.level):
-                error = TypeError(why_not) if why_not else machine.upgrade(self.name, self.version)
+            error = yield from self._upgrade()
         except MemoryError as too_much:  # a copy that does not fit into memory must not stop the replica
             error = too_much
         if error is None:
-            machine.tables.commit()
-        if error is not None:
-            _log.warning("%s version %d cannot be activated", self.name, self.version, exc_info=error)
-            return b"", _said(error)
-        return machine.fingerprint(), ""
+            yield self._machine.fingerprint(), ""
+        else:
+            trace = None if type(error) is NotYet else error
+            _log.warning("%s version %d cannot be activated: %s", self.name, self.version, _said(error), exc_info=trace)
+            yield b"", _said(error)
+
+    def _upgrade(self) -> Generator[None, None, BaseException | None]:
+        # Use the newest checks at every cluster level. That is safe, because a trial's result is proposed as a command
+        # and is never recomputed in a replay.
+        machine, name = self._machine, self.name
+        old, new = machine.active_fsms()[0], machine.registry.class_of(name, self.version)
+        if why_not := why_not_after(new, type(old)):
+            return TypeError(why_not)
+        old_rows = {table: len(rows) for table, rows in own_tables(old).items()}
+        with at_level(machine.level):
+            skipped = self._try_skipped(versions_between(type(old), new, machine.registry))
+        if machine.level >= levels.MIGRATES and (error := (yield from self._migrate())) is not None:
+            return error
+        with at_level(machine.level):
+            if (error := machine.upgrade(name, self.version)) is not None:
+                return error
+        machine.tables.commit()
+        work = machine.upgrade_work[name, self.version]
+        for one in skipped:
+            if why_not := why_not_skip(one, new, work, old_rows):
+                return TypeError(why_not)
+        self.warning = work.warning(name, self.version) if work.stalls else ""
+        return None
+
+    def _migrate(self) -> Generator[None, None, BaseException | None]:
+        machine = self._machine
+        if (error := machine.stage(self.name, self.version)) is not None:
+            return error
+        assert machine.successor is not None
+        done, total, portions = 0, machine.successor.total_rows, 0
+        while done < total:
+            result = machine.migrate_portion(done)
+            if isinstance(result, BaseException):
+                return result
+            done, portions = result, portions + 1
+            if portions % PORTIONS_A_STEP == 0:
+                yield
+        return None
+
+    def _try_skipped(self, versions: list[type[FSM]]) -> list[Skipped]:
+        """Upgrade through ``versions`` until one fails, note what each of them does, and undo it all."""
+        machine, found, error = self._machine, [], None
+        with machine.undoing_upgrades():
+            for fsm in versions:
+                error = error or machine.upgrade(self.name, fsm)
+                work = None if error else machine.upgrade_work[self.name, fsm.version]
+                found.append(Skipped(fsm, work, "" if error is None else _said(error)))
+        return found
+
+    def large_tables(self) -> list[Table[Any, Any]]:
+        """Return the copy's tables that should be freed gradually. Call this when no worker thread uses the copy."""
+        tables = {id(table): table for table in (*self._tables, *self._machine.tables)}
+        return [table for table in tables.values() if len(table) >= MANY_ROWS]
 
     def close(self) -> None:
         if not self.is_closed:
@@ -194,9 +301,10 @@ class _Copy:
 
 def _said(error: BaseException) -> str:
     """Format an exception as one short line. This works even if the exception's ``__str__`` (plugin code) raises."""
-    name = type(error).__name__
+    name = NOT_YET.removesuffix(": ") if type(error) is NotYet else type(error).__name__
     try:
-        text = " ".join(str(error).encode(errors="replace").decode().split())
+        text = ", ".join([str(error), *getattr(error, "__notes__", ())])
+        text = " ".join(text.encode(errors="replace").decode().split())
     except BaseException:
         text = ""
     return f"{name}: {text}"[:MAX_ERROR_CHARS] if text else name

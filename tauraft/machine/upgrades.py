@@ -2,27 +2,83 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import field
+from typing import Any, Final, TypeAlias
 
 from tauraft.fsm import FSM, Table
 from tauraft.fsm.attributes import own_tables, use_table
 from tauraft.fsm.compatibility import Incompatible, check_readable, describe
+from tauraft.fsm.migrations import DeclaredMigration
 from tauraft.fsm.schema import SINCE_LEVEL_3, Enumeration, Field, FixedTuple, OneOf, Record, Repeated, Schema, Union
+from tauraft.fsm.tables import TableSet
 from tauraft.machine import levels
+from tauraft.machine.pending_work import NotYet
+from tauraft.records import dataclass
 
 Conversions: TypeAlias = list[tuple[Table[Any, Any], Table[Any, Any]]]
+STALLING_ROWS: Final = 10_000  # an ``upgrade`` method needs about 0.2 s for this many rows
+
+
+@dataclass(slots=True)
+class UpgradeWork:
+    """What an ``upgrade`` method has done: the tables that it iterated over or wrote, and the rows in them."""
+
+    read: dict[str, int] = field(default_factory=dict)
+    written: set[str] = field(default_factory=set)
+    written_rows: int = 0
+    has_set_timers: bool = False
+
+    @classmethod
+    @contextmanager
+    def measuring(cls, new: FSM, old: FSM, tables: TableSet) -> Iterator[UpgradeWork]:
+        work, start = cls(), len(tables.journal)
+        visited = [(name, table, table.visited) for fsm in (old, new) for name, table in own_tables(fsm).items()]
+        yield work
+        for name, table, before in visited:
+            if table.visited > before:
+                work.read[name] = table.visited - before
+        journal = tables.journal[start::3]
+        written = set(map(id, journal))
+        work.written = {name for name, table in own_tables(new).items() if id(table) in written}
+        work.written_rows = len(journal)
+        work.has_set_timers = any(table.owner != new.fsm_name for table in journal)
+
+    @property
+    def stalls(self) -> bool:
+        return max(sum(self.read.values()), self.written_rows) >= STALLING_ROWS
+
+    def warning(self, name: str, version: int) -> str:
+        touched = ", ".join(sorted(self.read or self.written))
+        return (
+            f"upgrade() of {name} version {version} goes through the rows of {touched} in a single log entry. That "
+            "stops the whole cluster for about 2 s per 100,000 rows, and other programs may lose their locks. Declare "
+            "the change with @migrates, which converts the rows in portions"
+        )
+
+
+def migrations_from(new: type[FSM], old: type[FSM]) -> list[DeclaredMigration]:
+    return [one for one in new._migrations if one.previous.version == old.version]
 
 
 def why_not_after(new: type[FSM], old: type[FSM], level: int = levels.NEWEST) -> str:
     """Return why ``new`` cannot take over the rows of ``old``, or an empty string if it can."""
+    sources = {one.source for one in migrations_from(new, old)}
+    later = [one.previous for one in new._migrations if one.previous.version > old.version]
+    if later and not sources:
+        return (
+            f"it migrates the rows of version {later[0].version}, and the cluster runs version {old.version}; add "
+            f"{later[0].__name__} to the plugin's state machines"
+        )
     for table, before in old.table_schemas.items():
-        if table in new.drops:
+        if table in new.drops or table in sources:
             continue
         after = new.table_schemas.get(table)
         if after is None:
             return (
-                f"it lacks the table {table} of version {old.version}, whose rows would be lost; keep the table, or "
-                f"remove it explicitly with drops=({table!r},)"
+                f"it lacks the table {table} of version {old.version}, whose rows would be lost; keep the table, move "
+                f"its rows with a @migrates method, or remove it explicitly with drops=({table!r},)"
             )
         try:
             for path, one, other in zip((f"the key of {table}", table), before, after, strict=True):
@@ -30,7 +86,7 @@ def why_not_after(new: type[FSM], old: type[FSM], level: int = levels.NEWEST) ->
         except Incompatible as difference:
             return (
                 f"its table {table} cannot read that of version {old.version}: {difference}; add fields only at the "
-                f"end and with defaults, or name the table in drops=({table!r},) and fill it in upgrade()"
+                f"end and with defaults, convert its rows with a @migrates method, or discard them with drops=({table!r},)"
             )
     return ""
 
@@ -39,8 +95,10 @@ def share_tables(new: FSM, old: FSM, level: int) -> Conversions:
     """Give ``new`` the tables of ``old`` whose types are unchanged, without copying their rows.
 
     Returns (old table, new table) for each table whose rows must be converted. Raises ``TypeError`` if ``new`` cannot
-    read the rows of ``old``.
+    read the rows of ``old``. From cluster level 4 on, ``Successor`` does this.
     """
+    if new._migrations or new._indexes or old._indexes:
+        raise NotYet(f"migrations and indexes need cluster level {levels.MIGRATES}; upgrade tauraft on all members")
     why_not = why_not_after(type(new), type(old), level)
     if why_not:
         raise TypeError(why_not)
@@ -56,12 +114,14 @@ def share_tables(new: FSM, old: FSM, level: int) -> Conversions:
 
 
 def convert_rows(conversions: Conversions) -> None:
-    """Copy each row into the new table, by encoding it with the old type and decoding it with the new one."""
     for before, after in conversions:
         for key, row in before.rows.items():
-            after[after.key_codec.decode(before.key_codec.encode(key))] = after.row_codec.decode(
-                before.row_codec.encode(row)
-            )
+            convert_row(before, after, key, row)
+
+
+def convert_row(before: Table[Any, Any], after: Table[Any, Any], key: Any, row: Any) -> None:
+    """Copy a row into the new table, by encoding it with the old type and decoding it with the new one."""
+    after[after.key_codec.decode(before.key_codec.encode(key))] = after.row_codec.decode(before.row_codec.encode(row))
 
 
 def _check_type(old: Schema, new: Schema, path: str, level: int) -> None:

@@ -314,6 +314,10 @@ class Replica:
         return self.machine.now_ns
 
     @property
+    def paused_plugin(self) -> str:
+        return self.machine.paused
+
+    @property
     def time_reads(self) -> int:
         return self.machine.time_reads
 

@@ -138,6 +138,10 @@ class ServedReplica(Protocol):
         """Return the cluster time of the last applied entry, at which linearizable queries run (SAFETY 52)."""
 
     @property
+    def paused_plugin(self) -> str:
+        """The plugin that is being migrated, or an empty string."""
+
+    @property
     def time_reads(self) -> int:
         """Return how often query handlers have read the time. It grows during a query that depends on the time."""
 

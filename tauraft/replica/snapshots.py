@@ -29,6 +29,7 @@ import trio
 from tauraft.core import InstallSnapshot, Member, SnapshotMeta
 from tauraft.engine.free_memory import return_free_memory
 from tauraft.errors import PluginMissing
+from tauraft.fsm.tables import take_apart
 from tauraft.logs import get_logger
 from tauraft.machine import SESSIONS, Machine, PreparedState, hash_rows, is_digest
 from tauraft.records import dataclass
@@ -191,7 +192,7 @@ class SnapshotMover:
             ready = self._read(self._store.find(meta.id), machine)
         before = machine.adopt(ready.state())
         if self.spawn is not None:
-            self.spawn(lambda: self.run_in_worker(lambda: _take_apart(before)))
+            self.spawn(lambda: self.run_in_worker(lambda: take_apart(before)))
 
     def replace_state(
         self, meta: SnapshotMeta, machine: Machine, done: Callable[[PluginMissing | None], object]
@@ -209,7 +210,7 @@ class SnapshotMover:
         async def load() -> None:
             async with self._replacing:  # wait until an earlier, superseded load has freed its rows
                 with self._work("loading a snapshot") as progress:
-                    await self.run_in_worker(partial(_take_apart, before))
+                    await self.run_in_worker(partial(take_apart, before))
                     await self.run_in_worker(return_free_memory)
                     reader = await self._open_patiently(meta)
                     ready = await self._read_in_steps(
@@ -513,13 +514,6 @@ class SnapshotMover:
     def close(self) -> None:
         self._drop_fetch()
         self.offers.clear()
-
-
-def _take_apart(before: list[Any]) -> None:
-    """Free old rows one by one, because freeing a million at once would hold the GIL for a fifth of a second."""
-    for rows in before:
-        while rows:
-            rows.popitem()
 
 
 async def run_at_once(work: Callable[[], Any]) -> Any:

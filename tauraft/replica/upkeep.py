@@ -16,7 +16,19 @@ from typing import Any, Final
 
 from tauraft.core import Member, Membership, Raft
 from tauraft.fsm import Message
-from tauraft.machine import AWAITED, Machine, ReplicaRow, Trials, TrialState, encode_fields, judge, levels
+from tauraft.machine import (
+    AWAITED,
+    Machine,
+    ReplicaRow,
+    Trial,
+    Trials,
+    TrialState,
+    encode_fields,
+    judge,
+    levels,
+    may_pass_later,
+    may_replace,
+)
 from tauraft.names import SYSTEM
 from tauraft.protocol.system import Activate, Announce, Describe, ForgetMember, Resume, TryVersion
 from tauraft.records import dataclass
@@ -26,6 +38,8 @@ from tauraft.replica.quota_keeper import QuotaKeeper
 REPEAT_TICKS: Final = 10  # ticks before a proposal is retried
 FIRST_ACTIVATION_TICKS: Final = 50  # how long a new cluster waits for a founder that has not announced its plugins
 SETTLE_TICKS: Final = 10  # how long a new leader of an existing cluster delays commands while a plugin is activated
+# A trial that has failed because of work in flight is repeated after this long. The wait doubles up to the second value.
+RETRIAL_TICKS, MAX_RETRIAL_TICKS = 50, 3_000
 STOPPED_ANNOUNCEMENT_TICKS: Final = 600  # how often a replica that has stopped applying repeats its announcement
 
 
@@ -75,6 +89,7 @@ class Upkeep:
         # (applied index, is leader) at the last check that found no schema to store.
         self._none_to_describe_at: tuple[int, bool] | None = None
         self._awaits_plugins = False
+        self._retrials: dict[str, tuple[int, int, int]] = {}  # by plugin: the trial's number, its first tick, the wait
 
     def tick(self) -> None:
         self._ticks += 1
@@ -184,7 +199,7 @@ class Upkeep:
         - A trial failed before this process started, so the cause may have been fixed since.
         """
         for name, trial in self._machine.system.trials.items():
-            if not self._registry.can_run(name, trial.version, trial.digest):
+            if name == self._machine.paused or not self._registry.can_run(name, trial.version, trial.digest):
                 continue
             has_said = any(Member(one.peer_id, one.incarnation) == self._me for one in trial.results)
             result = self._trials.result(name, trial.number)
@@ -193,10 +208,12 @@ class Upkeep:
                 yield result
             elif self._trials.is_under_way(name, trial.number):
                 continue
-            elif (verdict is TrialState.WAITS and not has_said) or (
-                verdict is TrialState.FAILED and trial.number <= self.caught_up_at
-            ):
+            elif verdict is TrialState.WAITS and not has_said:
                 yield TryVersion(name, trial.version, trial.digest)
+            elif verdict is TrialState.FAILED and trial.number <= self.caught_up_at:
+                # Begin with the oldest version again, because the trial may be that of a later one in its place.
+                first = next(iter(self._offered_versions(has_waited=False).get(name, ())), None)
+                yield TryVersion(name, *(first or (trial.version, trial.digest)))
 
     @property
     def _voters(self) -> frozenset[Member]:
@@ -206,15 +223,15 @@ class Upkeep:
     def _due_activations(self) -> list[Activate | TryVersion | Resume]:
         """Return the commands that move the cluster level and the plugin versions forward.
 
-        The cluster level is raised to the highest level that all members support. Each plugin is upgraded to the newest
-        version that *every* voter can run (SAFETY 27).
+        The cluster level is raised to the highest level that all members support. Each plugin goes through the versions
+        that *every* voter can run (SAFETY 27), in order.
         """
         has_waited = self._ticks - self._leading_since > FIRST_ACTIVATION_TICKS
         looked_at = self._machine.applied_index, self._raft.membership, has_waited
         if looked_at == self._none_due_at:
             return []
         due = [*self._due_level(), *self._due_versions(has_waited), *self._due_resumptions()]
-        if not due:
+        if not due and not self._retrials:
             self._none_due_at = looked_at
         return due
 
@@ -270,24 +287,29 @@ class Upkeep:
         level = min(self._offered_level, *(1 if row is None else levels.newest_of(row.supported) for row in rows))
         return [Activate(SYSTEM, level, levels.DIGEST, "tauraft")] if level > self._machine.level else []
 
-    def _due_versions(self, has_waited: bool) -> list[Activate | TryVersion]:
-        active = {name: row for name, row in self._machine.system.manifest.items() if name != SYSTEM}
+    def _offered_versions(self, has_waited: bool) -> dict[str, list[tuple[int, bytes]]]:
+        """Return the (version, digest) pairs that could become active, in ascending order, by plugin."""
+        system = self._machine.system
+        active = {name: row.version for name, row in system.manifest.items() if name != SYSTEM}
         rows = [self._row_of(member) for member in self._voters]
         offers = [frozenset(row.supported) for row in rows if row is not None]
-        if len(offers) < len(rows) and not (not active and has_waited and len(offers) > len(rows) // 2):
-            return []
-        newest: dict[str, tuple[int, bytes]] = {}
-        for name, version, digest in frozenset.intersection(*offers):
-            if name != SYSTEM and version > newest.get(name, (0, b""))[0] and name not in self._machine.system.retired:
-                newest[name] = (version, digest)
-        wanted = [
-            Activate(name, version, digest, self._registry.package_of(name, version))
-            for name, (version, digest) in sorted(newest.items())
-            if ((found := active.get(name)) is None or found.version < version)
-            and self._registry.can_run(name, version, digest)
-            and (name, version) not in self._registry.flaws
-        ]
-        return [step for activation in wanted if (step := self._next_step(activation)) is not None]
+        if not offers or (len(offers) < len(rows) and not (not active and has_waited and len(offers) > len(rows) // 2)):
+            return {}
+        found: dict[str, list[tuple[int, bytes]]] = {}
+        for name, version, digest in sorted(frozenset.intersection(*offers)):
+            is_wanted = name != SYSTEM and name not in system.retired and version > active.get(name, 0)
+            if (
+                is_wanted
+                and self._registry.can_run(name, version, digest)
+                and (name, version) not in self._registry.flaws
+            ):
+                found.setdefault(name, []).append((version, digest))
+        return found
+
+    def _due_versions(self, has_waited: bool) -> list[Activate | TryVersion]:
+        offered = self._offered_versions(has_waited)
+        self._retrials = {name: row for name, row in self._retrials.items() if name in offered}
+        return [step for name, versions in offered.items() if (step := self._next_step(name, versions)) is not None]
 
     def _due_resumptions(self) -> list[Resume]:
         """Return a ``Resume`` command for each plugin that was suspended when a backup was restored.
@@ -297,17 +319,39 @@ class Upkeep:
         """
         return [Resume(name) for name, active in self._machine.system.manifest.items() if active.suspended == AWAITED]
 
-    def _next_step(self, activation: Activate) -> Activate | TryVersion | None:
-        """Return the next command needed to activate a plugin version.
+    def _next_step(self, name: str, versions: list[tuple[int, bytes]]) -> Activate | TryVersion | None:
+        """Return the next command that moves a plugin towards the last of ``versions``, or None if it has to wait.
 
-        If an older version is active, every voter must first pass a trial upgrade (a dry run of the migration). Return
-        None if that trial is still running or has failed.
+        A plugin that is new to the cluster begins with its newest version. Otherwise every voter must pass a trial of
+        each version in turn. If one fails, a later version may take its place (``machine.skipped_versions``).
         """
-        name, version, digest = activation.fsm_name, activation.version, activation.digest
-        trial = self._machine.system.trials.get(name)
-        if trial is not None and (trial.version, trial.digest) == (version, digest):
-            return activation if judge(trial, self._voters) is TrialState.PASSED else None
-        return TryVersion(name, version, digest) if name in self._machine.system.manifest else activation
+        machine, registry = self._machine, self._registry
+        active, trial = machine.system.manifest.get(name), machine.system.trials.get(name)
+        versions = versions[-1:] if active is None else versions
+        if active is not None and machine.paused:
+            return None
+        if trial is None or (trial.version, trial.digest) not in versions:
+            return self._activation(name, *versions[0]) if active is None else TryVersion(name, *versions[0])
+        verdict = judge(trial, self._voters)
+        if verdict is not TrialState.FAILED or active is None:
+            return self._activation(name, trial.version, trial.digest) if verdict is TrialState.PASSED else None
+        if may_pass_later(trial):
+            return TryVersion(name, *versions[0]) if self._is_retrial_due(name, trial) else None
+        old, failed = registry.class_of(name, active.version), registry.class_of(name, trial.version)
+        later = [one for one in versions if one[0] > trial.version]
+        return next(
+            (TryVersion(name, *one) for one in later if may_replace(registry.class_of(name, one[0]), failed, old)), None
+        )
+
+    def _activation(self, name: str, version: int, digest: bytes) -> Activate:
+        return Activate(name, version, digest, self._registry.package_of(name, version))
+
+    def _is_retrial_due(self, name: str, trial: Trial) -> bool:
+        number, since, wait = self._retrials.get(name, (trial.number, self._ticks, RETRIAL_TICKS))
+        if number != trial.number:
+            since, wait = self._ticks, min(2 * wait, MAX_RETRIAL_TICKS)
+        self._retrials[name] = trial.number, since, wait
+        return self._ticks - since > wait
 
     def settles(self) -> bool:
         """Return True at the moment when a new leader becomes ready for client commands, and False before and after.

@@ -72,13 +72,14 @@ class Requests:
         self.asked: dict[int, int] = {}  # the value of ``_sweeps`` at each unanswered request for a read index
         self._asks = self._sweeps = 0
         self._lagging = LaggingReads[_Waiting](replica)
+        self._paused: list[_Waiting] = []  # queries of a plugin that is being migrated; each sweep tries them again
         self._sql_turns = SqlTurns()
         self._plugin_errors = PluginErrors()  # limits logging, since clients could trigger an error at will
 
     @property
     def is_waiting(self) -> bool:
         """Whether any request is waiting for the cluster, so that ``sweep`` must be called."""
-        return bool(self.asked or self._waiting or self._lagging.reads)
+        return bool(self.asked or self._waiting or self._lagging.reads or self._paused)
 
     def forget(self, end: ClientConnection) -> None:
         """Drop the requests of a connection that has closed."""
@@ -142,6 +143,8 @@ class Requests:
         Call this periodically. Each call counts as one sweep.
         """
         self._sweeps += 1
+        paused, self._paused = self._paused, []
+        self._resume(paused)
         if self._lagging.reads:
             self._resume(self._lagging.sweep(lambda waiting: waiting.end.is_closed))
         return self._sweeps - next(iter(self.asked.values()), self._sweeps) >= OVERDUE_AFTER_SWEEPS
@@ -228,6 +231,12 @@ class Requests:
             # Report the time only if the query has seen it, because the client's later queries wait for that time.
             reply = Response(ask.request, index, data, now_ns if replica.time_reads != time_reads else 0)
         except Exception as error:  # a plugin's error must not stop the service
+            is_paused = type(error) is errors.PluginSuspended and error.plugin == replica.paused_plugin != ""
+            if is_paused and self._shares.try_acquire(end, len(ask.payload)):
+                again, refuse = partial(self._serve, end, ask), partial(self.fail, end, ask.request)
+                self._paused.append(_Waiting(end, len(ask.payload), again, refuse))
+                self._retry_soon()
+                return
             reply = Failed(ask.request, 0, 0, self._failure_of_query(error))
         may_lag = replica.time_reads != time_reads and not is_stale and not has_lagged
         if not may_lag or (needed_ns := self._lagging.time_needed_ns(ask.seen_now_ns)) <= now_ns:

@@ -243,10 +243,10 @@ class Recorder:
         return batch
 
     def shapes(self) -> dict[str, TableShape]:
-        """Return the SQL description of each plugin table, by table name. System tables are left out."""
+        """Return the SQL description of each plugin table, by table name, except for hidden tables."""
         found: dict[str, tuple[Any, TableShape]] = {}
         for table in self._machine.tables:
-            if table.owner != SYSTEM:
+            if table.owner != SYSTEM and not table.is_hidden:
                 known = self._shapes.get(table.name)
                 if known is None or known[0] is not table:
                     shape = describe_table(table.name, table.key_codec.schema, table.row_codec.schema)

@@ -125,6 +125,10 @@ class MachineReplica:
         return self.machine.now_ns
 
     @property
+    def paused_plugin(self) -> str:
+        return self.machine.paused
+
+    @property
     def time_reads(self) -> int:
         return self.machine.time_reads
 

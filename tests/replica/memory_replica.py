@@ -259,6 +259,7 @@ class MemoryReplica:
         pass
 
     applied_now_ns = time_reads = read_lag_ns = 0  # its only query does not read the time
+    paused_plugin = ""
 
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
         return max(seen_now_ns, clock())

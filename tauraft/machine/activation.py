@@ -1,0 +1,295 @@
+"""Makes a version of a plugin the active one (docs/internals/upgrades.md).
+
+From cluster level 4 on, an upgrade takes as many log entries as it needs. A timer drives it, so it continues by itself
+after a restart or an election. Its progress is one row in ``System.migrations``, and it has three steps:
+
+1. The plugin is paused (``pause``), and the tables of its next version are built in portions (``successor``).
+2. One entry runs the ``upgrade`` method, and switches to the new version. If anything has failed up to here, the staged
+   tables are dropped instead, and the old version stays as it was.
+3. The plugin catches up on its postponed work, and then the pause ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, cast
+
+from tauraft.errors import Refused, TooLarge
+from tauraft.fsm import FSM, Table
+from tauraft.fsm.attributes import all_tables, attach_indexes
+from tauraft.fsm.wording import worded
+from tauraft.machine import levels, pending_work
+from tauraft.machine.context import AnswerContext
+from tauraft.machine.pause import PauseRunner
+from tauraft.machine.pending_work import NotYet
+from tauraft.machine.registry import Registry
+from tauraft.machine.runner import Raised
+from tauraft.machine.successor import Successor
+from tauraft.machine.tables import ActiveVersion, Migration, Trial
+from tauraft.machine.upgrades import UpgradeWork, convert_rows, share_tables
+from tauraft.names import SYSTEM
+from tauraft.protocol.system import Activate, Tick
+
+TIMER: Final = (SYSTEM, "migration")  # the owner and the key of the timer after which the next portion runs
+BETWEEN_PORTIONS_NS: Final = 5_000_000
+CATCH_UP_STEPS: Final = 50  # each portion shortens the queues of postponed work by this much
+MAX_SEARCHED_ROWS: Final = 20_000  # larger tables are searched for lost tickets only in the trial
+# Values of ``Trial.failure``. They are stored, so they must not change.
+RAISED: Final = "upgrade() raised an exception"
+NOT_MIGRATED: Final = "a row could not be migrated"
+IN_FLIGHT: Final = "work that is in flight would be lost"
+
+
+class ActivationRunner(PauseRunner):
+    """The part of ``Machine`` that activates and migrates versions of plugins."""
+
+    def __init__(self, registry: Registry) -> None:
+        super().__init__(registry)
+        self.is_trial = False  # whether this machine is a scratch copy, whose results are never replayed
+        self.upgrade_work: dict[tuple[str, int], UpgradeWork] = {}  # by plugin and version; not replicated
+        # Called with the tables that an upgrade has dropped, so that their rows can be freed gradually.
+        self.on_dropped: Callable[[list[Table[Any, Any]]], object] = lambda tables: None
+        # The plugins that this entry upgraded or retired, whose older rows no longer fit their tables.
+        self._reshaped: list[str] = []
+
+    def _rebase_quota(self) -> None:
+        """Let locks use the quota's reserve even if an upgrade has grown the state beyond it."""
+        raise NotImplementedError
+
+    def _activate_plugin(self, command: Activate) -> None:
+        name = command.fsm_name
+        active, trial = self.system.manifest.get(name), self.system.trials.get(name)
+        if name in self.registry.left_out or (active is not None and active.version >= command.version):
+            return
+        if name not in self._fsms or self.level < levels.MIGRATES:
+            self._switch(command)
+            return
+        if self.paused or (
+            trial and trial.failure and (trial.version, trial.digest) == (command.version, command.digest)
+        ):
+            return  # a duplicate proposal, or one that the leader repeats after the current migration
+        error = self.stage(name, command.version)
+        if error is not None:
+            self.revision += 1
+            self._note_failed(command, _failure(error, RAISED))
+            return
+        assert self.successor is not None
+        self.paused = name
+        self._note_progress(
+            name, Migration(command.version, command.digest, command.package, self.successor.total_rows)
+        )
+        self._continue_migration()
+
+    def _continue_migration(self) -> None:
+        """Run the next portion of the migration. Call this when its timer has fired, after all other due timers."""
+        name = self.paused
+        row = self.system.migrations[name]
+        if row.postponed is None:
+            row = self._convert(name, row)
+        if row.postponed is not None:
+            # Work that has arrived since the last portion does not count, so that the queues do become empty.
+            self._catch_up(name, CATCH_UP_STEPS + max(0, self.system.postponed - row.postponed))
+            row = replace(row, postponed=self.system.postponed)
+        if row.postponed == 0:
+            self.paused = ""
+            self._in_own_scope(partial(self.system.migrations.pop, name))
+            return
+        self._note_progress(name, row)
+        at_ns, payload = self.now_ns + BETWEEN_PORTIONS_NS, self.registry.encode(Tick())
+        self._in_own_scope(partial(self.timers.schedule, *TIMER, at_ns, payload, False))
+
+    def _convert(self, name: str, row: Migration) -> Migration:
+        """Convert one portion of rows, switch to the new version after the last, and return the new progress."""
+        command = Activate(name, row.version, row.digest, row.package)
+        done = self.migrate_portion(row.done)
+        if isinstance(done, BaseException):
+            self._drop_successor()
+            self.revision += 1
+            self._note_failed(command, NOT_MIGRATED)
+        elif done < row.total:
+            return replace(row, done=done)
+        else:
+            self._switch(command)
+        return replace(row, postponed=self.system.postponed)
+
+    def _note_progress(self, name: str, row: Migration) -> None:
+        self._in_own_scope(partial(self.system.migrations.__setitem__, name, row))
+
+    def abandon_migration(self, name: str) -> None:
+        """Stop converting the rows of the plugin ``name``, if that is under way. The postponed work still runs."""
+        row = self.system.migrations.get(name)
+        if row is not None and row.postponed is None:
+            self._drop_successor()
+            self._note_progress(name, replace(row, postponed=self.system.postponed))
+
+    def _drop_successor(self) -> None:
+        successor, self.successor = self.successor, None
+        if successor is not None:
+            dropped = set(map(id, successor.staged))
+            self.tables.consist_of([table for table in self.tables if id(table) not in dropped])
+            self.on_dropped(successor.staged)
+
+    def _switch(self, command: Activate) -> None:
+        """Activate the version in this entry, or record why that failed."""
+        name = command.fsm_name
+        active, old = self.system.manifest.get(name), self._fsms.get(name)
+        self.revision += 1
+        first = self.revision
+        error = self.upgrade(name, command.version)
+        if error is not None:
+            # The exception's class may differ between Python versions and between releases of the plugin.
+            is_named = self.level < levels.IGNORES_ERROR_TEXTS
+            self._note_failed(command, type(error).__name__ if is_named else _failure(error, RAISED))
+            return
+        self.tables.writer = SYSTEM
+        self.system.manifest[name] = ActiveVersion(command.version, command.digest, command.package)
+        self.system.trials.pop(name, None)
+        self.system.retired.pop(name, None)
+        self.system.schemas.pop(name, None)
+        self._finish_scope(first)
+        if old is not None:
+            self._reshaped.append(name)
+            self._rebase_quota()
+            why = worded(
+                "the plugin was upgraded to version {version}, which does not have this command",
+                version=command.version,
+            )
+            self._end_waits(name, self._fsms[name].tags, why)
+            if active is not None and active.suspended:
+                paused, self.paused = self.paused, ""  # these notifications are older than the postponed ones
+                self._tell_missed(self._fsms[name])
+                self.paused = paused
+            kept = set(map(id, self.tables))
+            self.on_dropped([table for table in all_tables(old) if id(table) not in kept])
+        self._deliver_effects()
+
+    def _note_failed(self, command: Activate, error: str) -> None:
+        """Record that activating this version failed, so that the leader does not propose it again.
+
+        The failure is cleared only by a new ``TryVersion`` command, which makes the members test the upgrade again on a
+        copy of the plugin's rows (docs/internals/upgrades.md).
+        """
+        trial = self.system.trials.get(command.fsm_name)
+        if trial is None or (trial.version, trial.digest) != (command.version, command.digest):
+            trial = Trial(command.version, command.digest, self.revision)
+        failed = replace(trial, failure=error)
+        self._in_own_scope(lambda: self.system.trials.__setitem__(command.fsm_name, failed))
+
+    # The steps that run the plugin's code. A trial takes the same steps on its copy.
+
+    def stage(self, name: str, version: int) -> BaseException | None:
+        """Add the empty tables of ``version`` beside those of the active version, or return why it cannot follow."""
+
+        def run() -> Successor:
+            successor = Successor(self.registry.make(name, version), self._fsms[name])
+            if type(successor.new).upgrade is FSM.upgrade:  # otherwise that method may still replace the timers
+                pending_work.check_commands(successor.new, successor.old, self.system, self.sessions, self.registry)
+            return successor
+
+        result = self._attempt(self.monitor.call, name, "upgrade", run)
+        if isinstance(result, Raised):
+            return result.release()
+        self.tables.commit()
+        self.successor = result
+        for table in result.staged:
+            self.tables.add(table)
+        return None
+
+    def migrate_portion(self, done: int) -> int | BaseException:
+        """Convert the rows that follow the first ``done``. Return how many are done now, or the plugin's exception."""
+        successor, tables = self.successor, self.tables
+        assert successor is not None
+        name = tables.writer = successor.old.fsm_name
+        context = AnswerContext(self, name, self.now_ns, self.wall_ns)
+        result = self._attempt(self.monitor.call, name, "migrates", self._as_successor, successor, done, context)
+        if isinstance(result, Raised):
+            return self._reported(result)
+        tables.commit()
+        tables.fold(tables.stale_rows)  # hash the rows now, so that the entry which activates the version need not
+        return cast(int, result)
+
+    def _as_successor(self, successor: Successor, done: int, context: AnswerContext) -> int:
+        """Run a portion with the access that the new version will have to other plugins, and to its old tables."""
+        name = successor.old.fsm_name
+        self._fsms[name], self._leaving = successor.new, successor.old
+        try:
+            return successor.run_portion(done, self.tables, context)
+        finally:
+            self._fsms[name], self._leaving = successor.old, None
+
+    def upgrade(self, name: str, version: int | type[FSM]) -> BaseException | None:
+        """Switch a plugin to ``version``, with the tables that were staged for it, if any.
+
+        On success the transaction on the tables stays open, and the caller must commit it with ``_finish_scope``. If
+        the plugin's code raises, roll everything back and return the exception.
+        """
+        successor = self.successor if self.successor and self.successor.old.fsm_name == name else None
+        tables, fsms = [table for table in self.tables if not (successor and table.is_staged)], self._fsms
+        if successor is not None:
+            self.successor = None
+            successor.unstage()
+
+        def run() -> None:
+            self.tables.consist_of(tables)  # reset, in case this is the retry after a RecursionError
+            self._fsms = dict(fsms)
+            self.monitor.call(name, "upgrade", self._take_over, name, version, successor)
+
+        result = self._attempt(run)
+        self._leaving = None
+        self._handlers.clear()
+        if not isinstance(result, Raised):
+            self.tables.size_bound += sum(table.size_bytes for table in successor.staged) if successor else 0
+            return None
+        self.tables.consist_of(tables)
+        self._fsms = fsms
+        if successor is not None:
+            attach_indexes(successor.old)
+            self.on_dropped(successor.staged)
+        return self._reported(result)
+
+    @contextmanager
+    def undoing_upgrades(self) -> Iterator[None]:
+        """Undo the calls of ``upgrade`` in this block when it ends. Only a trial may use this."""
+        tables, fsms, mark = list(self.tables), self._fsms, self._begin()
+        yield
+        self._undo(mark)
+        self.tables.consist_of(tables)
+        self._fsms = fsms
+
+    def _take_over(self, name: str, version: int | type[FSM], successor: Successor | None) -> None:
+        old, conversions = self._fsms.get(name), []
+        if successor is not None:
+            fresh = successor.new
+        else:
+            fresh = self.registry.make(name, version) if isinstance(version, int) else version()
+            conversions = [] if old is None else share_tables(fresh, old, self.level)
+        self.tables.consist_of([*(table for table in self.tables if table.owner != name), *all_tables(fresh)])
+        self._fsms[name] = fresh
+        if old is None:
+            return
+        self.tables.writer = name
+        self._context.enter(name, None, 0, self.revision, None)
+        convert_rows(conversions)
+        self._leaving = old
+        with UpgradeWork.measuring(fresh, old, self.tables) as work:
+            fresh.upgrade(old.version, self._context)
+        self.upgrade_work[name, fresh.version] = work
+        if isinstance(version, int) and (self.level >= levels.MIGRATES or self.is_trial):
+            pending_work.check_commands(fresh, old, self.system, self.sessions, self.registry)
+            answered = [(ticket.session, ticket.sequence) for ticket, *_ in self._effects]
+            pending_work.check_tickets(
+                fresh, old, self.sessions, answered, None if self.is_trial else MAX_SEARCHED_ROWS
+            )
+
+    def _reported(self, raised: Raised) -> BaseException:
+        error = raised.release()
+        if issubclass(type(error), (Refused, TooLarge)):
+            self.on_plugin_error(error)  # ``_attempt`` leaves these to a command's caller, but here there is none
+        return error
+
+
+def _failure(error: BaseException, otherwise: str) -> str:
+    return IN_FLIGHT if type(error) is NotYet else otherwise

@@ -1,0 +1,148 @@
+"""Builds the tables of a plugin's next version beside those of the active version, one portion at a time (SAFETY 66).
+
+A table whose types are unchanged is shared by both versions. Every other table of the new version is *staged*: it has
+a name of its own, and is hidden from watches, SQL and the quota. The old tables are only read, so giving up a migration
+means dropping the staged tables.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from tauraft.fsm import FSM, QueryContext, Table
+from tauraft.fsm.attributes import all_tables, attach_indexes, own_indexes, own_tables, use_index, use_table
+from tauraft.fsm.indexes import IndexWriter
+from tauraft.fsm.migrations import DeclaredMigration
+from tauraft.fsm.tables import ABSENT, TableSet
+from tauraft.machine.upgrades import convert_row, migrations_from, why_not_after
+
+# A portion ends at whichever of these limits it reaches first. It takes about 10 ms. All replicas must use the same
+# limits, so changing them needs a new cluster level.
+PORTION_ROWS: Final = 500
+PORTION_WRITES: Final = 1_000
+PORTION_BYTES: Final = 4 << 20
+
+
+class _Pass(NamedTuple):
+    """Calls ``act(key, row, context)`` for each row of the old table ``source``."""
+
+    source: Table[Any, Any]
+    act: Callable[[Any, Any, QueryContext], object]
+
+
+class Successor:
+    """The next version of a plugin, with its staged tables. Raises ``TypeError`` if ``new`` cannot follow ``old``."""
+
+    def __init__(self, new: FSM, old: FSM) -> None:
+        why_not = why_not_after(type(new), type(old))
+        if why_not:
+            raise TypeError(why_not)
+        self.new, self.old = new, old
+        before, after = own_tables(old), own_tables(new)
+        migrations = migrations_from(type(new), type(old))
+        sources, targets = {one.source for one in migrations}, {one.target for one in migrations}
+        conversions = []
+        for name, hints in new.table_hints.items():
+            if name not in before or name in new.drops or name in sources:
+                continue
+            if hints == old.table_hints[name] and name not in targets:
+                use_table(new, name, before[name])
+            else:
+                conversions.append(_Pass(before[name], partial(_convert, before[name], after[name])))
+        # Migrations come last, because they may read the other tables and indexes of the new version.
+        self._passes = [
+            *self._share_indexes(),
+            *conversions,
+            *(_Pass(before[one.source], partial(self._migrate, one)) for one in migrations),
+        ]
+        shared = set(map(id, all_tables(old)))
+        self.staged = [table for table in all_tables(new) if id(table) not in shared]
+        self._indexes = {id(writer.entries) for writer in own_indexes(new).values()}
+        for table in self.staged:
+            table.stage()
+
+    def _share_indexes(self) -> list[_Pass]:
+        """Connect the new version's indexes to the shared tables, and return the passes that build the new ones."""
+        new, old, passes = self.new, self.old, []
+        for name, index in new._indexes.items():
+            table = own_tables(new)[index.table]
+            if table is not own_tables(old).get(index.table):
+                continue  # the table is staged, so writing its rows fills the index
+            if old._indexes.get(name) == index:
+                use_index(new, own_indexes(old)[name])
+            else:
+                writer = IndexWriter.empty(name, index, table)
+                use_index(new, writer)
+                passes.append(_Pass(table, partial(_add_entry, writer)))
+        return passes
+
+    @property
+    def total_rows(self) -> int:
+        return sum(len(one.source) for one in self._passes)
+
+    def run_portion(self, done: int, tables: TableSet, context: QueryContext) -> int:
+        """Process the rows that follow the first ``done``, in the open transaction, and return the new count."""
+        start, journal_start, bound = done, len(tables.journal), tables.size_bound
+        end, first = done + PORTION_ROWS, 0
+        for source, act in self._passes:
+            rows = source.rows
+            keys = list(rows.islice(done - first, end - first)) if first <= done < first + len(rows) else ()
+            first += len(rows)
+            for key in keys:
+                written = len(tables.journal)
+                if done > start and (
+                    written - journal_start >= 3 * PORTION_WRITES or tables.size_bound - bound >= PORTION_BYTES
+                ):
+                    return done
+                try:
+                    act(key, rows[key], context)
+                    self._check_writes(tables.journal[written::3])
+                except Exception as error:
+                    error.add_note(f"while migrating the row {key!r:.80} of {source.name}")
+                    raise
+                done += 1
+        return done
+
+    def _check_writes(self, written: list[Table[Any, Any]]) -> None:
+        for table in written:
+            if not table.is_staged:
+                raise TypeError(
+                    f"a migration must not change {table.name}, which still belongs to version {self.old.version}; "
+                    "give that table a @migrates method of its own, which may return the key and the row unchanged"
+                )
+
+    def _migrate(self, migration: DeclaredMigration, key: Any, row: Any, context: QueryContext) -> None:
+        new, name = self.new, migration.method.__name__
+        result = migration.method(new, key, row, context)
+        if result is None and migration.source in new.drops:
+            return
+        if result is None:
+            raise TypeError(
+                f"{name}() returned None, which would discard the row; return the new key and row, or allow "
+                f"discarding with drops=({migration.source!r},)"
+            )
+        target = own_tables(new).get(migration.target)
+        if target is None:
+            raise TypeError(f"{name}() returned a row, but {migration.target} is dropped; name a table with into=")
+        if type(result) is not tuple or len(result) != 2:
+            raise TypeError(f"{name}() must return (new key, new row), got {type(result).__name__}")
+        count = len(target)
+        target[result[0]] = result[1]
+        if len(target) == count:
+            raise ValueError(f"{name}() returned the key {result[0]!r:.80}, which would overwrite another row")
+
+    def unstage(self) -> None:
+        """Give the staged tables their final names, and let the shared tables maintain the new version's indexes."""
+        for table in self.staged:
+            table.unstage(is_hidden=id(table) in self._indexes)
+        attach_indexes(self.new)
+
+
+def _convert(before: Table[Any, Any], after: Table[Any, Any], key: Any, row: Any, context: QueryContext) -> None:
+    convert_row(before, after, key, row)
+
+
+def _add_entry(writer: IndexWriter, key: Any, row: Any, context: QueryContext) -> None:
+    writer.replace(key, ABSENT, row)

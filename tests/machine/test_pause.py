@@ -1,0 +1,184 @@
+"""Nothing changes a plugin while it is migrated, and nothing that was meant for it is lost (SAFETY 64)."""
+
+from dataclasses import dataclass
+from datetime import timedelta
+
+import pytest
+
+from tauraft.errors import PluginSuspended, Refused, TauraftError
+from tauraft.fsm import FSM, Command, Table, applies
+from tauraft.keys import Rank
+from tauraft.limits import SECOND_NS
+from tauraft.machine.activation import CATCH_UP_STEPS
+from tauraft.machine.batch import Item
+from tauraft.protocol import TRY_NS
+from tauraft.protocol.delegation import RunFor
+from tauraft.protocol.system import Transaction
+from tests.machine.desks import NAME, Count, First, Forget, Note, Second, Take, Write, activate, finish, started
+from tests.primitives.harness import Reply
+
+OTHER = "test.other"
+
+
+@dataclass(frozen=True)
+class Relay(Command[int], fsm=OTHER):
+    """Counts its calls, and writes a note if ``key`` is set. It hides any error of the nested command."""
+
+    key: int | None = None
+    after_s: float = 0
+
+
+@dataclass(frozen=True)
+class Fenced(Command[bool], fsm=OTHER):
+    token: int
+
+
+class Other(FSM, name=OTHER):
+    calls: Table[None, int]
+
+    @applies(Relay)
+    def relay(self, command, context):
+        if command.after_s:
+            context.schedule("relay", timedelta(seconds=command.after_s), Relay(command.key))
+            return 0
+        self.calls[None] = self.calls.get(None, 0) + 1
+        try:
+            return 0 if command.key is None else context.run(Write(command.key, "other/relayed"))
+        except TauraftError:
+            return -1
+
+    @applies(Fenced)
+    def fenced(self, command, context):
+        return context.is_held(command.token)
+
+
+@pytest.fixture
+def replica():
+    return started(Second, Other)
+
+
+def test_commands_that_need_the_plugin_wait_and_run_once_in_the_new_version(replica):
+    client = replica.open()
+    client.run(Relay(3, after_s=0.001))
+    activate(replica, Second)
+    transaction = Transaction(tuple(map(replica.registry.encode, (Relay(), Write(1, "b/c")))))
+    waiting = [client.run(command) for command in (Write(0, "a/b"), transaction, Relay(2))]
+    assert client.run(Relay()).value == 0
+    replica.advance(0.002)
+    assert not any(reply.is_done for reply in waiting)
+    replica.restore()
+    finish(replica)
+    assert (waiting[0].value, waiting[2].value, replica.fsm(Other).calls[None]) == (2, 2, 4)
+    notes = [replica.fsm(Second).notes[key] for key in "0123"]
+    assert notes == [Note("a", "b"), Note("b", "c"), Note("other", "relayed"), Note("other", "relayed")]
+
+
+def test_a_command_whose_caller_gives_up_never_runs(replica):
+    activate(replica, Second)
+    patient, impatient, ending = replica.open(), replica.open(), replica.open()
+    replies = [patient.run(Write(0, "x/y")), impatient.run(Write(1, "x/y"), wait_s=0.001)]
+    ending.run(Write(2, "x/y"))
+    patient.withdraw(replies[0])
+    ending.end()
+    finish(replica)
+    assert all(reply.is_withdrawn for reply in replies)
+    assert "x" not in replica.fsm(Second).by_author
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+def test_a_try_is_decided_when_the_plugin_is_back(replica, is_taken):
+    if is_taken:
+        replica.open().run(Take())
+    activate(replica, Second)
+    client, reply = replica.open(), Reply(Take(), 1)
+    replica.expect(client.id, reply)
+    replica.commit([Item(client.id, 1, 0, TRY_NS, replica.registry.encode(Take()), None)])
+    assert not reply.is_done
+    finish(replica)
+    assert (reply.is_done, reply.is_withdrawn, len(replica.fsm(Second).line)) == (True, is_taken, 1)
+
+
+def test_due_timers_run_before_the_commands_that_waited(replica):
+    client = replica.open()
+    client.run(Forget(5, after_s=0.002))
+    activate(replica, Second)
+    late = client.run(Forget(5))
+    finish(replica)
+    with pytest.raises(Refused, match="no such note"):
+        _ = late.value
+
+
+def test_sessions_end_on_time_and_the_plugin_learns_of_it_afterwards(replica):
+    holder, leaver, waiter = replica.open(), replica.open(), replica.open()
+    token, leaving, waiting = holder.run(Take()).value, leaver.run(Take()), waiter.run(Take())
+    holder.learn()
+    activate(replica, Second)
+    assert waiter.run(Fenced(token)).value
+    assert replica.query(Count()) == 2_000
+    leaver.withdraw(leaving)
+    holder.end()
+    assert (leaving.is_withdrawn, replica.machine.sessions.get(holder.id), waiting.is_done) == (True, None, False)
+    assert len(replica.fsm(First).line) == 3
+    fenced = waiter.run(Fenced(token))
+    with pytest.raises(PluginSuspended):
+        replica.query(Count())
+    finish(replica)
+    assert (waiting.value > token, fenced.value) == (True, False)
+    assert len(replica.fsm(Second).line) == 1
+
+
+def test_the_backlog_shrinks_in_portions_although_callers_keep_arriving(replica):
+    client = replica.open()
+    activate(replica, Second)
+    for key in range(4 * CATCH_UP_STEPS):
+        client.run(Write(key, "a/b"))
+    left = []
+    while replica.machine.paused:
+        left.append(replica.machine.system.migrations[NAME].postponed)
+        busy = replica.open()
+        for key in range(CATCH_UP_STEPS + 5 if left[-1] else 0):
+            busy.run(Write(key, "c/d"))
+        replica.advance(0.005)
+        assert len(left) < 20
+    assert [count for count in left if count] == [3 * CATCH_UP_STEPS, 2 * CATCH_UP_STEPS, CATCH_UP_STEPS]
+
+
+def test_a_postponed_command_still_observes_the_hold_off(replica):
+    replica.machine.hold_off(10 * SECOND_NS)
+    early = replica.open().run(Take())
+    activate(replica, Second)
+    late = replica.open().run(Take())
+    finish(replica)
+    assert not early.is_done
+    assert not replica.fsm(Second).line
+    replica.advance(10)
+    assert (early.is_done, late.is_done, len(replica.fsm(Second).line)) == (True, False, 2)
+
+
+def test_a_hold_off_that_ends_during_the_migration_leaves_its_commands_waiting(replica):
+    replica.machine.hold_off(1_000_000)
+    early = replica.open().run(Take())
+    activate(replica, Second)
+    replica.advance(0.002)
+    assert not early.is_done
+    finish(replica)
+    assert early.value
+
+
+def test_a_request_without_a_session_is_refused_and_its_retry_runs(replica):
+    gateway = replica.open()
+    request = RunFor(
+        peer_id="caller",
+        rank=Rank.CLIENT,
+        session=0,
+        secret=b"",
+        wait_ns=0,
+        request_id="r" * 16,
+        commands=(replica.registry.encode(Write(0, "a/b")),),
+    )
+    activate(replica, Second)
+    with pytest.raises(PluginSuspended, match="is being upgraded"):
+        _ = gateway.run(request).value
+    finish(replica)
+    gateway.run(request)
+    assert replica.fsm(Second).notes["0"] == Note("a", "b")
