@@ -24,17 +24,26 @@ def note_module(plugin: str, module: str) -> None:
     _MODULES.setdefault(plugin, set()).add(module)
 
 
-def add_registration(new: Custom, module: str) -> None:
-    """Record a registration. Raises ``TypeError`` if the same owner has made a different one in the same module."""
-    for known_module, known in _REGISTERED.get(new.cls, ()):
+def add_registration(new: Custom, module: str, *, is_interactive: bool) -> bool:
+    """Record a registration. Raises ``TypeError`` if the same owner has made a different one in the same module.
+
+    In a notebook or at the prompt, a registration instead replaces the one with the same name, because its cell was
+    edited and has run again. Return True in that case.
+    """
+    for place, (known_module, known) in enumerate(_REGISTERED.get(new.cls, ())):
         if known_module == module and _shared_parts(known.name, new.name):
             if _definition(known) == _definition(new):
-                return  # a notebook cell has run again
+                return False  # the same code has run again
+            if is_interactive and known.name == new.name:
+                _REGISTERED[new.cls][place] = module, new
+                _CHOSEN.update({user: new for user, chosen in _CHOSEN.items() if chosen is known})
+                return True
             raise TypeError(
                 f"{new.cls.__name__} is already registered as {known.name!r} in this module; register a type only "
                 "once in each plugin, and restart the process to change a registration"
             )
     _REGISTERED.setdefault(new.cls, []).append((module, new))
+    return False
 
 
 def registration_for(cls: Any, plugin: str) -> Custom | None:

@@ -100,10 +100,12 @@ def register_type(
             f"{cls.__name__} cannot be registered, because it is supported without registration; remove the call of "
             "register_type()"
         )
-    module = sys._getframe(1).f_globals.get("__name__", "")
+    caller = sys._getframe(1).f_globals
+    module = caller.get("__name__", "")
     note_module(name, module)  # ``stored_as`` may itself contain a class that several plugins have registered
     stored = _part(stored_as, f"stored_as of {cls.__name__}", name)
-    add_registration(Custom(cls, name, stored, encode, decode), module)
+    if add_registration(Custom(cls, name, stored, encode, decode), module, is_interactive="__file__" not in caller):
+        _resolve_once.cache_clear()
 
 
 def schema_of(hint: Any, plugin: str = "") -> Schema:

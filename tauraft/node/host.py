@@ -45,6 +45,7 @@ from tauraft.node.failures import only
 from tauraft.node.hook_calls import HookCalls
 from tauraft.node.host_dialer import ASKED_OPTIONS, BACKUP_OPTIONS
 from tauraft.node.namespace import Namespace
+from tauraft.node.redefined_plugins import noting_plugins
 from tauraft.replica import Clock, Coalescer, Timing
 from tauraft.storage import first_release, machine, pod_disk, presence
 from tauraft.storage.data_dir import (
@@ -93,13 +94,14 @@ async def open_node(options: NodeOptions, engine: Engine, *, namespace: str = ""
     node.memory_limit_bytes = engine.memory_limit()
     try:
         node.prepare(namespace)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(node.run)
-            nursery.start_soon(node.follow_keys)
-            yield node
-            await node.hook_calls.node_stopping(node)
-            await node.close()
-            nursery.cancel_scope.cancel()
+        with nullcontext() if node.is_in_memory else noting_plugins(node.data_dir, node.registry):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(node.run)
+                nursery.start_soon(node.follow_keys)
+                yield node
+                await node.hook_calls.node_stopping(node)
+                await node.close()
+                nursery.cancel_scope.cancel()
     except BaseExceptionGroup as group:
         raise only(group) from group
     finally:

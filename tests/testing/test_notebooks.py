@@ -1,12 +1,12 @@
-"""``check_fsm`` checks a state machine that is not defined in a file, and reports the rule that it cannot check."""
+"""Plugins work in a notebook, where cells run again, and where ``check_fsm`` has to skip one rule."""
 
 import sys
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from types import ModuleType
 
 import pytest
 
-from tauraft.testing import FSMViolation, check_fsm
+from tauraft.testing import FSMViolation, MemoryCluster, check_fsm
 from tests.testing import bad_fsms
 
 
@@ -40,3 +40,27 @@ class Rare(FSM, name="bad.counter"):
 """
     exec(compile(cell, "<cell 2>", "exec"), vars(notebook))
     assert list(check_fsm(notebook.Rare, examples=3).missed_lines.values()) == [(6,)]
+
+
+def test_an_edited_cell_can_register_a_library_class_again(notebook):
+    cell = """
+from tauraft.fsm import Table, register_type
+register_type(Path, name="bad.Path", stored_as={stored_as}, encode=lambda path: {encode}, decode=lambda raw: {decode})
+@dataclass(frozen=True)
+class Keep(Command[tuple[Path, ...]], fsm="bad.paths"):
+    path: Path
+class Paths(FSM, name="bad.paths"):
+    paths: Table[int, Path]
+    @applies(Keep)
+    def keep(self, command, context):
+        self.paths[0] = command.path
+        return (self.paths[0],)
+"""
+    notebook.Path = type("Path", (PurePosixPath,), {})  # it outlives the cell, as an imported class does
+    editions = [("str", "str(path)", "Path(raw)", "a/b"), ("tuple[str, ...]", "path.parts", "Path(*raw)", ["a", "b"])]
+    for stored_as, encode, decode, stored in editions:
+        source = cell.format(stored_as=stored_as, encode=encode, decode=decode)
+        exec(compile(source, "<cell 2>", "exec"), vars(notebook))
+        with MemoryCluster(plugins=[notebook.Paths]) as cluster:
+            assert cluster.submit(notebook.Keep(notebook.Path("a/b"))) == (notebook.Path("a/b"),)
+            assert cluster.browse("bad_paths_paths").items[0]["value"] == stored
