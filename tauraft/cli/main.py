@@ -38,6 +38,7 @@ COMMANDS = {
     "transfer-leadership": ("tauraft.cli.cluster:transfer_leadership", "Transfer leadership to another member."),
     "resume-plugin": ("tauraft.cli.cluster:resume_plugin", "Resume a suspended plugin."),
     "retire-plugin": ("tauraft.cli.cluster:retire_plugin", "Remove a plugin and delete its data."),
+    "reset-plugin": ("tauraft.cli.reset_plugin:reset_plugin", "Delete a plugin's data while you develop it."),
     "quota": ("tauraft.cli.quota:quota", "Show the size of the state and what uses the space."),
     "set-quota": ("tauraft.cli.quota:set_quota", "Set the quota on the state."),
     "evict-history": ("tauraft.cli.quota:evict_history", "Delete the records of finished work."),

@@ -16,6 +16,7 @@ from tauraft.machine.registry import Registry, decode_fields, encode_fields, loa
 from tauraft.machine.session_runner import BETWEEN_WAITS_NS
 from tauraft.machine.sessions import Outcome, SessionEvent, StoredState
 from tauraft.machine.skipped_versions import may_replace
+from tauraft.machine.stand_ins import LenientRegistry
 from tauraft.machine.tables import MemoryRow, Migration, ReplicaRow, Trial
 from tauraft.machine.timers import AT_ONCE, MAX_FIRED_PER_ENTRY
 from tauraft.machine.trials import RunInWorker, Trials, TrialState, judge, may_pass_later
@@ -30,5 +31,5 @@ __all__ = [
     "has_spare_stack", "judge", "load_plugins", "pack_item", "read_header", "unpack_items", "unpack_parts", "weigh_value",
     "Floor", "choose_floor",
     "Handler", "HandlerMonitor", "handler_that_raised", "MemoryRow", "reserve_bytes",
-    "ImageReader", "hash_rows", "is_digest", "may_pass_later", "may_replace", "Migration",
+    "ImageReader", "hash_rows", "is_digest", "LenientRegistry", "may_pass_later", "may_replace", "Migration",
 ]  # fmt: skip

@@ -38,7 +38,7 @@ from tauraft.core import Member as RaftMember, Role
 from tauraft.discovery.discovery import Discoverer
 from tauraft.engine.memory_limit import sql_memory_bytes
 from tauraft.engine.worker_threads import run_in_thread
-from tauraft.errors import Shutdown, TauraftError, WrongKey
+from tauraft.errors import PluginMissing, Shutdown, TauraftError, WrongKey
 from tauraft.formation import (
     Dissolved,
     Formation,
@@ -58,6 +58,7 @@ from tauraft.node.hook_calls import samples
 from tauraft.node.host_dialer import HostDialer
 from tauraft.node.joins import Joins
 from tauraft.node.live_recovery import LiveRecovery
+from tauraft.node.plugin_reset import PluginReset, advice, is_bundled, with_advice
 from tauraft.node.records import Records, incarnation_of, leave_cluster, open_log
 from tauraft.node.replay_check import ReplayCheck
 from tauraft.protocol import LeaderIs, encode
@@ -117,6 +118,7 @@ class Namespace:
         self._formation: Formation | None = None
         self._replay_check: ReplayCheck | None = None  # None if the node stores its data in memory
         self._backup_writer: BackupWriter | None = None  # of the current or last replica
+        self._last_replica: tuple[Replica, PluginReset] | None = None  # until its last state has been kept
         self._has_left = False
         self._recovery = LiveRecovery(node, options)
         self.has_failed = trio.Event()
@@ -225,9 +227,11 @@ class Namespace:
                 while True:
                     await self._take_part(transport)
             await self._write_final_backup()
+            await self._keep_last_state()
         except Exception as error:  # only this namespace ends, and the others continue
             self.fail(only(error))
         finally:
+            self._last_replica = None
             self.has_ended.set()
 
     def _warn_of_pod_disk(self) -> None:
@@ -276,6 +280,18 @@ class Namespace:
         # With "leave", the last process to close takes over the node. With "stay", it may close as a standby.
         if is_last or self.options.on_close == "stay":
             await writer.finish(is_last_process=is_last)
+
+    async def _keep_last_state(self) -> None:
+        """Keep the state for a later reset of a plugin, unless it is incomplete or a replay has damaged other data."""
+        if self._last_replica is None or self._replay_check is None:
+            return
+        replica, reset = self._last_replica
+        is_whole = replica.applying.missing_plugin is None and not replica.applying.is_in_doubt
+        if is_whole and not any(map(is_bundled, self._replay_check.differing)):
+            await reset.keep_last_state(replica.machine)
+
+    def _with_advice(self, missing: PluginMissing) -> PluginMissing:
+        return with_advice(missing, self.node.registry, self.options.namespace, self.node.data_dir)
 
     async def end(self) -> None:
         replica, check = self.replica, self._replay_check
@@ -522,8 +538,10 @@ class Namespace:
             recoverer=self._recovery,
             await_successor=lambda cluster_id: detector.await_successor(cluster_id),
         )
+        reset = PluginReset(node, options, files, paths, record)
         self._loading = mover
         try:
+            await reset.carry_out()
             assembly = await assemble(
                 record,
                 partial(open_log, node.hook_calls, options, files, paths, must_exist=True),
@@ -536,6 +554,8 @@ class Namespace:
                 has_ended=None if node.is_in_memory else node.has_ended,
                 before=[(one.cluster_id, one.had_data) for one in before],
             )
+        except PluginMissing as missing:  # only the sole voter of a cluster refuses to start
+            raise self._with_advice(missing) from None
         finally:
             self._loading = None
         replica, administration, service = assembly.replica, assembly.administration, assembly.service
@@ -551,7 +571,9 @@ class Namespace:
             with naming_out_of_memory(replica.machine, options.namespace, None if node.is_in_memory else node.data_dir):
                 async with trio.open_nursery() as nursery:
                     if not node.is_in_memory:
-                        self._replay_check = ReplayCheck(replica, files, paths.path)
+                        how_to_reset = partial(advice, options.namespace, node.data_dir)
+                        self._replay_check = ReplayCheck(replica, files, paths.path, how_to_reset)
+                        self._last_replica = replica, reset
                         nursery.start_soon(self._replay_check.run)
                     assembly.start(nursery, partial(self._stopped_applying, replica))
                     for discoverer in discoverers:
@@ -570,6 +592,7 @@ class Namespace:
                     self.service = service
                     self.notify_changed()
                     ended = await _until_dissolved(replica, detector, self._recovery.is_requested)
+                    self._last_replica = None
                     service.was_dissolved(had_data=ended is None or ended.had_data)
                     assembly.stop_serving()
                     self.service = None
@@ -604,7 +627,9 @@ class Namespace:
         await self.node.run_in_thread(lambda: _log.error("%s: %s", self.options.namespace, text))
 
     def _stopped_applying(self, replica: Replica) -> None:
-        self.fatal_error = replica.missing_plugin
+        missing, raft = replica.missing_plugin, replica.raft
+        is_alone = raft.membership.all_members() == {replica.me} and not raft.log.has_unapplied_config()
+        self.fatal_error = self._with_advice(missing) if missing is not None and is_alone else missing
         self.notify_changed()
 
     async def serve_local(self, stream: LocalStream) -> None:

@@ -16,6 +16,7 @@ the difference again, until the handler is restored or a snapshot covers that lo
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import closing
 from typing import Final
 
@@ -23,6 +24,7 @@ import trio
 
 from tauraft.fsm.codec import compile_codec
 from tauraft.logs import get_logger
+from tauraft.machine import Machine
 from tauraft.names import SYSTEM
 from tauraft.records import dataclass
 from tauraft.replica import Replica
@@ -42,6 +44,26 @@ class SavedDigests:
     digests: tuple[tuple[str, bytes], ...]
 
 
+def load_digests(files: FileSystem, directory: str, cluster_id: bytes) -> SavedDigests:
+    """Return the digests that the previous run has saved. They are empty if the file is unusable."""
+    nothing = SavedDigests(cluster_id, 0, ())
+    try:
+        saved: SavedDigests = compile_codec(SavedDigests).decode(read_checked(files, os.path.join(directory, FILE)))
+    except (OSError, ValueError):
+        return nothing
+    return saved if saved.cluster_id == cluster_id else nothing
+
+
+def differing_plugins(machine: Machine, saved: SavedDigests) -> list[str]:
+    """Return the plugins whose rows differ from the saved digests. Call this at the log entry ``saved.index``."""
+    now = dict(_digests_of(machine))
+    return [name for name, digest in saved.digests if now.get(name, digest) != digest]
+
+
+def _digests_of(machine: Machine) -> tuple[tuple[str, bytes], ...]:
+    return tuple([(name, total.to_bytes(24, "big")) for name, total in machine.row_digests().items() if name != SYSTEM])
+
+
 class ReplayCheck:
     """Checks that replaying the log after a restart gives each plugin the same rows as before.
 
@@ -49,10 +71,13 @@ class ReplayCheck:
     entry.
     """
 
-    def __init__(self, replica: Replica, files: FileSystem, directory: str) -> None:
+    def __init__(self, replica: Replica, files: FileSystem, directory: str, advice: Callable[[str], str]) -> None:
+        """Set up the check. ``advice`` returns the sentence that says how to reset a plugin."""
+        self._advice = advice
+        self.differing: list[str] = []
         self._replica, self._machine = replica, replica.machine
         self._files, self._path = files, os.path.join(directory, FILE)
-        self._saved = self._load()
+        self._saved = load_digests(files, directory, replica.cluster_id)
         self.has_differed = False
         self._machine.watched_index, self._machine.on_watched_index = self._saved.index, self._compare
 
@@ -68,29 +93,18 @@ class ReplayCheck:
         finally:
             self._save(only_if_changed=False)
 
-    def _load(self) -> SavedDigests:
-        nothing = SavedDigests(self._replica.cluster_id, 0, ())
-        try:
-            saved: SavedDigests = compile_codec(SavedDigests).decode(read_checked(self._files, self._path))
-        except (OSError, ValueError):
-            return nothing
-        return saved if saved.cluster_id == nothing.cluster_id else nothing
-
-    def _digests(self) -> tuple[tuple[str, bytes], ...]:
-        digests = self._machine.row_digests()
-        return tuple([(name, total.to_bytes(24, "big")) for name, total in digests.items() if name != SYSTEM])
-
     def _compare(self) -> None:
-        now = dict(self._digests())
-        differing = [name for name, digest in self._saved.digests if now.get(name, digest) != digest]
+        differing = self.differing = differing_plugins(self._machine, self._saved)
         # Report the bundled plugins only if no other plugin differs. A third-party plugin that uses more or fewer
         # revisions also shifts the tokens in the bundled plugins' rows.
         for name in [name for name in differing if not name.startswith("tauraft.")] or differing:
+            can_reset = len(self._machine.membership.all_members()) == 1 and not name.startswith("tauraft.")
             warning = (
                 f"replaying the log gave {name} different rows than it had when this node last ran (at log entry "
                 f"{self._saved.index}). A handler was edited without a new version, or is not deterministic. To keep "
                 "the earlier results, stop the node before its next snapshot, restore the handler, and make the "
-                f"change in a class with a higher version. To accept the new rows, stop the node and delete {self._path}"
+                f"change in a class with a higher version. {f'{self._advice(name)}. ' if can_reset else ''}"
+                f"To accept the new rows, stop the node and delete {self._path}"
             )
             self.has_differed = self._replica.old_versions.has_replay_differed = True
             self._machine.warnings.append(warning)
@@ -104,7 +118,7 @@ class ReplayCheck:
         # changed.
         if machine.applied_index <= self._saved.index or machine.tables.in_scope or self._replica.applying.is_in_doubt:
             return
-        digests = self._digests()
+        digests = _digests_of(machine)
         if only_if_changed and digests == self._saved.digests:
             return
         self._saved = SavedDigests(self._replica.cluster_id, machine.applied_index, digests)

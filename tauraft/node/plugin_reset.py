@@ -1,0 +1,285 @@
+"""Deletes one plugin's data on a cluster of one member, so that its author can go on after an edit.
+
+``tauraft reset-plugin`` only records a *request*. The node carries it out at its next start, because only the author's
+program has the code of the other plugins. It rebuilds the state, retires the plugin, allows it to be activated again,
+and stores the result as a snapshot beyond the end of the log. That snapshot appears atomically. The request is deleted
+last, and repeating it changes nothing.
+
+The plugin's commands cannot simply be left out of the log: they may have changed other plugins' rows, and they have used
+revisions, which are also the ids of later sessions. The code that ran them is gone. A node that closes therefore keeps
+its *last state*, a snapshot that only a reset reads. After a crash, the entries that follow it are replayed with the
+edited code or with a stand-in, and the result is checked (docs/internals/plugin-reset.md).
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import closing, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from tauraft.config import ClusterOptions
+from tauraft.core import Entry, EntryKind, InvalidChange, Membership, SnapshotMeta, apply_change, decode_change
+from tauraft.errors import DataDirectoryError, InvalidArgument, PluginMissing
+from tauraft.fsm.codec import names_of
+from tauraft.fsm.packing import unpack_bytes
+from tauraft.fsm.payloads import encode_message
+from tauraft.logs import get_logger
+from tauraft.machine import Item, LenientRegistry, Machine, Registry, decode_batch, encode_batch, read_header
+from tauraft.names import SYSTEM
+from tauraft.node.records import open_log
+from tauraft.node.replay_check import SavedDigests, differing_plugins, load_digests
+from tauraft.protocol.system import Activate, Resume, Retire
+from tauraft.replica import SnapshotMover
+from tauraft.storage.data_dir import NamespacePaths
+from tauraft.storage.file_system import FileSystem, read_whole, remove_tree, write_atomically
+from tauraft.storage.log_store import LogStore, StorageFailed, StorageFull
+from tauraft.storage.member_record import MemberRecord
+from tauraft.storage.snapshot_store import Manifest, SnapshotCorrupt, SnapshotStore
+
+if TYPE_CHECKING:
+    from tauraft.node.host import NodeHost
+
+REQUEST: Final = "reset-plugins"  # a file with one plugin's name on each line
+LAST_STATE: Final = "last-state"
+MAX_LAST_STATE_BYTES: Final = 32 << 20  # a larger state would delay closing, and is hardly that of an experiment
+LAST_STATE_S: Final = 5.0
+MAX_READ_BYTES: Final = 4 << 20
+_log: Final = get_logger("tauraft.plugins")
+
+
+class _Inexact(Exception):
+    """A replay without the original code has given other results than the node had."""
+
+
+def advice(namespace: str, data_dir: str, name: str) -> str:
+    """Return the sentence with which an error or warning names the reset."""
+    command = shlex.join(["tauraft", "-n", namespace, "--data-dir", data_dir, "reset-plugin", name])
+    return f"If you are developing {name}, you can delete its data and keep all other data with `{command}`"
+
+
+def with_advice(missing: PluginMissing, registry: Registry, namespace: str, data_dir: str) -> PluginMissing:
+    """Add the advice to a refusal, if the refusal is about a third-party plugin that this process has."""
+    installed = {name for name, _, _ in registry.supported() if not is_bundled(name)}
+    name = next((word for word in re.findall(r"\w+(?:\.\w+)+", str(missing)) if word in installed), None)
+    if name is None:
+        return missing
+    return PluginMissing(f"{missing}. {advice(namespace, data_dir, name)}", package=missing.package)
+
+
+def is_bundled(name: str) -> bool:
+    return name.startswith("tauraft.")
+
+
+class PluginReset:
+    """Requests and carries out resets in one member's folder. The caller holds the data directory's lock."""
+
+    def __init__(
+        self, node: NodeHost, options: ClusterOptions, files: FileSystem, paths: NamespacePaths, record: MemberRecord
+    ) -> None:
+        self._node, self._namespace, self._record = node, options.namespace, record
+        self._files, self._folder, self._snapshots = files, paths.path, paths.snapshots
+        self._open_log = partial(open_log, node.hook_calls, options, files, paths, must_exist=True)
+        self._request, self._last_state = f"{paths.path}/{REQUEST}", f"{paths.path}/{LAST_STATE}"
+
+    def request(self, name: str) -> None:
+        """Record that the next start must reset the plugin, or raise and change nothing. This runs no plugin's code."""
+        if is_bundled(name):
+            raise InvalidArgument(f"{name} comes with tauraft and cannot be reset; nothing was done", option="name")
+        with closing(self._open_log()) as log:
+            log.open()
+            _, newest = self._newest(log, [self._snapshots])
+            self._must_be_alone(log, newest)
+            known = sorted(one for one in _activated(log, newest) if not is_bundled(one))
+        if name not in known:
+            raise InvalidArgument(
+                f"this cluster has no plugin named {name}; nothing was done. Its plugins are: {', '.join(known) or 'none'}",
+                option="name",
+            )
+        write_atomically(self._files, self._request, "\n".join(sorted({name, *self._requested()})).encode())
+
+    async def keep_last_state(self, machine: Machine) -> None:
+        """Store the state of a replica that has stopped, if a reset may need it. A failure is harmless."""
+        if (
+            len(machine.membership.all_members()) > 1
+            or all(is_bundled(fsm.fsm_name) for fsm in machine.active_fsms())
+            or machine.tables.in_scope
+            or machine.tables.size_bytes() > MAX_LAST_STATE_BYTES
+        ):
+            return
+        try:
+            self._files.make_directory(self._last_state)
+            store = self._store_in(self._last_state)
+            store.open()
+            with trio.move_on_after(LAST_STATE_S):
+                await self._mover_of(store).take(machine, lambda: True)
+                store.reap(1)
+        except (OSError, StorageFailed, StorageFull, SnapshotCorrupt) as error:
+            _log.debug("cannot write %s: %s", self._last_state, error)
+
+    async def carry_out(self) -> None:
+        """Reset the requested plugins, if there are any. Call this before the replica is opened.
+
+        Raises ``PluginMissing`` if another plugin cannot run, and keeps the request. If the reset itself is refused,
+        the request is dropped, so that the node can start again with the earlier code.
+        """
+        names = self._requested()
+        if not names:
+            return
+        listed = ", ".join(names)
+        with closing(self._open_log()) as log:
+            if log.open().is_tail_suspect:
+                return  # ``open_replica`` reports the damage, which a snapshot would hide
+            try:
+                machine, is_checked = await self._rebuild(log, names)
+            except DataDirectoryError:
+                self._drop_request()
+                raise
+            except _Inexact as inexact:
+                self._drop_request()
+                raise DataDirectoryError(
+                    f"{listed} was not reset, and nothing has changed: replaying the log without the earlier code "
+                    f"{inexact}. Undo the edit, start and close the node once, and then repeat the edit and the reset",
+                    path=self._folder,
+                ) from None
+        commands = [command for name in names for command in (Retire(name), Resume(name))]
+        items = [Item(0, 0, 0, 0, encode_message(command)) for command in commands]
+        data = encode_batch(machine.now_ns, machine.wall_ns, self._record.me.peer_id, items)
+        machine.apply(Entry(machine.applied_index + 1, machine.applied_term, EntryKind.BATCH, data))
+        await self._mover_of(self._store_in(self._snapshots)).take(machine, lambda: True)
+        remove_tree(self._files, self._last_state)
+        self._drop_request()
+        doubt = (
+            ". The node's last state was not kept, so its last commands ran again without their earlier code. Check "
+            "what they wrote to other plugins"
+        )
+        _log.warning(
+            "%s: the data of %s was deleted, as requested%s", self._namespace, listed, "" if is_checked else doubt
+        )
+
+    async def _rebuild(self, log: LogStore, names: Collection[str]) -> tuple[Machine, bool]:
+        """Return the state at the end of the log, and whether the other plugins' rows are known to be right."""
+        directory, newest = self._newest(log, [self._snapshots, self._last_state])
+        membership = self._must_be_alone(log, newest)
+        saved = load_digests(self._files, self._folder, self._record.cluster_id)
+
+        async def replay(lenient: LenientRegistry) -> tuple[Machine, bool]:
+            machine = Machine(lenient)
+            machine.entries_after = partial(_read_after, log)  # to name an edit of another plugin
+            if newest is not None:
+                mover = self._mover_of(self._store_in(directory))
+                await mover.read_ahead(machine)
+                meta = mover.restore_newest(machine, newest.meta.index)
+                if mover.missing is not None:
+                    raise mover.missing
+                if meta is None:
+                    raise SnapshotCorrupt(f"the newest snapshot in {directory} has changed while it was read")
+            if machine.successor is None and machine.paused in names:
+                machine.abandon_migration(machine.paused)  # a stand-in cannot continue it
+            is_checked = await _replay(machine, lenient, _entries_after(log, newest), saved)
+            machine.membership = membership
+            return machine, is_checked
+
+        with suppress(PluginMissing, SnapshotCorrupt, _Inexact):
+            return await replay(LenientRegistry(self._node.registry, names, runs_edited=True))
+        return await replay(LenientRegistry(self._node.registry, names, runs_edited=False))
+
+    def _newest(self, log: LogStore, directories: list[str]) -> tuple[str, Manifest | None]:
+        """Return the newest intact snapshot from which ``log`` continues, with its directory."""
+        found: list[tuple[str, Manifest]] = []
+        for directory in filter(self._files.exists, directories):
+            reader = self._store_in(directory).newest(log.first_index - 1)
+            if reader is not None:
+                with closing(reader):
+                    if directory == self._snapshots or _is_in(log, reader.meta):
+                        found.append((directory, reader.manifest))
+        if not found and log.first_index > 1:
+            raise DataDirectoryError(
+                f"{self._snapshots} has no intact snapshot that covers the start of the log; nothing was done",
+                path=self._folder,
+            )
+        return max(found, key=lambda one: one[1].meta.index, default=("", None))
+
+    def _must_be_alone(self, log: LogStore, newest: Manifest | None) -> Membership:
+        """Return the membership at the end of the log. Raise ``DataDirectoryError`` unless it is this member alone."""
+        membership = Membership(voters=frozenset(self._record.founders)) if newest is None else newest.meta.membership
+        # The last change may be uncommitted, so the membership before it counts too, unless other entries follow.
+        before = membership
+        for entry in _entries_after(log, newest):
+            before = membership
+            if entry.kind is EntryKind.CONFIG:
+                with suppress(InvalidChange):  # the entry had no effect on any replica
+                    membership = apply_change(membership, decode_change(entry.data))
+        if (members := before.all_members() | membership.all_members()) != {self._record.me}:
+            raise DataDirectoryError(
+                f"a plugin can be reset only on a cluster of one member, and this cluster has {len(members)}; nothing "
+                "was done. Make the change in a new version of the plugin, or use `tauraft retire-plugin`",
+                path=self._folder,
+            )
+        return membership
+
+    def _store_in(self, directory: str) -> SnapshotStore:
+        return SnapshotStore(directory, files=self._files, secret=self._node.snapshot_secret)
+
+    def _mover_of(self, store: SnapshotStore) -> SnapshotMover:
+        return SnapshotMover(store, self._node.clock, self._node.run_in_thread, self._namespace)
+
+    def _requested(self) -> list[str]:
+        return read_whole(self._files, self._request).decode().split() if self._files.exists(self._request) else []
+
+    def _drop_request(self) -> None:
+        self._files.unlink(self._request)
+        self._files.sync_directory(self._folder)  # otherwise a power cut could bring it back, and delete new rows
+
+
+async def _replay(machine: Machine, lenient: LenientRegistry, entries: Iterator[Entry], saved: SavedDigests) -> bool:
+    """Apply ``entries``, or raise ``_Inexact``. Return whether ``saved`` vouches for all of the plugins' commands."""
+    first_revision, opened, checked = machine.revision, set[int](), 0
+    for entry in entries:
+        if entry.kind is EntryKind.BATCH:
+            _, events = machine.apply(entry)
+            opened.update(event.session for event in events if event.kind == "opened")
+            # A session's id is a revision, so an unknown id shows that the revisions have shifted.
+            if any(item[0] > first_revision and item[0] not in opened for item in machine.batch_of(entry).items):
+                raise _Inexact("would lose the writes of a later session")
+        else:
+            machine.skip(entry.index, entry.term)
+        if lenient.runs_edited and lenient.unreadable:
+            raise _Inexact("meets a command that the edited code cannot read")
+        if entry.index == saved.index:
+            if others := [name for name in differing_plugins(machine, saved) if name not in lenient.names]:
+                raise _Inexact(f"would change the rows of {', '.join(others)}")
+            checked = lenient.decoded
+        await trio.lowlevel.checkpoint()
+    return checked == lenient.decoded
+
+
+def _is_in(log: LogStore, meta: SnapshotMeta) -> bool:
+    return meta.index <= log.last_index and log.term(meta.index) == meta.term
+
+
+def _entries_after(log: LogStore, snapshot: Manifest | None) -> Iterator[Entry]:
+    if snapshot is not None and not _is_in(log, snapshot.meta):
+        return  # the snapshot has replaced the log
+    index = 0 if snapshot is None else snapshot.meta.index
+    while entries := _read_after(log, index):
+        yield from entries
+        index += len(entries)
+
+
+def _read_after(log: LogStore, index: int) -> Sequence[Entry]:
+    return log.read(index + 1, log.last_index + 1, MAX_READ_BYTES) if index < log.last_index else ()
+
+
+def _activated(log: LogStore, snapshot: Manifest | None) -> set[str]:
+    """Return the names of the plugins that are active in ``snapshot``, or that a later entry activates."""
+    names = set() if snapshot is None else {name for name, *_ in read_header(snapshot.extra).active}
+    for entry in _entries_after(log, snapshot):
+        for session, _, _, _, payload, *_ in decode_batch(entry.data).items if entry.kind is EntryKind.BATCH else ():
+            if not session and names_of(payload) == (SYSTEM, Activate.tag):
+                names.add(unpack_bytes(payload)[2]["fsm_name"])
+    return names
