@@ -26,7 +26,9 @@ FEW_DESCRIPTORS: Final = 1_024
 IGNORES_ERROR_TEXTS: Final = 4  # the cluster level from which replicas do not compare the text of errors
 ONE_AT_A_TIME: Final = "one member at a time, each when `tauraft can-stop` agrees"
 # Members measure these figures at different moments.
-_CHANGING_FIGURES: Final = r"\d+ %| \(last seen \d+ min ago\)|for another \d+ s"
+_CHANGING_FIGURES: Final = (
+    r"\d+ %| \(last seen \d+ min ago\)|for another \d+ s|[\d,]+ of [\d,]+ rows \(\d+%\)|[\d,]+ calls and timers"
+)
 
 
 def examination(told: Sequence[Facts]) -> Examination:

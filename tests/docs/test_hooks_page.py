@@ -21,6 +21,7 @@ ELSEWHERE = {
     ("tauraft_cron_failing_jobs", "gauge"),
     ("tauraft_cron_waiting_jobs", "gauge"),
     ("tauraft_cron_running_since_timestamp_seconds", "gauge"),
+    ("tauraft_migration_progress_ratio", "gauge"),  # tests/testing/test_migrating_plugins.py checks this
     ("tauraft_peer_round_trip_seconds", "gauge"),
     ("tauraft_measurements_left_out", "gauge"),
     ("tauraft_quota_capacity_bytes", "gauge"),  # the test kit does not report a memory size
