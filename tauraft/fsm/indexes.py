@@ -165,6 +165,10 @@ class IndexWriter:
         entry = self._stored_entry(key, row)
         return 0 if entry is None else self.entries.size_of(entry, None)
 
+    def matches_rows(self) -> bool:
+        """Return whether the index function still gives the value of each stored entry. This reads all entries."""
+        return all(self._value_of(self.table.rows[key]) == value for value, key in self.entries.rows)
+
     def _stored_entry(self, key: Any, row: Any) -> tuple[Any, Any] | None:
         value = None if row is ABSENT else self._value_of(row)
         if value is None:

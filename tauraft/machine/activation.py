@@ -49,6 +49,7 @@ class ActivationRunner(PauseRunner):
     def __init__(self, registry: Registry) -> None:
         super().__init__(registry)
         self.is_trial = False  # whether this machine is a scratch copy, whose results are never replayed
+        self.min_portions = 1  # ``check_fsm`` raises this on all its replicas, to interrupt small migrations too
         self.upgrade_work: dict[tuple[str, int], UpgradeWork] = {}  # by plugin and version; not replicated
         # Called with the tables that an upgrade has dropped, so that their rows can be freed gradually.
         self.on_dropped: Callable[[list[Table[Any, Any]]], object] = lambda tables: None
@@ -216,7 +217,7 @@ class ActivationRunner(PauseRunner):
         name = successor.old.fsm_name
         self._fsms[name], self._leaving = successor.new, successor.old
         try:
-            return successor.run_portion(done, self.tables, context)
+            return successor.run_portion(done, self.tables, context, self.min_portions)
         finally:
             self._fsms[name], self._leaving = successor.old, None
 

@@ -41,7 +41,7 @@ class Successor:
             raise TypeError(why_not)
         self.new, self.old = new, old
         before, after = own_tables(old), own_tables(new)
-        migrations = migrations_from(type(new), type(old))
+        migrations = migrations_from(new, type(old))
         sources, targets = {one.source for one in migrations}, {one.target for one in migrations}
         conversions = []
         for name, hints in new.table_hints.items():
@@ -82,10 +82,10 @@ class Successor:
     def total_rows(self) -> int:
         return sum(len(one.source) for one in self._passes)
 
-    def run_portion(self, done: int, tables: TableSet, context: QueryContext) -> int:
+    def run_portion(self, done: int, tables: TableSet, context: QueryContext, min_portions: int = 1) -> int:
         """Process the rows that follow the first ``done``, in the open transaction, and return the new count."""
         start, journal_start, bound = done, len(tables.journal), tables.size_bound
-        end, first = done + PORTION_ROWS, 0
+        end, first = done + min(PORTION_ROWS, -(-self.total_rows // min_portions)), 0
         for source, act in self._passes:
             rows = source.rows
             keys = list(rows.islice(done - first, end - first)) if first <= done < first + len(rows) else ()

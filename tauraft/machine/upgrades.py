@@ -58,7 +58,7 @@ class UpgradeWork:
         )
 
 
-def migrations_from(new: type[FSM], old: type[FSM]) -> list[DeclaredMigration]:
+def migrations_from(new: FSM | type[FSM], old: type[FSM]) -> list[DeclaredMigration]:
     return [one for one in new._migrations if one.previous.version == old.version]
 
 

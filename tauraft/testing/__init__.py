@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from tauraft.testing.transport_suite import check_transport as check_transport
 
 _REPORT_PREFIX = "check_fsm: "  # starts each line that check_fsm prints, so that the pytest plugin can find it
+_WARNING_PREFIX = "tauraft.testing: warning: "  # the same for warnings about an ``upgrade`` method
 _HOMES = {
     "AsyncMemoryCluster": "memory_cluster",
     "FSMReport": "fsm_coverage",

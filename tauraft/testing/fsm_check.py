@@ -31,6 +31,7 @@ from tauraft.testing.fsm_player import (
     GiveUp,
     Input,
     Leave,
+    Migrate,
     ObservedRegistry,
     Player,
     Send,
@@ -40,6 +41,7 @@ from tauraft.testing.fsm_player import (
 from tauraft.testing.fsm_rules import FSMViolation as FSMViolation, Referee, violation
 from tauraft.testing.fsm_values import Fact, Facts, Generator, Samples, checked_samples, constants_in, facts_in
 from tauraft.testing.hash_order import first_difference, has_no_file, must_be_at_top_level
+from tauraft.testing.upgrade_warnings import print_warnings, upgrade_warnings
 from tauraft.types import as_seconds
 
 NEW_STEPS: Final = 10  # the number of steps that each sequence adds to its starting point
@@ -78,7 +80,8 @@ def check_fsm(
         samples: Values to use instead of generated ones, by type or by field:
             ``{Currency: [EUR, USD], (Schedule, "cron"): ["0 * * * *"]}``.
         upgrade_from: The previous version's class. The scenario then runs on that version, and sequences upgrade to
-            ``fsm`` at a random step. This also checks ``fsm.upgrade``.
+            ``fsm`` at a random step. This also checks ``fsm.upgrade`` and the ``@migrates`` methods, with other steps
+            in the middle of the migration. A warning is printed if ``fsm.upgrade`` iterates over a table.
         unreached: What to do about code that the check did not reach. ``"report"`` prints it to standard error, and
             pytest repeats the report in its summary. ``"raise"`` also fails if a handler never succeeded. ``"ignore"``
             only returns the report.
@@ -102,6 +105,7 @@ def check_fsm(
             f"scenario= or samples=.\n{report}",
         )
     if unreached != "ignore":
+        print_warnings(search.warnings)
         for gap in report.gaps(MAX_PRINTED_FUNCTIONS):
             print(f"{_REPORT_PREFIX}{report.fsm}: {gap}", file=sys.stderr)
     return report
@@ -210,6 +214,8 @@ class _Run:
         effects = play(step)
         for kind in effects.answered:
             self._coverage.note_answered(kind)
+        if effects.upgrade_error is not None:
+            self._coverage.note_failed_upgrade(effects.upgrade_error)
         if effects.error is None:
             sent = facts_in(step.message) if isinstance(step, Send) else ()
             found = chain(sent, facts_in(effects.answers, is_answer=True), facts_in(effects.rows))
@@ -227,7 +233,8 @@ class _Search:
     """The state of one ``check_fsm`` call, which generates and plays sequences of steps in search of a violation."""
 
     def __init__(self, fsm: type[FSM], upgrade_from: type[FSM] | None, samples: Samples) -> None:
-        self.coverage = Coverage(fsm)
+        self.coverage = Coverage(fsm, upgrade_from)
+        self.warnings: set[str] = set()
         self._fsm, self._first, self._samples = fsm, upgrade_from or fsm, samples
         self._fsms = [fsm] if upgrade_from is None else [upgrade_from, fsm]
         self._registry = Registry(self._fsms)
@@ -251,7 +258,10 @@ class _Search:
                     self._play_random_move(run)
                     if self.coverage.progress > progress and len(run.moves) - len(kept[0]) <= MAX_KEPT_STEPS:
                         kept.append(list(run.moves))
+                if run.player.is_migrating:
+                    run.play(_Move(len(run.moves), lambda facts: Migrate(to_end=True)))
                 run.referee.finish()
+                self.warnings |= upgrade_warnings(run.player.replica.machine)
                 finished.append((run.moves, run.player.replica.inputs))
         except FSMViolation as found:
             raise self._shorten(found, run.moves) from None
@@ -305,7 +315,12 @@ class _Search:
     def _draw_event(self, run: _Run, session: int, *, is_upgraded: bool) -> Step | None:
         """Choose a random step such as a timeout or the end of a session, or return None to send a message instead."""
         random = self._random
-        if not is_upgraded and random.random() < 0.2:
+        if run.player.is_migrating:
+            if random.random() < 0.6:
+                return random.choice(
+                    (Migrate(to_end=False), Migrate(to_end=True), GiveUp(session), Leave(session, False))
+                )
+        elif not is_upgraded and random.random() < 0.2:
             return Upgrade(self._fsm)
         if random.random() < 0.75:
             return None

@@ -10,15 +10,18 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from functools import partial
+from dataclasses import dataclass, field, replace
+from functools import partial, update_wrapper
 from itertools import groupby
 from types import CodeType, FrameType
 from typing import Any, Final
 
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Message, Query, Ticket
+from tauraft.fsm.migrations import DeclaredMigration
 from tauraft.fsm.payloads import encode_answer
+from tauraft.machine.pending_work import NotYet
+from tauraft.machine.upgrades import migrations_from
 from tauraft.testing.hash_order import has_no_file
 
 MAX_REASON_CHARS: Final = 120
@@ -30,7 +33,8 @@ class FSMReport:
     """What ``check_fsm`` reached and what it did not. Code that never ran was not checked.
 
     ``str(report)`` describes the gaps, one per line. Handlers are named as follows: a command or query by its class
-    (``"Confirm"``), and the others as ``"@withdraws(Take)"``, ``"@session_ended(method)"`` and ``"upgrade"``.
+    (``"Confirm"``), and the others as ``"@withdraws(Take)"``, ``"@session_ended(method)"``,
+    ``"@migrates(table)"`` and ``"upgrade"``.
 
     Attributes:
         fsm: The name of the state machine's class.
@@ -39,6 +43,7 @@ class FSMReport:
         missed_lines: The lines that never ran, by function. This covers the functions that were called at least once
             and are defined in the same file as the state machine or one of its handlers.
         crashes: The handlers that raised something other than ``Refused``, each with the first such exception.
+            ``"the upgrade"`` stands for any other failed upgrade, such as a migration that returns a key twice.
         skipped: The rules that could not be checked, each with the reason.
     """
 
@@ -98,7 +103,7 @@ class _Tally:
 class Coverage:
     """Collects the coverage of ``fsm`` over all the sequences of one check."""
 
-    def __init__(self, fsm: type[FSM]) -> None:
+    def __init__(self, fsm: type[FSM], upgrade_from: type[FSM] | None = None) -> None:
         self._fsm = fsm
         self._tallies: dict[str, _Tally] = {}
         self._names: dict[tuple[str, Any], str] = {}  # handler names, keyed by (role, message class or function)
@@ -108,6 +113,7 @@ class Coverage:
         self._files = {getattr(module, "__file__", None) for module in modules}
         self._fileless = {kind.__module__ for kind in fsm.__mro__ if has_no_file(kind.__module__)}
         self.skipped: dict[str, str] = {}
+        self._upgrade_failure = ""
         for kind in fsm.messages():
             why = "no timer with this command fired" if kind.by_timer else "it was never sent; raise examples="
             self._expect("message", kind, kind.__name__, why)
@@ -118,10 +124,16 @@ class Coverage:
             self._expect("session_ended", handler, f"@session_ended({handler.__name__})", "no session ended")
         if fsm.upgrade is not FSM.upgrade:
             self._expect(_UPGRADE, None, _UPGRADE, "pass the previous version as upgrade_from=")
+        used = migrations_from(fsm, upgrade_from) if upgrade_from else []
+        for migration in used or fsm._migrations:
+            why = f"pass {migration.previous.__name__} as upgrade_from="
+            if used:
+                why = "no upgrade reached a row of that table; add rows with scenario="
+            self._expect("migrates", migration, f"@migrates({migration.source})", why)
 
     def _expect(self, role: str, subject: Any, name: str, if_never_called: str) -> None:
-        if name in self._tallies:  # two classes of the same name, from different modules
-            name = f"{name} ({subject.tag})"
+        if name in self._tallies:  # two classes of the same name, from different modules, or one table's versions
+            name = f"{name} ({subject.previous.__name__ if role == 'migrates' else subject.tag})"
         self._names[role, subject] = name
         self._tallies[name] = _Tally(name, if_never_called)
 
@@ -147,6 +159,11 @@ class Coverage:
         """Record that a session's command was answered with a value, at once or after a wait."""
         self._tally("message", kind).answers += 1
 
+    def note_failed_upgrade(self, error: BaseException) -> None:
+        """Record why an upgrade failed, unless a handler's crash explains it or work in flight has only delayed it."""
+        if type(error) is not NotYet and all(tally.crash != _describe(error) for tally in self._tallies.values()):
+            self._upgrade_failure = self._upgrade_failure or _describe(error)
+
     def observe(self, instance: FSM) -> None:
         """Wrap the handlers of ``instance``, by shadowing the methods through which the machine looks them up."""
         fsm = self._fsm
@@ -156,7 +173,12 @@ class Coverage:
         def wrap(role: str, subject: Any, handler: Callable[..., Any] | None) -> Callable[..., Any] | None:
             return handler and partial(self._call, self._tally(role, subject), role == "message", handler)
 
+        def wrap_migration(one: DeclaredMigration) -> DeclaredMigration:
+            method = partial(self._call, self._tally("migrates", one), False, one.method)
+            return replace(one, method=update_wrapper(method, one.method))
+
         vars(instance).update(
+            _migrations=tuple(map(wrap_migration, fsm._migrations)),
             command_handler=lambda kind: wrap("message", kind, fsm.command_handler(kind)),
             query_handler=lambda kind: wrap("message", kind, fsm.query_handler(kind)),
             withdraw_handler=lambda kind: wrap("withdraws", kind, fsm.withdraw_handler(kind)),
@@ -221,7 +243,8 @@ class Coverage:
             tuple(name for name, tally in tallies if tally.has_succeeded),
             {name: tally.why_unreached() for name, tally in tallies if not tally.has_succeeded},
             missed,
-            {name: tally.crash for name, tally in tallies if tally.crash},
+            {name: tally.crash for name, tally in tallies if tally.crash}
+            | ({"the upgrade": self._upgrade_failure} if self._upgrade_failure else {}),
             self.skipped,
         )
 

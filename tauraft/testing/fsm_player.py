@@ -17,6 +17,7 @@ from tauraft.fsm import FSM, Command, Message, Query, Table
 from tauraft.fsm.payloads import decode_answer, encode_answer
 from tauraft.limits import SECOND_NS
 from tauraft.machine import ChangeLog, Item, Machine, Outcome, Registry, RevisionChanges, encode_batch, levels
+from tauraft.machine.activation import BETWEEN_PORTIONS_NS
 from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import Activate, Close, Open, Tick, Withdraw
@@ -26,6 +27,7 @@ WALL_START_NS: Final = 1_700_000_000 * SECOND_NS
 YEAR_NS: Final = 365 * 86_400 * SECOND_NS
 SESSION_TTL_NS: Final = 100 * YEAR_NS  # sessions end only when a step closes them
 MAX_TICKS: Final = 20  # the limit per step, because a timer may reschedule itself forever
+MIN_PORTIONS: Final = 4  # even a small migration is split up, so that other steps can run in the middle of it
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +77,7 @@ class Advance:
 
 @dataclass(frozen=True, slots=True)
 class Upgrade:
-    """A test step in which the cluster activates another version of a state machine."""
+    """A test step in which the cluster begins to activate another version. A migration needs further steps."""
 
     fsm: type[FSM]
 
@@ -83,7 +85,17 @@ class Upgrade:
         return f"the cluster upgrades to version {self.fsm.version}"
 
 
-Step: TypeAlias = Send | GiveUp | Leave | Advance | Upgrade
+@dataclass(frozen=True, slots=True)
+class Migrate:
+    """A test step in which the current migration, if there is one, goes on by one portion or to its end."""
+
+    to_end: bool
+
+    def __str__(self) -> str:
+        return "the migration runs to its end" if self.to_end else "the migration goes on"
+
+
+Step: TypeAlias = Send | GiveUp | Leave | Advance | Upgrade | Migrate
 Input: TypeAlias = tuple[bool, bytes]  # (False, a log entry) or (True, an encoded query)
 
 
@@ -95,6 +107,7 @@ class Effects:
     answers: list[Any] = field(default_factory=list)
     error: BaseException | None = None  # the error of the step's own message, if any
     is_waiting: bool = False
+    upgrade_error: BaseException | None = None  # why the upgrade has failed in this step, if it has
     rows: list[tuple[Any, Any]] = field(default_factory=list)  # the keys and rows that plugins wrote
     answered: list[type[Message[Any]]] = field(default_factory=list)  # the classes of the commands that were answered
 
@@ -108,6 +121,7 @@ class Replica:
 
     def __init__(self, registry: Registry) -> None:
         self.machine = Machine(registry)
+        self.machine.min_portions = MIN_PORTIONS
         self.inputs: list[Input] = []
         self.results: list[str] = []
         self._has_read_past = False
@@ -199,11 +213,17 @@ class Player:
         self._sessions: dict[int, _Session] = {}
         self._unanswered: dict[tuple[int, int], Command[Any]] = {}  # by session id and sequence
         self._effects = Effects()
+        self._errors: list[BaseException] = []  # the exceptions of plugins in the current log entry
         self.replica.machine.on_changes.append(self._note_rows)
+        self.replica.machine.on_plugin_error = self._errors.append
         self._propose(Activate(SYSTEM, levels.NEWEST, levels.DIGEST, "tauraft"))
         for name, version, digest in registry.supported():
             if name != first.fsm_name or version == first.version:
                 self._propose(Activate(name, version, digest))
+
+    @property
+    def is_migrating(self) -> bool:
+        return bool(self.replica.machine.paused)
 
     def until_next_timer_ns(self) -> int | None:
         """Return the time until the next timer is due, or None if none is due within a few years."""
@@ -233,6 +253,11 @@ class Player:
                 self._advance(self._now_ns + duration_ns)
             case Upgrade(fsm):
                 self._propose(Activate(fsm.fsm_name, fsm.version, self._registry.digest_of(fsm.fsm_name, fsm.version)))
+            case Migrate(to_end):
+                while self.is_migrating:
+                    self._advance(self._now_ns + BETWEEN_PORTIONS_NS)
+                    if not to_end:
+                        break
         return self._effects
 
     def _ask(self, query: Query[Any]) -> None:
@@ -283,7 +308,9 @@ class Player:
         self._append(Item(0, 0, 0, 0, self._registry.encode(message)))
 
     def _append(self, item: Item) -> None:
-        effects = self._effects
+        effects, trials = self._effects, self.replica.machine.system.trials
+        failed_before = len(trials)  # no trials run here, so this table has only the failed upgrades
+        self._errors.clear()
         for outcome in self.replica.apply(encode_batch(self._now_ns, WALL_START_NS + self._now_ns, "leader", [item])):
             command = self._unanswered.pop((outcome.session, outcome.sequence), None)
             is_own = (outcome.session, outcome.sequence) == (item.session, item.sequence)
@@ -292,6 +319,8 @@ class Player:
                 effects.answered.append(type(command))
             elif is_own and outcome.kind is AnswerKind.ERROR:
                 effects.error = errors.decode(outcome.data)
+        if len(trials) > failed_before and self._errors:
+            effects.upgrade_error = self._errors[0]
 
     def _note_rows(self, revisions: Sequence[RevisionChanges]) -> None:
         for revision in revisions:

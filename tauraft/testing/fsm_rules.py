@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final
 
 from tauraft.fsm import FSM, Ticket
-from tauraft.fsm.attributes import check_assignment
+from tauraft.fsm.attributes import check_assignment, own_indexes
 from tauraft.machine import Registry
 from tauraft.protocol import AnswerKind
 from tauraft.testing.fsm_player import Effects, Player, Replica, Step, Upgrade
@@ -31,12 +31,13 @@ class FSMViolation(AssertionError):
       I/O.
     - ``state``: A handler changed an attribute or a global variable. All state must be in tables.
     - ``undo``: A waiting caller gave up, but its ticket was not removed from a table.
-    - ``determinism``: A second replica got different answers or rows from the same commands.
+    - ``determinism``: A second replica got different answers or rows from the same commands, or the function of an
+      index gave different values for the same row.
     - ``snapshot``: A replica that was restored from a snapshot got different answers or rows.
     - ``hash-order``: A result depends on the iteration order of a set, or on the local time zone.
     - ``declaration``: A field or table is declared in a way that would lose data, so a cluster would refuse the plugin.
     - ``unreached``: A handler never succeeded, and ``unreached="raise"`` was passed. Handlers include timers,
-      ``@withdraws``, ``@session_ended`` and ``upgrade``.
+      ``@withdraws``, ``@session_ended``, ``@migrates`` and ``upgrade``.
     """
 
     def __init__(self, rule: str, message: str) -> None:
@@ -60,11 +61,14 @@ class Referee:
     def __init__(self, player: Player, registry: Registry) -> None:
         self._player, self._registry = player, registry
         self._restored = player.replica.restored(registry)
-        self._memories = list(map(_Memory, player.replica.machine.active_fsms()))
+        self._instances = self._running_instances()
+        self._memories = list(map(_Memory, self._instances))
 
     def play(self, step: Step) -> Effects:
         player, replica = self._player, self._player.replica
         start = len(replica.inputs)
+        if isinstance(step, Upgrade) and step.fsm._migrations:  # the first rows are migrated in this very step
+            self._memories.append(_Memory(self._registry.make(step.fsm.fsm_name, step.fsm.version)))
         with _CallWatch() as watch:
             effects = player.play(step)
         if watch.caught is not None:
@@ -73,9 +77,11 @@ class Referee:
         for memory in self._memories:
             if changed := memory.changed():
                 raise self._violation("state", f"a handler changed {changed}; keep all state in tables.")
-        if isinstance(step, Upgrade):
-            self._memories = list(map(_Memory, replica.machine.active_fsms()))
-        self._check_tickets()
+        if (instances := self._running_instances()) != self._instances:
+            self._instances, self._memories = instances, list(map(_Memory, instances))
+        self._check_indexes()
+        if not player.is_migrating:  # a migration postpones the calls of @withdraws handlers
+            self._check_tickets()
         self._restored.replay(replica.inputs[start:])
         if (self._restored.results, self._restored.state) != (replica.results[start:], replica.state):
             # First check a replica that replays from the start. If it differs too, the snapshot is not the cause.
@@ -95,6 +101,21 @@ class Referee:
 
     def _violation(self, rule: str, message: str) -> FSMViolation:
         return violation(rule, message, self._player.steps)
+
+    def _running_instances(self) -> list[FSM]:
+        """Return the active state machines, and the version to which one of them is being migrated."""
+        machine = self._player.replica.machine
+        return [*machine.active_fsms(), *([machine.successor.new] if machine.successor else [])]
+
+    def _check_indexes(self) -> None:
+        for fsm in self._instances:
+            for name, index in own_indexes(fsm).items():
+                if not index.matches_rows():
+                    raise self._violation(
+                        "determinism",
+                        f"the function of the index {name} gave different values for the same row; it must depend on "
+                        "nothing but the row.",
+                    )
 
     def _check_tickets(self) -> None:
         """Check that no row still contains the ``Ticket`` of a command that waited and was then withdrawn."""

@@ -11,7 +11,7 @@ The marker ``@pytest.mark.tauraft(plugins=[Mine])`` passes options to that clust
 when a test uses the fixture.
 
 The plugin also adds a section to pytest's final summary. It lists the handlers and lines that ``check_fsm`` did not
-manage to test.
+manage to test. Another section lists the ``upgrade`` methods that would stop a large cluster.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tauraft.testing import _REPORT_PREFIX
+from tauraft.testing import _REPORT_PREFIX, _WARNING_PREFIX
 
 if TYPE_CHECKING:
     from tauraft.testing import MemoryCluster
@@ -38,16 +38,12 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
     Issuing a warning would also make the reports visible, but would fail test suites that run with ``-W error``.
     """
-    gaps = [
-        line.removeprefix(_REPORT_PREFIX)
-        for report in terminalreporter.getreports("passed")
-        for line in report.capstderr.splitlines()
-        if line.startswith(_REPORT_PREFIX)
-    ]
-    if gaps:
-        terminalreporter.section("not covered by check_fsm", yellow=True)
-        for gap in dict.fromkeys(gaps):
-            terminalreporter.line(gap)
+    printed = [line for report in terminalreporter.getreports("passed") for line in report.capstderr.splitlines()]
+    for title, prefix in (("not covered by check_fsm", _REPORT_PREFIX), ("slow plugin upgrades", _WARNING_PREFIX)):
+        if lines := [line.removeprefix(prefix) for line in printed if line.startswith(prefix)]:
+            terminalreporter.section(title, yellow=True)
+            for line in dict.fromkeys(lines):
+                terminalreporter.line(line)
 
 
 @pytest.fixture

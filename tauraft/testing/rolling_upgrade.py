@@ -77,9 +77,12 @@ async def wait_for_activation(world: World) -> None:
 
 async def _wait_for_version(world: World, name: str, version: int) -> None:
     failed_since: dict[int, float] = {}  # by the number of the trial
-    with trio.move_on_after(TIMEOUT_S):
-        while any((active_version(node.replica, name) or 0) < version for node in world.nodes if node.replica):
+    progress = None
+    with trio.move_on_after(TIMEOUT_S) as timeout:
+        while not all(_runs(node.replica, name, version) for node in world.nodes if node.replica):
             leader = _leader_of(world)
+            if leader and progress != (progress := _progress_of(leader, name)):
+                timeout.deadline = trio.current_time() + TIMEOUT_S
             trial = None if leader is None else leader.machine.system.trials.get(name)
             if leader and trial and judge(trial, leader.raft.membership.voters) is TrialState.FAILED:
                 since = failed_since.setdefault(trial.number, trio.current_time())
@@ -92,6 +95,15 @@ async def _wait_for_version(world: World, name: str, version: int) -> None:
     warnings = ["the cluster has no leader"] if leader is None else report.warnings(leader)
     reasons = [warning for warning in warnings if name in warning]
     raise UpgradeFailed("; ".join(reasons or [f"{name} version {version} was not activated", *warnings]))
+
+
+def _runs(replica: Replica, name: str, version: int) -> bool:
+    return (active_version(replica, name) or 0) >= version and replica.machine.paused != name
+
+
+def _progress_of(replica: Replica, name: str) -> object:
+    """Return a value that changes as an upgrade advances. It covers all migrations, because they run one at a time."""
+    return active_version(replica, name), list(replica.machine.system.migrations.values())
 
 
 def _leader_of(world: World) -> Replica | None:

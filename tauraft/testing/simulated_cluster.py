@@ -27,6 +27,7 @@ from tauraft.protocol import LeaderIs
 from tauraft.simulator.world import SimulatedNode, World, deterministic_scheduling, reseed_scheduling
 from tauraft.testing.rolling_upgrade import active_version, restart_with, wait_for_activation
 from tauraft.testing.stepped_engine import SteppedEngine
+from tauraft.testing.upgrade_warnings import print_warnings, upgrade_warnings
 from tauraft.transport.transport import MessageStream, PeerUnreachable
 
 TIMEOUT_S = 60.0  # how much simulated time the first election may take
@@ -170,7 +171,8 @@ class SimulatedCluster:
         """Play a rolling upgrade: restart the replicas one at a time, each with ``plugins`` instead of its current ones.
 
         Each replica catches up before the next one stops. The call returns when the newest plugin versions that all
-        replicas have installed are active. To roll back a failed upgrade, call it again with the old plugins.
+        replicas have installed are active, and waits for as long as a migration makes progress. It prints a warning if
+        an ``upgrade`` method iterates over a table. To roll back a failed upgrade, call it again with the old plugins.
 
         Args:
             plugins: All plugins that a replica has after the upgrade. Include the state machine version that the
@@ -188,7 +190,12 @@ class SimulatedCluster:
             self._running().do(partial(restart_with, node, installed), passes=True)
             if after_each is not None:
                 after_each(node.number)
-        self._running().do(partial(wait_for_activation, self._world), passes=True)
+        self._running().do(partial(wait_for_activation, self._world), passes=True, has_timeout=True)
+
+        async def warnings() -> set[str]:
+            return {one for node in self._world.nodes if node.replica for one in upgrade_warnings(node.replica.machine)}
+
+        print_warnings(self._do(warnings))
 
     def active_version(self, fsm_name: str) -> int | None:
         """Return the active version of a state machine, or None if it is not active on any running replica."""

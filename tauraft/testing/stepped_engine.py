@@ -159,10 +159,11 @@ class SteppedEngine(Engine):
         if not self._has_run:
             is_idle.wait(SETTLE_S)
 
-    def do(self, task: Callable[[], Awaitable[Any]], *, passes: bool = False) -> Any:
+    def do(self, task: Callable[[], Awaitable[Any]], *, passes: bool = False, has_timeout: bool = False) -> Any:
         """Run ``task`` in the engine and return its result.
 
-        If ``passes`` is true, the simulated clock advances while the task waits.
+        If ``passes`` is true, the simulated clock advances while the task waits. It stops after ``LONGEST_CALL_S``,
+        unless ``has_timeout`` says that the task ends by itself.
         """
         ended = threading.Event()
         told: list[tuple[Any, BaseException | None]] = []
@@ -174,7 +175,7 @@ class SteppedEngine(Engine):
 
         def begin(_: None) -> None:
             if passes:
-                self._under_way[id(ended)] = self.time.now_s, None
+                self._under_way[id(ended)] = math.inf if has_timeout else self.time.now_s, None
             self.spawn(task, done)
 
         super().post(begin, None)
