@@ -62,7 +62,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 K_co = TypeVar("K_co", covariant=True)
 V_co = TypeVar("V_co", covariant=True)
-F = TypeVar("F", bound="FSM")
+F = TypeVar("F")  # the class of a handler: a state machine, or a mixin that several versions share
 G = TypeVar("G", bound="FSM")
 S = TypeVar("S")  # an FSM, or a mixin that several FSMs share
 

@@ -16,7 +16,7 @@ import pytest
 from tests.docs.pages import PAGES, ROOT, snippets
 
 MARKS = ("typed", "file")
-CHECKED_WHOLE = ("writing-a-plugin.md", "plugin-reference.md")  # The fences of each page form one module.
+CHECKED_WHOLE = ("writing-a-plugin.md", "plugin-reference.md")  # A page's fences form one module, apart from files.
 # Django has no type annotations, so the functions that its decorators return are untyped too.
 OTHERS_DECORATORS = {"django.md": "# mypy: allow-untyped-decorators\n"}
 PLUGIN = ROOT / "examples" / "acme_counter" / "v2" / "src"
@@ -29,7 +29,12 @@ def test_a_users_code_passes_mypy_strict(tmp_path: Path) -> None:
     pages.mkdir()
     for page in PAGES:
         if page.name in CHECKED_WHOLE:
-            text = "\n".join(snippet.text for snippet in snippets(page, "python") if snippet.mark != "from")
+            text = "\n".join(
+                snippet.text for snippet in snippets(page, "python") if snippet.mark not in ("from", "file")
+            )
+            for snippet in snippets(page, "python"):
+                if snippet.mark == "file":
+                    (pages / snippet.note).write_text(snippet.text, encoding="utf-8")
             (pages / page.name.replace("-", "_")).with_suffix(".py").write_text(text, encoding="utf-8")
             continue
         for snippet in snippets(page, "python"):
