@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from decimal import Decimal
 from uuid import UUID
 
@@ -19,16 +19,16 @@ from acme_tickets.messages import (
     Show,
 )
 from tauraft import Refused
-from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, withdraws
+from tauraft.fsm import FSM, Context, Index, QueryContext, Table, Ticket, answers, applies, migrates, withdraws
 from tauraft.types import Sample
 
-EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-PAY_WITHIN_NS = 15 * 60 * 10**9
+PAY_WITHIN = timedelta(minutes=15)
 
 
 class Tickets(FSM, name=FSM_NAME, version=1):
     shows: Table[str, Show]
     reservations: Table[UUID, Reservation]
+    by_revision: Index[int, UUID, Reservation] = Index("reservations", lambda row: row.revision, unique=True)
     waiting: Table[tuple[str, int], tuple[Ticket[Reservation], Reserve]]  # by show, then in order of arrival
 
     @applies(OpenShow)
@@ -73,23 +73,19 @@ class Tickets(FSM, name=FSM_NAME, version=1):
 
     def _grant(self, request: Reserve, revision: int, context: Context) -> Reservation:
         show = self.shows[request.show]
-        now = EPOCH + timedelta(microseconds=context.wall_ns // 1000)
-        reservation = Reservation(request.show, request.seats, show.price * request.seats, now, revision)
+        reservation = Reservation(request.show, request.seats, show.price * request.seats, context.wall_time, revision)
         self.reservations[request.id] = reservation
         self.shows[request.show] = replace(show, free=show.free - request.seats)
-        context.schedule(str(request.id), context.now_ns + PAY_WITHIN_NS, Cancel(request.id))
+        context.schedule(str(request.id), PAY_WITHIN, Cancel(request.id))
         return reservation
 
     @withdraws(Reserve)
     def withdraw(self, command: Reserve, ticket: Ticket[Reservation], context: Context) -> None:
         if self.waiting.pop((command.show, ticket.revision), None) is not None:
             self._serve_waiting(command.show, context)  # A smaller request behind this one may fit.
-            return
-        if context.session is None:
-            return  # The session ended, and the buyer may have seen the reservation. Keep it.
-        reservation = self.reservations.get(command.id)
-        if reservation is not None and reservation.revision == ticket.revision:
-            self.cancel(Cancel(command.id), context)  # The buyer gave up, and will never see it.
+        elif context.session is not None and ticket.revision in self.by_revision:
+            # The buyer gave up, and will never see the reservation. A buyer whose session ended may have seen it.
+            self.cancel(Cancel(command.id), context)
 
     @applies(Pay)
     def pay(self, command: Pay, context: Context) -> bool:
@@ -126,10 +122,11 @@ class TicketsV2(Tickets, version=2):
 
     revenue: Table[str, Decimal]
 
-    def upgrade(self, from_version: int, context: Context) -> None:
-        for reservation in self.reservations.values():
-            if reservation.is_paid:
-                self._add_revenue(reservation)
+    @migrates(Tickets, "reservations")
+    def count_payment(self, id: UUID, reservation: Reservation, context: QueryContext) -> tuple[UUID, Reservation]:
+        if reservation.is_paid:
+            self._add_revenue(reservation)
+        return id, reservation
 
     def pay(self, command: Pay, context: Context) -> bool:
         is_new = super().pay(command, context)
