@@ -38,12 +38,20 @@ from random import Random
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Protocol, Self, TypeVar, overload
 
 from tauraft.errors import InvalidCommand, Refused
-from tauraft.fsm.attributes import attach_indexes, check_assignment, own_tables, use_index, use_table
+from tauraft.fsm.attributes import (
+    attach_indexes,
+    check_assignment,
+    declare,
+    declared_indexes,
+    own_tables,
+    use_index,
+    use_table,
+)
 from tauraft.fsm.codec import codec_of, message_schema, plugin_of
 from tauraft.fsm.frozen import FrozenMap
 from tauraft.fsm.hints import hint_of, own_annotations, parameters_of
 from tauraft.fsm.indexes import DeclaredIndex, Index, IndexWriter, resolve_index
-from tauraft.fsm.migrations import DeclaredMigration, migrates, migrations_of
+from tauraft.fsm.migrations import migrates, migrations_of
 from tauraft.fsm.registrations import note_module
 from tauraft.fsm.resolve import has_order, register_type, schema_of
 from tauraft.fsm.schema import MUTABLE, NONE, SINCE_LEVEL_3, Schema, walk
@@ -529,8 +537,6 @@ class FSM:
     # The methods that tauraft's own attributes have overwritten; see ``tauraft.fsm.flaws``.
     _lost_methods: ClassVar[tuple[str, ...]] = ()
     _session_ended: ClassVar[tuple[Callable[..., None], ...]] = ()
-    _indexes: ClassVar[dict[str, DeclaredIndex]] = {}
-    _migrations: ClassVar[tuple[DeclaredMigration, ...]] = ()
 
     def __init_subclass__(
         cls,
@@ -561,7 +567,7 @@ class FSM:
         cls.table_schemas = {
             table: _table_schemas(f"{cls.__name__}.{table}", name, *hints) for table, hints in cls.table_hints.items()
         }
-        cls._indexes, cls._migrations = _indexes_of(cls), migrations_of(cls)
+        declare(cls, _indexes_of(cls), migrations_of(cls))
         cls._handlers, cls._session_ended = _handlers_of(cls)
         cls.tags = frozenset(kind.tag for kind in cls.messages())
         if type(cls.teardown) is not int:
@@ -577,7 +583,7 @@ class FSM:
         fsm = super().__new__(cls)
         for name, (key_hint, row_hint) in cls.table_hints.items():
             use_table(fsm, name, Table(cls.fsm_name, name, key_hint, row_hint))
-        for name, index in cls._indexes.items():
+        for name, index in declared_indexes(cls).items():
             use_index(fsm, IndexWriter.empty(name, index, own_tables(fsm)[index.table]))
         attach_indexes(fsm)
         return fsm

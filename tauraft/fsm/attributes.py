@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from tauraft.fsm.indexes import IndexWriter, TableIndexes
+from tauraft.fsm.indexes import DeclaredIndex, IndexWriter, TableIndexes
 from tauraft.fsm.legacy import BELOW_LEVEL_3
+from tauraft.fsm.migrations import DeclaredMigration
 from tauraft.fsm.tables import Table
 from tauraft.logs import get_logger
 
@@ -17,6 +18,22 @@ if TYPE_CHECKING:
 _TABLES: Final = "tauraft.tables"
 _INDEXES: Final = "tauraft.indexes"
 _WARNED: Final = "tauraft.warned"
+# Attributes of the class, for the same reason.
+_DECLARED_INDEXES: Final = "tauraft.declared_indexes"
+DECLARED_MIGRATIONS: Final = "tauraft.declared_migrations"
+
+
+def declare(cls: type[FSM], indexes: dict[str, DeclaredIndex], migrations: tuple[DeclaredMigration, ...]) -> None:
+    setattr(cls, _DECLARED_INDEXES, indexes)
+    setattr(cls, DECLARED_MIGRATIONS, migrations)
+
+
+def declared_indexes(fsm: FSM | type[FSM]) -> dict[str, DeclaredIndex]:
+    return getattr(fsm, _DECLARED_INDEXES, {})
+
+
+def declared_migrations(fsm: FSM | type[FSM]) -> tuple[DeclaredMigration, ...]:
+    return getattr(fsm, DECLARED_MIGRATIONS, ())
 
 
 def own_tables(fsm: FSM) -> dict[str, Table[Any, Any]]:

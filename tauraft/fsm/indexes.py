@@ -77,6 +77,7 @@ class Index(Generic[T, K, V]):
     def _rows(self, low: Any, high: Any, reverse: bool) -> Iterator[tuple[K, V]]:
         rows = self._table.rows
         for (_, key), _ in self._entries.range(low, high, reverse=reverse):
+            self._table.visited += 1
             yield key, rows[key]
 
 

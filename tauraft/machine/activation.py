@@ -179,14 +179,16 @@ class ActivationRunner(PauseRunner):
         failed = replace(trial, failure=error)
         self._in_own_scope(lambda: self.system.trials.__setitem__(command.fsm_name, failed))
 
-    # The steps that run the plugin's code. A trial takes the same steps on its copy.
+    # The steps that run the plugin's code. A trial takes the same steps on its copy. To see what a version that it skips
+    # would have done, it passes that version's class instead of a number.
 
-    def stage(self, name: str, version: int) -> BaseException | None:
+    def stage(self, name: str, version: int | type[FSM]) -> BaseException | None:
         """Add the empty tables of ``version`` beside those of the active version, or return why it cannot follow."""
 
         def run() -> Successor:
-            successor = Successor(self.registry.make(name, version), self._fsms[name])
-            if type(successor.new).upgrade is FSM.upgrade:  # otherwise that method may still replace the timers
+            successor = Successor(self._make(name, version), self._fsms[name])
+            # If the version has an ``upgrade`` method, that may still replace the timers.
+            if isinstance(version, int) and type(successor.new).upgrade is FSM.upgrade:
                 pending_work.check_commands(successor.new, successor.old, self.system, self.sessions, self.registry)
             return successor
 
@@ -209,7 +211,8 @@ class ActivationRunner(PauseRunner):
         if isinstance(result, Raised):
             return self._reported(result)
         tables.commit()
-        tables.fold(tables.stale_rows)  # hash the rows now, so that the entry which activates the version need not
+        if not tables.in_scope:
+            tables.fold(tables.stale_rows)  # hash the rows now, so that the entry which activates the version need not
         return cast(int, result)
 
     def _as_successor(self, successor: Successor, done: int, context: AnswerContext) -> int:
@@ -258,14 +261,16 @@ class ActivationRunner(PauseRunner):
         yield
         self._undo(mark)
         self.tables.consist_of(tables)
-        self._fsms = fsms
+        self._fsms, self.successor = fsms, None
+        for fsm in fsms.values():
+            attach_indexes(fsm)
 
     def _take_over(self, name: str, version: int | type[FSM], successor: Successor | None) -> None:
         old, conversions = self._fsms.get(name), []
         if successor is not None:
             fresh = successor.new
         else:
-            fresh = self.registry.make(name, version) if isinstance(version, int) else version()
+            fresh = self._make(name, version)
             conversions = [] if old is None else share_tables(fresh, old, self.level)
         self.tables.consist_of([*(table for table in self.tables if table.owner != name), *all_tables(fresh)])
         self._fsms[name] = fresh
@@ -275,15 +280,17 @@ class ActivationRunner(PauseRunner):
         self._context.enter(name, None, 0, self.revision, None)
         convert_rows(conversions)
         self._leaving = old
-        with UpgradeWork.measuring(fresh, old, self.tables) as work:
-            fresh.upgrade(old.version, self._context)
-        self.upgrade_work[name, fresh.version] = work
+        work = self.upgrade_work[name, fresh.version] = UpgradeWork()
+        work.measure(partial(fresh.upgrade, old.version, self._context), fresh, old, self.tables)
         if isinstance(version, int) and (self.level >= levels.MIGRATES or self.is_trial):
             pending_work.check_commands(fresh, old, self.system, self.sessions, self.registry)
             answered = [(ticket.session, ticket.sequence) for ticket, *_ in self._effects]
             pending_work.check_tickets(
                 fresh, old, self.sessions, answered, None if self.is_trial else MAX_SEARCHED_ROWS
             )
+
+    def _make(self, name: str, version: int | type[FSM]) -> FSM:
+        return self.registry.make(name, version) if isinstance(version, int) else version()
 
     def _reported(self, raised: Raised) -> BaseException:
         error = raised.release()

@@ -5,30 +5,41 @@ outage of the cluster:
 
 1. Calls of ``@withdraws`` and ``@session_ended`` handlers. The sessions themselves end on time.
 2. Timers that have become due.
-3. Commands. Their callers wait as they would for a lock, so timeouts, withdrawals and retries work as usual.
+3. Commands. Each waits in its session, so timeouts, withdrawals and retries work as usual.
 
 ``Runner`` notices that a command needs the paused plugin, even through a transaction or another plugin's handler.
-``activation`` begins and ends the pause.
+If the timer of another plugin needs the paused one, that plugin is *overdue*, and its callers wait too. ``activation``
+begins and ends the pause.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from tauraft.fsm import FSM, Message, Table
 from tauraft.fsm.codec import INT_MAX, names_of
 from tauraft.machine.hold_off import HoldOffRunner
 from tauraft.machine.runner import POSTPONED, Result
+from tauraft.machine.session_runner import MAX_PORTIONS
+from tauraft.machine.sessions import Outcome, StoredState
 from tauraft.machine.tables import MissedCall, PostponedCall, PostponedCommand, TimerRow
 from tauraft.names import SYSTEM
 from tauraft.protocol import TRY_NS
 from tauraft.protocol.system import Deferred, RunDeferred
 
+_DEFERRED: Final = (Deferred.fsm, Deferred.tag)
+
 
 class PauseRunner(HoldOffRunner):
     """The part of ``Machine`` that postpones the work of a paused plugin."""
+
+    def stored(self, session_id: int, sequence: int) -> Outcome | StoredState:
+        found, session = super().stored(session_id, sequence), self.sessions.get(session_id) if self.paused else None
+        if found is StoredState.WAITING and session and names_of(session.tickets[sequence].payload) == _DEFERRED:
+            return StoredState.POSTPONED
+        return found
 
     def _execute_or_defer(self, message: Message[Any], payload: bytes, session_id: int, sequence: int) -> Result:
         result = super()._execute_or_defer(message, payload, session_id, sequence)
@@ -69,8 +80,8 @@ class PauseRunner(HoldOffRunner):
         elif message is not None and self._execute(message, None, 0) is POSTPONED:
             # The timer keeps its name, so that the work that runs before it can still cancel or replace it.
             self._park(timer)
-            place = self.timers.order
-            self._in_own_scope(partial(self.system.postponed_timers.__setitem__, place, None))
+            self._in_own_scope(partial(self.system.postponed_timers.__setitem__, self.timers.order, None))
+            self._in_own_scope(partial(self.system.overdue.__setitem__, timer.fsm, None))
         self._deliver_effects()
 
     def _park(self, timer: TimerRow) -> None:
@@ -85,8 +96,11 @@ class PauseRunner(HoldOffRunner):
         system, self.paused = self.system, ""
         for _ in range(steps):
             if (call := system.postponed_calls.first()) is not None:
-                if not self._make_call(name, call[1]):
-                    self._in_own_scope(partial(system.postponed_calls.pop, call[0]))
+                if self._make_call(name, call[1]) and call[1].portions < MAX_PORTIONS:
+                    again = replace(call[1], portions=call[1].portions + 1)
+                    self._in_own_scope(partial(system.postponed_calls.__setitem__, call[0], again))
+                    break  # the handler has done as much as fits into one entry
+                self._in_own_scope(partial(system.postponed_calls.pop, call[0]))
             elif (timer := system.postponed_timers.first()) is not None:
                 self._in_own_scope(partial(system.postponed_timers.pop, timer[0]))
                 if (row := system.timers.get((INT_MAX, timer[0]))) is not None:
@@ -97,6 +111,8 @@ class PauseRunner(HoldOffRunner):
                 self._run_postponed(command[1])
             else:
                 break
+        if not system.postponed_timers:
+            self._in_own_scope(system.overdue.clear)
         self.paused = name
 
     def _make_call(self, name: str, call: PostponedCall) -> bool:

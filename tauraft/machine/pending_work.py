@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from typing import Any
 
@@ -21,13 +21,33 @@ class NotYet(Exception):
     """The next version cannot become active now, for a reason that may pass. The leader tries it again later."""
 
 
+def lacking_handlers(new: type[FSM], old: type[FSM]) -> set[str]:
+    """Return the tags of the commands for which ``old`` has an ``@applies`` or ``@withdraws`` handler that ``new`` lacks."""
+    return {
+        kind.tag
+        for kind in old.messages()
+        if (old.command_handler(kind) and kind.tag not in new.tags)
+        or (old.withdraw_handler(kind) and not new.withdraw_handler(kind))
+    }
+
+
+def check_readers(new: type[FSM], old: type[FSM], active: Iterable[FSM]) -> None:
+    """Raise ``NotYet`` if another active plugin reads ``old`` with ``context.read``, and could not read ``new``."""
+    for reader in active:
+        if reader.fsm_name != old.fsm_name and issubclass(old, reader.reads) and not issubclass(new, reader.reads):
+            raise NotYet(
+                f"{reader.fsm_name} reads version {old.version}; install a version of {reader.fsm_name} that lists "
+                f"{new.__name__} in reads="
+            )
+
+
 def check_commands(new: FSM, old: FSM, system: System, sessions: Sessions, registry: Registry) -> None:
     """Raise ``NotYet`` if a stored command of ``old`` has no handler in ``new``."""
-    name, removed = old.fsm_name, old.tags - new.tags
+    name, removed = old.fsm_name, lacking_handlers(type(new), type(old))
     if not removed:
         return
     found = Counter[tuple[str, str]]()
-    starts = tuple(pack_bytes([name, tag, {}])[:-1] for tag in removed)  # faster than decoding every timer
+    starts = tuple(pack_bytes([name, tag, {}])[:-1] for tag in removed - new.tags)  # faster than decoding every timer
     for table in (system.timers, system.wall_timers):
         timers = [row for row in dict.values(table.rows) if row.payload.startswith(starts)]
         found.update((names_of(row.payload)[1], "timers") for row in timers)

@@ -22,6 +22,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from tauraft.fsm import FSM, Command
+from tauraft.fsm.attributes import declared_indexes
 from tauraft.fsm.codec import message_schema
 from tauraft.fsm.compatibility import Incompatible, describe, describe_message, merge
 from tauraft.fsm.packing import pack_bytes, unpack_bytes
@@ -39,7 +40,7 @@ def schema_bytes(fsm: type[FSM]) -> bytes:
     parts = {}
     for table, (key, row) in fsm.table_schemas.items():
         parts[f"key of table {table}"], parts[f"table {table}"] = describe(key), describe(row)
-    for name, index in fsm._indexes.items():
+    for name, index in declared_indexes(fsm).items():
         parts[f"index {name}"] = describe(index.value_schema)
     for kind in fsm.messages():
         if issubclass(kind, Command):

@@ -13,7 +13,7 @@ from typing import Any, cast
 
 from tauraft.errors import InvalidCommand, InvalidOption, PluginMissing
 from tauraft.fsm import FSM, Command, Message, answer_schema, reserve_commands, why_not_both
-from tauraft.fsm.attributes import watch_assignments
+from tauraft.fsm.attributes import declared_indexes, watch_assignments
 from tauraft.fsm.codec import CodecError, limit_elements, message_codec, message_schema, unpack_bytes
 from tauraft.fsm.compatibility import Incompatible
 from tauraft.fsm.flaws import flaws_of
@@ -397,7 +397,7 @@ def _declarations(fsm: type[FSM]) -> tuple[list[object], dict[str, str]]:
     }
     tables |= {
         f"{name}: index of {index.table} by {shape(index.value_schema)}, unique {index.is_unique}": f"the index {name}"
-        for name, index in fsm._indexes.items()
+        for name, index in declared_indexes(fsm).items()
     }
     # Include each command's answer type, because an answer of another type is an error and rolls the command back.
     messages = sorted(

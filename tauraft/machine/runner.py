@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from itertools import islice
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
@@ -127,8 +128,8 @@ class Runner:
         suspended = self._why_suspended(query.fsm)
         if suspended is not None:
             raise suspended
-        if query.fsm == self.paused:
-            self._must_be_current()
+        if self.paused and self._must_wait_for(query.fsm):
+            raise self._postpone()
         try:
             return self.monitor.call(query.fsm, query.tag, handler, fsm, query, self._reading(query.fsm, now_ns))
         except Exception:
@@ -194,18 +195,17 @@ class Runner:
                 )
             )
             raise Refused("not-active", f"{fsm.fsm_name} {why}")
-        if fsm.fsm_name == self.paused:
-            self._must_be_current()
+        if self.paused and self._must_wait_for(fsm.fsm_name):
+            raise self._postpone()
         return found
 
-    def _must_be_current(self) -> None:
-        """Make a reader of the paused plugin wait if the plugin has yet to see a due timer or the end of a session.
+    def _must_wait_for(self, name: str) -> bool:
+        """Return whether a reader must wait, because the plugin has yet to see a due timer or the end of a session.
 
         Code that runs in an entry but outside a command, such as a ``@session_ended`` handler, cannot wait.
         """
-        can_wait = self._is_postponed is not None or not self.tables.in_scope
-        if can_wait and (self.system.postponed_calls.rows or self.system.postponed_timers.rows):
-            raise self._postpone()
+        system, can_wait = self.system, self._is_postponed is not None or not self.tables.in_scope
+        return can_wait and (name in system.overdue.rows or (name == self.paused and bool(system.postponed_calls.rows)))
 
     def _postpone(self) -> PluginSuspended:
         """Postpone the running command, even if a handler catches the error that this returns."""
@@ -220,6 +220,7 @@ class Runner:
 
     def is_held(self, token: int) -> bool:
         """Return whether any active plugin reports this fencing token as held. Call this only while a command runs."""
+        must_wait = False  # decided at the end, because the order of the plugins differs between replicas
         for name, fsm in self._fsms.items():
             if not isinstance(fsm, IssuesTokens):
                 continue
@@ -233,10 +234,12 @@ class Runner:
                 answer.release()
                 continue  # a bug in one plugin must not break the fencing of the others
             self.tables.commit()
-            if answer:
-                if name == self.paused:
-                    self._must_be_current()
+            if answer and self.paused and self._must_wait_for(name):
+                must_wait = True
+            elif answer:
                 return True
+        if must_wait:
+            raise self._postpone()
         return False
 
     def _why_suspended(self, fsm: str) -> PluginSuspended | None:
@@ -373,7 +376,8 @@ class Runner:
         return found
 
     def _evict(self, chosen: eviction.Eviction) -> None:
-        eviction.delete(self.tables, chosen)
+        with standard_decimals() if "decimal" in sys.modules else nullcontext():  # for the functions of indexes
+            eviction.delete(self.tables, chosen)
         self.evicted_records += chosen.records
 
     def _run_command(self, message: Message[Any], session_id: int | None, sequence: int) -> Result:
@@ -537,7 +541,7 @@ class Runner:
         self.revision += 1
         if type(message) is Barrier:
             return self.revision, False
-        if message.fsm == self.paused:
+        if self.paused and (message.fsm == self.paused or message.fsm in self.system.overdue.rows):
             raise self._postpone()
         found = self._handlers.get(type(message))
         if found is None:

@@ -10,15 +10,17 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from tauraft.fsm import FSM
+from tauraft.fsm.attributes import declared_migrations
+from tauraft.machine.pending_work import lacking_handlers
 from tauraft.machine.registry import Registry
 from tauraft.machine.upgrades import UpgradeWork, migrations_from, why_not_after
 
 
 class Skipped(NamedTuple):
-    """A version that is skipped, and what its ``upgrade`` method does. ``work`` is None if it fails with ``error``."""
+    """A version that is skipped, and what its ``upgrade`` method does, up to its ``error`` if it has one."""
 
     fsm: type[FSM]
-    work: UpgradeWork | None
+    work: UpgradeWork
     error: str = ""
 
 
@@ -35,26 +37,37 @@ def versions_between(old: type[FSM], new: type[FSM], registry: Registry) -> list
     return [by_version[version] for version in sorted(by_version)]
 
 
-def may_replace(new: type[FSM], failed: type[FSM], old: type[FSM]) -> bool:
+def may_replace(new: type[FSM], failed: type[FSM], old: type[FSM], *, may_pass_later: bool) -> bool:
     """Return whether ``new`` is worth a trial after that of ``failed``, an earlier version, has failed."""
-    return not why_not_after(new, old) and (bool(migrations_from(new, old)) or not failed._migrations)
+    if may_pass_later and not lacking_handlers(new, old) < lacking_handlers(failed, old):
+        return False
+    return not why_not_after(new, old) and (bool(migrations_from(new, old)) or not declared_migrations(failed))
 
 
-def why_not_skip(skipped: Skipped, new: type[FSM], done: UpgradeWork, old_rows: dict[str, int]) -> str:
-    """Return why ``new``, whose ``upgrade`` method has ``done`` its work, cannot do without a skipped version.
+def why_not_skip(new: type[FSM], old: type[FSM], filled: set[str], done: UpgradeWork, skipped: list[Skipped]) -> str:
+    """Return why ``new`` cannot follow ``old`` directly, or an empty string if nothing is lost.
 
-    ``old_rows`` has the number of rows in each table of the active version. Return an empty string if nothing is lost.
+    ``filled`` names the tables of ``old`` that have rows, and ``done`` is the work of the ``upgrade`` method of ``new``.
     """
-    fsm, work, error = skipped
-    relies = f"it relies on the upgrade to version {fsm.version}, which"
-    cure = f"add {fsm.__name__} to the plugin's state machines"
-    if fsm._migrations:
-        return f"{relies} migrates {fsm._migrations[0].source}; {cure}"
-    if work is not None:
-        undone = sorted((work.written - done.written - set(new.drops)) & new.table_hints.keys())
-        undone += ["timers"] if work.has_set_timers and not done.has_set_timers else []
-        return f"{relies} changes {', '.join(undone)}; {cure}" if undone else ""
-    is_unread = any(old_rows.get(table) and table not in (*done.read, *new.drops) for table in fsm.drops)
-    builds_on = issubclass(new, fsm) or not (fsm.table_hints.keys() - old_rows.keys()).isdisjoint(new.table_hints)
-    is_idle = "upgrade" in vars(fsm) and builds_on and not done.written and any(old_rows.values())
-    return f"{relies} fails ({error})" if is_unread or is_idle else ""
+    if new.version == old.version + 1 or migrations_from(new, old):
+        return ""
+    explicit = f"or declare with @migrates({old.__name__}, ...) what becomes of the rows"
+    for fsm, work, error in skipped:
+        relies = f"it relies on the upgrade to version {fsm.version}, which"
+        cure = f"add {fsm.__name__} to the plugin's state machines"
+        if declared_migrations(fsm):
+            return f"{relies} migrates {declared_migrations(fsm)[0].source}; {cure}"
+        undone = (work.written - done.written) & new.table_hints.keys() - set(new.drops)
+        undone |= {"timers"} if work.has_set_timers and not done.has_set_timers else set()
+        unread = {*work.read, *fsm.drops} & filled - {*done.read, *done.written}
+        if error and (undone or unread or (filled and not done.written)):
+            return f"{relies} fails ({error}); repair that version, {explicit}"
+        if undone or (unread and work.written):
+            return f"{relies} changes {', '.join(sorted(undone or work.written))}; {cure}"
+    # The rows that ``drops`` allows to discard are those of the version before ``new``, which may have moved them.
+    if dropped := sorted(filled.intersection(new.drops).difference(done.read)):
+        return (
+            f"it drops {', '.join(dropped)}, whose rows a version after {old.version} may have moved; add the versions in "
+            f"between to the plugin's state machines, {explicit}"
+        )
+    return ""

@@ -12,7 +12,15 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from tauraft.fsm import FSM, QueryContext, Table
-from tauraft.fsm.attributes import all_tables, attach_indexes, own_indexes, own_tables, use_index, use_table
+from tauraft.fsm.attributes import (
+    all_tables,
+    attach_indexes,
+    declared_indexes,
+    own_indexes,
+    own_tables,
+    use_index,
+    use_table,
+)
 from tauraft.fsm.indexes import IndexWriter
 from tauraft.fsm.migrations import DeclaredMigration
 from tauraft.fsm.tables import ABSENT, TableSet
@@ -66,11 +74,11 @@ class Successor:
     def _share_indexes(self) -> list[_Pass]:
         """Connect the new version's indexes to the shared tables, and return the passes that build the new ones."""
         new, old, passes = self.new, self.old, []
-        for name, index in new._indexes.items():
+        for name, index in declared_indexes(new).items():
             table = own_tables(new)[index.table]
             if table is not own_tables(old).get(index.table):
                 continue  # the table is staged, so writing its rows fills the index
-            if old._indexes.get(name) == index:
+            if declared_indexes(old).get(name) == index:
                 use_index(new, own_indexes(old)[name])
             else:
                 writer = IndexWriter.empty(name, index, table)

@@ -95,6 +95,7 @@ class PostponedCall:
     payload: bytes = b""
     revision: int = 0
     has_ended: bool = True
+    portions: int = 0  # how often a ``@session_ended`` handler has asked to be called again
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,6 +260,7 @@ class System(FSM, name=SYSTEM, version=1):
     postponed_calls: Table[int, PostponedCall]
     postponed_timers: Table[int, None]  # by the ``order`` of a timer whose deadline was moved to the end of time
     postponed_commands: Table[int, PostponedCommand]
+    overdue: Table[str, None]  # the plugins that own a postponed timer
 
     @property
     def postponed(self) -> int:

@@ -32,12 +32,12 @@ from tauraft.logs import get_logger
 from tauraft.machine import levels
 from tauraft.machine.activation import IN_FLIGHT
 from tauraft.machine.apply import Machine
-from tauraft.machine.pending_work import NotYet, commands_of
+from tauraft.machine.pending_work import NotYet, check_readers, commands_of
 from tauraft.machine.sessions import Session
 from tauraft.machine.skipped_versions import Skipped, versions_between, why_not_skip
 from tauraft.machine.tables import Trial
 from tauraft.machine.timers import TIMER_TABLES
-from tauraft.machine.upgrades import why_not_after
+from tauraft.machine.upgrades import UpgradeWork, why_not_after
 from tauraft.names import SYSTEM
 from tauraft.protocol.system import TryVersion, VersionTried
 
@@ -205,7 +205,7 @@ class _Copy:
             if (table.owner in names and not table.is_staged) or table.name in TIMER_TABLES
         ]
         self.view: FrozenView = machine.tables.freeze(tables)
-        self.is_closed = False
+        self.is_closed, self._active = False, machine.active_fsms()
         self.warning = ""  # set if the upgrade would stall the cluster
         # Another plugin's timer may carry a command of this one. Released versions do not copy such timers, and would
         # therefore get another digest.
@@ -247,25 +247,27 @@ class _Copy:
         old, new = machine.active_fsms()[0], machine.registry.class_of(name, self.version)
         if why_not := why_not_after(new, type(old)):
             return TypeError(why_not)
-        old_rows = {table: len(rows) for table, rows in own_tables(old).items()}
-        with at_level(machine.level):
-            skipped = self._try_skipped(versions_between(type(old), new, machine.registry))
-        if machine.level >= levels.MIGRATES and (error := (yield from self._migrate())) is not None:
+        try:
+            check_readers(new, type(old), self._active)
+        except NotYet as unread:
+            return unread
+        filled = {table for table, rows in own_tables(old).items() if rows}
+        skipped = yield from self._try_skipped(versions_between(type(old), new, machine.registry))
+        if machine.level >= levels.MIGRATES and (error := (yield from self._migrate(self.version))) is not None:
             return error
         with at_level(machine.level):
             if (error := machine.upgrade(name, self.version)) is not None:
                 return error
         machine.tables.commit()
         work = machine.upgrade_work[name, self.version]
-        for one in skipped:
-            if why_not := why_not_skip(one, new, work, old_rows):
-                return TypeError(why_not)
+        if why_not := why_not_skip(new, type(old), filled, work, skipped):
+            return TypeError(why_not)
         self.warning = work.warning(name, self.version) if work.stalls else ""
         return None
 
-    def _migrate(self) -> Generator[None, None, BaseException | None]:
+    def _migrate(self, version: int | type[FSM]) -> Generator[None, None, BaseException | None]:
         machine = self._machine
-        if (error := machine.stage(self.name, self.version)) is not None:
+        if (error := machine.stage(self.name, version)) is not None:
             return error
         assert machine.successor is not None
         done, total, portions = 0, machine.successor.total_rows, 0
@@ -278,13 +280,13 @@ class _Copy:
                 yield
         return None
 
-    def _try_skipped(self, versions: list[type[FSM]]) -> list[Skipped]:
+    def _try_skipped(self, versions: list[type[FSM]]) -> Generator[None, None, list[Skipped]]:
         """Upgrade through ``versions`` until one fails, note what each of them does, and undo it all."""
         machine, found, error = self._machine, [], None
         with machine.undoing_upgrades():
             for fsm in versions:
-                error = error or machine.upgrade(self.name, fsm)
-                work = None if error else machine.upgrade_work[self.name, fsm.version]
+                error = error or (yield from self._migrate(fsm)) or machine.upgrade(self.name, fsm)
+                work = machine.upgrade_work.get((self.name, fsm.version), UpgradeWork())
                 found.append(Skipped(fsm, work, "" if error is None else _said(error)))
         return found
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import field
 from typing import Any, Final, TypeAlias
 
 from tauraft.fsm import FSM, Table
-from tauraft.fsm.attributes import own_tables, use_table
+from tauraft.fsm.attributes import declared_indexes, declared_migrations, own_tables, use_table
 from tauraft.fsm.compatibility import Incompatible, check_readable, describe
 from tauraft.fsm.migrations import DeclaredMigration
 from tauraft.fsm.schema import SINCE_LEVEL_3, Enumeration, Field, FixedTuple, OneOf, Record, Repeated, Schema, Union
@@ -30,20 +29,19 @@ class UpgradeWork:
     written_rows: int = 0
     has_set_timers: bool = False
 
-    @classmethod
-    @contextmanager
-    def measuring(cls, new: FSM, old: FSM, tables: TableSet) -> Iterator[UpgradeWork]:
-        work, start = cls(), len(tables.journal)
+    def measure(self, run: Callable[[], object], new: FSM, old: FSM, tables: TableSet) -> None:
+        """Call ``run``, and record what it has done, even if it raises."""
+        start = len(tables.journal)
         visited = [(name, table, table.visited) for fsm in (old, new) for name, table in own_tables(fsm).items()]
-        yield work
-        for name, table, before in visited:
-            if table.visited > before:
-                work.read[name] = table.visited - before
-        journal = tables.journal[start::3]
-        written = set(map(id, journal))
-        work.written = {name for name, table in own_tables(new).items() if id(table) in written}
-        work.written_rows = len(journal)
-        work.has_set_timers = any(table.owner != new.fsm_name for table in journal)
+        try:
+            run()
+        finally:
+            self.read = {name: table.visited - before for name, table, before in visited if table.visited > before}
+            journal = tables.journal[start::3]
+            written = set(map(id, journal))
+            self.written = {name for name, table in own_tables(new).items() if id(table) in written}
+            self.written_rows = len(journal)
+            self.has_set_timers = any(table.owner != new.fsm_name for table in journal)
 
     @property
     def stalls(self) -> bool:
@@ -59,13 +57,13 @@ class UpgradeWork:
 
 
 def migrations_from(new: FSM | type[FSM], old: type[FSM]) -> list[DeclaredMigration]:
-    return [one for one in new._migrations if one.previous.version == old.version]
+    return [one for one in declared_migrations(new) if one.previous.version == old.version]
 
 
 def why_not_after(new: type[FSM], old: type[FSM], level: int = levels.NEWEST) -> str:
     """Return why ``new`` cannot take over the rows of ``old``, or an empty string if it can."""
     sources = {one.source for one in migrations_from(new, old)}
-    later = [one.previous for one in new._migrations if one.previous.version > old.version]
+    later = [one.previous for one in declared_migrations(new) if one.previous.version > old.version]
     if later and not sources:
         return (
             f"it migrates the rows of version {later[0].version}, and the cluster runs version {old.version}; add "
@@ -97,7 +95,7 @@ def share_tables(new: FSM, old: FSM, level: int) -> Conversions:
     Returns (old table, new table) for each table whose rows must be converted. Raises ``TypeError`` if ``new`` cannot
     read the rows of ``old``. From cluster level 4 on, ``Successor`` does this.
     """
-    if new._migrations or new._indexes or old._indexes:
+    if declared_migrations(new) or declared_indexes(new) or declared_indexes(old):
         raise NotYet(f"migrations and indexes need cluster level {levels.MIGRATES}; upgrade tauraft on all members")
     why_not = why_not_after(type(new), type(old), level)
     if why_not:

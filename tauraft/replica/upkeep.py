@@ -335,13 +335,12 @@ class Upkeep:
         verdict = judge(trial, self._voters)
         if verdict is not TrialState.FAILED or active is None:
             return self._activation(name, trial.version, trial.digest) if verdict is TrialState.PASSED else None
-        if may_pass_later(trial):
-            return TryVersion(name, *versions[0]) if self._is_retrial_due(name, trial) else None
         old, failed = registry.class_of(name, active.version), registry.class_of(name, trial.version)
-        later = [one for one in versions if one[0] > trial.version]
-        return next(
-            (TryVersion(name, *one) for one in later if may_replace(registry.class_of(name, one[0]), failed, old)), None
-        )
+        may_pass = may_pass_later(trial)
+        for version, digest in [one for one in versions if one[0] > trial.version]:
+            if may_replace(registry.class_of(name, version), failed, old, may_pass_later=may_pass):
+                return TryVersion(name, version, digest)
+        return TryVersion(name, *versions[0]) if may_pass and self._is_retrial_due(name, trial) else None
 
     def _activation(self, name: str, version: int, digest: bytes) -> Activate:
         return Activate(name, version, digest, self._registry.package_of(name, version))

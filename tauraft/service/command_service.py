@@ -786,6 +786,11 @@ class CommandService:
             self._tickets[key] = pending
             pending.end.deliver(Waiting(*key, self._replica.applied_index))
             return False
+        if stored is StoredState.POSTPONED and pending.kind is Submit:
+            # Do not report that it waits. The client would assume that it has run, and was found to be blocked.
+            pending.next_try_ns = self._clock() + RETRY_NS
+            self._sweep_soon()
+            return False
         if stored is StoredState.ACKNOWLEDGED:
             self._drop(key)  # its client has acknowledged the answer
             return False

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Message, Query, Ticket
+from tauraft.fsm.attributes import DECLARED_MIGRATIONS, declared_migrations
 from tauraft.fsm.migrations import DeclaredMigration
 from tauraft.fsm.payloads import encode_answer
 from tauraft.machine.pending_work import NotYet
@@ -125,7 +126,7 @@ class Coverage:
         if fsm.upgrade is not FSM.upgrade:
             self._expect(_UPGRADE, None, _UPGRADE, "pass the previous version as upgrade_from=")
         used = migrations_from(fsm, upgrade_from) if upgrade_from else []
-        for migration in used or fsm._migrations:
+        for migration in used or declared_migrations(fsm):
             why = f"pass {migration.previous.__name__} as upgrade_from="
             if used:
                 why = "no upgrade reached a row of that table; add rows with scenario="
@@ -177,8 +178,8 @@ class Coverage:
             method = partial(self._call, self._tally("migrates", one), False, one.method)
             return replace(one, method=update_wrapper(method, one.method))
 
+        vars(instance)[DECLARED_MIGRATIONS] = tuple(map(wrap_migration, declared_migrations(fsm)))
         vars(instance).update(
-            _migrations=tuple(map(wrap_migration, fsm._migrations)),
             command_handler=lambda kind: wrap("message", kind, fsm.command_handler(kind)),
             query_handler=lambda kind: wrap("message", kind, fsm.query_handler(kind)),
             withdraw_handler=lambda kind: wrap("withdraws", kind, fsm.withdraw_handler(kind)),

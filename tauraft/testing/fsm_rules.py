@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final
 
 from tauraft.fsm import FSM, Ticket
-from tauraft.fsm.attributes import check_assignment, own_indexes
+from tauraft.fsm.attributes import check_assignment, declared_migrations, own_indexes
 from tauraft.machine import Registry
 from tauraft.protocol import AnswerKind
 from tauraft.testing.fsm_player import Effects, Player, Replica, Step, Upgrade
@@ -67,7 +67,7 @@ class Referee:
     def play(self, step: Step) -> Effects:
         player, replica = self._player, self._player.replica
         start = len(replica.inputs)
-        if isinstance(step, Upgrade) and step.fsm._migrations:  # the first rows are migrated in this very step
+        if isinstance(step, Upgrade) and declared_migrations(step.fsm):  # this step migrates the first rows
             self._memories.append(_Memory(self._registry.make(step.fsm.fsm_name, step.fsm.version)))
         with _CallWatch() as watch:
             effects = player.play(step)

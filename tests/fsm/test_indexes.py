@@ -8,6 +8,7 @@ import pytest
 
 from tauraft.errors import CommandFailed, QuotaExceeded, Refused, TooLarge
 from tauraft.fsm import FSM, Command, Index, Query, Table, answers, applies
+from tauraft.fsm.attributes import declared_indexes
 from tauraft.machine import Registry
 from tauraft.protocol.system import SetQuota
 from tests.primitives.harness import Harness
@@ -184,7 +185,7 @@ def test_a_dropped_index_stays_dropped_and_goes_with_its_table():
     class Fourth(Third, version=4, drops=("jobs",)):
         pass
 
-    assert [list(fsm._indexes) for fsm in (Second, Third, Fourth)] == [["by_owner"], ["by_owner"], []]
+    assert [list(declared_indexes(fsm)) for fsm in (Second, Third, Fourth)] == [["by_owner"], ["by_owner"], []]
 
 
 def test_the_digest_covers_each_index_and_its_uniqueness():

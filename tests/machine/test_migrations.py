@@ -2,12 +2,14 @@
 
 from dataclasses import dataclass
 from itertools import pairwise
+from typing import ClassVar
 
 import pytest
 
 from tauraft.core import SnapshotMeta
 from tauraft.errors import PluginMissing
-from tauraft.fsm import FSM, Index, Table, Ticket, migrates
+from tauraft.fsm import FSM, Command, Index, Table, Ticket, applies, migrates
+from tauraft.fsm.attributes import declared_migrations
 from tauraft.machine import Machine, Registry, activation
 from tauraft.machine.successor import PORTION_ROWS
 from tauraft.machine.upgrades import why_not_after
@@ -29,6 +31,7 @@ from tests.machine.desks import (
     started,
     version_of,
 )
+from tests.primitives.harness import Harness
 
 NOTES = {str(key): Note(f"a{key % 3}", f"note {key}") for key in range(2_000)}
 
@@ -210,7 +213,7 @@ def test_a_version_does_not_inherit_migrations_and_cannot_skip_their_source():
         def again(self, key, note, context):
             return key, note
 
-    assert Third._migrations == ()
+    assert declared_migrations(Third) == ()
     assert "add Third to the plugin's state machines" in why_not_after(Fourth, Second)
 
 
@@ -259,3 +262,89 @@ def test_upgrade_may_replace_the_timers_whose_command_is_removed():
     replica.open().run(Forget(1, after_s=60))
     activate(replica, Next)
     assert version_of(replica) == 2
+
+
+class NoWithdraws(First, version=2):
+    leave = None
+
+
+def test_a_version_without_the_withdraws_handler_of_a_waiting_command_is_refused():
+    replica = started(NoWithdraws, rows=1)
+    holder, waiter = replica.open(), replica.open()
+    holder.run(Take())
+    waiter.run(Take())
+    activate(replica, NoWithdraws)
+    assert version_of(replica) == 1
+
+
+@dataclass(frozen=True)
+class Probe(Command[int], fsm="test.old"):
+    pass
+
+
+def test_a_plugin_may_have_a_method_named_indexes():
+    class Old(FSM, name="test.old"):
+        @applies(Probe)
+        def put(self, command, context):
+            return len(self._indexes())
+
+        def _indexes(self):
+            return ["by_owner"]
+
+    assert Harness(Old, level=3).open().run(Probe()).value == 1
+
+
+def test_a_plugin_may_have_a_constant_named_migrations():
+    class Old(FSM, name="test.old"):
+        _migrations: ClassVar[tuple[str, ...]] = ("a", "b")
+
+        @applies(Probe)
+        def put(self, command, context):
+            return len(self._migrations)
+
+    assert Harness(Old, level=3).open().run(Probe()).value == 2
+
+
+@pytest.mark.parametrize("level", [3, 4])
+def test_a_plugin_that_sets_indexes_in_its_constructor_still_upgrades(level):
+    class Old(FSM, name="test.old"):
+        rows: Table[int, int]
+
+        def __init__(self):
+            self._indexes = ("by_owner", "by_state")
+
+    class New(Old, version=2):
+        pass
+
+    replica = Harness(Old, New, activate=False, level=level)
+    activate(replica, Old)
+    activate(replica, New)
+    assert replica.machine.system.manifest["test.old"].version == 2
+
+
+def test_a_failed_upgrade_at_level_2_stores_the_name_of_its_own_exception():
+    @dataclass(frozen=True)
+    class BadRow(Exception):
+        key: int
+
+    class Old(FSM, name="test.old"):
+        rows: Table[int, int]
+
+    class New(Old, version=2):
+        def upgrade(self, from_version, context):
+            raise BadRow(1)
+
+    replica = Harness(Old, New, activate=False, level=2)
+    activate(replica, Old)
+    activate(replica, New)
+    assert replica.machine.system.trials["test.old"].failure == "BadRow"
+
+
+def test_an_index_that_is_declared_again_is_rebuilt_with_its_new_function():
+    class Next(Second, version=3):
+        by_author: Index[str, str, Note] = Index("notes", lambda note: note.author.upper())
+
+    replica = started(Second, Next, rows=3)
+    activate(replica, Second)
+    activate(replica, Next)
+    assert ("A1" in replica.fsm(Next).by_author, "a1" in replica.fsm(Next).by_author) == (True, False)

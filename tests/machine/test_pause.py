@@ -6,7 +6,8 @@ from datetime import timedelta
 import pytest
 
 from tauraft.errors import PluginSuspended, Refused, TauraftError
-from tauraft.fsm import FSM, Command, Table, applies
+from tauraft.fsm import FSM, Command, Table, applies, migrates, session_ended
+from tauraft.fsm.holds import IssuesTokens
 from tauraft.keys import Rank
 from tauraft.limits import SECOND_NS
 from tauraft.machine.activation import CATCH_UP_STEPS
@@ -182,3 +183,121 @@ def test_a_request_without_a_session_is_refused_and_its_retry_runs(replica):
     finish(replica)
     gateway.run(request)
     assert replica.fsm(Second).notes["0"] == Note("a", "b")
+
+
+@dataclass(frozen=True)
+class Adopt(Command[None], fsm="test.aaa"):
+    token: int
+
+
+@dataclass(frozen=True)
+class Vouched(Command[bool], fsm="test.aaa"):
+    token: int
+
+
+class Wrapper(IssuesTokens, FSM, name="test.aaa"):
+    """Builds on the desk, and reports the desk's token as held too."""
+
+    tokens: Table[int, None]
+    writes: Table[None, int]
+
+    @applies(Adopt)
+    def adopt(self, command, context):
+        self.tokens[command.token] = None
+
+    @applies(Vouched)
+    def fenced(self, command, context):
+        self.writes[None] = self.writes.get(None, 0) + 1
+        return context.is_held(command.token)
+
+    def is_held(self, token):
+        return token in self.tokens
+
+
+def test_a_fenced_command_does_the_same_on_a_replica_that_loaded_a_snapshot():
+    def run(loads):
+        replica = started(Second, Wrapper)
+        holder, other = replica.open(), replica.open()
+        token = holder.run(Take()).value
+        holder.run(Adopt(token))
+        if loads:
+            replica.restore()
+        activate(replica, Second)
+        other.end()
+        is_done = holder.run(Vouched(token)).is_done
+        finish(replica)
+        return is_done, replica.machine.revision
+
+    assert run(False) == run(True)
+
+
+class Endless(First, version=2):
+    @migrates(First, "notes")
+    def same(self, key, text, context):
+        return key, text
+
+    @session_ended
+    def forget_session(self, session, context):
+        return True  # a bug, or a handler from before this value had a meaning
+
+
+def test_a_session_ended_handler_that_always_returns_true_does_not_pause_its_plugin_for_ever(monkeypatch):
+    monkeypatch.setattr("tauraft.machine.pause.MAX_PORTIONS", 20)
+    replica = started(Endless)
+    leaver, client = replica.open(), replica.open()
+    activate(replica, Endless)
+    leaver.end()
+    reply = client.run(Write(1, "x"))
+    replica.advance(5)
+    assert reply.is_done
+
+
+@dataclass(frozen=True)
+class Lease(Command[int], fsm="test.leases"):
+    pass
+
+
+@dataclass(frozen=True)
+class Expire(Command[None], fsm="test.leases", by_timer=True):
+    pass
+
+
+@dataclass(frozen=True)
+class Check(Command[bool], fsm="test.leases"):
+    token: int
+
+
+class Leases(IssuesTokens, FSM, name="test.leases"):
+    """Grants a lease of 1 ms, and writes a note when it expires."""
+
+    held: Table[None, int]
+
+    @applies(Lease)
+    def lease(self, command, context):
+        self.held[None] = context.new_revision()
+        context.schedule("expire", timedelta(milliseconds=1), Expire())
+        return self.held[None]
+
+    @applies(Expire)
+    def expire(self, command, context):
+        del self.held[None]
+        context.run(Write(0, "audit/expired"))
+
+    @applies(Check)
+    def check(self, command, context):
+        return context.is_held(command.token)
+
+    def is_held(self, token):
+        return self.held.get(None) == token
+
+
+def test_an_expired_token_of_another_plugin_is_not_accepted_while_its_timer_is_postponed():
+    replica = started(Second, Leases)
+    client = replica.open()
+    token = client.run(Lease()).value
+    activate(replica, Second)
+    replica.advance(0.008)
+    assert replica.machine.paused
+    checked = client.run(Check(token))
+    finish(replica)
+    assert checked.value is False
