@@ -423,7 +423,7 @@ def _with_zoneless_times(cursor: duckdb.DuckDBPyConnection, query: str, paramete
     import duckdb
 
     zoned = "TIMESTAMP WITH TIME ZONE"
-    if duckdb.extract_statements(query)[0].type is not duckdb.StatementType.SELECT:
+    if duckdb.extract_statements(query)[0].type != duckdb.StatementType.SELECT:  # `is` fails before DuckDB 2.0
         return query
     inner = query.strip().rstrip(";")
     described = cursor.execute(f"DESCRIBE FROM ({inner}\n)", parameters).fetchall()

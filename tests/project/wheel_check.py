@@ -78,6 +78,7 @@ def use_a_cluster(directory: str) -> None:
         asyncio.run(use_from_asyncio(list(second.addresses)))
         first.cron("0 3 * * *", name="nightly", timezone="Europe/Berlin")(lambda tick: None)
         assert first.sql("SELECT key FROM kv").rows == (("key",),)
+        assert first.sql("SELECT * FROM history").rows  # DuckDB would need pytz to return its times
         first.snapshot()
         for words in (["members"], ["--json", "status"], ["kv", "get", "key"], ["sql", "SELECT * FROM kv"], ["--help"]):
             command = [Path(sys.executable).with_name("tauraft"), "-n", "/raft/wheel", "--data-dir", f"{directory}/a"]
