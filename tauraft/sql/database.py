@@ -184,7 +184,7 @@ class Database:
         parts = "SELECT * FROM internal.recent"
         if paths:
             listed = ", ".join(literal(path) for path in paths)
-            parts += f" UNION ALL SELECT * FROM read_parquet([{listed}])"
+            parts += f" UNION ALL SELECT * FROM read_parquet([{listed}], hive_partitioning = false)"
         self._writer.execute("BEGIN TRANSACTION")
         self._writer.execute(f"CREATE OR REPLACE VIEW internal.changes AS {parts}")
         self._writer.execute("DELETE FROM internal.recent WHERE revision <= ?", [sealed_up_to])

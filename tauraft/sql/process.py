@@ -231,7 +231,7 @@ class DatabaseProcess:
         self._write("set_oldest", revision, at_us)
 
     def set_sealed(self, paths: Sequence[str], sealed_up_to: int = 0) -> None:
-        self._write("set_sealed", list(paths), sealed_up_to)
+        self._write("set_sealed", [f"./{os.path.basename(path)}" for path in paths], sealed_up_to)  # see ``serve``
 
     def forget_recent(self, up_to: int) -> None:
         self._write("forget_recent", up_to)
@@ -295,7 +295,11 @@ def serve(control: str, directory: str, memory: str) -> None:
     import duckdb
 
     os.nice(NICENESS)
-    database = Database(directory or None, int(memory_bytes * _SHARE_OF_DUCKDB))
+    if directory:
+        # Keep the directory's path from DuckDB, which gives a meaning to "*", "?", "[" and "=" in it, and needs UTF-8.
+        sys.path[:] = map(os.path.abspath, sys.path)
+        os.chdir(directory)
+    database = Database("." if directory else None, int(memory_bytes * _SHARE_OF_DUCKDB))
     with suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
         file.write("1000")  # if the machine runs out of memory, this process is killed first
     server = _Server(database, socket.socket(fileno=int(control)))

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ import trio.testing
 
 from tauraft.errors import Refused, Unavailable
 from tauraft.sql.database import DatabaseGone, Question
+from tauraft.sql.history import seal_lines
 from tauraft.sql.process import DatabaseProcess, interpreter
 from tauraft.sql.recorder import Recorder
 from tauraft.sql.values import unpack_rows
@@ -248,3 +250,34 @@ def test_a_query_whose_asker_is_gone_is_stopped(desk: Desk) -> None:
         assert len(desk.processes) == 1
 
     trio.run(story)
+
+
+@pytest.mark.middle
+def test_history_is_read_whatever_its_directory_is_called(tmp_path: Path) -> None:
+    # The last directory is one that the second would match as a glob pattern.
+    names = ["env=prod/key=x/it's {a,b} %20 \\ é \udcff", "a[1]*?", "a1bc"]
+    for revision, name in enumerate(names):
+        (tmp_path / name).mkdir(parents=True)
+        (tmp_path / "lines").write_text(f'{revision}\t1\tkv\t"k"\t\t1\n')
+        seal_lines(str(tmp_path / "lines"), str(tmp_path / name / "1.parquet"))
+    for revision, name in enumerate(names[:2]):
+        with closing(DatabaseProcess(str(tmp_path / name), MEMORY_BYTES)) as database:
+            database.set_sealed([str(tmp_path / name / "1.parquet")])
+            assert ask(database, "SELECT revision, key FROM history") == [(revision, "k")]
+
+
+@pytest.mark.middle
+def test_a_query_cannot_reach_beyond_the_history_directory_by_a_relative_path(tmp_path: Path) -> None:
+    (tmp_path / "history").mkdir()
+    (tmp_path / "identity").write_text("secret")
+    with closing(DatabaseProcess(str(tmp_path / "history"), MEMORY_BYTES)) as database:
+        for path in (
+            "../identity",
+            "./../identity",
+            ".//../identity",
+            "./../*",
+            "../history/../identity",
+            f"{tmp_path}/identity",
+        ):
+            with pytest.raises(Refused, match="Permission"):
+                ask(database, "SELECT content FROM read_text(?)", path)
