@@ -238,11 +238,11 @@ class NamespacePaths:
         Several nodes may share ``directory``, so each node gets its own subdirectory, which this method creates and
         syncs. Raise ``DataDirectoryError`` if that fails, or if another user owns or can access the subdirectory.
         """
-        shared = os.path.abspath(directory)
+        shared = os.path.realpath(directory)  # only the node's own subdirectories must not be symbolic links
         ours = os.path.join(shared, node)
         path = os.path.join(ours, os.path.basename(self.path))
         for name in (shared, ours, path):
-            with _refusals(name):
+            with _refusals(name, "snapshot_dir"):
                 _files.make_directory(name)
                 _files.sync_directory(os.path.dirname(name))
                 status = os.lstat(name)
@@ -504,11 +504,12 @@ def _pid_in(path: str) -> int | None:
 class _refusals:
     """A context manager that converts an ``OSError`` into a ``DataDirectoryError`` with advice for the user.
 
-    ``FileNotFoundError`` propagates unchanged if the parent directory of ``path`` exists.
+    ``FileNotFoundError`` propagates unchanged if the parent directory of ``path`` exists. ``option`` names the
+    option that chose the path.
     """
 
-    def __init__(self, path: str) -> None:
-        self._path = path
+    def __init__(self, path: str, option: str = "data_dir") -> None:
+        self._path, self._option = path, option
 
     def __enter__(self) -> None:
         """Do nothing; errors are converted on exit."""
@@ -520,7 +521,7 @@ class _refusals:
             raise _refused(
                 self._path,
                 "cannot be created because its parent directory does not exist; create the parent, or use another "
-                "data_dir",
+                f"{self._option}",
             ) from error
         if isinstance(error, OSError) and is_transient(error):
             raise _refused(
@@ -528,7 +529,7 @@ class _refusals:
             ) from error
         if isinstance(error, OSError):
             raise _refused(
-                self._path, f"cannot be used ({error.strerror}); fix the cause, or use another data_dir"
+                self._path, f"cannot be used ({error.strerror}); fix the cause, or use another {self._option}"
             ) from error
 
 

@@ -63,7 +63,8 @@ class File(Protocol):
 class FileSystem(Protocol):
     """The file system operations that storage uses.
 
-    Paths are absolute and separated by ``/``. A symbolic link in the last component of a path is never followed.
+    Paths are absolute and separated by ``/``. A symbolic link in the last component of a path is never followed, except
+    by ``sync_directory``, which is also called on parent directories that the user chose.
     """
 
     def open(self, path: str, *, create: bool = False, exclusive: bool = False, writable: bool = True) -> File: ...
@@ -270,7 +271,7 @@ class RealFileSystem:
             return False
 
     def sync_directory(self, path: str) -> None:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_DIRECTORY | os.O_NOFOLLOW)
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_DIRECTORY)
         try:
             if sys.platform == "darwin":
                 sync_fully(descriptor, fcntl.F_FULLFSYNC)

@@ -42,5 +42,15 @@ def test_snapshots_of_several_nodes_stand_in_one_directory_and_are_read_from_the
 
 def test_a_snapshot_dir_that_cannot_be_made_is_named(nodes: Nodes, tmp_path: Path) -> None:
     missing = tmp_path / "no" / "such"
-    with pytest.raises(DataDirectoryError, match=str(missing)):
+    with pytest.raises(DataDirectoryError, match=f"{missing} .* another snapshot_dir"):
         nodes.make("a", snapshot_dir=missing).start(timeout=20)
+
+
+@pytest.mark.parametrize("place", ["link", "link/snapshots"])
+def test_snapshot_dir_may_be_a_symbolic_link_or_below_one(nodes: Nodes, tmp_path: Path, place: str) -> None:
+    (tmp_path / "real").mkdir()
+    (tmp_path / "link").symlink_to("real")
+    node = nodes.make("a", snapshot_dir=tmp_path / place, discovery=(), bootstrap_timeout=0).start(timeout=20)
+    node.set("key", "value")
+    node.snapshot()
+    assert any((tmp_path / "real").rglob("manifest"))

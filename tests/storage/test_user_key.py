@@ -62,3 +62,9 @@ def test_a_key_that_others_may_know_or_have_put_there_is_refused(
     spoil(tmp_path / "state" / "key")
     with pytest.raises(DataDirectoryError, match=says):
         user_key(environment)
+
+
+def test_the_state_directory_may_be_a_symbolic_link(tmp_path: Path) -> None:
+    (tmp_path / "real").mkdir(mode=0o700)
+    (tmp_path / "link").symlink_to("real")
+    assert user_key({"TAURAFT_STATE_DIR": str(tmp_path / "link")}) == (tmp_path / "real/key").read_bytes()
