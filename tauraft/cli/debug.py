@@ -22,6 +22,7 @@ import click
 
 from tauraft.cli import Output, pass_client, to_json
 from tauraft.errors import Refused
+from tauraft.storage.file_system import open_private
 
 if TYPE_CHECKING:
     from tauraft import Client
@@ -62,7 +63,7 @@ def debug(client: Client, file: Path) -> Output:
     disguise = Disguise()
     files = dict(_collected(client, disguise))
     try:
-        with tarfile.open(file, "x:gz") as archive:
+        with open(file, "xb", opener=open_private) as out, tarfile.open(fileobj=out, mode="w:gz") as archive:
             for name, text in files.items():
                 data = disguise.text(text).encode()
                 entry = tarfile.TarInfo(f"tauraft-debug/{name}")

@@ -11,35 +11,59 @@ from typing import Any, BinaryIO
 
 import click
 
+from tauraft.storage.file_system import make_private, open_private
+
 
 @contextmanager
 def written(file: str) -> Iterator[BinaryIO]:
     """Open a path, a URL or ``-`` (stdout) for writing.
 
-    A file appears under its name only if the block exits without an error. A local file is also synced to disk.
+    A file appears under its name only if the block exits without an error. A local file is also synced to disk, and only
+    its owner can read it.
     """
     if file == "-":
+        with suppress(OSError):  # stdout may have no descriptor
+            make_private(sys.stdout.fileno())
         yield sys.stdout.buffer
         sys.stdout.buffer.flush()
-    elif "://" in file:
-        files, path = _elsewhere(file)
+        return
+    files, path = _elsewhere(file) if "://" in file else (None, file)
+    with _written_here(path) if files is None or "file" in _protocols(files) else _written_by(files, path) as out:
+        yield out
+
+
+def _protocols(files: Any) -> tuple[str, ...]:
+    return (files.protocol,) if isinstance(files.protocol, str) else tuple(files.protocol)
+
+
+@contextmanager
+def _written_here(path: str) -> Iterator[BinaryIO]:
+    partial = f"{path}.partial"
+    with suppress(FileNotFoundError):
+        os.unlink(partial)  # another user may own a leftover file, or have it open
+    try:
+        with open(partial, "xb", opener=open_private) as out:
+            yield out
+            out.flush()
+            os.fsync(out.fileno())
+        os.replace(partial, path)
+        directory = os.open(os.path.dirname(os.path.abspath(path)), os.O_RDONLY)
+        os.fsync(directory)
+        os.close(directory)
+    except BaseException:
+        with suppress(FileNotFoundError):
+            os.unlink(partial)
+        raise
+
+
+@contextmanager
+def _written_by(files: Any, path: str) -> Iterator[BinaryIO]:
+    before = os.umask(0o077)  # fsspec may write local files, for a cache or at the end of a chained URL
+    try:
         with files.transaction, files.open(path, "wb") as out:  # after an error, the transaction leaves no partial file
             yield out
-    else:
-        partial = f"{file}.partial"
-        try:
-            with open(partial, "wb", opener=lambda path, flags: os.open(path, flags | os.O_NOFOLLOW, 0o600)) as out:
-                yield out
-                out.flush()
-                os.fsync(out.fileno())
-            os.replace(partial, file)
-            directory = os.open(os.path.dirname(os.path.abspath(file)), os.O_RDONLY)
-            os.fsync(directory)
-            os.close(directory)
-        except BaseException:
-            with suppress(FileNotFoundError):
-                os.unlink(partial)
-            raise
+    finally:
+        os.umask(before)
 
 
 @contextmanager

@@ -36,7 +36,7 @@ from crc32c import crc32c
 
 from tauraft.limits import MIB
 from tauraft.records import dataclass
-from tauraft.storage.file_system import File, FileSystem, read_whole, write_atomically
+from tauraft.storage.file_system import File, FileSystem, open_private, read_whole, write_atomically
 from tauraft.storage.parquet import Column, Kind, ParquetWriter
 
 FORMAT = 1
@@ -333,7 +333,7 @@ def seal_lines(source: str, target: str) -> None:
     To bound memory, it converts about a megabyte of whole lines at a time.
     """
     # The default buffer is 4 KB, and each read would take the GIL from the engine's thread.
-    with open(source, "rb", buffering=MIB) as lines, open(target, "xb") as sealed:
+    with open(source, "rb", buffering=MIB) as lines, open(target, "xb", opener=open_private) as sealed:
         writer = ParquetWriter(sealed.write, _COLUMNS)
         while (changes := _next_changes(lines)) is not None:
             if changes:

@@ -186,6 +186,24 @@ def sync_fully(descriptor: int, command: int) -> None:
         os.fsync(descriptor)
 
 
+def open_private(path: str, flags: int) -> int:
+    """Open a file that only its owner can access, and return the descriptor. Pass this to ``open`` as ``opener``.
+
+    A file that already exists, such as one left by an interrupted attempt, is made private too.
+    """
+    descriptor = os.open(path, flags | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+    make_private(descriptor)
+    return descriptor
+
+
+def make_private(descriptor: int) -> None:
+    """Remove the permissions of the group and of other users from an open file, if it is a regular file."""
+    with suppress(OSError):  # some volumes, such as FAT and SMB mounts, have fixed modes
+        mode = os.fstat(descriptor).st_mode
+        if stat.S_ISREG(mode) and mode & 0o077:
+            os.fchmod(descriptor, mode & 0o700)
+
+
 class RealFile:
     __slots__ = ("_descriptor",)
 
@@ -239,8 +257,8 @@ class RealFileSystem:
     def open(self, path: str, *, create: bool = False, exclusive: bool = False, writable: bool = True) -> File:
         flags = os.O_CLOEXEC | os.O_NOFOLLOW | (os.O_RDWR if writable else os.O_RDONLY)
         if create:
-            flags |= os.O_CREAT | (os.O_EXCL if exclusive else 0)
-        return RealFile(os.open(path, flags, 0o600))
+            return RealFile(open_private(path, flags | os.O_CREAT | (os.O_EXCL if exclusive else 0)))
+        return RealFile(os.open(path, flags))
 
     def rename(self, source: str, target: str) -> None:
         os.rename(source, target)

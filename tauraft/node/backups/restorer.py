@@ -35,6 +35,7 @@ from tauraft.node.restored_size import size_warnings
 from tauraft.records import dataclass
 from tauraft.replica import Clock, SnapshotMover
 from tauraft.storage.backup_file import BackupFile
+from tauraft.storage.file_system import open_private
 from tauraft.storage.log_store import LogStore, StorageError
 from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotStore
 
@@ -293,7 +294,7 @@ class Restorer:
         shutil.rmtree(self._scratch, ignore_errors=True)
         os.makedirs(f"{self._scratch}/snapshots", mode=0o700)
         path, digest = f"{self._scratch}/backup.tar", blake2b(digest_size=catalog.DIGEST_BYTES)
-        with open(path, "wb") as file:
+        with open(path, "wb", opener=open_private) as file:
 
             def add(piece: bytes) -> None:
                 digest.update(piece)

@@ -21,6 +21,7 @@ from tauraft.engine.worker_threads import run_in_thread
 from tauraft.limits import BACKUP_PIECE_BYTES
 from tauraft.node.backups.catalog import SIGN_FILE, Listing
 from tauraft.storage.data_dir import encode_namespace
+from tauraft.storage.file_system import open_private
 
 R = TypeVar("R")
 InLoop: TypeAlias = Callable[[Callable[[], Any]], Any]  # lets a worker thread call a function in the event loop
@@ -104,6 +105,8 @@ class FsspecStorage:
 
         def work(files: Any, folder: str, in_loop: InLoop) -> None:
             create = partial(files.open, f"{folder}/{name}", "wb", block_size=BLOCK_BYTES)
+            if self._is_local:  # fsspec would leave the mode to the umask
+                create = partial(open, f"{folder}/{name}", "wb", opener=open_private)
             try:
                 file = create()
             except FileNotFoundError:  # only a storage with real directories needs the folder

@@ -42,6 +42,7 @@ def main() -> None:
     pack, errors = import_module("msgpack").packb, import_module("tauraft.errors")
     storage_error = import_module("tauraft.storage.log_store").StorageError
     failed: list[str] = []  # plugins that failed to load; this matters only if the cluster ran them
+    os.umask(0o077)
     with open(asked["target"], "xb") as file:
         try:
             registry = registry_of(asked["plugins"], failed)
