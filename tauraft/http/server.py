@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import resource
 import socket
 import ssl
@@ -89,7 +90,7 @@ class Server:
         # URL as unreachable.
         announced = self.address if tls is None else self.url
         config = uvicorn.Config(
-            _with_api(api, _application(cluster, announced, self._console, numbers)),
+            _with_api(api, _with_scheme(_application(cluster, announced, self._console, numbers), behind_proxy)),
             loop="asyncio",
             http=connection_class(most, tls),
             timeout_keep_alive=IDLE_TIMEOUT_S,
@@ -184,6 +185,30 @@ def _with_api(api: Api, others: ASGIApp) -> ASGIApp:
         await (api if is_api else others)(scope, receive, send)
 
     return dispatch
+
+
+def _with_scheme(application: ASGIApp, behind_proxy: bool) -> ASGIApp:
+    """Mark the requests that reached a proxy over HTTPS, so that cookies get ``Secure`` and redirects keep the scheme."""
+
+    async def dispatch(scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "http" and _has_used_https(Request(scope), behind_proxy):
+            scope = {**scope, "scheme": "https"}
+        await application(scope, receive, send)
+
+    return dispatch
+
+
+def _has_used_https(request: Request, behind_proxy: bool) -> bool:
+    """Return whether the browser used HTTPS. Any sender's headers count, because a false claim affects only the sender."""
+    if re.match("https", request.headers.get("X-Forwarded-Proto", ""), re.IGNORECASE):
+        return True
+    if re.search(r'\bproto="?https', request.headers.get("Forwarded", ""), re.IGNORECASE):
+        return True
+    origin = request.headers.get("Origin", "").lower()
+    if origin.startswith(("http://", "https://")):
+        return origin.startswith("https://")
+    # Some proxies add no header. A form may set a cookie, so assume the TLS that the operator has declared.
+    return behind_proxy and request.method == "POST"
 
 
 def _bound(address: str) -> socket.socket:

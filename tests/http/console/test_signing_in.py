@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import http.client
 import json
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +17,7 @@ from tauraft.cli.main import root
 from tauraft.keys import Key, Rank
 from tauraft.types import Owner
 from tauraft_plugins.console.cli import addresses_from
-from tauraft_primitives.console.messages import Serving
+from tauraft_primitives.console.messages import Admit, Serving, hash_of
 from tests.http.console.visitors import Visitor
 from tests.http.nodes import wait_until
 
@@ -61,3 +63,28 @@ def test_the_nearest_one_is_tried_first_by_an_address_that_works_from_here() -> 
         "127.0.0.1:80",
         "10.0.0.1:80",
     ]
+
+
+@pytest.mark.middle
+def test_the_cookie_is_secure_whenever_the_browser_has_used_https(tmp_path: Path) -> None:
+    cases: list[tuple[bool, dict[str, str], bool]] = [
+        (False, {}, False),
+        (False, {"X-Forwarded-Proto": "https, http"}, True),
+        (False, {"Forwarded": 'for=192.0.2.1;proto="https"'}, True),
+        (False, {"Origin": "https://console.example", "Host": "console.example"}, True),
+        (True, {}, True),
+        (True, {"X-Forwarded-Proto": "https"}, True),
+        (True, {"Origin": "http://node:8080", "Host": "node:8080"}, False),  # a visitor who bypasses the proxy
+    ]
+    with (
+        tauraft.Cluster(NAMESPACE, data_dir=tmp_path / "node", discovery=[], force_bootstrap=True) as cluster,
+        tauraft.http.serve(cluster, "127.0.0.1:0") as plain,
+        tauraft.http.serve(cluster, "127.0.0.1:0", behind_proxy=True) as proxied,
+    ):
+        for code, (behind_proxy, headers, is_secure) in enumerate(cases):
+            cluster.submit(Admit(hash_of(str(code)), Owner(label="alice")))
+            address = (proxied if behind_proxy else plain).address
+            # uvicorn itself believes X-Forwarded-Proto from 127.0.0.1.
+            with closing(http.client.HTTPConnection(address, timeout=60, source_address=("127.0.0.2", 0))) as proxy:
+                proxy.request("POST", "/console/enter", f"code={code}", headers)
+                assert ("Secure" in proxy.getresponse().headers["Set-Cookie"].split("; ")) is is_secure, headers
