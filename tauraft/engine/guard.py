@@ -146,7 +146,7 @@ def send_to_group(group: int, number: int) -> bool:
     except ProcessLookupError:
         return False
     except PermissionError:
-        pass  # its processes have changed their user, as under sudo
+        pass  # its processes have changed their user, as under sudo; macOS also raises this if all are zombies
     return True
 
 

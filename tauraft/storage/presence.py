@@ -10,8 +10,8 @@ byte-range locks belong to an open file (``F_OFD_SETLK``), so the kernel release
 whatever reason, and never earlier.
 
 ``has_ended`` returns True only if it can prove that the process has exited. It returns False if the ``format`` file now
-has a different inode, as after a restore from a copy. Only Linux has these locks. On other systems, a dead process's
-sessions end when their ttl expires.
+has a different inode, as after a restore from a copy. These locks are used only on Linux. On other systems, a dead
+process's sessions end when their ttl expires.
 
 A process also holds a shared lock on one byte for each namespace that it uses. This *share* tells a process that closes
 whether it is the last one (docs/internals/changing-members.md).
@@ -23,6 +23,7 @@ import fcntl
 import hashlib
 import os
 import struct
+import sys
 import weakref
 from contextlib import suppress
 from random import Random
@@ -34,8 +35,9 @@ _FILE: Final = "format"  # created durably with the directory, and never changed
 _FIRST: Final = 1 << 32
 _FIRST_SHARE: Final = 1 << 62  # tauraft 0.4.0 and earlier take no shares, and lock a byte before this one
 _FIRST_PLACE: Final = 3 << 61
-_SET: Final[int | None] = getattr(fcntl, "F_OFD_SETLK", None)
-_GET: Final[int | None] = getattr(fcntl, "F_OFD_GETLK", None)
+# macOS defines these commands too, but orders the fields of ``struct flock`` differently from ``_byte`` (SAFETY 44).
+_SET: Final[int | None] = getattr(fcntl, "F_OFD_SETLK", None) if sys.platform == "linux" else None
+_GET: Final[int | None] = getattr(fcntl, "F_OFD_GETLK", None) if sys.platform == "linux" else None
 
 
 class Presence:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import runpy
 import shutil
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from random import Random
 
 import pytest
 
+from tauraft.storage import presence
 from tauraft.storage.data_dir import DataDirectory
 from tauraft.storage.presence import Presence, has_ended
 
@@ -77,3 +79,14 @@ def test_what_is_no_presence_of_ours_has_not_ended(path: str, name: str) -> None
 def test_without_a_directory_nobody_is_present(tmp_path: Path) -> None:
     assert Presence(str(tmp_path / "none"), Random(1)).name == ""
     assert not has_ended(str(tmp_path / "none"), "1.1")
+
+
+def test_on_macos_no_lock_is_taken_and_no_process_is_declared_dead(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    ended = Presence(path, Random(1))
+    ended.close()
+    assert has_ended(path, ended.name)
+    monkeypatch.setattr(sys, "platform", "darwin")
+    monkeypatch.setattr("tauraft.forks.in_child", lambda function: None)
+    on_macos = runpy.run_path(presence.__file__)
+    assert on_macos["Presence"](path, Random(2)).name == ""
+    assert not on_macos["has_ended"](path, ended.name)
