@@ -453,6 +453,9 @@ def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
         checked.setdefault("discovery", ())  # search among the libp2p host's peers instead of this machine's nodes
     if checked.get("host_discovery") is not None and checked.get("host") is None:
         raise InvalidOption("host_discovery= needs host=; pass your libp2p host as host=", option="host_discovery")
+    if "backup_url" not in found:
+        for name in sorted(found.keys() & {"backup_interval", "backup_keep"}):
+            _warn_of_ignored(found[name][0], "no backups are made without backup_url; set that option too")
     if not (checked.get("data_dir") or checked.get("addresses") or checked.get("storage") == "memory"):
         _check_unread_file(names & _LOCATING - checked.keys())
     return checked
@@ -493,6 +496,11 @@ def _warn_of_unread_file(path: str, missed: str) -> None:
     )
 
 
+@cache
+def _warn_of_ignored(where: str, why: str) -> None:
+    _log.warning("%s is ignored, because %s", where, why)
+
+
 def _keys_in(where: str, file: str) -> tuple[Key, ...]:
     try:
         return read_key_file(file)
@@ -518,6 +526,16 @@ def is_set_outside(option: str) -> bool:
     Programs that have their own default for an option use this to avoid overriding the user's setting.
     """
     return bool(clean(os.environ.get(f"TAURAFT_{option.upper()}", ""))) or option in _of_file()
+
+
+def value_set_outside(option: str) -> Any:
+    """Return the validated value that the environment or ``tauraft.toml`` gives ``option``, or None if neither does."""
+    variable = f"TAURAFT_{option.upper()}"
+    if clean(text := os.environ.get(variable, "")) and not is_injected(variable, os.environ):
+        return _CHECKS[option](variable, _Text(text))
+    if (value := _of_file().get(option)) is None:
+        return None
+    return _CHECKS[option](f"tauraft.toml: {option}", _Text(value) if isinstance(value, str) else value)
 
 
 def _as_toml(text: str) -> str:
@@ -551,7 +569,12 @@ def _of_file(path: str = "tauraft.toml") -> dict[str, Any]:
         hint = hint or "; strings must be quoted, and booleans are written true or false"
         raise InvalidOption(f"tauraft.toml is not valid TOML: {error}{hint}", option="tauraft.toml") from error
     table = found.pop("tauraft", {})  # the [tauraft] header is optional, but many users write one
-    return found | table if isinstance(table, dict) else found | {"tauraft": table}
+    if not isinstance(table, dict):
+        return found | {"tauraft": table}
+    for name in sorted(found.keys() & table.keys()):
+        if found[name] != table[name]:
+            _warn_of_ignored(f"{path}: {name} at the top level", "[tauraft] sets it too; remove one of the two")
+    return found | table
 
 
 def _refuse(where: str, what: str) -> InvalidOption:
@@ -764,6 +787,7 @@ def _plugins(where: str, value: Any) -> tuple[object, ...]:
 
 
 _CHECKS: Mapping[str, Callable[[str, Any], Any]] = {
+    "namespace": lambda where, value: meant_namespace(_text(where, value)),  # the command line's default
     "data_dir": _optional(_path),
     "preset": _choice(*PRESETS),
     "storage": _storage,

@@ -62,12 +62,15 @@ class Target:
 
     @property
     def timeout(self) -> float:
-        """The timeout of an ordinary call, in seconds: ``--timeout``, or 10. Waits for locks use ``wait_timeout``."""
+        """The timeout of an ordinary call, in seconds: ``--timeout``, the option ``timeout``, or 10.
+
+        Waits for locks use ``wait_timeout``.
+        """
         if self.wait_timeout == 0:
             raise click.UsageError(
                 "--timeout must be over 0 for this command; 0 is for commands that wait their turn, such as `lock run`"
             )
-        return self.wait_timeout or DEFAULT_TIMEOUT_S
+        return self.wait_timeout or _configured("timeout") or DEFAULT_TIMEOUT_S
 
     def required_namespace(self) -> str:
         """Return the namespace, or raise a usage error if none was given."""
@@ -104,7 +107,7 @@ class Target:
                 **connection_options(self),
                 stale=stale or self.stale,
                 timeout=min(timeout, 60.0),
-                label="tauraft cli",
+                label=_configured("label") or "tauraft cli",
             )
         if stale and not connect_s:
             must_have_node(self, NO_NODE_S)
@@ -120,6 +123,13 @@ class Target:
         ``text``.
         """
         click.echo(json.dumps(to_json(value)) if self.as_json else text)
+
+
+def _configured(option: str) -> Any:
+    """Return the value that the environment or ``tauraft.toml`` gives ``option``, or None."""
+    from tauraft.config import value_set_outside
+
+    return value_set_outside(option)
 
 
 def data_directory_of(target: Target) -> str:
@@ -190,6 +200,8 @@ def pass_target(function: Callable[Concatenate[Target, P], int | None]) -> Calla
             if value or (field.name == "wait_timeout" and value is not None):
                 given[field.name] = value
         context.meta[AS_JSON] = given.get("as_json", False)
+        if not given.get("namespace") and os.path.exists("tauraft.toml"):
+            given["namespace"] = _configured("namespace")
         return function(Target(**given), *arguments, **options)
 
     return global_options(command)

@@ -74,3 +74,45 @@ def test_the_data_directory_comes_from_the_flag_then_the_file_then_the_namespace
     configure(data_dir="configured")
     assert Path(data_directory_of(Target(NAMESPACE))).name == "configured"
     assert data_directory_of(Target(data_dir="flagged")) == "flagged"
+
+
+def test_the_namespace_comes_from_the_flag_then_the_environment_then_the_file(node):
+    def read(*words, **environment):
+        return CliRunner().invoke(root, [*words, "kv", "get", "greeting"], env=environment).stdout.strip()
+
+    configure(namespace=NAMESPACE, data_dir="node")
+    assert read() == "hello"
+    configure(namespace="/raft/other", data_dir="node")
+    assert read(TAURAFT_NAMESPACE=NAMESPACE) == "hello"
+    assert read("-n", NAMESPACE, TAURAFT_NAMESPACE="/raft/other") == "hello"
+
+
+def test_an_invalid_namespace_in_the_file_is_reported():
+    configure(namespace="shop")
+    assert isinstance(CliRunner().invoke(root, ["status"]).exception, tauraft.InvalidNamespace)
+
+
+def test_the_timeout_comes_from_the_flag_then_the_environment_then_the_file(monkeypatch):
+    configure(timeout="3s")
+    assert Target(NAMESPACE).timeout == 3
+    monkeypatch.setenv("TAURAFT_TIMEOUT", "4")
+    assert (Target(NAMESPACE).timeout, Target(NAMESPACE, wait_timeout=5).timeout) == (4, 5)
+
+
+def test_a_command_holds_locks_under_the_label_in_the_file(node):
+    configure(data_dir="node", label="nightly")
+    with Target(NAMESPACE).client() as client, client.lock("report"):
+        assert "nightly" in run("lock", "list").stdout
+
+
+@pytest.mark.parametrize(
+    ("text", "warning"),
+    [
+        ("expect = 3\n[tauraft]\nexpect = 5", "expect at the top level is ignored"),
+        ("backup_keep = 3", "backup_keep is ignored, because no backups are made"),
+    ],
+)
+def test_a_setting_without_effect_is_reported(caplog, text, warning):
+    Path("tauraft.toml").write_text(text)
+    tauraft.Cluster(NAMESPACE)
+    assert warning in caplog.text
