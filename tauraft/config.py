@@ -27,8 +27,8 @@ from typing import Any, Final, Literal, TypeVar
 from tauraft.addresses import is_loopback, is_name, meant_address, meant_peer, plain
 from tauraft.backup_url import checked_url, shown_url
 from tauraft.discovery.ways import check_way, leads_elsewhere, needs_key
-from tauraft.errors import InvalidOption
-from tauraft.keys import Invitation, Key, Rank, parse_keys, read_key_file
+from tauraft.errors import InvalidNamespace, InvalidOption
+from tauraft.keys import Invitation, Key, Rank, hide_secrets, parse_keys, read_key_file, shown_key_path
 from tauraft.limits import MAX_DURATION_S, MIN_SQL_MEMORY_BYTES, SQL_MEMORY_BYTES
 from tauraft.logs import get_logger
 from tauraft.names import is_plugin_name, meant_namespace
@@ -127,7 +127,9 @@ class ClusterOptions:
         values = {field.name: getattr(self, field.name) for field in fields(self) if field.name != "encryption_key"}
         values["backup_url"] = self.backup_url and shown_url(self.backup_url)
         shown = [f"{name}={value!r}" for name, value in values.items()]
-        return f"ClusterOptions({', '.join(shown)}, encryption_key={'set' if self.encryption_key else 'none'})"
+        return hide_secrets(
+            f"ClusterOptions({', '.join(shown)}, encryption_key={'set' if self.encryption_key else 'none'})"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,7 +215,7 @@ def cluster_options(namespace: object, given: Mapping[str, Any]) -> ClusterOptio
     checked = _gather(ClusterOptions, given)
     if checked.get("disposable"):
         checked = DISPOSABLE_DEFAULTS | checked
-    options = ClusterOptions(meant_namespace(namespace), **checked)
+    options = ClusterOptions(_namespace(namespace), **checked)
     if options.disposable:
         _check_disposable(options)
     if options.expect is not None and options.force_bootstrap:
@@ -397,7 +399,7 @@ def client_options(namespace: object, given: Mapping[str, Any]) -> ClientOptions
         )
     if given.get("data_dir") is not None and "addresses" not in given:
         checked.pop("addresses", None)  # the data_dir argument has already selected the node
-    return ClientOptions(meant_namespace(namespace), **checked)
+    return ClientOptions(_namespace(namespace), **checked)
 
 
 def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
@@ -407,7 +409,8 @@ def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
     of_file: dict[str, tuple[str, Any]] = {}
     for name, value in _of_file().items():
         if name not in every:
-            raise InvalidOption(f"tauraft.toml: there is no option {name!r}{meant(name, every)}", option=name)
+            shown = hide_secrets(name)
+            raise InvalidOption(f"tauraft.toml: there is no option {shown!r}{meant(name, every)}", option=shown)
         if name == "encryption_key":
             raise InvalidOption(
                 "tauraft.toml: encryption_key is a secret and must not be stored in this file; save it in a file "
@@ -506,7 +509,7 @@ def _keys_in(where: str, file: str) -> tuple[Key, ...]:
         return read_key_file(file)
     except (OSError, ValueError) as error:
         why = error.strerror if isinstance(error, OSError) else error
-        raise _refuse(where, f"cannot read keys from {file}: {why}") from None
+        raise _refuse(where, f"cannot read keys from {shown_key_path(file)}: {why}") from None
 
 
 class _Text(str):
@@ -578,7 +581,18 @@ def _of_file(path: str = "tauraft.toml") -> dict[str, Any]:
 
 
 def _refuse(where: str, what: str) -> InvalidOption:
-    return InvalidOption(f"{where}: {what}", option=where.rpartition(" ")[2].removeprefix("TAURAFT_").lower())
+    return InvalidOption(
+        hide_secrets(f"{where}: {what}"), option=where.rpartition(" ")[2].removeprefix("TAURAFT_").lower()
+    )
+
+
+def _namespace(value: object) -> str:
+    try:
+        return meant_namespace(value)
+    except InvalidNamespace:
+        if hide_secrets(str(value)) == str(value):
+            raise
+    raise InvalidNamespace("expected a namespace such as /raft/app, got what looks like a secret", option="namespace")
 
 
 def _text(where: str, value: Any) -> str:
@@ -787,7 +801,7 @@ def _plugins(where: str, value: Any) -> tuple[object, ...]:
 
 
 _CHECKS: Mapping[str, Callable[[str, Any], Any]] = {
-    "namespace": lambda where, value: meant_namespace(_text(where, value)),  # the command line's default
+    "namespace": lambda where, value: _namespace(_text(where, value)),  # the command line's default
     "data_dir": _optional(_path),
     "preset": _choice(*PRESETS),
     "storage": _storage,

@@ -19,6 +19,7 @@ comment. The handshake that uses the keys is in ``transport/secure_frames.py``.
 from __future__ import annotations
 
 import hmac
+import os
 import re
 from enum import Enum
 from string import hexdigits
@@ -37,6 +38,16 @@ MAX_KEYS: Final = 16  # the most keys that a node or client may use at the same 
 MAX_INVITATION_BYTES: Final = 2_000
 _MAX_FILE_BYTES: Final = 20_000
 _VARIABLE: Final = re.compile(r"(export\s+)?\w+\s*=\s*")  # the start of a line in a .env file
+HIDDEN: Final = "<hidden, because it looks like a secret>"
+_SECRET: Final = re.compile(
+    r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*-----|\Z)"  # a TLS key
+    # A key with its rank, a join token or an API token, even if it is incomplete or broken over several lines.
+    r"|(?:(?:member|operator|client|guest):|tauraft\.(?:operator|client)\.[\w.-]+\.)[0-9a-f]{16,}(?:(?:\s|\\[nr])+[0-9a-f]{8,})*"
+    r"|[0-9a-f]{48,}+(?!/)"  # a member key or most of one, but not a directory in a path, such as a Docker volume
+    r"|(?-i:(?<![A-Za-z0-9+])(?=[\w+/]*[A-Z])[A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=(?![\w=]))"  # 32 bytes in base64
+    r"|(?<=://)[^\s/:@]*:[^\s/]+(?=@)",  # the login in a URL
+    re.IGNORECASE | re.DOTALL,
+)
 _FORM: Final = "a key must be 32 raw bytes, 64 hexadecimal digits, or a line that `tauraft key` wrote"
 
 
@@ -171,6 +182,25 @@ def read_key_file(path: str) -> tuple[Key, ...]:
     """Read the keys in a key file. Raises ``OSError``, or ``ValueError`` as ``parse_keys`` does."""
     with open(path, "rb") as file:
         return parse_keys(file.read(_MAX_FILE_BYTES))
+
+
+def hide_secrets(text: str) -> str:
+    """Replace everything in an error message that looks like a key, a token or a URL's password.
+
+    Messages quote the user's input, and a secret may have been pasted where a path, a name or an address belongs.
+    """
+    return _SECRET.sub(HIDDEN, text)
+
+
+def shown_key_path(path: str) -> str:
+    """Return the path of a key file for an error message, or a placeholder if a key was probably passed instead.
+
+    Any 32 bytes can be a key, so this hides more than ``hide_secrets`` can recognize.
+    """
+    name = os.path.basename(path)
+    if not os.path.lexists(path) and (len(name.encode(errors="replace")) == KEY_BYTES or hide_secrets(name) != name):
+        return f"{HIDDEN} (expected the path of a file, not the key itself)"
+    return path
 
 
 def _parse(data: bytes) -> tuple[Key, ...]:

@@ -92,6 +92,12 @@ class Address:
         ``InvalidOption`` or ``InvalidNamespace`` if the address is invalid.
         """
         parts = urlsplit(clean(uri))
+        if "@" in parts.netloc:
+            raise tauraft.InvalidOption(
+                "a tauraft:// address cannot have a user or a password; put the key in a file, and add ?key_file=PATH",
+                option="addresses",
+            )
+        uri = uri.partition("?")[0]  # errors quote it, and a key may have been put into the query
         nodes = listed(unquote(parts.netloc)) if parts.netloc else ()
         known = _OF_CLIENTS if nodes else _OF_MEMBERS
         options: dict[str, Any] = {}

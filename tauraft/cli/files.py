@@ -11,6 +11,8 @@ from typing import Any, BinaryIO
 
 import click
 
+from tauraft.backup_url import shown_url, without_secrets
+from tauraft.errors import TauraftError
 from tauraft.storage.file_system import make_private, open_private
 
 
@@ -27,9 +29,14 @@ def written(file: str) -> Iterator[BinaryIO]:
         yield sys.stdout.buffer
         sys.stdout.buffer.flush()
         return
-    files, path = _elsewhere(file) if "://" in file else (None, file)
-    with _written_here(path) if files is None or "file" in _protocols(files) else _written_by(files, path) as out:
-        yield out
+    if "://" not in file:
+        with _written_here(file) as out:
+            yield out
+        return
+    with _credentials_hidden(file):
+        files, path = _elsewhere(file)
+        with _written_here(path) if "file" in _protocols(files) else _written_by(files, path) as out:
+            yield out
 
 
 def _protocols(files: Any) -> tuple[str, ...]:
@@ -72,10 +79,25 @@ def on_this_host(file: str) -> Iterator[str]:
     if "://" not in file:
         yield file
         return
-    files, path = _elsewhere(file)
     with tempfile.TemporaryDirectory() as directory:
-        files.get_file(path, f"{directory}/backup")
+        with _credentials_hidden(file):
+            files, path = _elsewhere(file)
+            files.get_file(path, f"{directory}/backup")
         yield f"{directory}/backup"
+
+
+@contextmanager
+def _credentials_hidden(url: str) -> Iterator[None]:
+    """Keep the credentials in ``url`` out of the errors of fsspec's backends, which often quote the URL."""
+    try:
+        yield
+    except (TauraftError, click.ClickException):
+        raise
+    except Exception as error:  # each backend raises its own types
+        if shown_url(url) == url:
+            raise
+        why = without_secrets(f"{type(error).__name__}: {error}", url)
+        raise OSError(f"could not use {shown_url(url)} ({why})") from None
 
 
 def _elsewhere(url: str) -> tuple[Any, str]:
@@ -84,7 +106,7 @@ def _elsewhere(url: str) -> tuple[Any, str]:
         import fsspec
     except ImportError as missing:
         raise click.UsageError(
-            f"to use a URL such as {url}, install fsspec and the package for its scheme (s3fs for s3://)"
+            f"to use a URL such as {shown_url(url)}, install fsspec and the package for its scheme (s3fs for s3://)"
         ) from missing
     files, path = fsspec.core.url_to_fs(url)
     return files, path

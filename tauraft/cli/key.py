@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tauraft.cli import Output, Target, pass_client, pass_target, to_json
-from tauraft.keys import KEY_BYTES, Invitation, Key, Rank, read_key_file
+from tauraft.keys import KEY_BYTES, Invitation, Key, Rank, read_key_file, shown_key_path
 
 if TYPE_CHECKING:
     from tauraft import Client
@@ -223,7 +223,7 @@ def read_keys(file: str) -> tuple[Key, ...]:
     try:
         return read_key_file(file)
     except OSError as error:
-        raise click.UsageError(f"cannot read the key file {file}: {error.strerror}") from error
+        raise click.UsageError(f"cannot read the key file {shown_key_path(file)}: {error.strerror}") from error
     except ValueError as error:
         raise click.UsageError(f"{file} is not a valid key file: {error}") from None
 

@@ -82,8 +82,11 @@ def print_error(code: str, message: str, outcome: str = "not-applied", as_json: 
     ``code`` and ``outcome`` have the same meaning as in ``TauraftError``. ``as_json`` defaults to whether the running
     command was given ``--json``.
     """
+    from tauraft.keys import hide_secrets
+
     if as_json is None:
         as_json = click.get_current_context().meta.get(AS_JSON, False)
+    message = hide_secrets(message)
     error = {"code": code, "message": message, "outcome": outcome}
     print_notice(json.dumps({"error": error}) if as_json else f"tauraft: {message}")
 

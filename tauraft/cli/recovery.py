@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tauraft.backup_url import shown_url
 from tauraft.cli import Target, pass_target
 from tauraft.cli.files import on_this_host, written
 from tauraft.cli.output import progress_shown
@@ -47,7 +48,8 @@ def backup(target: Target, file: str) -> None:
             out.write(piece)
             size += len(piece)
     if file != "-":
-        target.show({"backup": file, "bytes": size}, f"{file}: {size:,} bytes")
+        shown = shown_url(file) if "://" in file else file
+        target.show({"backup": shown, "bytes": size}, f"{shown}: {size:,} bytes")
 
 
 _without = click.option(

@@ -36,6 +36,7 @@ from tauraft.errors import InvalidOption, Refused, TauraftError
 from tauraft.http.answers import exposition, why_not_ready
 from tauraft.http.api import ROOT as API_ROOT, Api
 from tauraft.http.connections import BACKLOG, MOST_CONNECTIONS, connection_class
+from tauraft.keys import hide_secrets
 from tauraft_primitives.console.messages import Serve
 
 if TYPE_CHECKING:
@@ -166,8 +167,9 @@ def _tls_context(
     try:
         context.load_cert_chain(cert_file, key_file, password="")  # the empty password keeps OpenSSL from prompting
     except OSError as error:
+        certificate, key = (hide_secrets(str(file)) for file in (cert_file, key_file or cert_file))
         raise InvalidOption(
-            f"expected a certificate in {cert_file} and its unencrypted key in {key_file or cert_file}, both in PEM "
+            f"expected a certificate in {certificate} and its unencrypted key in {key}, both in PEM "
             f"format: {error}; nothing was started",
             option="cert_file",
         ) from error

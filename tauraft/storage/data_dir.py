@@ -39,6 +39,7 @@ import msgpack
 
 from tauraft import forks
 from tauraft.errors import DataDirectoryError
+from tauraft.keys import hide_secrets
 from tauraft.records import dataclass
 from tauraft.storage import first_release, machine
 from tauraft.storage.file_system import RealFileSystem, is_transient, read_whole, write_atomically, write_checked
@@ -534,7 +535,7 @@ class _refusals:
 
 
 def _refused(path: str, what: str) -> DataDirectoryError:
-    return DataDirectoryError(f"{path} {what}. Nothing in it was touched.", path=path)
+    return DataDirectoryError(hide_secrets(f"{path} {what}. Nothing in it was touched."), path=path)
 
 
 _open_directories: weakref.WeakSet[DataDirectory] = weakref.WeakSet()
