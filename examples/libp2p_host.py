@@ -1,4 +1,4 @@
-"""A member and a client run on two py-libp2p hosts of the application. It needs ``tauraft[libp2p]``."""
+"""A member and a client run on two py-libp2p hosts of the application. It needs the extra ``libp2p``."""
 
 import tempfile
 

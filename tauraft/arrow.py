@@ -4,7 +4,7 @@ The values arrive as Python objects (``tauraft.sql.values``), together with Duck
 types map to fixed Arrow types, so that an empty result has the same schema as a full one. The types of lists, structs
 and maps are inferred from their values.
 
-pyarrow comes with the extra ``tauraft[arrow]``. Only this module imports it, and only when a table is requested. The
+pyarrow comes with the extra ``arrow``. Only this module imports it, and only when a table is requested. The
 client does the conversion, because importing pyarrow would cost each node 55 MB.
 """
 

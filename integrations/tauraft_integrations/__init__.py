@@ -1,6 +1,6 @@
 """Backends that run other libraries on a tauraft cluster.
 
-Each library has a module here, an extra of the same name (such as ``tauraft[limits]``), and a page in
+Each library has a module here, an extra of the same name (such as ``limits``), and a page in
 docs/integrations. The modules use only tauraft's public API. Each one imports its library, so this package does not
 import them itself.
 """

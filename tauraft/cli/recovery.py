@@ -35,9 +35,9 @@ RECOVERY_S = 2.0 * MAX_SESSION_TTL_S  # below cluster level 4, a recovery waits 
 def backup(target: Target, file: str) -> None:
     """Write a backup of the running cluster to FILE.
 
-    FILE is a path, `-` for stdout, or a URL such as s3://bucket/app.tar, which needs tauraft[fsspec] and s3fs. The
-    backup holds the whole state at one revision. An existing file is replaced only when the backup is complete. The
-    backup is not encrypted, so protect it like the cluster's key.
+    FILE is a path, `-` for stdout, or a URL such as s3://bucket/app.tar, which needs the fsspec extra and s3fs.
+    The backup holds the whole state at one revision. An existing file is replaced only when the backup is complete.
+    The backup is not encrypted, so protect it like the cluster's key.
 
     With --stale, this also works without a leader. The backup then has what the node has applied, and may lack
     acknowledged writes.

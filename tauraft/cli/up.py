@@ -49,7 +49,7 @@ _HTTP_OPTIONS = {
     "--libp2p",
     multiple=True,
     metavar="ADDRESS",
-    help="Run a py-libp2p host on this IP:PORT or multiaddr, in place of --listen. Needs tauraft[libp2p].",
+    help="Run a py-libp2p host on this IP:PORT or multiaddr, in place of --listen. Needs the libp2p extra.",
 )
 @click.option("--peer", "peers", multiple=True, help="HOST:PORT of another node; may be repeated.")
 @click.option(
@@ -71,7 +71,7 @@ _HTTP_OPTIONS = {
 @click.option(
     "--http",
     metavar="HOST:PORT",
-    help="Serve the JSON API, the console, /livez, /readyz and /metrics there. Needs tauraft[http].",
+    help="Serve the JSON API, the console, /livez, /readyz and /metrics there. Needs the http extra.",
 )
 @click.option("--http-cert", metavar="FILE", help="Serve HTTPS with this certificate, in PEM format.")
 @click.option("--http-key", metavar="FILE", help="The private key of --http-cert, unless that file contains it.")

@@ -395,7 +395,7 @@ class AsyncCluster(AsyncAdministration):
       listed.
     - ``insecure=True`` runs without a key.
 
-    Options for libp2p, which need ``tauraft[libp2p]``:
+    Options for libp2p, which need the extra ``libp2p``:
 
     - ``host`` is a running py-libp2p host. The node uses its connections and its peer id, and opens no port. With
       ``host``, ``discovery`` is empty by default.

@@ -4,7 +4,7 @@
     with tauraft.http.serve(cluster, "127.0.0.1:8080"), cluster:
         ...
 
-`tauraft up --http` does the same. Serving needs the extra ``tauraft[http]``, whose packages are imported only by
+`tauraft up --http` does the same. Serving needs the extra ``http``, whose packages are imported only by
 ``serve``. A plugin adds to the JSON API with ``expose`` or ``route``, in its hook ``tauraft_http_routes``.
 """
 
@@ -48,7 +48,7 @@ def serve(
     - ``max_connections``: The limit on open connections, 256 by default. Long polls and watches may use three quarters
       of them.
 
-    Raises ``InvalidOption`` if an argument cannot be used, and ``ModuleNotFoundError`` if the extra ``tauraft[http]``
+    Raises ``InvalidOption`` if an argument cannot be used, and ``ModuleNotFoundError`` if the extra ``http``
     is not installed.
     """
     try:

@@ -191,13 +191,39 @@ def test_no_deployment_pulls_an_image_that_a_stranger_could_publish() -> None:
     assert images and all(name.startswith("registry.example.com/") for name in images)
 
 
+BY_NAME = re.compile(
+    r"""(?:(?:pip[x3]?|uv|poetry|pdm|conda|mamba|tool) (?:install|add|inject)|uvx|pipx run|--with)(?: |\\\n)+"""
+    r"""(?:[^\s`]+(?: |\\\n)+)*?["']?tauraft(?![\w/-])|pypi\.org/\w+/tauraft"""
+)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'pip install --no-cache-dir "tauraft[http]" uvicorn',
+        "pip3 install \\\n  -U tauraft",
+        "uvx tauraft demo",
+        "uv add tauraft",
+    ],
+)
+def test_an_installation_by_name_is_recognized(text: str) -> None:
+    assert BY_NAME.search(text)
+
+
 def test_no_page_example_or_message_installs_tauraft_by_name() -> None:
-    by_name = re.compile(r"""(?:pipx?|uv|poetry|tool) (?:install|add) (?:[^\s`]+ )*?["']?tauraft(?![\w/-])""")
     files = [*ROOT.glob("*.md"), *FILES]
     for folder in ("docs", "examples", "tauraft", "plugins", "primitives", "integrations"):
-        files += [file for file in (ROOT / folder).rglob("*") if file.suffix in (".md", ".py", ".template")]
-    assert by_name.search("""pip install --no-cache-dir "tauraft[http]" uvicorn""")
-    assert [file for file in files if by_name.search(file.read_text(encoding="utf-8"))] == []
+        files += [
+            file for file in (ROOT / folder).rglob("*") if file.suffix in (".md", ".py", ".template", ".toml", ".ts")
+        ]
+    assert [file for file in files if BY_NAME.search(file.read_text(encoding="utf-8"))] == []
+
+
+def test_no_page_example_or_help_text_names_an_extra_as_a_requirement() -> None:
+    """Readers would pass ``tauraft[http]`` to pip, which looks for that name in a package index."""
+    files = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "tauraft/cli").rglob("*.py")]
+    files += [file for file in (ROOT / "examples").rglob("*") if file.suffix in (".md", ".py", ".toml")]
+    assert [file for file in files if re.search(r"(?<![/\w])tauraft\[", file.read_text(encoding="utf-8"))] == []
 
 
 @pytest.mark.parametrize(("name", "kind"), [("kubernetes.yaml", "StatefulSet"), ("app/deployment.yaml", "Deployment")])
