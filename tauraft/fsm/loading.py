@@ -16,7 +16,7 @@ from sortedcontainers import SortedDict
 from tauraft.fsm.batch_codec import batch_decoder
 from tauraft.fsm.sizes import rows_size
 from tauraft.fsm.tables import MODULUS, LoadedRows, Table, rows_hash
-from tauraft.fsm.uncollected import never_collect_all
+from tauraft.fsm.uncollected import never_collect_all, never_collect_map, stays_tracked
 
 # With batches of this size, the GIL is held for well under a millisecond at a time. A batch also allocates fewer
 # containers than the garbage collector's default threshold, so most of them are freed before a collection starts.
@@ -53,7 +53,10 @@ class RowLoader:
         decode_keys, decode_rows = self._decoders[name]
         decoded = decode_rows(rows)
         never_collect_all(decoded, table.row_codec.schema)
-        self._rows[name].update(zip(decode_keys(keys), decoded, strict=True))
+        decoded_keys = decode_keys(keys)
+        if stays_tracked(table.key_codec.schema):
+            never_collect_all(decoded_keys, table.key_codec.schema)
+        self._rows[name].update(zip(decoded_keys, decoded, strict=True))
         self._digests[name] = (self._digests[name] + rows_hash(name, keys, rows)) % MODULUS
         self._sizes[name] += rows_size(keys, rows, table.is_flat)
 
@@ -65,6 +68,7 @@ class RowLoader:
         """
         for name, rows in self._rows.items():
             self._rows[name] = SortedDict(rows)
+            never_collect_map(self._rows[name])
         return LoadedRows(self._rows, self._digests, self._sizes)
 
 

@@ -38,9 +38,17 @@ from tauraft.fsm.codec import ValueCodec, codec_of, pack_bytes
 from tauraft.fsm.legacy import BELOW_LEVEL_4
 from tauraft.fsm.packing import is_same
 from tauraft.fsm.resolve import schema_of
-from tauraft.fsm.schema import MAY_ALTER, Record, Scalar, Schema
+from tauraft.fsm.schema import MAY_ALTER, NONE, Record, Scalar, Schema
 from tauraft.fsm.sizes import ROW_BYTES, VALUE_BYTES, extra_size, is_flat, row_size, rows_size
-from tauraft.fsm.uncollected import untrack, untracker
+from tauraft.fsm.uncollected import (
+    never_collect,
+    never_collect_all,
+    never_collect_map,
+    never_collect_sorted_keys,
+    stays_tracked,
+    untrack,
+    untracker,
+)
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_KEY_BYTES, MAX_ROW_BYTES
 from tauraft.records import dataclass
@@ -115,6 +123,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
     """
 
     __slots__ = (
+        "_hides_keys",
         "_is_torn",
         "_may_alter",
         "_pack_key",
@@ -147,6 +156,7 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         self._pack_row = self.row_codec.pack
         self._plain_fields = _plain_fields_reader(self.row_codec.schema)
         self._untrack = untracker(self.row_codec.schema)
+        self._hides_keys = stays_tracked(self.key_codec.schema)
         self._may_alter = bool((self.key_codec.schema.traits | self.row_codec.schema.traits) & MAY_ALTER)
         self.is_flat = is_flat(self.key_codec.schema) and is_flat(self.row_codec.schema)
         self.rows: Any = SortedDict()  # read-only outside this class
@@ -223,6 +233,8 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             raise self._too_large("row", packed_row, MAX_ROW_BYTES)
         if is_tracked(row):
             self._untrack(row)
+        if self._hides_keys and old is ABSENT:
+            never_collect(key)
         if self.indexes is not None:
             self._update_indexes(key, old, row)
         tables = self._record(key, old)
@@ -261,6 +273,8 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             return False
         for row in filter(is_tracked, rows):
             untrack(row)  # the garbage collector untracks the tuples inside a plain row by itself
+        if self._hides_keys:
+            never_collect_all(keys, self.key_codec.schema)
         tables.journal += chain.from_iterable(zip(repeat(self), keys, repeat(ABSENT)))
         for view in tables.views:
             for key in keys:
@@ -410,6 +424,10 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         """Mark the table as one of a plugin's next version, before it is added to a ``TableSet``."""
         self.name += STAGED
         self.is_hidden = self.is_staged = True
+        if self.row_codec.schema is NONE:
+            # An index gets only tuples and None. If the tuples are hidden from the garbage collector, it stays hidden.
+            self._hides_keys = True
+            never_collect_map(self.rows)
 
     def unstage(self, *, is_hidden: bool) -> None:
         """Give a staged table its final name. Call ``TableSet.consist_of`` afterwards."""
@@ -441,6 +459,8 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             for sign, keys, changed in ((-1, old_keys, old_rows), (1, new_keys, new_rows)):
                 if keys:
                     self._add_to_totals(sign, keys, changed)
+        if count >= MANY_ROWS:
+            never_collect_sorted_keys(rows)
         return count
 
     def _add_to_totals(self, sign: int, keys: Sequence[Any], rows: Sequence[Any]) -> None:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import gc
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
+from decimal import Decimal
 from random import Random
 from typing import Any
+from uuid import UUID
 
 import pytest
 
@@ -276,6 +278,62 @@ def test_the_garbage_collector_looks_at_no_row_and_no_change() -> None:
     for row in (*table.values(), *loaded.values()):
         assert not any(map(gc.is_tracked, (row, row.inner, row.several, *row.several)))
     assert not any(map(gc.is_tracked, changes))
+
+
+@dataclass(frozen=True)
+class Payment:
+    id: UUID
+    amount: Decimal
+
+
+@dataclass(frozen=True)
+class Tagged:
+    tags: frozenset[UUID]
+    parts: Mapping[str, Inner]
+
+
+@dataclass(frozen=True, order=True)
+class Seat:
+    number: int
+
+
+def tracked_parts(value: Any) -> list[Any]:
+    """Return the objects in ``value`` that the collector tracks. Classes and other shared objects do not count."""
+    if type(value) not in (tuple, UUID, Decimal) and not isinstance(
+        value, dict | frozenset | Inner | Payment | Tagged | Seat
+    ):
+        return []
+    return [value] * gc.is_tracked(value) + [one for part in gc.get_referents(value) for one in tracked_parts(part)]
+
+
+@pytest.mark.parametrize(
+    ("key_hint", "row_hint", "pair"),
+    [
+        (UUID, None, lambda number: (UUID(int=number), None)),
+        (tuple[str, UUID], None, lambda number: (("a", UUID(int=number)), None)),
+        (Seat, None, lambda number: (Seat(number), None)),
+        (int, Payment, lambda number: (number, Payment(UUID(int=number), Decimal(number)))),
+        (int, Tagged, lambda number: (number, Tagged(frozenset({UUID(int=number)}), {"a": Inner("b")}))),
+    ],
+)
+def test_the_garbage_collector_looks_at_no_key_and_no_part_of_a_row(
+    key_hint: Any, row_hint: Any, pair: Callable[[int], tuple[Any, Any]]
+) -> None:
+    tables, table = make(key_hint, row_hint)
+    write(tables, table, dict([pair(0)]))
+    write(tables, table, dict(map(pair, range(1, 100))))
+    loaded = load_rows([table], rows_of(table)).rows[table.name]
+    assert [
+        one for stored in (*table, *table.values(), *loaded, *loaded.values()) for one in tracked_parts(stored)
+    ] == []
+
+
+def test_the_garbage_collector_does_not_walk_the_sorted_keys_of_a_large_table() -> None:
+    tables, table = make()
+    write(tables, table, {f"key {number}": 0 for number in range(6_000)})
+    tables.digest()
+    for rows in (table.rows, load_rows([table], rows_of(table)).rows[table.name]):
+        assert not [one for one in gc.get_referrers(rows.peekitem(3_500)[0]) if type(one) is list and len(one) > 100]
 
 
 def test_tables_add_no_callback_to_the_garbage_collector() -> None:

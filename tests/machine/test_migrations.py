@@ -1,5 +1,6 @@
 """A migration converts rows in portions, and leaves the old version whole until it is complete (SAFETY 65 and 66)."""
 
+import gc
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import ClassVar
@@ -60,6 +61,16 @@ def test_each_entry_converts_a_bounded_portion_and_a_snapshot_resumes_it():
     assert dict(replica.fsm(Second).notes) == NOTES
     assert replica.fsm(Second).by_author.count("a1") == 667
     assert not replica.machine.system.migrations
+
+
+def test_the_garbage_collector_walks_neither_the_old_table_nor_the_new_index_during_a_migration():
+    replica = started(Second)
+    activate(replica, Second)
+    replica.advance(0.005)
+    successor = replica.machine.successor
+    old, entries = successor.old.notes.rows, successor.new.by_author._entries.rows
+    assert old and entries
+    assert not gc.is_tracked(old) and not gc.is_tracked(entries)
 
 
 def test_a_snapshot_that_began_during_the_migration_stays_valid_after_it():
