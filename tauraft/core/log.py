@@ -406,3 +406,7 @@ class RaftLog:
         else:
             self._cannot_read = True
         return entries
+
+    def take_back_unapplied(self) -> None:
+        """Make ``next_committed`` return again the entries that were handed over, but not reported as applied."""
+        self.handed = self.applied

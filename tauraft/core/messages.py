@@ -244,7 +244,8 @@ class Ready:
        ``Raft.persisted(number)``. Several batches may be in flight, but they must be persisted in order.
     3. Send ``messages_after_persist``.
     4. Apply ``committed`` in order, and report progress with ``Raft.applied(index)``. These entries are always on the
-       local disk already (SAFETY 12).
+       local disk already (SAFETY 12). The driver may stop early and call ``RaftLog.take_back_unapplied``. The next
+       batch then begins with the remaining entries.
 
     If there is a ``snapshot``, the driver drops the committed entries that it has not applied yet, because the snapshot
     covers them.

@@ -20,6 +20,7 @@ from typing import Final, Protocol
 
 from tauraft.core import Entry, EntryKind, HardState, Index, Membership, Message, Raft, SnapshotMeta, decode_change
 from tauraft.errors import PluginMissing
+from tauraft.limits import BATCH_NS
 from tauraft.logs import get_logger
 from tauraft.machine import Machine, Outcome, SessionEvent, Verdict, unpack_parts
 from tauraft.names import SYSTEM
@@ -108,9 +109,15 @@ class Applying:
             heappop(self._waiting)[2]()
 
     def apply(self, entries: Sequence[Entry]) -> None:
+        """Apply committed entries for about ``BATCH_NS``, and leave the rest to a later turn.
+
+        The Raft core limits the bytes that it hands over at once, but an entry's size says little about its cost. Each
+        portion of a migration is an almost empty entry, so hundreds of them may arrive together.
+        """
         raft, machine = self._raft, self._machine
         if entries:
             self._committed = entries[-1].index
+        ends_ns = self._clock.monotonic_ns() + BATCH_NS if len(entries) > 1 else NEVER_NS
         for entry in entries:
             if self.missing_plugin is not None:
                 return
@@ -153,6 +160,10 @@ class Applying:
                 self.news_ns = self._clock.monotonic_ns()
             raft.applied(entry.index)
             self._listener.entry_applied(entry.index, outcomes, events)
+            if entry.index < self._committed and self._clock.monotonic_ns() > ends_ns:
+                self._committed = entry.index
+                raft.log.take_back_unapplied()
+                break
         if raft.is_leader:
             self._proposer.entries_applied()
         if self._waiting:

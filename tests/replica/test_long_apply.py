@@ -99,6 +99,30 @@ def test_a_leader_keeps_leading_while_the_follower_that_it_needs_applies_a_long_
     assert leads == [True] * KEYS
 
 
+def test_a_follower_applies_a_backlog_of_slow_entries_one_per_turn(
+    cluster: Cluster, submit: Callable[[Any], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.drops = lambda sender, to, frame: "c" in (sender, to)
+    for number in range(10):
+        submit(Put(f"k{number}", b"v"))
+    cluster.drops = lambda sender, to, frame: False
+    put, turn, counts = KeyValue._put, cluster["c"].turn, []
+
+    def slow_put(fsm: KeyValue, *arguments: Any) -> Any:
+        cluster.clock.now_ns += SECOND_NS // 20
+        return put(fsm, *arguments)
+
+    def counted_turn() -> None:
+        turn()
+        counts.append(len(keys_of(cluster, "c")))
+
+    monkeypatch.setattr(KeyValue, "_put", slow_put)
+    monkeypatch.setattr(cluster["c"], "turn", counted_turn)
+    cluster.tick(15)
+    assert set(counts) >= set(range(1, 11))
+    assert cluster["c"].machine.tables.digest() == cluster["a"].machine.tables.digest()
+
+
 def test_a_leader_is_replaced_if_its_handler_keeps_writing_for_too_long(
     cluster: Cluster, submit: Callable[[Any], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
