@@ -84,6 +84,7 @@ class Nemesis:
     clients strike those of ``workloads``, whose first item belongs to the main namespace.
     ``releases`` lists software versions: the members start with ``first_release``, and are upgraded to later ones.
     ``favourites`` names faults to choose much more often than the others.
+    ``package`` has further state machines, which every release includes until ``roll_out_package`` replaces them.
     """
 
     def __init__(
@@ -94,12 +95,13 @@ class Nemesis:
         releases: Sequence[Release] = (),
         first_release: int = 0,
         favourites: Sequence[str] = (),
+        package: Sequence[object] = (),
     ) -> None:
         self.world = world
         self.done: list[str] = []
         self._random = random
         self.workloads: Sequence[Workload] = ()
-        self._releases = releases
+        self._releases, self._package = releases, package
         self._has_set_quota = False
         if releases:
             for node in world.nodes:
@@ -156,6 +158,13 @@ class Nemesis:
         for node in self._random.sample(self.world.nodes, len(self.world.nodes)):
             await self._transfer(node.peer_id)
             await trio.sleep(self._random.uniform(0.3, 1))
+
+    def resting(self) -> ExitStack:
+        """Let only the users of holds work during the block, which may last for half a minute. This saves CPU time."""
+        spells = ExitStack()
+        for workload in self.workloads:
+            spells.enter_context(workload.idle("held lock"))
+        return spells
 
     async def admit_all(self) -> None:
         """Start all nodes, and add each one to a cluster that was restored or recovered on one of them."""
@@ -396,7 +405,21 @@ class Nemesis:
 
     def _install(self, node: SimulatedNode, release: int) -> None:
         node.release = release
-        node.plugins, node.newest_level = self._releases[release].plugins, self._releases[release].newest_level
+        node.plugins = (*self._releases[release].plugins, *self._package)
+        node.newest_level = self._releases[release].newest_level
+
+    async def roll_out_package(self, package: Sequence[object]) -> None:
+        """Restart the members one by one with ``package``, and with a release that can run migrations."""
+        self.done.append(f"{trio.current_time():.2f} roll_out_package")
+        self._package = package
+        for node in self._random.sample(self.world.nodes, len(self.world.nodes)):
+            await trio.sleep(self._random.uniform(0.1, 0.6))
+            await node.kill()
+            self._install(node, max(node.release, self._first_that_migrates()))
+            node.start()
+
+    def _first_that_migrates(self) -> int:
+        return next(number for number, one in enumerate(self._releases) if one.newest_level >= levels.MIGRATES)
 
     def _install_somewhere(self) -> None:
         """Install the next version on a random machine, or roll that machine back to the oldest version in use.

@@ -9,7 +9,7 @@ from tauraft.administration.backups import Backups
 from tauraft.administration.membership import MembershipChanges
 from tauraft.administration.removal_watch import RemovalWatch
 from tauraft.core import StepKind
-from tauraft.errors import StaleToken
+from tauraft.errors import Refused, StaleToken
 from tauraft.facade.caller_core import CallerCore
 from tauraft.facade.tenure import EngineTenure
 from tauraft.machine import Machine, levels
@@ -31,6 +31,8 @@ from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron.callbacks import AsyncCallbacks
 from tauraft_primitives.cron.runs import AsyncRuns
 from tests.simulator.chaos import tally
+from tests.simulator.chaos.migrations import ledger
+from tests.simulator.chaos.migrations.rollouts import Rollouts
 from tests.simulator.chaos.orchestrator import Orchestrator
 from tests.simulator.chaos.reach import Call, Mechanism
 
@@ -65,6 +67,19 @@ def _has_live_tick(call: Call) -> bool:
     return bool(level == levels.NEWEST and getattr(machine._fsms.get(Cron.fsm_name), "live", None))
 
 
+def _is_after_hold_off(call: Call) -> bool:
+    """The commands that a migration has postponed are run by the same method."""
+    return not call.arguments[0].system.migrations
+
+
+def _is_migrating(call: Call) -> bool:
+    return call.arguments[0]._machine.successor is not None
+
+
+def _postponed(what: str, function: str, when: Callable[[Call], object] = lambda call: True) -> Mechanism:
+    return Mechanism(f"{what} postponed by a migration", Machine, function, when, lambda one: one.system.postponed)
+
+
 def _raised_to(level: int) -> Mechanism:
     def is_upgrade(call: Call) -> bool:
         """A new cluster takes its first level before it has data, which is not a change of level under load."""
@@ -84,7 +99,7 @@ MECHANISMS: Final = (
     Mechanism("backup served", Backups, "read"),
     Mechanism("cluster restored from a backup", new_cluster, "write_first_state"),
     Mechanism("running survivor recovered", new_cluster, "apply_whole_log"),
-    Mechanism("command deferred until a hold-off ended", Machine, "_run_deferred"),
+    Mechanism("command deferred until a hold-off ended", Machine, "_run_deferred", _is_after_hold_off),
     Mechanism("automatic backup written", BackupWriter, "_back_up"),
     Mechanism("automatic backup failed", BackupWriter, "_fail", lambda call: call.arguments[1] == "backup"),
     Mechanism("cluster restored automatically", Restorer, "restore"),
@@ -119,6 +134,22 @@ MECHANISMS: Final = (
     Mechanism("history evicted ahead of time", Machine, "_evict_history", changes=lambda one: one.evicted_records),
     Mechanism("read waited for a recent timestamp", LaggingReads, "add"),
     Mechanism("plugin upgraded", Machine, "upgrade", _is_upgrade_of_tally),
+    Mechanism("migration continued in a later entry", Machine, "_convert", lambda call: call.arguments[2].done),
+    Mechanism("election won during a migration", Upkeep, "begin_leading", _is_migrating),
+    Mechanism("snapshot loaded during a migration", Machine, "adopt", lambda call: call.arguments[0].successor),
+    Mechanism("snapshot installed from the leader during a migration", Applying, "install", _is_migrating),
+    Mechanism("migration given up by a restore", Machine, "abandon_migration", changes=lambda one: one.successor),
+    _postponed("end of a session", "_tell_ended"),
+    _postponed("withdrawal", "_undo_grant"),
+    _postponed("timer", "_run_timer"),
+    _postponed("command", "_execute_or_defer"),
+    _postponed("transaction", "_execute_or_defer", lambda call: call.arguments[1].fsm != ledger.NAME),
+    _postponed("delegated request", "_run_for"),
+    _postponed("command in a hold-off", "_execute_or_defer", lambda call: call.arguments[0].hold_off_ends_ns),
+    _postponed("command that a hold-off had deferred", "_run_deferred"),
+    Mechanism("write refused by a unique index", Refused, "__init__", lambda call: "not-unique" in call.arguments[1:]),
+    Mechanism("release of a plugin skipped", Rollouts, "_note_skipped"),
+    Mechanism("old classes of a plugin removed", Rollouts, "remove_old_classes"),
     Mechanism("replica stopped for lack of a plugin or level", Applying, "stop"),
     Mechanism("diverged rows copied from the leader", Applying, "renew"),
     Mechanism("plugin suspended", Machine, "_suspend", changes=_revision),

@@ -16,7 +16,7 @@ survive that for a majority, so the orchestrator takes these precautions:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack
 from itertools import count
 from random import Random
 from typing import Final
@@ -62,6 +62,7 @@ class Orchestrator(Nemesis):
         self._leaving: list[Pod] = []
         self._long_fault = trio.Lock()  # held by a long fault, or by departures that must not fail
         self._expect = 1
+        self._next_steps: Sequence[str] = STEPS
         size, self._pods = len(world.nodes), list[Pod]()
         world.nodes = self._pods  # type: ignore[assignment]
         self._create_cluster(size)
@@ -77,15 +78,22 @@ class Orchestrator(Nemesis):
                     for lane in (NETWORK_FAULTS, OTHER_FAULTS):
                         if self._random.random() < 0.8:
                             faults.start_soon(self._keep_injecting, lane, is_done)
-                    step = getattr(self, f"_{self._random.choice(STEPS)}")
+                    step = getattr(self, f"_{self._random.choice(self._next_steps)}")
                     if number == 0 and self.world.seed % 96 == 10:  # so that CI's seeds reach both extremes
                         step = self._scale_to_both_extremes
+                    else:
+                        self._next_steps = STEPS
                     await self._inject(step, self._random.uniform(0.1, 2))
                     is_done.set()
-            with self._resting():
+            with self.resting():
                 await self._until("the cluster tolerates no failure", self._has_recovered)
             await trio.sleep(1)
             background.cancel_scope.cancel()
+
+    async def roll_out_package(self, package: Sequence[object]) -> None:
+        """Give ``package`` to all new pods, and make the next step one that replaces the old pods."""
+        self._package, self._release = package, max(self._release, self._first_that_migrates())
+        self._next_steps = ("roll_out_with_surge", "switch_to_green")
 
     # The steps.
 
@@ -147,7 +155,7 @@ class Orchestrator(Nemesis):
     async def _stop_all(self) -> None:
         """Terminate all pods while the clients write, and then start new ones, which must restore the final backup."""
         await self._terminate(self._shuffled())
-        with self._resting():
+        with self.resting():
             await trio.sleep(self._pause())
             self._choose_release()
             stopped = list(self._pods)
@@ -226,13 +234,6 @@ class Orchestrator(Nemesis):
                         process.kill()
 
     # Waiting.
-
-    def _resting(self) -> ExitStack:
-        """Let only the lock's users work during the block, which may last for half a minute. This saves CPU time."""
-        spells = ExitStack()
-        for workload in self.workloads:
-            spells.enter_context(workload.idle("held lock"))
-        return spells
 
     async def _until(self, problem: str, condition: Callable[[], bool]) -> None:
         with trio.move_on_after(WAIT_S):

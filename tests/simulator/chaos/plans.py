@@ -8,6 +8,7 @@ from random import Random
 from typing import Final, Literal, TypeAlias
 
 from tauraft.limits import KIB
+from tauraft.machine import levels
 from tauraft.records import dataclass
 from tests.simulator.chaos.tally import RELEASES
 
@@ -46,6 +47,9 @@ class Plan:
             overrides ``restores``.
         is_orchestrated: Whether an orchestrator replaces and scales the members (``orchestrator.py``).
         runs_cron: Whether programs run cron jobs (``cron_jobs.py``). Their ticks would leave no spell idle.
+        ledger_release: The release of the ledger that is rolled out as the faults begin (``migrations``), or 0 if the
+            run has no ledger. A restore brings two further releases.
+        removes_old_classes: Whether the ledger's old classes are removed afterwards, before one more round of faults.
     """
 
     replicas: int
@@ -66,6 +70,13 @@ class Plan:
     backs_up: bool = False
     is_orchestrated: bool = False
     runs_cron: bool = False
+    ledger_release: int = 0
+    removes_old_classes: bool = False
+
+    @property
+    def starts_anew(self) -> bool:
+        """Whether the cluster is restored or recovered after the faults."""
+        return self.backs_up or self.restores or (self.recovers and self.replicas > 1)
 
 
 def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | None = None) -> Plan:
@@ -104,8 +115,24 @@ def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | No
     )
     if seed % 6 == 4 and not is_narrow and hazards is None:
         plan = replace(plan, is_orchestrated=True, other_namespaces=0, idle_spell=None, restores=False)
+    if not is_narrow and hazards is None and plan.idle_spell is None:
+        plan = _with_ledger(plan, Random(f"ledger of {seed}"))
     if not is_narrow and hazards is None and plan.idle_spell is None and random.random() < CRON_SHARE:
         # The next release of such a run brings the cluster level at which cron changes most.
         upgrade = "roll_out" if plan.first_release == 1 else ""
         return replace(plan, runs_cron=True, favourites=(*plan.favourites, upgrade))
     return plan
+
+
+def _with_ledger(plan: Plan, random: Random) -> Plan:
+    """Add the ledger to some plans. Its rollout raises the cluster level, so few runs of older releases get it."""
+    is_current = RELEASES[plan.first_release].newest_level >= levels.MIGRATES
+    if random.random() >= (0.42 if is_current else 0.25 if plan.starts_anew else 0.05):
+        return plan
+    plan = replace(plan, snapshot_commands=max(40, plan.snapshot_commands))  # each portion of a migration counts
+    if plan.starts_anew:
+        return replace(plan, ledger_release=2)
+    # A member that stays away misses the beginning of a migration, and gets a snapshot from the middle of it.
+    favourites = (*plan.favourites, random.choice(("", "stay_away", "lose_disk")))
+    release, removes = random.choice((2, 3, 3, 4)), random.random() < 0.4
+    return replace(plan, favourites=favourites, ledger_release=release, removes_old_classes=removes)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -31,6 +30,8 @@ from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.hazards import Hazards
 from tests.simulator.chaos.holders import DetachedCaller, hold_the_lock, leave_a_holder_behind
 from tests.simulator.chaos.mechanisms import MECHANISMS
+from tests.simulator.chaos.migrations.callers import LedgerCallers
+from tests.simulator.chaos.migrations.rollouts import FIRST_PACKAGE, Rollouts
 from tests.simulator.chaos.orchestrator import Orchestrator
 from tests.simulator.chaos.plans import AWKWARD, Plan, draw_plan
 from tests.simulator.chaos.pods import assembling_pods
@@ -104,7 +105,9 @@ async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str], wor
     ]
     _configure(world, plan)
     kind = Orchestrator if plan.is_orchestrated else Nemesis
-    nemesis = kind(world, _fork(world), only, releases, plan.first_release, plan.favourites)
+    package = FIRST_PACKAGE if plan.ledger_release else ()
+    nemesis = kind(world, _fork(world), only, releases, plan.first_release, plan.favourites, package)
+    rollouts = Rollouts(nemesis, _fork(world)) if plan.ledger_release else None
     backup: Backup | AutomaticBackups | LostMajority | None
     backup = AutomaticBackups(world, _fork(world)) if plan.backs_up else Backup() if plan.restores else None
     if backup is None and plan.recovers and plan.replicas > 1:
@@ -112,15 +115,24 @@ async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str], wor
     world.start_all()
 
     async def faults() -> None:
+        if rollouts is not None:
+            await rollouts.install(plan.ledger_release)
         before = world.random.randint(0, rounds) if plan.idle_spell else rounds
         await nemesis.torment(before)
         if plan.idle_spell is not None:
             await nemesis.idle(plan.idle_spell)
             await nemesis.torment(rounds - before)
+        if rollouts is not None and plan.removes_old_classes:
+            await nemesis.peace()
+            with nemesis.resting():
+                await rollouts.remove_old_classes()
+            await nemesis.torment(1)
 
     workloads += _workloads(world, plan)
-    await _work(world, plan, nemesis, workloads, faults, backup)
+    await _work(world, plan, nemesis, workloads, faults, rollouts, backup)
     if backup is not None:
+        if rollouts is not None:
+            await rollouts.begin_next_migration()
         old = (await world.wait_for_leader()).replica
         assert old is not None
         leave_a_holder_behind(workloads[0], old.machine.revision + 1)
@@ -132,7 +144,7 @@ async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str], wor
         async with world.client() as client:
             await restored[0].continue_from(workloads[0], client, backup.began_s, backup.ended_s)
         check_linearizable(workloads[0].history)
-        await _work(world, plan, nemesis, restored, partial(_torment_restored, nemesis))
+        await _work(world, plan, nemesis, restored, partial(_torment_restored, nemesis, rollouts), rollouts)
         workloads += restored
     leader = await world.wait_for_leader()
     assert leader.replica is not None
@@ -143,14 +155,14 @@ async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str], wor
     return Outcome(main.acknowledged, main.counted, holds, tuple(nemesis.done), trace.hexdigest(), {})
 
 
-async def _torment_restored(nemesis: Nemesis) -> None:
+async def _torment_restored(nemesis: Nemesis, rollouts: Rollouts | None) -> None:
     """Inject faults into a restored cluster, and wait until it grants holds. Only the lock's users work meanwhile."""
     await nemesis.torment(1)
     await nemesis.peace()
     await nemesis.world.wait_for_leader()
-    with ExitStack() as spells:
-        for workload in nemesis.workloads:
-            spells.enter_context(workload.idle("held lock"))
+    with nemesis.resting():
+        if rollouts is not None:
+            await rollouts.migrate_as_hold_off_ends()
         while any(node.replica and node.replica.machine.hold_off_ends_ns for node in nemesis.world.nodes):
             await trio.sleep(0.5)
 
@@ -178,6 +190,8 @@ def _start_clients(nursery: trio.Nursery, plan: Plan, workloads: Sequence[Worklo
     workload, *others = workloads
     world, registers, counts = workload.world, workload.use_registers, workload.count_under_lock
     jobs: list[Work] = [registers, registers, registers, counts, counts, workload.grow]
+    if plan.ledger_release:
+        del jobs[1:4]  # the ledger's callers take their place, so that the run costs about as much
     jobs += [TimeReaders(workload).read_the_time] * 2
     jobs += [getattr(Hazards(workload), name) for name in plan.hazards if name not in ("far_member", AWKWARD)]
     jobs += [awkward_job(workload)] if AWKWARD in plan.hazards else []
@@ -188,7 +202,7 @@ def _start_clients(nursery: trio.Nursery, plan: Plan, workloads: Sequence[Worklo
     cron = CronPrograms(workload)
     for _ in range(2 if plan.runs_cron else 0):
         nursery.start_soon(cron.employ, _fork(world))
-    if plan.delegates:
+    if plan.delegates and not plan.ledger_release:  # the ledger has a detached caller of its own
         nursery.start_soon(workload.repeat, DetachedCaller(workload, _fork(world)).use_one_session)
     for other in others:
         nursery.start_soon(other.employ, other.use_registers, _fork(world))
@@ -200,15 +214,20 @@ async def _work(
     nemesis: Nemesis,
     workloads: Sequence[Workload],
     faults: Callable[[], Awaitable[None]],
+    rollouts: Rollouts | None,
     backup: Backup | AutomaticBackups | LostMajority | None = None,
 ) -> None:
     """Run the clients during ``faults``, heal the cluster, and judge the result."""
     nemesis.workloads = workloads
     await world.wait_for_leader()
+    ledger = None if rollouts is None else LedgerCallers(workloads[0])
     async with trio.open_nursery() as observers:
-        observers.start_soon(_observe, world, workloads[0])
+        observers.start_soon(_observe, world, workloads[0], [one.observe for one in (ledger, rollouts) if one])
         async with trio.open_nursery() as workers:
             _start_clients(workers, plan, workloads)
+            if ledger is not None:
+                ledger.start(workers, partial(_fork, world))
+                await ledger.open_accounts()
             if backup is not None:
                 workers.start_soon(backup.take, workloads[0], _fork(world))
             await faults()
@@ -220,6 +239,8 @@ async def _work(
             workers.cancel_scope.deadline = trio.current_time() + PEACE_S
         if workers.cancel_scope.cancelled_caught:
             raise AssertionError(f"{PEACE_S:g} s after the last fault a client still waits")
+        if ledger is not None:
+            await ledger.judge()
         for workload in workloads:
             check_linearizable(workload.history)
         await _judge(world, workloads[0])
@@ -244,7 +265,7 @@ async def _all_catch_up(world: World) -> None:
         ) from None
 
 
-async def _observe(world: World, workload: Workload) -> None:
+async def _observe(world: World, workload: Workload, checks: Sequence[Callable[[], None]]) -> None:
     """Feed the checkers. Comparing the replicas takes time, so it is skipped while none of them has moved on."""
     seen: object = None
     while True:
@@ -252,6 +273,8 @@ async def _observe(world: World, workload: Workload) -> None:
         positions = [(replica.applied_index, replica.raft.term, replica.is_leader) for replica in replicas]
         if positions != seen:
             world.observe()
+            for check in checks:
+                check()
         seen = positions
         workload.checks.observe()
         await trio.sleep(1 if workload.is_idle else 0.1)

@@ -3,7 +3,7 @@
 A run has about a thousandth of the load of a busy cluster. This module therefore scales down the number of
 unacknowledged answers per session, the size of the leader's log cache, the speed of snapshot transfers, the size
 from which a snapshot is large, how long a slow leader waits before it hands over, and how long a dead voter keeps its
-vote. The seed chooses most values.
+vote. It also slows migrations down, so that a dozen rows take seconds. The seed chooses most values.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tauraft.client import acknowledging
 from tauraft.core import log
 from tauraft.engine import bridge
 from tauraft.limits import KEPT_LOG_BYTES, SECOND_NS
-from tauraft.machine import apply
+from tauraft.machine import activation, apply, successor
 from tauraft.replica import handover, quota_keeper, replacement, retention, snapshot_rows, snapshot_transfer
 
 MAX_OUTSTANDING: Final = 64
@@ -47,6 +47,11 @@ def scaled_down(random: Random, *, has_far_member: bool = False) -> Iterator[Non
         snapshot_transfer: {
             "SNAPSHOT_PIECE_BYTES": 2 << 10 if has_far_member else random.choice((2 << 10, 60 << 10)),
             "WINDOW": 1 if has_far_member else random.choice((1, 8)),
+        },
+        successor: {"PORTION_ROWS": random.choice((1, 1, 2))},
+        activation: {
+            "BETWEEN_PORTIONS_NS": random.choice((200, 300, 500)) * SECOND_NS // 1_000,
+            "CATCH_UP_STEPS": random.choice((2, 5, activation.CATCH_UP_STEPS)),
         },
     }
     before = {module: {name: getattr(module, name) for name in names} for module, names in lowered.items()}

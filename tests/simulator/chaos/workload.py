@@ -27,6 +27,7 @@ from tauraft_primitives.kv.transaction import Transaction
 from tauraft_primitives.locks.messages import Acquire, Release
 from tests.simulator.chaos.checkers.exclusion import Exclusion, OneChecks
 from tests.simulator.chaos.history import History, Known, Operation
+from tests.simulator.chaos.migrations.ledger import Balance
 from tests.simulator.chaos.plans import IdleSpell
 from tests.simulator.chaos.programs import Main, Program
 from tests.simulator.chaos.tally import Add, AddWithNote
@@ -255,6 +256,8 @@ async def _read(client: SimulatedClient, key: str) -> tuple[str, Any]:
     """Read a key of the history, and return the kind of that operation and its result. A sum is read by adding 0."""
     if key.startswith(("counter", "sum")):
         return "add", await client.submit(Count(key, 0) if key.startswith("counter") else Add(key, 0))
+    if key.startswith("account"):
+        return "get", await client.query(Balance(key), timeout_s=60)  # it may have to wait for a migration
     if key == "pair":
         both = Transaction((), [Get(one) for one in PAIR])
         return "get", _one_of(both, await client.submit(both.command))

@@ -60,6 +60,14 @@ class Release:
         return cls(registry.newest_level, fsms)
 
     @lru_cache(maxsize=16)  # noqa: B019 - a run has few releases
+    def merged_with(self, other: Release) -> Release:
+        """Return the later of two releases, with the classes that it has removed. That can apply the entries of both."""
+        earlier, later = sorted((other, self), key=lambda one: (one.newest_level, len(one.fsms)))
+        kept = {(fsm.fsm_name, fsm.version) for fsm in later.fsms}
+        removed = [fsm for fsm in earlier.fsms if (fsm.fsm_name, fsm.version) not in kept]
+        return Release(later.newest_level, (*later.fsms, *removed))
+
+    @lru_cache(maxsize=16)  # noqa: B019 - a run has few releases
     def registry(self) -> Registry:
         """Return a registry that no member has used, and that has loaded the plugins in another order."""
         registry = Registry(reversed(self.fsms))
@@ -154,9 +162,7 @@ def recording() -> Iterator[list[Log]]:
                 name: value for name, value in _limits().items() if _USUAL_LIMITS.get(name, value) != value
             }
         log = logs[cluster]
-        # In a rolling upgrade, a later release can apply whatever an earlier one has committed.
-        if (release.newest_level, len(release.fsms)) > (log.release.newest_level, len(log.release.fsms)):
-            log.release = release
+        log.release = log.release.merged_with(release)
         apply(applying, entries)
         log.revisions.setdefault(machine.applied_index, machine.revision)
 
