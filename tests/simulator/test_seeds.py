@@ -26,6 +26,8 @@ SEEDS_OF_CI = range(200)
 @pytest.mark.timeout(400)
 def test_the_first_seeds_break_no_promise() -> None:
     outcomes = [play(seed) for seed in QUICK_SEEDS]
+    # A guard of SAFETY 15 needs a run in which an old leader returns.
+    play(1, rounds=3, only=("bring_old_leader_back",), hazards=())
     assert sum(outcome.acknowledged for outcome in outcomes) > 15 * len(outcomes), "the workload hardly worked"
     assert sum(outcome.counted for outcome in outcomes) > 0
 
