@@ -46,7 +46,7 @@ class Rollouts:
 
     async def migrate_as_hold_off_ends(self) -> None:
         """Roll out the next release so late that the commands which the hold-off has deferred may meet the pause."""
-        left_ns = self._random.uniform(1, 4) * SECOND_NS
+        left_ns = self._random.uniform(2, 5) * SECOND_NS
         while any((machine.hold_off_ends_ns or 0) - machine.now_ns > left_ns for machine in self._machines()):
             await trio.sleep(0.5)
         await self.install(self._release + 1)
