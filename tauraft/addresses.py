@@ -4,6 +4,9 @@ Internally, an address is a multiaddr of the form ``/ip4|ip6|dns|dns4|dns6/HOST/
 the peer that must answer there. Without it any peer may answer: the handshake proves the peer's identity, and the
 shared key or the allow-list decides whether it is trusted.
 
+On the application's libp2p host, an address may also name another transport, such as WebSocket. Only that host can
+dial it, and it needs the peer id.
+
 ``normal`` converts user input to a multiaddr. ``reachable`` selects the node's own addresses that others can use, and
 ``as_seen`` corrects a peer's advertised addresses using the source address of its connection.
 
@@ -18,6 +21,7 @@ from collections.abc import Callable, Iterable, Sequence
 from ipaddress import ip_address
 from typing import Final, TypeAlias
 
+from tauraft.peer_ids import meant_peer_id
 from tauraft.user_input import clean
 
 # The members of a cluster, each as its peer id and its addresses.
@@ -28,10 +32,18 @@ _HOST: Final = re.compile(
 )
 _PEER_ID: Final = re.compile(r"[A-Za-z0-9]+")
 _KINDS: Final = ("ip4", "ip6", "dns", "dns4", "dns6")
+_OTHER_TRANSPORT: Final = re.compile(
+    r"(?P<host>/[^/]+/[^/]+)/(?P<protocol>tcp|udp)/(?P<port>[^/]+)"
+    r"(?P<layers>(/(ws|wss|tls|quic|quic-v1|webtransport|webrtc|webrtc-direct|(p2p/\w+/)?p2p-circuit"
+    r"|(sni|certhash)/[\w.-]+))+)(?P<peer>/p2p/[^/]+)?",
+    re.ASCII,
+)
 
 
-def normal(text: str) -> str:
+def normal(text: str, *, on_host: bool = False) -> str:
     """Convert an address to a multiaddr. Raises ``ValueError`` with the reason if the address is invalid.
+
+    With ``on_host``, the address may name any transport of a libp2p host.
 
     >>> normal("10.0.0.6:4001"), normal("[fd00::6]:4001"), normal("db1.internal:4001")
     ('/ip4/10.0.0.6/tcp/4001', '/ip6/fd00::6/tcp/4001', '/dns/db1.internal/tcp/4001')
@@ -43,6 +55,9 @@ def normal(text: str) -> str:
             f"the address must not be a URL; leave out {scheme}://, and write {rest.strip('/') or 'HOST:PORT'}"
         )
     if text.startswith("/"):
+        text = re.sub(r"/ipfs/(?=[^/]+$)", "/p2p/", text)  # older libp2p programs write /ipfs/ID
+        if other := _OTHER_TRANSPORT.fullmatch(text):
+            return _of_other_transport(other, on_host=on_host)
         parts = text.split("/")
         if (
             len(parts) not in (5, 7)
@@ -76,13 +91,25 @@ def normal(text: str) -> str:
         raise ValueError(f"{host!r} is not a valid {'IPv4' if kind == 'ip4' else 'IPv6'} address")
     if peer_id is not None and not _PEER_ID.fullmatch(peer_id):
         raise ValueError(f"{peer_id!r} is not a valid peer id: it may contain only letters and digits")
-    return f"/{kind}/{host}/tcp/{int(port)}" + ("" if peer_id is None else f"/p2p/{peer_id}")
+    return f"/{kind}/{host}/tcp/{int(port)}" + ("" if peer_id is None else f"/p2p/{meant_peer_id(peer_id)}")
 
 
-def is_address(said: object) -> bool:
+def _of_other_transport(address: re.Match[str], *, on_host: bool) -> str:
+    if not on_host:
+        raise ValueError(
+            "a multiaddr must have the form /ip4/10.0.0.5/tcp/4001; other transports work only in peers= and "
+            "addresses=, together with host="
+        )
+    if address["peer"] is None:
+        raise ValueError("a libp2p host needs the peer's id to dial this address; add /p2p/ID")
+    place, peer_id = split_address(normal(f"{address['host']}/tcp/{address['port']}{address['peer']}"))
+    return f"{address['host']}/{address['protocol']}/{place.split('/')[4]}{address['layers']}/p2p/{peer_id}"
+
+
+def is_address(said: object, *, on_host: bool = False) -> bool:
     """Return whether a value received from another node is a valid multiaddr."""
     try:
-        return isinstance(said, str) and said.startswith("/") and bool(normal(said))
+        return isinstance(said, str) and said.startswith("/") and bool(normal(said, on_host=on_host))
     except ValueError:
         return False
 
@@ -124,20 +151,20 @@ def is_loopback(address: str) -> bool:
     return host == "localhost" if is_name(address) else host is not None and ip_address(host).is_loopback
 
 
-def meant_address(text: str) -> str:
+def meant_address(text: str, *, on_host: bool = False) -> str:
     """Convert user input to a multiaddr. Raises ``ValueError`` with a message that quotes the input."""
     try:
-        return normal(text)
+        return normal(text, on_host=on_host)
     except ValueError as error:
         raise ValueError(f"{text!r} is not an address like 10.0.0.5:4001 or /ip4/10.0.0.5/tcp/4001: {error}") from None
 
 
-def meant_peer(text: str) -> str:
+def meant_peer(text: str, *, on_host: bool = False) -> str:
     """Convert user input to the multiaddr of a peer.
 
     Raises ``ValueError`` if the input is invalid, or has a wildcard host (such as ``0.0.0.0``) or port 0.
     """
-    address = meant_address(text)
+    address = meant_address(text, on_host=on_host)
     if is_wildcard(address) or address.split("/")[4] == "0":
         raise ValueError(
             f"{plain(address)!r} can only be used for listening, not for connecting; use the peer's real address and "
@@ -209,7 +236,7 @@ def as_seen(told: Sequence[str], remote_ip: str | None) -> tuple[str, ...]:
     if is_loopback(seen):
         return tuple(told)
     useful = [address for address in told if not is_loopback(address) and not is_wildcard(address)]
-    ports = dict.fromkeys(address.split("/")[4] for address in told if _host(address) is not None)
-    there = [place_at(remote_ip, port) for port in ports]
+    direct = [split_address(address)[0] for address in told if _host(address) and "/p2p-circuit" not in address]
+    there = ["/".join([*seen.split("/")[:3], *place.split("/")[3:]]) for place in direct]
     first = [address for address in useful if split_address(address)[0] in there]
     return tuple(dict.fromkeys([*(first or there), *useful]))

@@ -21,7 +21,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final, Literal, TypeVar
 
 from tauraft.addresses import is_loopback, is_name, meant_address, meant_peer, plain
@@ -32,6 +32,7 @@ from tauraft.keys import Invitation, Key, Rank, hide_secrets, parse_keys, read_k
 from tauraft.limits import MAX_DURATION_S, MIN_SQL_MEMORY_BYTES, SQL_MEMORY_BYTES
 from tauraft.logs import get_logger
 from tauraft.names import is_plugin_name, meant_namespace
+from tauraft.peer_ids import meant_peer_id
 from tauraft.records import dataclass
 from tauraft.service_links import is_injected
 from tauraft.types import as_seconds
@@ -196,7 +197,7 @@ def check_address(where: str, value: Any) -> str:
 
     Raises ``TypeError`` or ``InvalidOption``. ``where`` names the option in the error message.
     """
-    return _converted(where, _text(where, value), meant_address)
+    return _converted(where, _text(where, _from_multiaddr(value)), meant_address)
 
 
 def check_token(where: str, value: Any) -> Invitation:
@@ -443,7 +444,8 @@ def _gather(kind: type, given: Mapping[str, Any]) -> dict[str, Any]:
         if _KEYS & source.keys():
             found = {name: said for name, said in found.items() if name not in _KEYS}
         found |= source
-    checked = {name: _CHECKS[name](where, value) for name, (where, value) in found.items()}
+    checks = _CHECKS if given.get("host") is None else {**_CHECKS, "peers": _host_peers, "addresses": _host_peers}
+    checked = {name: checks[name](where, value) for name, (where, value) in found.items()}
     if checked.get("key_file") is not None:
         if checked.get("encryption_key") is not None:
             raise InvalidOption(
@@ -715,12 +717,29 @@ def _texts(where: str, value: Any) -> tuple[str, ...]:
     return tuple(clean(_text(where, part)) for part in value)
 
 
+def _from_multiaddr(value: Any) -> Any:
+    """Convert a ``Multiaddr`` object to text, without importing its package. Return any other value unchanged."""
+    return str(value) if isinstance(value, getattr(sys.modules.get("multiaddr"), "Multiaddr", ())) else value
+
+
+def _address_texts(where: str, value: Any) -> tuple[str, ...]:
+    return _texts(where, list(map(_from_multiaddr, value)) if isinstance(value, (list, tuple)) else value)
+
+
 def _multiaddrs(where: str, value: Any) -> tuple[str, ...]:
-    return tuple(check_address(where, text) for text in _texts(where, value))
+    return tuple(check_address(where, text) for text in _address_texts(where, value))
 
 
 def _peers(where: str, value: Any) -> tuple[str, ...]:
-    return tuple(_converted(where, text, meant_peer) for text in _texts(where, value))
+    return tuple(_converted(where, text, meant_peer) for text in _address_texts(where, value))
+
+
+def _host_peers(where: str, value: Any) -> tuple[str, ...]:
+    return tuple(_converted(where, text, partial(meant_peer, on_host=True)) for text in _address_texts(where, value))
+
+
+def _peer_ids(where: str, value: Any) -> tuple[str, ...]:
+    return tuple(map(meant_peer_id, _texts(where, value)))
 
 
 def _listen(where: str, value: Any) -> tuple[str, ...]:
@@ -819,7 +838,7 @@ _CHECKS: Mapping[str, Callable[[str, Any], Any]] = {
     "encryption_key": _optional(_keys),
     # The path is made absolute because the file is read again later.
     "key_file": _optional(lambda where, value: os.path.abspath(_path(where, value))),
-    "allow": _texts,
+    "allow": _peer_ids,
     "join_token": _optional(_join_token),
     "insecure": _boolean,
     "plugins": _plugins,

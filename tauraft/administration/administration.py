@@ -32,6 +32,7 @@ from tauraft.administration.waiting import ask_while_leading, must_lead, wait_or
 from tauraft.errors import InvalidCommand, NoLeader, Refused, TauraftError
 from tauraft.limits import SQL_TIMEOUT_S
 from tauraft.machine import levels
+from tauraft.peer_ids import meant_peer_id
 from tauraft.protocol import FORWARDED
 from tauraft.protocol.calls import CALLS, RunsOn, administration_rule
 from tauraft.protocol.system import EvictHistory, Resume, Retire, UseToken
@@ -103,6 +104,9 @@ class Administration:
                 raise InvalidCommand(
                     f"the request {method} has an argument of the wrong type, {name}={arguments.get(name)!r:.50}; nothing was done"
                 )
+        for name in ("peer_id", "to"):
+            if isinstance(arguments.get(name), str):
+                arguments = {**arguments, name: meant_peer_id(arguments[name])}
         if method == "remove_server" and arguments.get("is_leaving") and arguments["peer_id"] == self._replica.peer_id:
             try:
                 return None if self._has_nothing_to_leave() else await self._route(method, arguments)

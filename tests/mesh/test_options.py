@@ -10,8 +10,9 @@ import pytest
 
 import tauraft
 from tauraft import config
-from tauraft.addresses import reachable, split_address
+from tauraft.addresses import as_seen, reachable, split_address
 from tauraft.errors import InvalidOption
+from tauraft.peer_ids import meant_peer_id
 
 LOOPBACK = ["127.0.0.1:0"]
 HOST = object()
@@ -61,3 +62,48 @@ def test_the_addresses_of_other_libp2p_transports_are_understood() -> None:
     relayed = "/ip4/10.0.0.1/tcp/4001/p2p/Relay/p2p-circuit"
     assert [split_address(relayed), split_address(f"{relayed}/p2p/Peer")] == [(relayed, None), (relayed, "Peer")]
     assert reachable(["/ip4/0.0.0.0/udp/1/quic-v1"], lambda: ["10.0.0.2"]) == ("/ip4/10.0.0.2/udp/1/quic-v1",)
+
+
+PEER_ID = "QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N"
+CID = "bafzbeie5745rpv2m6tjyuugywy4d5ewrqgqqhfnf445he3omzpjbx5xqxe"  # the same id, in the peer id specification
+
+
+@pytest.mark.parametrize(
+    "place",
+    [
+        "/ip4/10.0.0.1/tcp/4001",
+        "/dns4/db1.internal/tcp/443/tls/sni/db1.internal/ws",
+        "/ip6/fd00::1/udp/4001/quic-v1",
+        "/ip4/10.0.0.1/tcp/4001/p2p/Relay/p2p-circuit",
+    ],
+)
+@pytest.mark.parametrize("suffix", [f"/p2p/{PEER_ID}", f"/p2p/{CID}", f"/ipfs/{PEER_ID}"])
+def test_a_client_on_a_host_accepts_the_addresses_of_libp2p_programs(place: str, suffix: str, monkeypatch) -> None:
+    monkeypatch.setattr(config, "_require_libp2p", lambda where: None)
+    options = config.client_options("/raft/app", {"host": HOST, "addresses": [place + suffix]})
+    assert options.addresses == (f"{place}/p2p/{PEER_ID}",)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"addresses": [f"/ip4/10.0.0.1/tcp/1/ws/p2p/{PEER_ID}"]}, "together with host="),
+        ({"addresses": ["/ip4/10.0.0.1/tcp/1/ws"], "host": HOST}, "add /p2p/ID"),
+        ({"addresses": [f"/ip4/10.0.0/tcp/1/ws/p2p/{PEER_ID}"], "host": HOST}, "not a valid IPv4 address"),
+        ({"addresses": [f"/ip4/0.0.0.0/tcp/1/ws/p2p/{PEER_ID}"], "host": HOST}, "only be used for listening"),
+    ],
+)
+def test_an_address_that_cannot_be_dialled_is_refused(options: dict[str, Any], message: str, monkeypatch) -> None:
+    monkeypatch.setattr(config, "_require_libp2p", lambda where: None)
+    with pytest.raises(InvalidOption, match=message):
+        config.client_options("/raft/app", options)
+
+
+@pytest.mark.parametrize("name", ["", "b", "k", "k-1", "berlin", "kafka-1", "bü", CID[:-2], PEER_ID])
+def test_a_name_that_is_not_a_cid_is_left_as_it_is(name: str) -> None:
+    assert meant_peer_id(name) == name
+
+
+def test_the_source_address_of_a_peer_is_combined_with_its_own_transports() -> None:
+    told = ["/ip4/127.0.0.1/udp/1/quic-v1/p2p/Peer", "/ip4/10.0.0.9/tcp/2/p2p/Relay/p2p-circuit/p2p/Peer"]
+    assert as_seen(told, "10.0.0.2") == ("/ip4/10.0.0.2/udp/1/quic-v1", told[1])

@@ -6,12 +6,13 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from tauraft.peer_ids import base58
+
 # libp2p encodes a public key as protobuf, deterministically: the key type (1 is Ed25519), and then its 32 bytes.
 ED25519_PREFIX: Final = bytes.fromhex("0801 1220")
 # A peer id is a multihash in base 58. A key this short is not hashed: the multihash is the code 0 ("identity"), the
 # length 36, and the encoded key itself.
 _IDENTITY_HASH: Final = bytes.fromhex("0024")
-_DIGITS: Final = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 
 
 def peer_id_of(private_key: bytes) -> str:
@@ -21,9 +22,4 @@ def peer_id_of(private_key: bytes) -> str:
 
 def peer_id_of_public(public_key: bytes) -> str:
     """Return the peer id that belongs to a 32-byte Ed25519 public key."""
-    number = int.from_bytes(_IDENTITY_HASH + ED25519_PREFIX + public_key)
-    digits = ""
-    while number:
-        number, digit = divmod(number, 58)
-        digits = _DIGITS[digit] + digits
-    return "1" + digits  # "1" encodes the leading zero byte
+    return base58(_IDENTITY_HASH + ED25519_PREFIX + public_key)
