@@ -6,24 +6,21 @@ from libp2p's identify exchange is not enough, because the peer's node may have 
 A node probes all connected peers when it starts, and then each new connection. A probe fails if the peer's node has not
 started yet. That rarely calls for a second probe, because the peer probes this node when it does start.
 
-The application's discovery is a ``KadDHT`` or a ``RendezvousDiscovery``, or has the same methods as one of them.
-Members are looked up in it under the name of the namespace. The searches run in the host's loop, and the engine reads
-their results.
+Members are also looked up in the application's discovery, if it has one (``directory``). The searches run in the host's
+loop, and the engine reads their results.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from itertools import islice
 from typing import Any, Final
 
 import trio
 
-from tauraft.addresses import is_wildcard, split_address
 from tauraft.discovery.discovery import Found
-from tauraft.limits import MAX_TOLD_ADDRESSES
 from tauraft.logs import get_logger
 from tauraft.mesh.dialer import Dialer
+from tauraft.mesh.directory import Directory, Listing
 from tauraft.mesh.host_loop import HostLoop
 from tauraft.mesh.peer_host import PROTOCOL
 from tauraft.mesh.tunnel import reset
@@ -40,17 +37,6 @@ LONGEST_PROBE_PAUSE_S: Final = 300.0
 LONGEST_CLIENT_PAUSE_S: Final = 4.0
 LONGEST_LOOKUP_PAUSE_S: Final = 30.0
 ADVERTISE_INTERVAL_S: Final = 60.0  # half of the shortest lifetime of a rendezvous registration
-MAX_FOUND: Final = 100
-
-
-def check_discovery(discovery: Any) -> None:
-    """Raise ``TypeError`` unless ``discovery`` is None or has the methods of one of the supported kinds."""
-    kinds = (("provide", "find_providers"), ("advertise", "find_peers"))
-    if discovery is not None and not any(all(hasattr(discovery, name) for name in kind) for kind in kinds):
-        raise TypeError(
-            "host_discovery must have provide() and find_providers() like a KadDHT, or advertise() and find_peers() "
-            f"like a RendezvousDiscovery, got {type(discovery).__name__}"
-        )
 
 
 @dataclass(slots=True)
@@ -70,14 +56,15 @@ class MeshSearch:
     minimum_s = 2.0
 
     def __init__(self, loop: HostLoop, dialer: Dialer, namespace: str, discovery: Any, *, is_client: bool) -> None:
-        self._loop, self._dialer, self._discovery = loop, dialer, discovery
+        self._loop, self._dialer = loop, dialer
+        self._directory = None if discovery is None else Directory(discovery, namespace)
         self._namespace, self._is_client = namespace, is_client
         # Used in the engine's loop.
         self._found: tuple[Found, ...] = ()
         self._changed = trio.Event()
         # Used in the host's loop.
         self._probes: dict[Any, _Probe] = {}  # by connection
-        self._listed: dict[str, tuple[str, ...]] = {}  # the peers and addresses that ``discovery`` has returned
+        self._listed: Listing = {}  # the peers and addresses that ``discovery`` has returned
         self._published: tuple[Found, ...] = ()
         self._has_stopped = trio.Event()
 
@@ -85,10 +72,10 @@ class MeshSearch:
 
     def start(self) -> None:
         self._loop.call(self._loop.start_task, self._ask_peers)
-        if self._discovery is not None:
-            self._loop.call(self._loop.start_task, self._repeat, self._look_up, LONGEST_LOOKUP_PAUSE_S)
+        if self._directory is not None:
+            self._loop.call(self._loop.start_task, self._keep_looking_up, self._directory)
             if not self._is_client:
-                self._loop.call(self._loop.start_task, self._keep_advertising)
+                self._loop.call(self._loop.start_task, self._keep_advertising, self._directory)
 
     def stop(self) -> None:
         self._loop.call(self._has_stopped.set)
@@ -166,7 +153,7 @@ class MeshSearch:
         probe.is_running = False
         self._publish()
 
-    async def _repeat(self, step: Callable[[], Awaitable[bool]], longest_s: float) -> None:
+    async def _repeat(self, step: Callable[[], Awaitable[bool | None]]) -> None:
         """Call ``step`` with exponential backoff, until it returns True or the search stops."""
         pause_s, has_warned = FIRST_PAUSE_S, False
         while not self._has_stopped.is_set():
@@ -178,32 +165,17 @@ class MeshSearch:
                     log.warning("%s: host_discovery failed, and will be retried: %r", self._namespace, error)
                 has_warned = True
             await self._pause(pause_s)
-            pause_s = min(pause_s * 1.5, longest_s)
+            pause_s = min(pause_s * 1.5, LONGEST_LOOKUP_PAUSE_S)
 
-    async def _look_up(self) -> bool:
-        if hasattr(self._discovery, "find_providers"):
-            peers = await self._discovery.find_providers(self._namespace)
-        else:
-            peers = [peer async for peer in self._discovery.find_peers(self._namespace)]
-        listed = {str(peer.peer_id): _places(peer.addrs) for peer in islice(peers, MAX_FOUND)}
-        self._listed = dict(sorted(listed.items()))
-        self._publish()
-        return False
+    async def _keep_looking_up(self, directory: Directory) -> None:
+        def report(listed: Listing) -> None:
+            self._listed = dict(sorted(listed.items()))
+            self._publish()
 
-    async def _keep_advertising(self) -> None:
+        await self._repeat(lambda: directory.look_up(report))
+
+    async def _keep_advertising(self, directory: Directory) -> None:
         while not self._has_stopped.is_set():
-            await self._repeat(self._advertise, LONGEST_LOOKUP_PAUSE_S)
+            await self._repeat(directory.advertise)
             await self._pause(ADVERTISE_INTERVAL_S)
-        if hasattr(self._discovery, "unregister"):
-            await self._discovery.unregister(self._namespace)
-
-    async def _advertise(self) -> bool:
-        if hasattr(self._discovery, "provide"):
-            return bool(await self._discovery.provide(self._namespace))  # False while the DHT has no peers
-        await self._discovery.advertise(self._namespace)
-        return True
-
-
-def _places(addresses: Sequence[Any]) -> tuple[str, ...]:
-    places = (split_address(str(address))[0] for address in addresses[:MAX_TOLD_ADDRESSES])
-    return tuple(place for place in places if not is_wildcard(place))
+        await directory.withdraw()

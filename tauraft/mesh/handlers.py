@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 
 from tauraft.errors import InvalidOption
 from tauraft.mesh.host_loop import HostLoop, contained
+from tauraft.mesh.identify_push import IdentifyPush
 from tauraft.mesh.tunnel import Tunnel, TunnelEnd, pump, socket_pair, tunnel_ends
 from tauraft.transport.sockets import is_among_the_last
 from tauraft.transport.transport import PeerUnreachable
@@ -27,6 +28,7 @@ class Handlers:
     def __init__(self, loop: HostLoop) -> None:
         self._loop = loop
         self._takers = _of_hosts.setdefault(loop.host, {})
+        self._push = IdentifyPush(loop)
 
     def add(self, protocol: str, take: Callable[[Tunnel], object]) -> None:
         """Call ``take`` for each stream that a peer opens for ``protocol``.
@@ -41,10 +43,12 @@ class Handlers:
             )
         self._takers[protocol] = take
         self._loop.call(self._loop.host.set_stream_handler, protocol, partial(contained, self._handle, protocol))
+        self._loop.call(self._push.schedule)
 
     def remove(self, protocol: str) -> None:
         del self._takers[protocol]
         self._loop.call(_withdraw, self._loop.host, protocol)
+        self._loop.call(self._push.schedule)
 
     def connect_here(self, protocol: str) -> TunnelEnd:
         """Connect to the handler of ``protocol`` on this same libp2p host, through a local socket pair.

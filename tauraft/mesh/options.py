@@ -23,7 +23,7 @@ def prepare(host: Any, discovery: Any) -> None:
     Call this in the thread that creates the cluster object. Raises ``TypeError`` or ``InvalidOption``.
     """
     _check_version("libp2p" if host is None else "host")
-    from tauraft.mesh.discovery import check_discovery  # an older py-libp2p may lack what this imports
+    from tauraft.mesh.directory import check_discovery  # an older py-libp2p may lack what this imports
 
     import_module("tauraft.mesh.transport")
     if host is None:

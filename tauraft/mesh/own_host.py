@@ -10,17 +10,21 @@ It is a stock host that answers identify and ping, with no bootstrap peers, mDNS
 - Peers that have not proven a key share a limited number of connections, streams and bytes (``strangers``), so they
   cannot lock out members or exhaust the node's memory.
 - An exception in a stream handler ends only that stream.
+
+Its TLS certificate also differs, so that js-libp2p accepts it.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final
 from weakref import WeakSet
 
 import trio
+from cryptography import x509
 from libp2p import new_host
 from libp2p.crypto import ed25519, x25519
 from libp2p.io.abc import ReadWriteCloser
@@ -65,7 +69,7 @@ class OwnHost:
             key_pair=keys,
             sec_opt={
                 noise.PROTOCOL_ID: noise.Transport(keys, noise_privkey=x25519.create_new_key_pair().private_key),
-                tls.PROTOCOL_ID: tls.TLSTransport(keys),
+                tls.PROTOCOL_ID: tls.TLSTransport(keys, identity_config=tls.IdentityConfig(_certificate_template())),
             },
             muxer_opt={yamux.PROTOCOL_ID: yamux.Yamux},
             transports=[self._tcp],
@@ -128,6 +132,22 @@ class OwnHost:
             await stream.closed.wait()
         finally:
             self._strangers.leave(stream)
+
+
+def _certificate_template() -> x509.CertificateBuilder:
+    """Return a template without extensions, to which py-libp2p adds the extension that holds the host's public key.
+
+    js-libp2p looks for the key only in the first extension, and py-libp2p's own template puts two others before it.
+    """
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "libp2p")])
+    return x509.CertificateBuilder(
+        issuer_name=name,
+        subject_name=name,
+        serial_number=x509.random_serial_number(),
+        # The certificate's key lasts only as long as the process, so these dates need not depend on anybody's clock.
+        not_valid_before=datetime(1975, 1, 1, tzinfo=UTC),
+        not_valid_after=datetime(4096, 1, 1, tzinfo=UTC),
+    )
 
 
 class _GuardedTcp(TCP):

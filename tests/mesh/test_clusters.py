@@ -60,6 +60,10 @@ async def hosts(names: str) -> AsyncIterator[list[Any]]:
         yield [await stack.enter_async_context(stock_host(name)) for name in names]
 
 
+def runs_tasks_of_tauraft(host: Any) -> bool:
+    return any(task.name.startswith("tauraft.") for task in host.get_network().background_nursery.child_tasks)
+
+
 def listening_ports() -> set[int]:
     return {one.laddr.port for one in psutil.Process().net_connections("tcp") if one.status == "LISTEN"}
 
@@ -259,6 +263,8 @@ async def test_members_and_clients_find_each_other_through_the_meshs_discovery(t
             started(tauraft.AsyncClient(NAMESPACE, host=others[2], host_discovery=found[2])) as (client,),
         ):
             assert len(await client.members()) == 2
+        # py-libp2p leaks the sockets that a search is dialling when its host stops.
+        await wait_until(lambda: not any(map(runs_tasks_of_tauraft, others)), "the last searches have ended")
 
 
 async def test_a_host_that_stops_first_stops_its_cluster_which_keeps_its_data(tmp_path: Path) -> None:

@@ -40,8 +40,8 @@ def start_node(processes: Processes, *options: str) -> str:
     return json.loads(node.line(TIMEOUT_S))["addresses"][0]
 
 
-def set_and_get(script: Path, address: str, value: str, secret: bytes = b"") -> dict[str, Any]:
-    words = ["node", script, address, NAMESPACE, "greeting", value, secret.hex()]
+def set_and_get(script: Path, address: str, value: str, secret: bytes = b"", security: str = "noise") -> dict[str, Any]:
+    words = ["node", script, security, address, NAMESPACE, "greeting", value, secret.hex()]
     return json.loads(subprocess.run(words, stdout=subprocess.PIPE, check=True, timeout=3 * TIMEOUT_S).stdout)
 
 
@@ -49,8 +49,11 @@ def stored(processes: Processes) -> str:
     return json.loads(processes.start([*tauraft_words(processes), "kv", "get", "greeting"]).line(TIMEOUT_S))["value"]
 
 
-def test_a_peer_sets_and_gets_a_key_in_a_cluster_without_a_key(script: Path, processes: Processes) -> None:
-    assert set_and_get(script, start_node(processes, "--insecure"), "hello") == SERVED
+@pytest.mark.parametrize("security", ["noise", "tls"])
+def test_a_peer_sets_and_gets_a_key_in_a_cluster_without_a_key(
+    script: Path, processes: Processes, security: str
+) -> None:
+    assert set_and_get(script, start_node(processes, "--insecure"), "hello", security=security) == SERVED
     assert stored(processes) == "hello"
 
 

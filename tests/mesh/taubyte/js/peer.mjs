@@ -1,4 +1,4 @@
-// A stock js-libp2p peer: node peer.mjs ADDRESS NAMESPACE KEY VALUE [AES KEY IN HEX]
+// A stock js-libp2p peer: node peer.mjs noise|tls ADDRESS NAMESPACE KEY VALUE [AES KEY IN HEX]
 // It identifies and pings the node, sets and gets a key in Taubyte's command format, and prints the answers as JSON.
 import { createCipheriv, createDecipheriv, randomBytes } from 'node:crypto'
 import { noise } from '@chainsafe/libp2p-noise'
@@ -6,6 +6,7 @@ import { yamux } from '@chainsafe/libp2p-yamux'
 import { identify } from '@libp2p/identify'
 import { ping } from '@libp2p/ping'
 import { tcp } from '@libp2p/tcp'
+import { tls } from '@libp2p/tls'
 import { multiaddr } from '@multiformats/multiaddr'
 import { decode, encode } from 'cborg'
 import { createLibp2p } from 'libp2p'
@@ -17,7 +18,7 @@ Promise.withResolvers ??= () => {
   return resolvers
 }
 
-const [address, namespace, key, value, secretHex] = process.argv.slice(2)
+const [security, address, namespace, key, value, secretHex] = process.argv.slice(2)
 const secret = secretHex && Buffer.from(secretHex, 'hex')
 const protocol = `/raft/v1${namespace}`
 
@@ -38,16 +39,17 @@ async function command (connection, name, body) {
   header.set([0x01, 0xec, 1, 0])
   header.writeBigUInt64LE(BigInt(payload.length), 5)
   const stream = await connection.newStream(protocol)
-  await stream.sink([header, payload])
+  stream.send(Buffer.concat([header, payload]))
   const parts = []
-  for await (const part of stream.source) parts.push(part.subarray())
+  for await (const part of stream) parts.push(part.subarray())
+  await stream.close()
   const answer = decode(Buffer.concat(parts).subarray(14))
   return secret && !answer.error ? unseal(answer) : answer
 }
 
 const node = await createLibp2p({
   transports: [tcp()],
-  connectionEncrypters: [noise()],
+  connectionEncrypters: [{ noise, tls }[security]()],
   streamMuxers: [yamux()],
   services: { identify: identify({ runOnConnectionOpen: false }), ping: ping() },
   connectionMonitor: { enabled: false } // its pings would compete with ours for the single ping stream
