@@ -61,5 +61,6 @@ def unreadable_rows(table: TableName[Any, Any], why: str) -> errors.InvalidComma
     return errors.InvalidCommand(
         f"the rows of {table.full} have different types in the cluster than in the TableName of this watch: {why}. "
         "If this process has an older release of the plugin, upgrade it. Otherwise declare the TableName with the "
-        "types of the newest version, and add those of older versions with or_earlier()"
+        "types of the newest version, and add older row types with or_earlier(). If the key has changed, use a "
+        "TableName with the old types until the cluster has been upgraded"
     )

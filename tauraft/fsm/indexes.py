@@ -158,7 +158,8 @@ class IndexWriter:
         never_collect(entry)
         if self._index.is_unique and entries.count((value,), (value, BEYOND)) > 1:
             raise Refused(
-                "not-unique", f"another row of {self._index.table} has the same value in the index {self.name}"
+                "not-unique",
+                f"another row of {self._index.table} has the value {value!r:.100} in the index {self.name}",
             )
 
     def size_of(self, key: Any, row: Any) -> int:

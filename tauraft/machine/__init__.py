@@ -3,6 +3,7 @@
 Everything in this package is deterministic, so all replicas reach the same state.
 """
 
+from tauraft.machine.activation import BETWEEN_PORTIONS_NS
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Batch, BatchError, Item, decode_batch, encode_batch, pack_item, unpack_items
 from tauraft.machine.change_log import ChangeLog, RevisionChanges
@@ -10,6 +11,7 @@ from tauraft.machine.divergence import Jury, Verdict, unpack_parts
 from tauraft.machine.floors import Floor, choose_floor
 from tauraft.machine.handler_monitor import Handler, HandlerMonitor, handler_that_raised
 from tauraft.machine.image import SESSIONS, ImageReader, PreparedState, hash_rows, is_digest, read_header
+from tauraft.machine.pending_work import NotYet
 from tauraft.machine.plugin_errors import PluginErrors
 from tauraft.machine.quota import reserve_bytes
 from tauraft.machine.registry import Registry, decode_fields, encode_fields, load_plugins
@@ -21,6 +23,7 @@ from tauraft.machine.tables import MemoryRow, Migration, ReplicaRow, Trial
 from tauraft.machine.timers import AT_ONCE, MAX_FIRED_PER_ENTRY
 from tauraft.machine.trials import RunInWorker, Trials, TrialState, judge, may_pass_later
 from tauraft.machine.unknown import AWAITED
+from tauraft.machine.upgrades import migrations_from
 from tauraft.machine.weights import weigh_value
 from tauraft.machine.whole_stack import has_spare_stack
 
@@ -32,4 +35,5 @@ __all__ = [
     "Floor", "choose_floor",
     "Handler", "HandlerMonitor", "handler_that_raised", "MemoryRow", "reserve_bytes",
     "ImageReader", "hash_rows", "is_digest", "LenientRegistry", "may_pass_later", "may_replace", "Migration",
+    "BETWEEN_PORTIONS_NS", "NotYet", "migrations_from",
 ]  # fmt: skip

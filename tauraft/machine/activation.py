@@ -34,7 +34,8 @@ from tauraft.names import SYSTEM
 from tauraft.protocol.system import Activate, Tick
 
 TIMER: Final = (SYSTEM, "migration")  # the owner and the key of the timer after which the next portion runs
-BETWEEN_PORTIONS_NS: Final = 5_000_000
+# From the start of one portion to the next. This is longer than a portion takes, so that a restarted member can catch up.
+BETWEEN_PORTIONS_NS: Final = 20_000_000
 CATCH_UP_STEPS: Final = 50  # each portion shortens the queues of postponed work by this much
 MAX_SEARCHED_ROWS: Final = 20_000  # larger tables are searched for lost tickets only in the trial
 # Values of ``Trial.failure``. They are stored, so they must not change.

@@ -8,7 +8,7 @@ by leaving declarations out until the digest matches again.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from itertools import chain, combinations, islice
+from itertools import chain, combinations, islice, permutations
 from typing import Any, Final
 
 from tauraft.fsm.compatibility import Incompatible, merge
@@ -48,4 +48,21 @@ def additions(story: Sequence[object], labels: Mapping[str, str], matches: Calla
     for lines in islice(guesses, MAX_GUESSES):
         if matches([line for line in story if line not in lines]):
             return [f"{labels[line]} was added" for line in lines]
+    return []
+
+
+def reordering(
+    story: Sequence[object], labels: Mapping[str, str], matches: Callable[[list[object]], bool]
+) -> list[str]:
+    """Describe the order of tables and indexes with which ``story`` has the cluster's digest, or return an empty list.
+
+    Authors change that order when they merge a version with its base class, so moving a block of lines is tried first.
+    """
+    lines = [line for line, label in labels.items() if label.startswith(("the table ", "the index "))]
+    start = story.index(lines[0]) if lines else 0
+    moves = (lines[:a] + lines[b:c] + lines[a:b] + lines[c:] for a, b, c in combinations(range(len(lines) + 1), 3))
+    for order in islice(chain(moves, permutations(lines)), MAX_GUESSES):
+        if matches([*story[:start], *order, *story[start + len(lines) :]]):
+            names = ", ".join(labels[line].rpartition(" ")[2] for line in order)
+            return [f"its tables and indexes were reordered, and the cluster has them in the order {names}"]
     return []

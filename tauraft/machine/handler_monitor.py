@@ -23,6 +23,10 @@ LOG_EVERY_NS: Final = 60 * SECOND_NS  # the minimum time between two warnings ab
 RECENT_NS: Final = 3_600 * SECOND_NS
 _HANDLER: Final = "tauraft_handler"
 _log = get_logger("tauraft.plugins")
+_REMEDIES: Final = {
+    "upgrade": "Convert rows with a @migrates method instead",
+    "migrates": "Do less work for each row, or check whether the machine is overloaded",
+}
 
 
 class HandlerObserver(Protocol):
@@ -98,10 +102,11 @@ class HandlerMonitor:
             calls.logged_at_ns = now_ns
             _log.warning(
                 "%s: the handler %s/%s took %.2f s. The node does nothing else while a handler runs, so a slow one "
-                "can cause elections and lost locks. Split its work into smaller commands.",
+                "can cause elections and lost locks. %s.",
                 self.namespace,
                 *handler,
                 taken_ns / SECOND_NS,
+                _REMEDIES.get(handler[1], "Split its work into smaller commands"),
             )
 
 

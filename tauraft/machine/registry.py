@@ -25,7 +25,7 @@ from tauraft.fsm.shapes import shape, view_name
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_ELEMENTS, MAX_PART_DEPTH, MAX_PARTS
 from tauraft.machine import levels
-from tauraft.machine.edits import additions, differing_parts, schema_edits
+from tauraft.machine.edits import additions, differing_parts, reordering, schema_edits
 from tauraft.machine.plugin_schemas import after_describing, merged, schema_bytes
 from tauraft.machine.tables import StoredSchema
 from tauraft.names import SYSTEM
@@ -214,7 +214,8 @@ class Registry:
         if others:
             raise PluginMissing(
                 f"this cluster runs {name} version {version}, and this process has only version {', '.join(others)}. "
-                f"Add the state machine class of version {version} to plugins= or `--plugin`, and start again. The "
+                f"Install a release of {package or 'the plugin'} that has version {version}, or add that class to "
+                "plugins= or `--plugin`, and start again. The "
                 "class is needed while the cluster runs that version, and after an upgrade until `tauraft status` says "
                 "that it is no longer needed. A backup that was taken before the upgrade always needs it",
                 package=package,
@@ -234,7 +235,11 @@ class Registry:
         """Describe how the installed version differs from the cluster's, which has this digest and schema."""
         fsm, installed = self._fsms[name, version], self._schema(name, version)
         story, labels = _declarations(fsm)
-        found = additions(story, labels, lambda shorter: _digest_of(shorter) == digest)
+
+        def matches(guess: list[object]) -> bool:
+            return _digest_of(guess) == digest
+
+        found = additions(story, labels, matches) or reordering(story, labels, matches)
         if not found and schema is not None:
             found = schema_edits(schema, installed)
         if found:
@@ -259,7 +264,7 @@ class Registry:
             raise PluginMissing(
                 f"a row or command class of {name} version {stored.version} was edited, so this process would misread "
                 f"the cluster's data: {difference}. Undo the edit and start again. To change a row's fields, add a "
-                f"state machine class with version={stored.version + 1} whose upgrade() converts the rows. To change a "
+                f"state machine class with version={stored.version + 1} whose @migrates method converts them. To change a "
                 "command's fields, add a new command",
                 package=self.package_of(name, stored.version),
             ) from None

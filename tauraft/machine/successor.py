@@ -29,8 +29,8 @@ from tauraft.machine.upgrades import convert_row, migrations_from, why_not_after
 
 # A portion ends at whichever of these limits it reaches first. It takes about 10 ms. All replicas must use the same
 # limits, so changing them needs a new cluster level.
-PORTION_ROWS: Final = 500
-PORTION_WRITES: Final = 1_000
+PORTION_ROWS: Final = 250
+PORTION_WRITES: Final = 500
 PORTION_BYTES: Final = 4 << 20
 
 

@@ -21,8 +21,7 @@ from tauraft.fsm import FSM, Message, Query, Ticket
 from tauraft.fsm.attributes import DECLARED_MIGRATIONS, declared_migrations
 from tauraft.fsm.migrations import DeclaredMigration
 from tauraft.fsm.payloads import encode_answer
-from tauraft.machine.pending_work import NotYet
-from tauraft.machine.upgrades import migrations_from
+from tauraft.machine import NotYet, migrations_from
 from tauraft.testing.hash_order import has_no_file
 
 MAX_REASON_CHARS: Final = 120

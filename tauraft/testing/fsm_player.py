@@ -16,8 +16,17 @@ from tauraft.core import Entry, EntryKind, SnapshotMeta
 from tauraft.fsm import FSM, Command, Message, Query, Table
 from tauraft.fsm.payloads import decode_answer, encode_answer
 from tauraft.limits import SECOND_NS
-from tauraft.machine import ChangeLog, Item, Machine, Outcome, Registry, RevisionChanges, encode_batch, levels
-from tauraft.machine.activation import BETWEEN_PORTIONS_NS
+from tauraft.machine import (
+    BETWEEN_PORTIONS_NS,
+    ChangeLog,
+    Item,
+    Machine,
+    Outcome,
+    Registry,
+    RevisionChanges,
+    encode_batch,
+    levels,
+)
 from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import Activate, Close, Open, Tick, Withdraw

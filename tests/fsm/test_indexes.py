@@ -121,7 +121,7 @@ def test_a_write_that_an_index_refuses_changes_nothing_even_if_the_handler_goes_
 
 
 def test_a_duplicate_in_a_unique_index_reaches_the_caller_as_a_refusal(replica):
-    with pytest.raises(Refused, match="jobs has the same value in the index by_alias") as refused:
+    with pytest.raises(Refused, match="jobs has the value 'x' in the index by_alias") as refused:
         act(replica, lambda fsm: fsm.jobs.__setitem__(2, Job("al", 5, "x")))
     assert refused.value.code == "not-unique"
 

@@ -6,10 +6,12 @@ from datetime import timedelta
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Command, Index, Query, Table, Ticket, answers, applies, migrates, session_ended, withdraws
 from tauraft.fsm.holds import IssuesTokens
+from tauraft.machine import BETWEEN_PORTIONS_NS
 from tauraft.protocol.system import Activate
 from tests.primitives.harness import Harness
 
 NAME = "test.desks"
+PORTION_S = BETWEEN_PORTIONS_NS / 1e9
 
 
 @dataclass(frozen=True)
@@ -135,7 +137,7 @@ def started(*fsms, rows=2_000, **options):
 
 def finish(replica):
     for _ in range(1_000):
-        replica.advance(0.005)
+        replica.advance(PORTION_S)
         if not replica.machine.paused:
             return
     raise AssertionError("the migration does not end")

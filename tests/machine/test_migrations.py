@@ -19,6 +19,7 @@ from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import Put
 from tests.machine.desks import (
     NAME,
+    PORTION_S,
     Count,
     Desk,
     First,
@@ -54,7 +55,7 @@ def test_each_entry_converts_a_bounded_portion_and_a_snapshot_resumes_it():
         before = replica.machine.row_digests()
         replica.restore()
         assert replica.machine.row_digests() == before
-        replica.advance(0.005)
+        replica.advance(PORTION_S)
     assert len(progress) > 4
     assert all(0 < after - before <= PORTION_ROWS for before, after in pairwise(progress))
     replica.restore()
@@ -66,7 +67,7 @@ def test_each_entry_converts_a_bounded_portion_and_a_snapshot_resumes_it():
 def test_the_garbage_collector_walks_neither_the_old_table_nor_the_new_index_during_a_migration():
     replica = started(Second)
     activate(replica, Second)
-    replica.advance(0.005)
+    replica.advance(PORTION_S)
     successor = replica.machine.successor
     old, entries = successor.old.notes.rows, successor.new.by_author._entries.rows
     assert old and entries
@@ -198,7 +199,7 @@ def test_the_staged_rows_take_no_quota_from_other_plugins():
     replica = started(Second, KeyValue)
     replica.system(SetQuota(replica.machine.tables.size_bytes() + 10_000, False))
     activate(replica, Second)
-    replica.advance(0.01)
+    replica.advance(3 * PORTION_S)
     assert replica.open().run(Put("key", b"value")).value
     assert replica.machine.paused
 

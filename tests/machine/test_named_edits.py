@@ -75,3 +75,11 @@ def test_replaying_the_log_names_the_edit(edited, tmp_path):
         cluster.browse("acme_jobs_jobs")
     with pytest.raises(tauraft.PluginMissing, match="was 'name' and is now 'title'"):
         tauraft.Cluster("/raft/edited", plugins=[edited("name: str", "title: str")], **options).start()
+
+
+def test_reordered_tables_are_named_with_the_order_that_the_cluster_has(edited):
+    digest = Registry([edited()]).digest_of("acme.jobs", 1)
+    tables = ["    jobs: Table[str, Job]\n", "    spare: Table[str, int]\n"]
+    registry = Registry([edited("".join(tables), "".join(reversed(tables)))])
+    with pytest.raises(tauraft.PluginMissing, match="the cluster has them in the order jobs, spare"):
+        registry.must_run("acme.jobs", 1, digest, "")

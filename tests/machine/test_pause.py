@@ -15,7 +15,20 @@ from tauraft.machine.batch import Item
 from tauraft.protocol import TRY_NS
 from tauraft.protocol.delegation import RunFor
 from tauraft.protocol.system import Transaction
-from tests.machine.desks import NAME, Count, First, Forget, Note, Second, Take, Write, activate, finish, started
+from tests.machine.desks import (
+    NAME,
+    PORTION_S,
+    Count,
+    First,
+    Forget,
+    Note,
+    Second,
+    Take,
+    Write,
+    activate,
+    finish,
+    started,
+)
 from tests.primitives.harness import Reply
 
 OTHER = "test.other"
@@ -139,7 +152,7 @@ def test_the_backlog_shrinks_in_portions_although_callers_keep_arriving(replica)
         busy = replica.open()
         for key in range(CATCH_UP_STEPS + 5 if left[-1] else 0):
             busy.run(Write(key, "c/d"))
-        replica.advance(0.005)
+        replica.advance(PORTION_S)
         assert len(left) < 20
     assert [count for count in left if count] == [3 * CATCH_UP_STEPS, 2 * CATCH_UP_STEPS, CATCH_UP_STEPS]
 
