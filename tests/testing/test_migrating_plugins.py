@@ -179,10 +179,10 @@ def test_a_migrating_cluster_shows_its_progress_and_is_healthy(monkeypatch):
     monkeypatch.setattr("tauraft.testing.simulated_cluster.wait_for_activation", lambda world: trio.sleep(10))
     with SimulatedCluster(plugins=[First]) as cluster:
         client = cluster.client()
-        client.submit(Fill(668))
+        client.submit(Fill(334))
         urgent = [one for one in client.examine().findings if one.is_urgent]
         cluster.upgrade([First, Second])
-        line = f"{NAME} is being migrated to version 2: 334 of 668 rows (50%)"
+        line = f"{NAME} is being migrated to version 2: 167 of 334 rows (50%)"
         assert [text.partition(";")[0] for text in client.status().warnings if NAME in text] == [line]
         findings = client.examine().findings
         assert sum(line in one.text for one in findings) == 1

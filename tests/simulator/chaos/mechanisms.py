@@ -9,6 +9,7 @@ from tauraft.administration.backups import Backups
 from tauraft.administration.membership import MembershipChanges
 from tauraft.administration.removal_watch import RemovalWatch
 from tauraft.core import StepKind
+from tauraft.core.log import RaftLog
 from tauraft.errors import Refused, StaleToken
 from tauraft.facade.caller_core import CallerCore
 from tauraft.facade.tenure import EngineTenure
@@ -150,6 +151,7 @@ MECHANISMS: Final = (
     Mechanism("write refused by a unique index", Refused, "__init__", lambda call: "not-unique" in call.arguments[1:]),
     Mechanism("release of a plugin skipped", Rollouts, "_note_skipped"),
     Mechanism("old classes of a plugin removed", Rollouts, "remove_old_classes"),
+    Mechanism("committed entries left for a later turn", RaftLog, "take_back_unapplied"),
     Mechanism("replica stopped for lack of a plugin or level", Applying, "stop"),
     Mechanism("diverged rows copied from the leader", Applying, "renew"),
     Mechanism("plugin suspended", Machine, "_suspend", changes=_revision),

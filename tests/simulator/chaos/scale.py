@@ -21,7 +21,7 @@ from tauraft.core import log
 from tauraft.engine import bridge
 from tauraft.limits import KEPT_LOG_BYTES, SECOND_NS
 from tauraft.machine import activation, apply, successor
-from tauraft.replica import handover, quota_keeper, replacement, retention, snapshot_rows, snapshot_transfer
+from tauraft.replica import applying, handover, quota_keeper, replacement, retention, snapshot_rows, snapshot_transfer
 
 MAX_OUTSTANDING: Final = 64
 
@@ -53,6 +53,8 @@ def scaled_down(random: Random, *, has_far_member: bool = False) -> Iterator[Non
             "BETWEEN_PORTIONS_NS": random.choice((200, 300, 500)) * SECOND_NS // 1_000,
             "CATCH_UP_STEPS": random.choice((2, 5, activation.CATCH_UP_STEPS)),
         },
+        # Applying takes no simulated time, so only a negative limit makes a replica stop after each entry.
+        applying: {"BATCH_NS": random.choice((-1, *[applying.BATCH_NS] * 3))},
     }
     before = {module: {name: getattr(module, name) for name in names} for module, names in lowered.items()}
     _set(lowered)
