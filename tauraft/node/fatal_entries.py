@@ -171,13 +171,14 @@ class OfflineReplay:
         self._where = namespace, data_dir
         self.skipped: list[tuple[int, str, str]] = []  # index, plugin, handler
 
-    def report_last_death(self) -> None:
+    def report_last_death(self, without: Collection[str] = ()) -> None:
         """Raise ``Shutdown`` if an earlier process died in a plugin handler that ``tauraft recover`` would run again.
 
-        The error is a one-time warning. If the operator repeats the command, the handler runs.
+        The error is a one-time warning. If the operator repeats the command, the handler runs. ``without`` names the
+        plugins that are left out.
         """
         death = self._marker.last_death
-        if death is None or not death.deaths or death.plugin in self._machine.registry.left_out:
+        if death is None or not death.deaths or death.plugin in without:
             return
         if (death.index, death.plugin) not in self._chosen:
             self._marker.acknowledge()

@@ -18,11 +18,11 @@ import os
 import tempfile
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Final
 
-import msgpack
 import trio
 
 from tauraft.config import ClusterOptions
@@ -30,7 +30,6 @@ from tauraft.core import Entry, EntryKind, HardState, InvalidChange, Member, Mem
 from tauraft.engine.engine import Engine, SystemClock
 from tauraft.errors import DataDirectoryError, InvalidOption, PluginMissing
 from tauraft.formation import CLUSTER_ID_BYTES, Genesis, Voter
-from tauraft.fsm.codec import names_of
 from tauraft.fsm.payloads import encode_message
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
@@ -44,11 +43,13 @@ from tauraft.machine import (
     load_plugins,
     read_header,
 )
-from tauraft.names import SYSTEM
+from tauraft.machine.recovery import RecoveryMachine, certain_session_ids
 from tauraft.node import copies, directory_swap
 from tauraft.node.fatal_entries import OfflineReplay
 from tauraft.node.host import NodeHost
 from tauraft.node.records import Records, incarnation_of, open_log
+from tauraft.node.replay_audit import ReplayAudit, commands_in
+from tauraft.node.replay_check import SavedDigests, load_digests
 from tauraft.node.restored_size import size_warnings
 from tauraft.protocol.system import Close
 from tauraft.records import dataclass
@@ -63,6 +64,7 @@ from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotStore
 
 SESSIONS_AT_ONCE: Final = 100
 MAX_READ_BYTES: Final = 4 << 20  # how much of the log is read at a time
+NO_DIGESTS: Final = SavedDigests(b"", 0, ())
 WRONG_CLOCK: Final = (
     "this host's clock is behind the old cluster's data, so one of the clocks is or was wrong. Fencing tokens and ids "
     "may repeat if the cluster was restored, recovered or healed after this data was written. In that case, run "
@@ -93,6 +95,7 @@ class OldState:
     is_tail_suspect: bool = False  # the last records of the log may be lost
     not_run: int = 0  # commands since the last snapshot that were skipped because their plugin was left out
     replay: OfflineReplay | None = None  # set if the state came from a member's log
+    warnings: tuple[str, ...] = ()  # about the writes that the replay of the log has lost, or may have lost
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +105,7 @@ class NewCluster:
     cluster_id: str
     old_folder: str  # the path to which the namespace's old folder was moved, or empty if there was none
     floor: int  # fencing tokens continue above this
-    warnings: tuple[str, ...]  # about tokens or ids that may repeat, and about a state that is too large
+    warnings: tuple[str, ...]  # about lost writes, tokens or ids that may repeat, and a state that is too large
     hold_off_s: float  # how long the cluster grants no hold after it has started
 
 
@@ -136,7 +139,8 @@ async def read_disk(
     """Load the state of the member on this disk by applying its whole log.
 
     ``without`` names plugins to drop, together with their rows. ``skip`` lists handler calls not to run, as pairs of a
-    log index and a plugin name. A command whose handler is skipped counts as failed.
+    log index and a plugin name. A command whose handler is skipped counts as failed. The result's
+    ``warnings`` say which other writes the replay could not keep.
 
     Raises:
 
@@ -155,15 +159,16 @@ async def read_disk(
             path=paths.path,
         )
     record = MemberRecord.decode(read_record(_files, file), file)
-    machine = _machine(node, without)
+    machine = _machine(node, without, skip)
     machine.membership = Membership(voters=frozenset(record.founders))
     replay = OfflineReplay(machine, skip, paths.path, options.namespace, node.data_dir)
-    replay.report_last_death()
+    replay.report_last_death(without)
     log = open_log(node.hook_calls, options, _files, paths, must_exist=True)
     try:
         mover = _mover(node, options, paths.snapshots)
         progress = Progress(node.clock.monotonic_ns, options.namespace, "applying the log", "entries")
-        is_tail_suspect, not_run = await apply_whole_log(machine, log, mover, paths.path, progress, replay)
+        saved = load_digests(_files, paths.path, record.cluster_id)
+        old = await apply_whole_log(machine, log, mover, paths.path, progress, replay, saved)
     except PluginMissing as missing:
         raise PluginMissing(
             f"{missing}. Nothing was done: load the plugin with --plugin MODULE, or drop it with --without NAME",
@@ -173,28 +178,28 @@ async def read_disk(
         log.close()
     replay.check_all_matched()
     members = tuple(sorted(machine.membership.all_members()))
-    return OldState(machine, record.cluster_id.hex(), members, is_tail_suspect, not_run, replay)
+    return replace(old, cluster_id=record.cluster_id.hex(), members=members)
 
 
 async def apply_whole_log(
-    machine: Machine,
+    machine: RecoveryMachine,
     log: LogStore,
     mover: SnapshotMover,
     path: str,
     progress: Progress,
     replay: OfflineReplay | None = None,
-) -> tuple[bool, int]:
+    saved: SavedDigests = NO_DIGESTS,
+) -> OldState:
     """Load the newest snapshot of the member in ``path``, and apply all later entries, committed or not.
 
-    This opens ``log``, and the caller closes it. Return ``is_tail_suspect`` and ``not_run`` for ``OldState``.
+    This opens ``log``, and the caller closes it. The result lacks the old cluster's id and members.
     """
     recovered = log.open()
     await mover.read_ahead(machine)
     meta = mover.restore_newest(machine, recovered.first_index - 1)
     if mover.missing is not None:
         raise mover.missing
-    _forget_left_out(machine)
-    not_run = 0
+    audit, not_run = ReplayAudit(machine, saved, machine.without), 0
     index, term = (0, 0) if meta is None else (meta.index, meta.term)
     if index < recovered.first_index - 1:
         raise DataDirectoryError(
@@ -204,54 +209,44 @@ async def apply_whole_log(
         )
     # If the log disagrees with the snapshot, the snapshot came from the leader and is newer, so the log is ignored.
     if index <= recovered.last_index and log.term(index) == term:
-        first = index
+        entries = partial(_entries, log, index, recovered.last_index)
+        if machine.without or machine.skipped:
+            machine.session_ids = certain_session_ids(entries(), machine)
         with nullcontext() if replay is None else replay.watching():
-            while index < recovered.last_index:
-                for entry in log.read(index + 1, recovered.last_index + 1, MAX_READ_BYTES):
-                    not_run += _apply(machine, entry)
-                    index = entry.index
-                    progress.advance(index - first, recovered.last_index - first)
-    return recovered.is_tail_suspect, not_run
+            for entry in entries():
+                audit.apply(entry)
+                audit.check(has_other_code=machine.has_placeholder or bool(replay and replay.skipped))
+                _change_membership(machine, entry)
+                not_run += _count_needing(machine, entry, machine.without)
+                progress.advance(entry.index - index, recovered.last_index - index)
+    machine.drop_left_out()
+    return OldState(machine, "", (), recovered.is_tail_suspect, not_run, replay, tuple(audit.warnings()))
 
 
-def _machine(node: NodeHost, without: Collection[str]) -> Machine:
+def _machine(node: NodeHost, without: Collection[str], skip: Collection[tuple[int, str]] = ()) -> RecoveryMachine:
     for name in without:
         if name.startswith("tauraft."):
             raise InvalidOption(f"{name} comes with tauraft and cannot be left out; nothing was done", option="without")
-    node.registry.left_out = frozenset(without)
-    return Machine(node.registry)
+    return RecoveryMachine(node.registry, without, skip)
 
 
-def _forget_left_out(machine: Machine) -> None:
-    for name in sorted(machine.registry.left_out):
-        machine.forget_plugin(name)
+def _entries(log: LogStore, after: int, last: int) -> Iterator[Entry]:
+    while after < last:
+        for entry in log.read(after + 1, last + 1, MAX_READ_BYTES):
+            yield entry
+            after = entry.index
 
 
-def _apply(machine: Machine, entry: Entry) -> int:
-    """Apply one entry, and return how many of its commands need a plugin that the operator chose to drop."""
-    if entry.kind is EntryKind.BATCH:
-        machine.apply(entry)
-        left_out = machine.registry.left_out
-        return (
-            sum(_needs(payload, left_out) for _, _, _, _, payload, *_ in machine.batch_of(entry).items)
-            if left_out
-            else 0
-        )
-    machine.skip(entry.index, entry.term)
+def _change_membership(machine: Machine, entry: Entry) -> None:
     if entry.kind is EntryKind.CONFIG:
-        try:
+        with suppress(InvalidChange):  # the entry had no effect on any replica
             machine.membership = apply_change(machine.membership, decode_change(entry.data))
-        except InvalidChange:
-            pass  # the entry had no effect on any replica
-    return 0
 
 
-def _needs(payload: bytes, plugins: Collection[str]) -> bool:
-    fsm, _ = names_of(payload)
-    if fsm in plugins:
-        return True
-    parts = msgpack.unpackb(payload)[2].get("commands", ()) if fsm == SYSTEM else ()
-    return any(_needs(part, plugins) for part in parts)
+def _count_needing(machine: Machine, entry: Entry, plugins: Collection[str]) -> int:
+    """Return how many of the entry's commands need one of these plugins."""
+    items = machine.batch_of(entry).items if plugins and entry.kind is EntryKind.BATCH else ()
+    return sum(any(plugin in plugins for plugin, _ in commands_in(item[4])) for item in items)
 
 
 def read_first_release(
@@ -295,7 +290,7 @@ async def read_backup(
     machine = _machine(node, without)
     with directory_swap.making(_files, path) as made:
         load_backup(backup, _store(node, made), machine)
-    _forget_left_out(machine)
+    machine.drop_left_out()
     return OldState(machine, str(backup.about.get("cluster_id", "")))
 
 
@@ -340,7 +335,9 @@ async def begin_cluster(
     cluster_id = cluster_id or os.urandom(CLUSTER_ID_BYTES)
     highest = max(machine.revision, tokens_above, *_revisions_set_aside(node, options))
     floor = choose_floor(highest, node.clock.wall_ns(), machine.wall_ns)
-    warnings = [] if floor.is_certain or tokens_above else [WRONG_CLOCK]
+    warnings = list(old.warnings)
+    if not floor.is_certain and not tokens_above:
+        warnings.append(WRONG_CLOCK)
     if not keep_ids and machine.level < levels.HAS_ID_FLOOR:
         warnings.append(LEVEL_TOO_LOW)
     with directory_swap.making(_files, path) as made:

@@ -32,7 +32,8 @@ from tauraft.logs import get_logger
 from tauraft.machine import Item, LenientRegistry, Machine, Registry, decode_batch, encode_batch, read_header
 from tauraft.names import SYSTEM
 from tauraft.node.records import open_log
-from tauraft.node.replay_check import SavedDigests, differing_plugins, load_digests
+from tauraft.node.replay_audit import ReplayAudit
+from tauraft.node.replay_check import SavedDigests, load_digests
 from tauraft.protocol.system import Activate, Resume, Retire
 from tauraft.replica import SnapshotMover
 from tauraft.storage.data_dir import NamespacePaths
@@ -155,7 +156,7 @@ class PluginReset:
         self._drop_request()
         doubt = (
             ". The node's last state was not kept, so its last commands ran again without their earlier code. Check "
-            "what they wrote to other plugins"
+            "what they wrote to other plugins, and the writes that followed them"
         )
         _log.warning(
             "%s: the data of %s was deleted, as requested%s", self._namespace, listed, "" if is_checked else doubt
@@ -237,25 +238,19 @@ class PluginReset:
 
 
 async def _replay(machine: Machine, lenient: LenientRegistry, entries: Iterator[Entry], saved: SavedDigests) -> bool:
-    """Apply ``entries``, or raise ``_Inexact``. Return whether ``saved`` vouches for all of the plugins' commands."""
-    first_revision, opened, checked = machine.revision, set[int](), 0
+    """Apply ``entries``, or raise ``_Inexact``. Return whether ``saved`` vouches for all that may have changed."""
+    audit = ReplayAudit(machine, saved, lenient.names)
     for entry in entries:
-        if entry.kind is EntryKind.BATCH:
-            _, events = machine.apply(entry)
-            opened.update(event.session for event in events if event.kind == "opened")
-            # A session's id is a revision, so an unknown id shows that the revisions have shifted.
-            if any(item[0] > first_revision and item[0] not in opened for item in machine.batch_of(entry).items):
-                raise _Inexact("would lose the writes of a later session")
-        else:
-            machine.skip(entry.index, entry.term)
+        audit.apply(entry)
+        audit.check(has_other_code=lenient.decoded > 0)
+        if audit.lost:
+            raise _Inexact("would lose the writes of a later session")
         if lenient.runs_edited and lenient.unreadable:
             raise _Inexact("meets a command that the edited code cannot read")
-        if entry.index == saved.index:
-            if others := [name for name in differing_plugins(machine, saved) if name not in lenient.names]:
-                raise _Inexact(f"would change the rows of {', '.join(others)}")
-            checked = lenient.decoded
+        if audit.differing:
+            raise _Inexact(f"would change the rows of {', '.join(audit.differing)}")
         await trio.lowlevel.checkpoint()
-    return checked == lenient.decoded
+    return not audit.unchecked_from
 
 
 def _is_in(log: LogStore, meta: SnapshotMeta) -> bool:

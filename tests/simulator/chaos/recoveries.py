@@ -16,7 +16,8 @@ import trio
 
 from tauraft.core import Member, Membership
 from tauraft.errors import Refused, TauraftError
-from tauraft.machine import Machine, choose_floor
+from tauraft.machine import choose_floor
+from tauraft.machine.recovery import RecoveryMachine
 from tauraft.node import new_cluster
 from tauraft.replica import Progress, SnapshotMover, run_at_once
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
@@ -57,7 +58,8 @@ class Recoverer:
         def make_log() -> SegmentLog:
             return SegmentLog(f"{folder}/log", files=node.disk, segment_bytes=world.segment_bytes)
 
-        machine, record = Machine(world.registry(node.plugins, node.newest_level)), load_member(node.disk, folder)
+        machine = RecoveryMachine(world.registry(node.plugins, node.newest_level))
+        record = load_member(node.disk, folder)
         assert record is not None
         machine.membership = Membership(voters=frozenset(record.founders))
         progress = Progress(node.clock.monotonic_ns, world.namespace, "applying the log", "entries")

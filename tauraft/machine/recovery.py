@@ -1,0 +1,138 @@
+"""Replays a log for ``tauraft recover``, which may have to do without some of the code that wrote it.
+
+Clients name revisions in later commands, as session ids, tokens and conditions. This replay therefore tries to give out
+the original revisions. It cannot always succeed, so ``node.replay_audit`` checks the result. No replica runs this code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from tauraft.core import Entry, EntryKind
+from tauraft.errors import InvalidCommand
+from tauraft.fsm import FSM, Message, Query
+from tauraft.fsm.codec import names_of
+from tauraft.machine.apply import Machine
+from tauraft.machine.batch import decode_batch
+from tauraft.machine.image import PreparedState
+from tauraft.machine.registry import Registry
+from tauraft.machine.runner import Result
+from tauraft.machine.stand_ins import LenientRegistry
+from tauraft.machine.tables import MissedCall, TimerRow
+from tauraft.machine.unknown import Unknown
+from tauraft.protocol import AnswerKind
+from tauraft.protocol.system import Close, KeepAlive, Open, Rest, Resume, Retire, Transaction
+
+
+class RecoveryMachine(Machine):
+    """A machine in which a stand-in replaces each plugin in ``without``. Call ``drop_left_out`` after the replay.
+
+    ``skipped`` has the pairs of a log index and a plugin whose handlers the caller prevents from running.
+    """
+
+    def __init__(
+        self, registry: Registry, without: Collection[str] = (), skipped: Collection[tuple[int, str]] = ()
+    ) -> None:
+        super().__init__(LenientRegistry(registry, without, runs_edited=False) if without else registry)
+        self.without, self.skipped = frozenset(without), frozenset(skipped)
+        self.session_ids: Mapping[bytes, int] = {}  # see ``certain_session_ids``
+
+    @property
+    def has_placeholder(self) -> bool:
+        """Whether an active plugin is left out, or its code is missing."""
+        return any(isinstance(fsm, Unknown) for fsm in self._fsms.values())
+
+    def drop_left_out(self) -> None:
+        """Delete the plugins in ``without`` with their data. The new cluster may activate them again."""
+        for name in sorted(self.without & self._fsms.keys()):
+            self._retire(Retire(name))
+            self._resume(Resume(name))
+
+    def adopt(self, state: PreparedState) -> list[Any]:
+        before = super().adopt(state)
+        if self.paused in self.without:
+            self.abandon_migration(self.paused)  # a stand-in cannot continue it
+        return before
+
+    def _open(self, command: Open) -> None:
+        session_id, before = self.session_ids.get(command.nonce), self.revision
+        is_new = self.sessions.opened_by(command.nonce) is None
+        if is_new and session_id is not None and self.sessions.get(session_id) is None:
+            self.revision = session_id - 1
+        super()._open(command)
+        self.revision = max(self.revision, before)  # a repeated revision could overwrite a row that has it as its key
+
+    def _call(self, message: Message[Any], session_id: int | None, sequence: int) -> tuple[Any, bool]:
+        if message.fsm in self.without:  # a failure also undoes the transaction that contains this command
+            raise InvalidCommand(f"{message.fsm} is left out; nothing changed")
+        return super()._call(message, session_id, sequence)
+
+    def _execute(
+        self, message: Message[Any], session_id: int | None, sequence: int, run: Callable[..., Result] | None = None
+    ) -> Result:
+        result = super()._execute(message, session_id, sequence, run)
+        if result[0] is AnswerKind.ERROR and isinstance(message, Transaction):
+            # A failed transaction uses one revision. If the recovery made it fail, it has probably succeeded before.
+            parts = [part for part in map(self._kept, message.commands) if part is not None]
+            index = self.applied_index + 1
+            if any(part.fsm in self.without or (index, part.fsm) in self.skipped for part in parts):
+                self.revision += max(0, sum(not isinstance(part, Query) for part in parts) - 1)
+        return result
+
+    # A plugin whose code is missing, and which is not left out, gets these calls when the new cluster resumes it.
+
+    def _run_timer(self, timer: TimerRow, message: Message[Any] | None) -> None:
+        if self._is_awaited(timer.fsm):
+            self.revision += 1
+            self._park(timer)
+        else:
+            super()._run_timer(timer, message)
+
+    def _tell_ended(self, fsm: FSM, session_id: int) -> bool:
+        if not self._is_awaited(fsm.fsm_name):
+            return super()._tell_ended(fsm, session_id)
+        self._note_missed(MissedCall(fsm.fsm_name, session_id))
+        return False
+
+    def _undo_grant(
+        self, session_id: int, sequence: int, payload: bytes | None, revision: int, *, has_ended: bool = False
+    ) -> None:
+        assert payload is not None
+        if self._is_awaited(owner := names_of(payload)[0]):
+            self._note_missed(MissedCall(owner, session_id, sequence, payload, revision))
+        else:
+            super()._undo_grant(session_id, sequence, payload, revision, has_ended=has_ended)
+
+    def _is_awaited(self, name: str) -> bool:
+        return type(self._fsms.get(name)) is Unknown and self._why_suspended(name) is None
+
+
+def certain_session_ids(entries: Iterable[Entry], machine: Machine) -> dict[bytes, int]:
+    """Return the ids that the ``Open`` commands in ``entries`` must have got, by nonce. The entries follow ``machine``.
+
+    Ids increase in the order of the ``Open`` commands, and the log names an id only after its ``Open``. Suppose that the
+    log names the n-th smallest of its new ids when only n sessions have been opened. Those sessions then have the n
+    smallest ids, in order. After a session that the log never names, no further id is certain.
+    """
+    nonces: dict[bytes, None] = {}
+    opened_before: dict[int, int] = {}  # by id: how many sessions had been opened when the log first named it
+    for entry in entries:
+        items = decode_batch(entry.data).items if entry.kind is EntryKind.BATCH else ()
+        for session, _, _, _, payload, *_ in items:
+            named = [session]
+            with suppress(InvalidCommand):  # applying the entry reports this
+                match None if session else machine.registry.decode(payload):
+                    case Open(nonce=nonce) if machine.sessions.opened_by(nonce) is None:
+                        nonces[nonce] = None
+                    case Close(session=closed):
+                        named = [closed]
+                    case KeepAlive(sessions=renewed) | Rest(sessions=renewed):
+                        named = [one[0] for one in renewed]
+            for session_id in named:
+                if session_id > machine.revision:
+                    opened_before.setdefault(session_id, len(nonces))
+    ids = sorted(opened_before)
+    certain = max((count for count, one in enumerate(ids, 1) if opened_before[one] == count), default=0)
+    return dict(zip(nonces, ids[:certain], strict=False))

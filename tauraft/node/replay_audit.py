@@ -1,0 +1,126 @@
+"""Finds out what was lost when a log is replayed with other code than the code that wrote it.
+
+The log has commands but no answers, so there are only two kinds of evidence: the digests that the node saved
+(``replay_check``), and the ids of the sessions that sent the commands. ``tauraft recover`` reports what this module
+finds, and ``tauraft reset-plugin`` refuses to go on (docs/internals/new-clusters.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import Final
+
+from tauraft.core import Entry, EntryKind
+from tauraft.fsm.codec import names_of
+from tauraft.fsm.packing import unpack_bytes
+from tauraft.machine import Machine
+from tauraft.names import SYSTEM
+from tauraft.node.replay_check import SavedDigests, differing_plugins
+from tauraft.protocol import AnswerKind
+
+MAX_LISTED: Final = 20  # kinds of commands in one warning
+
+
+class Tally:
+    """Counts commands by kind, and remembers the first and the last log entry of each kind."""
+
+    def __init__(self) -> None:
+        self._kinds: dict[str, tuple[int, int, int]] = {}
+
+    def add(self, kind: str, index: int) -> None:
+        count, first, _ = self._kinds.get(kind, (0, index, index))
+        self._kinds[kind] = count + 1, first, index
+
+    def __bool__(self) -> bool:
+        return bool(self._kinds)
+
+    def __str__(self) -> str:
+        listed = [
+            f"{kind} ({count} in entry {first})" if first == last else f"{kind} ({count} in entries {first} to {last})"
+            for kind, (count, first, last) in self._kinds.items()
+        ]
+        more = f", and {len(listed) - MAX_LISTED} other kinds" if len(listed) > MAX_LISTED else ""
+        return ", ".join(listed[:MAX_LISTED]) + more
+
+
+class ReplayAudit:
+    """Applies log entries to ``machine``, which has loaded its snapshot, and notes where the results may be wrong.
+
+    The plugins in ``dropped`` are about to be deleted, so their rows and failures do not matter.
+    """
+
+    def __init__(self, machine: Machine, saved: SavedDigests, dropped: Collection[str]) -> None:
+        self._machine, self._saved, self._dropped = machine, saved, dropped
+        self._first_revision, self._opened = machine.revision, set[int]()
+        self._has_other_code = False
+        self.lost = Tally()  # the commands of sessions that the replay has not opened
+        self.differing: list[str] = []  # the plugins whose rows differ from the saved digests
+        self.unchecked_from = 0  # the first entry whose commands may have other results that no digest would show
+        self._failed = Tally()  # the commands that failed, and that no digest vouches for
+        self._commands_before = 0
+
+    def apply(self, entry: Entry) -> None:
+        """Apply one entry, except for a change of the membership. Call ``check`` after each entry."""
+        machine = self._machine
+        self._commands_before = machine.user_commands
+        if entry.kind is not EntryKind.BATCH:
+            machine.skip(entry.index, entry.term)
+            return
+        outcomes, events = machine.apply(entry)
+        self._opened.update(event.session for event in events if event.kind == "opened")
+        failed = {outcome[:2] for outcome in outcomes if outcome.kind is AnswerKind.ERROR}
+        for session, sequence, _, _, payload, *_ in machine.batch_of(entry).items if failed else ():
+            if (session, sequence) in failed:
+                # A session's id is a revision, so an unknown id shows that the revisions have shifted.
+                is_lost = session > self._first_revision and session not in self._opened
+                for plugin, tag in commands_in(payload):
+                    if is_lost:
+                        self.lost.add(f"{plugin}/{tag}", entry.index)
+                    elif plugin not in self._dropped:
+                        self._failed.add(f"{plugin}/{tag}", entry.index)
+
+    def check(self, *, has_other_code: bool) -> None:
+        """Check the entry that was applied last. Pass whether any of the original code is known to have been missing."""
+        machine = self._machine
+        self._has_other_code |= has_other_code
+        if machine.applied_index == self._saved.index:
+            self.differing = [name for name in differing_plugins(machine, self._saved) if name not in self._dropped]
+            self._has_other_code |= bool(self.differing)
+            self.unchecked_from = 0
+            if not self.differing:
+                self._failed = Tally()
+        elif self._has_other_code and machine.user_commands != self._commands_before:
+            self.unchecked_from = self.unchecked_from or machine.applied_index
+
+    def warnings(self) -> list[str]:
+        """Return the sentences that tell an operator what the replay has lost, or may have lost."""
+        found = []
+        if self.lost:
+            found.append(f"these commands are lost, because the replay could not identify their sessions: {self.lost}.")
+        if self.differing:
+            found.append(
+                f"the replay gave {', '.join(self.differing)} other rows than this node had at log entry "
+                f"{self._saved.index}. Acknowledged writes may be missing, or have other revisions. Check that data."
+            )
+        if self.unchecked_from:
+            found.append(
+                f"the commands from log entry {self.unchecked_from} on were replayed without some of the original code, "
+                "and their results cannot be checked. Writes that the missing code made to other plugins are lost, and "
+                "writes that name a revision or token may be. Check the data that was written last."
+            )
+        if self._failed and (self._has_other_code or self.lost):
+            found.append(f"these commands failed in the replay, and may have succeeded originally: {self._failed}.")
+        return found
+
+
+def commands_in(payload: bytes) -> Iterator[tuple[str, str]]:
+    """Yield the plugin and the tag of a command, or of each command in a transaction or a gateway's request."""
+    try:
+        plugin, tag = names_of(payload)
+        parts = unpack_bytes(payload)[2].get("commands", ()) if plugin == SYSTEM else ()
+    except Exception:  # a command may have failed because it is malformed
+        plugin, tag, parts = "unreadable", "command", ()
+    if not parts:
+        yield plugin, tag
+    for part in parts:
+        yield from commands_in(part)

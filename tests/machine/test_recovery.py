@@ -1,0 +1,66 @@
+"""The machine of a recovery infers session ids from the log, and does without the code of some plugins."""
+
+import pytest
+
+from tauraft.core import Entry, EntryKind, SnapshotMeta
+from tauraft.fsm.payloads import encode_message
+from tauraft.machine import Item, Machine, Registry, encode_batch
+from tauraft.machine.recovery import RecoveryMachine, certain_session_ids
+from tauraft.protocol.system import Barrier, Close, KeepAlive, Open
+from tests.machine.desks import NAME, Second, Write, activate, finish, started
+
+
+def entry_of(step):
+    """Return an entry that opens a session for a nonce, has a command of a session id, or has a system command."""
+    if isinstance(step, int):
+        item = Item(step, 1, 0, 0, encode_message(Barrier()))
+    else:
+        command = Open(step, b"", 1, "peer", "host", 1, None) if isinstance(step, bytes) else step
+        item = Item(0, 0, 0, 0, encode_message(command))
+    return Entry(1, 1, EntryKind.BATCH, encode_batch(0, 0, "leader", [item]))
+
+
+@pytest.mark.parametrize(
+    ("log", "ids"),
+    [
+        ([b"a", b"b", 9, 5], {b"a": 5, b"b": 9}),
+        ([b"a", b"a", Close(5), b"b", KeepAlive(((9, 1),))], {b"a": 5, b"b": 9}),
+        ([b"a", 5, b"never named", b"c", 9], {b"a": 5}),
+        ([b"a", b"b", 9, b"c", 12], {}),
+        ([2, b"a", 5], {b"a": 5}),
+    ],
+    ids=["named out of order", "retried and without commands", "ambiguous later", "ambiguous", "from the snapshot"],
+)
+def test_only_certain_session_ids_are_inferred(log, ids):
+    machine = Machine(Registry())
+    machine.revision = 3
+    assert certain_session_ids(map(entry_of, log), machine) == ids
+
+
+def continue_in(machine, replica):
+    view = replica.machine.freeze()
+    rows = [row for rows in view.slices(100) for row in rows]
+    machine.load(SnapshotMeta(view.index, view.term, view.membership), view.extra, rows)
+    replica.machine = machine
+
+
+def test_a_plugin_can_be_left_out_while_it_is_being_migrated():
+    replica = started(Second)
+    activate(replica, Second)
+    machine = RecoveryMachine(Registry(), [NAME])
+    continue_in(machine, replica)
+    finish(replica)
+    machine.drop_left_out()
+    replica.restore()
+    assert not replica.machine.paused and not [table for table in replica.machine.tables if table.owner == NAME]
+    assert NAME not in replica.machine.system.manifest and not replica.machine.system.retired
+
+
+def test_a_due_timer_of_a_plugin_whose_code_is_missing_is_kept():
+    replica, registry = started(), Registry()
+    timers, payload = replica.machine.timers, encode_message(Write(1, "a/b"))
+    replica.machine._in_own_scope(lambda: timers.schedule(NAME, "due", replica.now_ns + 1, payload, False))
+    registry.keeps_unknown = True
+    continue_in(RecoveryMachine(registry), replica)
+    replica.advance(1)
+    assert (NAME, "due") in replica.machine.system.timer_places
