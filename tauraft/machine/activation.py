@@ -64,7 +64,7 @@ class ActivationRunner(PauseRunner):
     def _activate_plugin(self, command: Activate) -> None:
         name = command.fsm_name
         active, trial = self.system.manifest.get(name), self.system.trials.get(name)
-        if name in self.registry.left_out or (active is not None and active.version >= command.version):
+        if active is not None and active.version >= command.version:
             return
         if name not in self._fsms or self.level < levels.MIGRATES:
             self._switch(command)

@@ -181,7 +181,7 @@ class ImageReader:
         for name, version, plugin_digest, package in self._header.active:
             if version != self._header.versions[name]:
                 self._resume_migration(name, version, plugin_digest, package)
-            elif name == SYSTEM or name in registry.left_out:
+            elif name == SYSTEM:
                 registry.must_run(name, version, plugin_digest, package)
             elif registry.keeps_unknown and not registry.can_run(name, version, plugin_digest):
                 self._fsms[name] = Unknown(name, version)
@@ -230,7 +230,7 @@ class ImageReader:
                             self._requests.append(Record.decode(key, value))
                         else:
                             self._sessions.append(Session.decode(value))
-                elif owner in self._registry.left_out or (table.endswith(STAGED) and self._successor is None):
+                elif table.endswith(STAGED) and self._successor is None:
                     self._hashes_left_out += rows_hash(table, keys, values)
                 elif isinstance(fsm, Unknown):
                     self._undecoded.append((fsm, table, keys, values))

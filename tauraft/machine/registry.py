@@ -56,8 +56,6 @@ class Registry:
         self._schemas: dict[tuple[str, int], bytes] = {}
         self._views: dict[str, str] = {}  # tables by their lowercased SQL names, since SQL ignores case
         self.newest_level = levels.NEWEST
-        # Plugins to omit when a state is loaded. Their rows are skipped, and their commands in the log fail.
-        self.left_out: frozenset[str] = frozenset()
         self.keeps_unknown = False  # whether a state may contain plugins that this process lacks (``machine.unknown``)
         self.flaws: dict[tuple[str, int], str] = {}  # by (name, version); see ``tauraft.fsm.flaws``
         self.hooks: Any = None
@@ -190,7 +188,7 @@ class Registry:
 
     def is_edited(self, name: str, version: int, digest: bytes) -> bool:
         """Return whether this process would run this version of the plugin, but has other declarations for it."""
-        return name not in self.left_out and self.has(name, version) and not self.can_run(name, version, digest)
+        return self.has(name, version) and not self.can_run(name, version, digest)
 
     def must_run(self, name: str, version: int, digest: bytes, package: str, schema: bytes | None = None) -> None:
         """Raise ``PluginMissing`` unless this process can run ``version`` of the plugin ``name``.
@@ -201,7 +199,7 @@ class Registry:
         if name == SYSTEM:
             levels.must_run(version, self.newest_level)
             return
-        if name in self.left_out or self.can_run(name, version, digest):
+        if self.can_run(name, version, digest):
             return
         if self.has(name, version):
             raise PluginMissing(
@@ -256,7 +254,7 @@ class Registry:
 
         ``stored`` is the schema that the cluster has recorded for that plugin's rows and commands.
         """
-        if name in self.left_out or not self.has(name, stored.version):
+        if not self.has(name, stored.version):
             return
         try:
             merged(stored.schema, self._schema(name, stored.version))

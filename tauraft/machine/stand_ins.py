@@ -1,6 +1,6 @@
-"""Lets a log be replayed although some of its plugins were edited, so that their data can then be deleted.
+"""Lets a log be replayed although some of its plugins are edited or missing, so that their data can then be deleted.
 
-No replica runs with these classes. The results may differ from the original ones, so ``node.plugin_reset`` checks them.
+No replica runs with these classes. The results may differ from the original ones, so ``node.replay_audit`` checks them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tauraft.machine.unknown import Unknown
 
 
 class StandIn(Unknown, name="tauraft.unknown"):
-    """Keeps a plugin's rows undecoded. Each of its commands succeeds, uses one revision, and changes nothing."""
+    """Keeps a plugin's rows undecoded. Each of its commands uses one revision, and changes nothing."""
 
     @classmethod
     def command_handler(cls, kind: type[Message[Any]]) -> Callable[..., Any] | None:
