@@ -312,6 +312,7 @@ async def _go_on_with(
         "is_whole": not old.is_tail_suspect,
         "not_run": old.not_run,
         "skipped": _skipped(old),
+        "warnings": list(old.warnings),
     }
     said = _said(found, last, advice)
     if dry_run:
@@ -354,7 +355,11 @@ def _recover_running(target: Target, choices: dict[str, Any], dry_run: bool, yes
             ) from error
         last = instant(told["wall_ns"])
         found = {"namespace": client.namespace, "written_at": last.isoformat(), "is_whole": True, "not_run": 0}
-        found |= {"skipped": [], **{name: told[name] for name in ("term", "entry", "members", "survivors")}}
+        found |= {
+            "skipped": [],
+            "warnings": [],
+            **{name: told[name] for name in ("term", "entry", "members", "survivors")},
+        }
         said = _said(found, last, "No running member has more of the log. Writes that only the others had are lost.")
         if dry_run:
             return found, said
@@ -400,7 +405,7 @@ def _said(found: dict[str, Any], last: datetime, advice: str) -> str:
         lines.append(
             f"{found['not_run']} commands since the last snapshot need a plugin that is left out. They have no effect, not even on other plugins' data."
         )
-    return "\n".join([*lines, *_skipped_lines(found)])
+    return "\n".join([*lines, *_skipped_lines(found), *(f"Warning: {warning}" for warning in found["warnings"])])
 
 
 @click.command("set-aside")

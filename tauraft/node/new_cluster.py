@@ -266,9 +266,9 @@ def read_first_release(
     snapshots = paths.snapshots
     if snapshot_dir is not None:
         snapshots = os.path.join(os.path.abspath(snapshot_dir), node.identify(), os.path.basename(paths.path))
-    machine, record, is_tail_suspect = read_state(_files, paths.path, snapshots, node.registry, plugins)
+    machine, record, is_tail_suspect, warnings = read_state(_files, paths.path, snapshots, node.registry, plugins)
     members = tuple(sorted(machine.membership.all_members()))
-    return OldState(machine, record.cluster_id.hex(), members, is_tail_suspect)
+    return OldState(machine, record.cluster_id.hex(), members, is_tail_suspect, warnings=warnings)
 
 
 async def read_backup(

@@ -142,6 +142,7 @@ def test_a_write_that_the_left_out_plugin_made_to_another_is_reported(operator, 
         cluster.submit(Work(0, "a"))
     if not has_digests:
         operator.lose_digests()
+    assert text in operator.run("recover", "--dry-run", *WITHOUT)
     assert text in operator.run("recover", "--yes", "--hold-off", "0", *WITHOUT)
 
 
@@ -174,6 +175,7 @@ def test_the_writes_of_a_session_that_cannot_be_identified_are_reported_as_lost(
 def test_a_plain_recovery_reports_an_edited_handler(operator, monkeypatch):
     with operator.start(Things) as cluster:
         cluster.submit(Work(0, "a"))
+    assert "Warning" not in operator.run("recover", "--dry-run", *WITH)
     monkeypatch.setitem(globals(), "Put", lambda key, value: tauraft.commands.Put(key, b"edited"))
     assert "gave tauraft.kv other rows" in " ".join(operator.recover(*WITH)["warnings"])
 

@@ -224,6 +224,16 @@ def test_a_plugin_whose_annotations_are_lazy_is_migrated(processes: Processes) -
     assert member.ask(WHAT_IS_MISSING) == []
 
 
+def test_a_migration_reports_the_commands_that_an_edited_plugin_fails(processes: Processes) -> None:
+    unpack("816798e", processes.directory)
+    assert tauraft(processes, 0, "migrate", "--dry-run")["warnings"] == []
+    copy = shutil.copytree(
+        ROOT / "examples/acme_counter/v1/src/acme_counter", processes.directory / "site/acme_counter"
+    )
+    (copy / "fsm.py").write_text((copy / "fsm.py").read_text().replace("command.amount", "context.added_later"))
+    assert "acme.counter/Add (2 in entries" in tauraft(processes, 0, "migrate", "--yes", *NO_WAIT)["warnings"][0]
+
+
 def test_a_plugin_that_is_missing_is_named_and_nothing_is_changed(processes: Processes) -> None:
     unpack("816798e", processes.directory)
     before = content_of(processes.directory / "d1" / "raft-kept")

@@ -30,6 +30,7 @@ from tauraft.fsm import Table
 from tauraft.fsm.loading import load_rows
 from tauraft.machine import Machine, PreparedState, Registry, read_header
 from tauraft.node import directory_swap
+from tauraft.node.replay_audit import Tally, commands_in
 from tauraft.storage.data_dir import HALTED_FILE
 from tauraft.storage.file_system import FileSystem, read_whole
 from tauraft.storage.member_record import MEMBER_FILE, MemberRecord
@@ -40,17 +41,18 @@ ARCHIVE: Final = HERE / "816798e.tar.xz"
 
 def read_state(
     files: FileSystem, folder: str, snapshots: str, registry: Registry, plugins: Sequence[str]
-) -> tuple[Machine, MemberRecord, bool]:
+) -> tuple[Machine, MemberRecord, bool, tuple[str, ...]]:
     """Rebuild the state from a namespace ``folder`` that tauraft 0.1.0 wrote, by replaying its whole log.
 
     ``snapshots`` is the snapshot directory. ``plugins`` names additional plugins that have no entry point, as MODULE or
     MODULE:NAME. ``registry`` must contain those plugins too.
 
-    Return a tuple of three values:
+    Return a tuple of four values:
 
     - the state, in which all sessions have been ended;
     - the member record;
-    - whether records may be missing from the end of the log.
+    - whether records may be missing from the end of the log;
+    - warnings about writes that the replay may have lost.
 
     Raises ``DataDirectoryError`` or ``PluginMissing``.
     """
@@ -83,7 +85,19 @@ def read_state(
                         package=facts["package"],
                     )
                 raise _refused(folder, facts["why"])
-            return _machine(registry, facts, values), record, facts["is_tail_suspect"]
+            return _machine(registry, facts, values), record, facts["is_tail_suspect"], _warnings(facts["failed"])
+
+
+def _warnings(failed: Iterable[tuple[int, bytes]]) -> tuple[str, ...]:
+    tally = Tally()
+    for index, payload in failed:
+        for plugin, tag in commands_in(payload):
+            tally.add(f"{plugin}/{tag}", index)
+    warning = (
+        f"these commands failed in the replay: {tally}. If they succeeded originally, their writes are lost, because a "
+        "plugin's code has changed. In that case, migrate with the code that the cluster ran."
+    )
+    return (warning,) if tally else ()
 
 
 def _replay(code: str, asked: dict[str, Any], folder: str) -> None:

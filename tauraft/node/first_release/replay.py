@@ -132,17 +132,39 @@ def replay(log: str, snapshots: str, founders: Iterable[Sequence[Any]], registry
             f"the old log starts at entry {recovered.first_index}, and {snapshots} has no intact snapshot of the "
             "earlier entries (if the cluster ran with snapshot_dir, pass --snapshot-dir)"
         )
+    failures = Failures(machine.revision)
     # If the log disagrees with the snapshot, the snapshot came from the leader and is newer, so the log is ignored.
     if index <= recovered.last_index and store.term(index) == machine.applied_term:
         for entry in entries(store, index + 1, recovered.last_index):
-            apply(machine, entry)
+            apply(machine, entry, failures)
     store.close()
     return machine, {
         "index": machine.applied_index,
         "term": machine.applied_term,
         "members": sorted([member.peer_id, member.incarnation] for member in machine.membership.all_members()),
         "is_tail_suspect": recovered.is_tail_suspect,
+        "failed": failures.commands,
     }
+
+
+class Failures:
+    """Collects the commands whose failure suggests that a plugin's code is not the code that the cluster ran.
+
+    Such a command cannot be decoded, makes its handler crash, or names a session that the replay has not opened.
+    """
+
+    def __init__(self, first_revision: int) -> None:
+        self._first_revision, self._opened = first_revision, set[int]()
+        self.commands: list[tuple[int, bytes]] = []  # the log index and the payload of each
+
+    def note(self, index: int, items: Iterable[Sequence[Any]], outcomes: Iterable[Any], events: Iterable[Any]) -> None:
+        self._opened.update(event.session for event in events if event.kind == "opened")
+        errors = import_module("tauraft.errors")
+        failed = {outcome[:2]: errors.decode(outcome.data) for outcome in outcomes if outcome.kind.name == "ERROR"}
+        for session, sequence, _, _, payload in items:
+            is_unknown = session > self._first_revision and session not in self._opened
+            if is_unknown or isinstance(failed.get((session, sequence)), (errors.CommandFailed, errors.InvalidCommand)):
+                self.commands.append((index, payload))
 
 
 def open_store(log: str) -> Any:
@@ -167,10 +189,10 @@ def entries(store: Any, first: int, last: int) -> Iterator[Any]:
             first = entry.index + 1
 
 
-def apply(machine: Any, entry: Any) -> None:
+def apply(machine: Any, entry: Any, failures: Failures) -> None:
     kinds = import_module("tauraft.core.messages").EntryKind
     if entry.kind is kinds.BATCH:
-        machine.apply(entry)
+        failures.note(entry.index, machine.batch_of(entry).items, *machine.apply(entry))
         return
     machine.skip(entry.index, entry.term)
     if entry.kind is kinds.CONFIG:
