@@ -14,6 +14,7 @@ from tauraft.machine.image import SESSIONS, ImageReader, PreparedState, hash_row
 from tauraft.machine.pending_work import NotYet
 from tauraft.machine.plugin_errors import PluginErrors
 from tauraft.machine.quota import reserve_bytes
+from tauraft.machine.recovery import RecoveryMachine, certain_session_ids
 from tauraft.machine.registry import Registry, decode_fields, encode_fields, load_plugins
 from tauraft.machine.session_runner import BETWEEN_WAITS_NS
 from tauraft.machine.sessions import Outcome, SessionEvent, StoredState
@@ -36,4 +37,5 @@ __all__ = [
     "Handler", "HandlerMonitor", "handler_that_raised", "MemoryRow", "reserve_bytes",
     "ImageReader", "hash_rows", "is_digest", "LenientRegistry", "may_pass_later", "may_replace", "Migration",
     "BETWEEN_PORTIONS_NS", "NotYet", "migrations_from",
+    "RecoveryMachine", "certain_session_ids",
 ]  # fmt: skip

@@ -37,13 +37,14 @@ from tauraft.machine import (
     BETWEEN_WAITS_NS,
     Item,
     Machine,
+    RecoveryMachine,
+    certain_session_ids,
     choose_floor,
     encode_batch,
     levels,
     load_plugins,
     read_header,
 )
-from tauraft.machine.recovery import RecoveryMachine, certain_session_ids
 from tauraft.node import copies, directory_swap
 from tauraft.node.fatal_entries import OfflineReplay
 from tauraft.node.host import NodeHost
