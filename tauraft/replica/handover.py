@@ -110,11 +110,12 @@ class SlowLeaderPolicy:
         # long time.
         if (self._disk.last_slow_ns or 0) - self._slower_since_ns < PERSISTENT_NS:
             return None
+        # This obstacle comes first because only the first is logged, and the former leader may still seem slow.
+        if self._may_be_slow_from_leading and any(voter.was_slow_leader for voter in others):
+            return Decision(obstacle=FOLLOWS_LEADERSHIP)
         ready = [voter for voter in faster if voter.is_ready]
         if len(ready) <= (len(others) + 1) // 2:
             return Decision(obstacle=NO_FAST_MAJORITY)  # the next leader would wait for this disk as well
-        if self._may_be_slow_from_leading and any(voter.was_slow_leader for voter in others):
-            return Decision(obstacle=FOLLOWS_LEADERSHIP)
         successors = [voter for voter in ready if not voter.was_slow_leader]
         if not successors:
             return Decision(obstacle=ALL_WERE_SLOW)
