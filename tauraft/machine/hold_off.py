@@ -17,7 +17,7 @@ from tauraft import errors
 from tauraft.fsm import FSM, Message
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.limits import SECOND_NS
-from tauraft.machine.runner import Raised, Result
+from tauraft.machine.runner import POSTPONED, Raised, Result
 from tauraft.machine.session_runner import SessionRunner, wait_timer_key
 from tauraft.machine.sessions import OpenTicket, Outcome
 from tauraft.names import SYSTEM
@@ -59,9 +59,13 @@ class HoldOffRunner(SessionRunner):
 
         If the command is deferred, the result says that it waits, and its data is the payload for the command's ticket.
         """
-        if HOLD_OFF not in self.system.timer_places.rows:
-            return self._execute(message, session_id, sequence)
-        return self._execute(message, session_id, sequence, partial(self._run_or_defer, payload))
+        run = partial(self._run_or_defer, payload) if HOLD_OFF in self.system.timer_places.rows else None
+        result = self._execute(message, session_id, sequence, run)
+        return self._postpone_command(payload, session_id, sequence) if result is POSTPONED else result
+
+    def _postpone_command(self, payload: bytes, session_id: int, sequence: int) -> Result:
+        """Defer a command until the migration of a plugin that it needs has ended."""
+        raise NotImplementedError
 
     def _run_or_defer(self, payload: bytes, message: Message[Any], session_id: int, sequence: int) -> Result:
         first, journal_start, mark = self.revision + 1, len(self.tables.journal), self._begin()
