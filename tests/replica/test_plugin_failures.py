@@ -236,9 +236,10 @@ class ClumsyV2(FSM, name=NAME, version=2):
 
 
 def test_timers_and_waits_of_a_message_that_a_later_version_dropped_are_over() -> None:
+    """Logs of level 3 may contain such an upgrade. From level 4 on, it is refused until they have ended."""
     states = set()
     for knows_them in (True, False):
-        replica = Harness(Clumsy)
+        replica = Harness(Clumsy, level=3)
         alice, bob = replica.open(), replica.open()
         alice.run(Soon("exit"))
         waits: Any = alice.run(Stay("exit"))
