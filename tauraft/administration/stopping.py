@@ -122,11 +122,15 @@ class Stopping:
         return refusal
 
     async def _ask_leader(self, member: Member, arguments: dict[str, Any]) -> Verdict:
-        """Ask this namespace's leader whether ``member`` can be stopped. If there is no leader, it cannot."""
+        """Ask this namespace's leader whether ``member`` can be stopped.
+
+        Without a leader, only a member that does not vote can be stopped, and only on its own word. Another replica's
+        view of the membership may be outdated, because it can have missed a promotion while it was cut off.
+        """
         replica, leader = self._replica, self._replica.leader
         if leader is None:
             membership = replica.raft.membership
-            if member not in membership.voters | membership.outgoing or (member == replica.me and replica.is_removed):
+            if member == replica.me and (member not in membership.voters | membership.outgoing or replica.is_removed):
                 return self._verdict(member, None)
             return self._verdict(member, Objection(f"no leader is known ({replica.unavailable_reason or 'election'})"))
         try:

@@ -312,6 +312,22 @@ def test_no_voter_is_cleared_without_a_leader() -> None:
     run_world(1, story)
 
 
+def test_a_member_without_a_leader_clears_no_other_member_although_it_knows_it_as_a_learner() -> None:
+    async def story(world: World) -> None:
+        leader, stale, promoted, _, _ = await started(world)
+        member = promoted.replica.me
+        leader.replica.raft.change_membership(MembershipChange((Step(StepKind.ADD_LEARNER, member),)))
+        leader.replica.wake()
+        await world.wait_until(lambda: member in stale.replica.raft.membership.learners, 5)
+        world.network.partition([stale.peer_id], [node.peer_id for node in world.nodes if node is not stale])
+        await leader.administration.call("add_voter", {"peer_id": promoted.peer_id})
+        await world.wait_until(lambda: stale.replica.leader is None, 10)
+        assert member in stale.replica.raft.membership.learners and member in leader.replica.raft.membership.voters
+        assert "no leader is known" in (await can_stop(stale, promoted))["reason"]
+
+    run_world(1, story, replicas=5)
+
+
 def test_a_follower_judges_by_itself_if_the_leader_runs_an_earlier_release() -> None:
     async def unknown_call(arguments: dict[str, Any]) -> Any:
         raise InvalidCommand("no such request")
