@@ -78,15 +78,16 @@ def run(tests: list[str], tree: Path, *path: Path) -> None:
 
 def test_pages_and_examples_of_a_release_run(trees: list[Path]) -> None:
     tree, *later = trees
+    changed = changed_examples(tree, later)
+    sources = {file: file.read_text(encoding="utf-8") for file in sorted(tree.glob("tests/examples/test_*.py"))}
+    chosen = [file for file, source in sources.items() if any(f'"{name}' in source for name in changed)]
     for page in tree.rglob("*.md"):
-        if any(code(page) <= code(other / page.relative_to(tree)) for other in later):
+        is_read = any(f'DOCS / "{page.name}"' in sources[file] for file in chosen)
+        if not is_read and any(code(page) <= code(other / page.relative_to(tree)) for other in later):
             page.unlink()
     (tree / "README.md").touch()  # the recorded tests find the other pages by listing a folder
     tests = ["tests/docs/test_snippets.py"] if list(tree.glob("docs/**/*.md")) else []
-    changed = changed_examples(tree, later)
-    for file in sorted((tree / "tests" / "examples").glob("test_*.py")):
-        if any(f'"{name}' in file.read_text(encoding="utf-8") for name in changed):
-            tests.append(str(file.relative_to(tree)))
+    tests += [str(file.relative_to(tree)) for file in chosen]
     if tests:
         # The recorded tests use fixtures that reach into tauraft's internals, so these must be the current ones.
         shutil.copy(ROOT / "tests" / "conftest.py", tree / "tests")
