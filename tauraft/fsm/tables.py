@@ -834,7 +834,11 @@ class FrozenView:
         """Yield batches of at most ``max_rows`` (table, key, row) tuples.
 
         Tables come in the order in which they were added, and the rows of each table in key order.
+
+        Passing over newer keys takes time too. An empty batch follows each ``max_rows`` of them, so that the caller can
+        let other tasks run.
         """
+        newer = 0
         for name, table in self._tables:
             now = table.rows
             last: Any = ABSENT
@@ -851,8 +855,12 @@ class FrozenView:
                         row = now[key]
                     if row is not ABSENT:
                         found.append((name, key, row))
+                newer += len(keys) - len(found)
                 if found:
                     yield found
+                if newer >= max_rows:
+                    newer = 0
+                    yield []
             del self._kept[id(table)]
 
     @staticmethod

@@ -119,7 +119,7 @@ class MachineView:
         """Yield the state in batches of at most ``max_rows`` rows. Call this on the engine's loop.
 
         Table rows come first, as unencoded (table, key, row) tuples. Sessions and request ids follow as (SESSIONS, key,
-        blob).
+        blob). An empty batch means that the caller should let other tasks run.
         """
         yield from self._tables.rows(max_rows)
         for rows in self._sessions.slices(max_rows):

@@ -297,8 +297,8 @@ class SnapshotMover:
             since_pause = 0  # counts rows across tables, because most tables are small
             for rows in view.parts(ROWS_A_SLICE):
                 gathered += rows
-                since_pause += len(rows)
-                are_sessions = rows[0][0] == SESSIONS  # sessions are already encoded, and may be large
+                since_pause += len(rows) or ROWS_A_SLICE
+                are_sessions = rows and rows[0][0] == SESSIONS  # sessions are already encoded, and may be large
                 rows.clear()
                 if len(gathered) >= ROWS_A_WRITE or are_sessions:
                     await self.run_in_worker(write_gathered)

@@ -149,6 +149,29 @@ def test_rows_that_are_deleted_during_a_snapshot_are_freed_as_they_are_written(
     assert used[0] - used[-1] > 8 * MIB
 
 
+def test_a_snapshot_pauses_while_it_passes_over_rows_that_were_added_after_it_began(
+    mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshots, "ROWS_A_SLICE", 10)
+    replica, next_keys = filled(1), FrozenView._next_keys
+    session, numbers, walked = replica.open(), iter(range(300)), [0]  # the number of keys between two pauses
+
+    def counted(*arguments: Any) -> list[Any]:
+        walked[-1] += len(keys := next_keys(*arguments))
+        return keys
+
+    def after_pause() -> bool:
+        if replica.machine.tables.views:
+            for number in numbers:
+                session.run(Put(f"later{number}", b""))
+        walked.append(0)
+        return True
+
+    monkeypatch.setattr(FrozenView, "_next_keys", staticmethod(counted))
+    trio.run(mover.take, replica.machine, after_pause)
+    assert sum(walked) > 300 and max(walked) <= 30
+
+
 def test_large_sessions_are_written_one_after_the_other(mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch) -> None:
     replica = filled(10)
     for _ in range(4):
