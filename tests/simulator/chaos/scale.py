@@ -19,7 +19,7 @@ from tauraft import holds
 from tauraft.client import acknowledging
 from tauraft.core import log
 from tauraft.engine import bridge
-from tauraft.limits import KEPT_LOG_BYTES, SECOND_NS
+from tauraft.limits import BATCH_NS, KEPT_LOG_BYTES, SECOND_NS
 from tauraft.machine import activation, apply, successor
 from tauraft.replica import applying, handover, quota_keeper, replacement, retention, snapshot_rows, snapshot_transfer
 
@@ -54,7 +54,7 @@ def scaled_down(random: Random, *, has_far_member: bool = False) -> Iterator[Non
             "CATCH_UP_STEPS": random.choice((2, 5, activation.CATCH_UP_STEPS)),
         },
         # Applying takes no simulated time, so only a negative limit makes a replica stop after each entry.
-        applying: {"BATCH_NS": random.choice((-1, *[applying.BATCH_NS] * 3))},
+        applying: {"BATCH_NS": random.choice((-1, *[BATCH_NS] * 3))},
     }
     before = {module: {name: getattr(module, name) for name in names} for module, names in lowered.items()}
     _set(lowered)
