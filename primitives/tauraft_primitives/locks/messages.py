@@ -60,7 +60,7 @@ Ttl: TypeAlias = Annotated[float, partial(check_seconds, least=MIN_TTL_S)]
 
 
 @dataclass(frozen=True, slots=True)
-class Acquire(Checked, Command[Grant], fsm=LOCKS):
+class Acquire(Checked, Command[Grant], fsm=LOCKS, touches="name"):
     """Wait for a lock, and acquire it.
 
     If ``ttl`` is None, the hold lasts as long as the session. ``renews`` says whether the holder will keep renewing the
@@ -81,7 +81,7 @@ class Acquire(Checked, Command[Grant], fsm=LOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class AcquireAll(Checked, Command[Grant], fsm=LOCKS):
+class AcquireAll(Checked, Command[Grant], fsm=LOCKS, touches="names"):
     """Wait until all the named locks are free, and acquire them atomically. See ``Acquire`` for the fields."""
 
     names: tuple[str, ...]
@@ -107,7 +107,7 @@ class AcquireAll(Checked, Command[Grant], fsm=LOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class Release(Command[None], fsm=LOCKS):
+class Release(Command[None], fsm=LOCKS, touches="name"):
     """Release a lock. Raises ``NotHolder`` unless ``token`` holds it."""
 
     name: str
@@ -115,7 +115,7 @@ class Release(Command[None], fsm=LOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class GiveBack(Command[None], fsm=LOCKS):
+class GiveBack(Command[None], fsm=LOCKS, touches="names"):
     """Release any locks that were granted to this session's request with the same ``attempt`` number.
 
     Sent when the caller was interrupted before it received the token.
@@ -126,7 +126,7 @@ class GiveBack(Command[None], fsm=LOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class Renew(Command[None], fsm=LOCKS):
+class Renew(Command[None], fsm=LOCKS, touches="name"):
     """Restart the ttl of a held lock. Raises ``NotHolder`` if the lock was lost."""
 
     name: str
@@ -134,7 +134,7 @@ class Renew(Command[None], fsm=LOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class Break(Checked, Command[int | None], fsm=LOCKS, by_operator=True):
+class Break(Checked, Command[int | None], fsm=LOCKS, by_operator=True, touches="name"):
     """Revoke the fencing token of a lock's holder, and record which operator did so and why.
 
     Returns the revoked token, or None if the lock is not held.
@@ -157,7 +157,7 @@ class Break(Checked, Command[int | None], fsm=LOCKS, by_operator=True):
 
 
 @dataclass(frozen=True, slots=True)
-class AwaitEnd(Command[None], fsm=LOCKS):
+class AwaitEnd(Command[None], fsm=LOCKS, touches="name"):
     """Wait until the hold with this token has ended, so that the next waiter can have the lock."""
 
     name: str
@@ -165,7 +165,7 @@ class AwaitEnd(Command[None], fsm=LOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class AwaitRecall(Command[tuple[int, ...]], fsm=LOCKS, only_listens=True):
+class AwaitRecall(Command[tuple[int, ...]], fsm=LOCKS, only_listens=True, touches=()):
     """Wait for news that an operator has broken one of this session's locks.
 
     ``known`` has the tokens of the broken locks that the caller already knows about. As soon as any other lock of the
@@ -191,7 +191,7 @@ class DelayEnds(Command[None], fsm=LOCKS, by_timer=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Info(Query[LockInfo], fsm=LOCKS):
+class Info(Query[LockInfo], fsm=LOCKS, touches="name"):
     name: str
 
 
@@ -204,7 +204,7 @@ class ListLocks(Query[tuple[LockInfo, ...]], fsm=LOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class Holds(Query[bool], fsm=LOCKS):
+class Holds(Query[bool], fsm=LOCKS, touches="name"):
     """Return whether ``token`` holds the lock."""
 
     name: str
@@ -212,7 +212,7 @@ class Holds(Query[bool], fsm=LOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class AskStanding(Query[QueuePosition | None], fsm=LOCKS):
+class AskStanding(Query[QueuePosition | None], fsm=LOCKS, touches="name"):
     """Return a waiter's position in the lock's queue, or None if it is not waiting."""
 
     name: str
@@ -251,7 +251,7 @@ class LockExplained:
 
 
 @dataclass(frozen=True, slots=True)
-class ExplainLock(Query[LockExplained], fsm=LOCKS):
+class ExplainLock(Query[LockExplained], fsm=LOCKS, touches="name"):
     name: str
 
 
@@ -301,4 +301,4 @@ class Hold:
     is_broken: bool = False  # an operator broke the lock, and the holder has not released it yet
 
 
-HOLDS: Final = TableName(LOCKS, "holds", str, Hold)
+HOLDS: Final = TableName(LOCKS, "holds", str, Hold, keyed_by_name=True)
