@@ -30,6 +30,7 @@ from tauraft.console import (
     instant,
     person,
 )
+from tauraft_plugins.private_cells import visible_facts, visible_grid
 from tauraft_primitives.locks.messages import Break
 
 MOST_WAITING: Final = 20
@@ -42,25 +43,29 @@ async def show(view: View) -> Sequence[Block]:
     blocks: list[Block] = []
     waiting = await view.rows("tauraft_locks_requests", limit=MOST_WAITING, from_start=True)
     if waiting:
-        blocks += [Heading("Waiting longest"), _waits(waiting)]
+        blocks += [Heading("Waiting longest"), visible_grid(view, _waits(waiting))]
     holds = await view.rows("tauraft_locks_holds", prefix=view.search)
     blocks += [
         Heading("Held"),
         Search("Name begins with"),
-        Grid(
-            ("lock", "holder", "held for", "token", "reason"),
-            [
-                (
-                    _link(hold["key"]),
-                    person(hold["request"]["owner"]),
-                    Since(instant(hold["since_ns"])),
-                    hold["token"],
-                    Badge("broken", "warning") if hold["is_broken"] else hold["request"]["reason"] or "",
-                )
-                for hold in holds
-            ],
-            more=holds.more,
-            empty="No lock is held.",
+        visible_grid(
+            view,
+            Grid(
+                ("lock", "holder", "held for", "token", "reason", ""),
+                [
+                    (
+                        _link(hold["key"]),
+                        person(hold["request"]["owner"]),
+                        Since(instant(hold["since_ns"])),
+                        hold["token"],
+                        hold["request"]["reason"] or "",
+                        Badge("broken", "warning") if hold["is_broken"] else "",
+                    )
+                    for hold in holds
+                ],
+                more=holds.more,
+                empty="No lock is held.",
+            ),
         ),
         Plot("Locks held", view.numbers.of("tauraft_locks_held", "namespace")),
     ]
@@ -108,7 +113,7 @@ async def _one(view: View) -> Sequence[Block]:
             ("reason", request["reason"]),
             ("ends", "with its session" if hold["expires_ns"] is None else "unless it is renewed"),
         ]
-        blocks.append(Facts(facts))
+        blocks.append(visible_facts(view, Facts(facts)))
         if hold["is_broken"]:
             blocks.append(
                 Note(
@@ -121,7 +126,10 @@ async def _one(view: View) -> Sequence[Block]:
             seen = {"name": view.name, "token": str(hold["token"])}
             form = Form("break", "Break this lock", [Field("reason", "Reason")], seen, is_grave=True)
             blocks.append(form)
-    blocks += [Heading("Waiting, in this order"), _waits([request for request in requests if request is not None])]
+    blocks += [
+        Heading("Waiting, in this order"),
+        visible_grid(view, _waits([one for one in requests if one is not None])),
+    ]
     if view.has_signed_in:
         blocks.append(Later("Previous holders", "history"))
     return blocks

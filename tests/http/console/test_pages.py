@@ -124,7 +124,7 @@ def test_a_stranger_sees_names_and_no_values(stranger: Visitor, reader: Visitor,
     mail.claim().bury("no such street")
     with cluster.lock("invoice", reason="billing"):
         assert "invoice" in stranger.see("locks")
-        assert "billing" in stranger.see("locks", name="invoice")
+        assert "billing" in reader.see("locks", name="invoice")
     cluster.cron("0 0 1 1 *", name="failing")(fail)
     cluster.schedules.trigger("failing")
     wait_until("it has failed", lambda: cluster.schedules.history("failing")[0].state == "FAILED")
