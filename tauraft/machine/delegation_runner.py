@@ -32,12 +32,14 @@ from tauraft.limits import (
     REQUEST_ID_NS,
     SECOND_NS,
 )
-from tauraft.machine.activation import ActivationRunner
+from tauraft.machine import levels
 from tauraft.machine.context import SessionlessContext, needs_session
 from tauraft.machine.registry import Registry
 from tauraft.machine.request_ledger import Request, RequestLedger, most_ids
+from tauraft.machine.revocation import RevocationRunner
 from tauraft.machine.runner import POSTPONED, Result
-from tauraft.machine.sessions import OpenTicket, Session, SharedWait, StoredAnswer
+from tauraft.machine.session_labels import with_label
+from tauraft.machine.sessions import OpenTicket, Session, SharedWait, StoredAnswer, detached_place
 from tauraft.names import SYSTEM
 from tauraft.protocol import TRY_NS, AnswerKind
 from tauraft.protocol.delegation import (
@@ -51,12 +53,13 @@ from tauraft.protocol.delegation import (
     OpenFor,
     RunFor,
 )
+from tauraft.protocol.operators import RevokeSession
 from tauraft.protocol.system import Deferred, Open, Withdraw
 
 _Answer = tuple[AnswerKind, bytes]
 
 
-class DelegationRunner(ActivationRunner):
+class DelegationRunner(RevocationRunner):
     """The part of ``Machine`` that runs commands which a gateway, such as an HTTP server, sends for its clients."""
 
     def __init__(self, registry: Registry) -> None:
@@ -100,17 +103,19 @@ class DelegationRunner(ActivationRunner):
         nonce = bytes([command.rank.value]) + command.secret_hash * 2
         known = self.sessions.opened_by(nonce)
         if known is None:
-            # The number of sessions is limited per peer and per host. For these limits, each rank counts as a separate
-            # peer and host.
-            place = f"detached/{command.rank.word}"
+            # The number of sessions is limited per peer and per host. For these limits, each caller's name counts as a
+            # separate peer and host (SAFETY 73). Below level 4, a whole rank does.
+            is_by_name = self.level >= levels.SHARES_BY_NAME
+            place = detached_place(command.rank, command.peer_id if is_by_name else "")
             self._open(
                 Open(nonce, command.secret_hash, command.ttl_ns, place, place, 0, command.label, "", command.rank)
             )
             opened = self.sessions.opened_by(nonce)
             if opened is None:
+                tokens = "tokens of this name" if is_by_name else f"{command.rank.word} tokens"
                 raise Overloaded(
                     f"too many sessions: the cluster allows {MAX_SESSIONS} in total, and callers with "
-                    f"{command.rank.word} tokens have used up their share; no session was opened. Close unused "
+                    f"{tokens} have used up their share; no session was opened. Close unused "
                     "sessions, or try again later",
                     retry_after=1.0,
                 )
@@ -124,7 +129,7 @@ class DelegationRunner(ActivationRunner):
             )
         if (known.ttl_ns, known.label) != (command.ttl_ns, command.label):
             raise _id_reused()
-        if known.expires_ns <= self.now_ns:
+        if not known.is_usable(self.now_ns):
             raise _session_gone()
         self.sessions.to_change(known.id)
         self._expire_in(known, known.ttl_ns)  # the caller counts the ttl from this request
@@ -134,6 +139,8 @@ class DelegationRunner(ActivationRunner):
         """Return the detached session that the caller may use, or raise ``Refused`` (SAFETY 49)."""
         session = self.sessions.to_change(command.session)
         if session is None or session.shared_waits is None or session.expires_ns <= self.now_ns:
+            raise _session_gone()
+        if session.is_revoked and not isinstance(command, CloseFor):  # closing proves that the caller has given up
             raise _session_gone()
         secret_hash = sha256(command.secret).digest()
         if not compare_digest(session.secret_hash, secret_hash) and not _is_unclaimed(session, command.secret):
@@ -148,14 +155,21 @@ class DelegationRunner(ActivationRunner):
         return session
 
     def _end(self, session_id: int) -> None:
-        session = self.sessions.to_change(session_id)
+        self._fail_attempts(self.sessions.to_change(session_id))
+        super()._end(session_id)
+
+    def _end_waits_of_revoked(self, session: Session) -> None:
+        self._fail_attempts(session)
+        super()._end_waits_of_revoked(session)
+
+    def _fail_attempts(self, session: Session | None) -> None:
+        """Tell the gateways that wait for a detached session's commands that the session is gone."""
         if session is not None and session.shared_waits:
             waits, session.shared_waits = session.shared_waits, {}
             gone = AnswerKind.ERROR, errors.encode(_session_gone())
             for wait in waits.values():
                 for attempt in wait.attempts:
                     self._answer_attempt(attempt, gone)
-        super()._end(session_id)
 
     # Commands.
 
@@ -171,7 +185,9 @@ class DelegationRunner(ActivationRunner):
         wait_ns = max(command.wait_ns, TRY_NS)
         request = None
         if command.request_id:
-            request = Request.of(command.request_id, payload, command.session, command.peer_id, command.rank)
+            request = Request.of(
+                command.request_id, payload, command.session, command.peer_id, command.rank, self.level
+            )
             if (answer := self._stored_answer(request)) is not None:
                 return answer
             if session is not None and (waiting := _waiting_as(session, request)) is not None:
@@ -186,8 +202,17 @@ class DelegationRunner(ActivationRunner):
                     retry_after=1.0,
                 )
         message = self._decode_part(payload)
+        if type(message) is RevokeSession:
+            revoked = AnswerKind.VALUE, encode_answer(message, self._revoke(message))
+            if request is not None:
+                self.requests.add(request, self.now_ns, *revoked, None, self._quota_bytes, self.level)
+            return revoked
         if session is None:
             return self._run_sessionless(message, request)
+        if session.label and self.level >= levels.SHOWS_SESSION_LABELS:
+            labelled = with_label(message, command.peer_id, session.label)
+            if labelled is not None:
+                message, payload = labelled, self.registry.encode(labelled)
         assert session.shared_waits is not None
         is_full = len(session.tickets) >= MAX_DETACHED_WAITS or self._counted_bytes(session) >= MAX_SESSION_BYTES
         if is_full and wait_ns != TRY_NS:
@@ -382,7 +407,7 @@ def _waiting_as(session: Session, request: Request) -> int | None:
     assert session.shared_waits is not None
     for sequence, wait in session.shared_waits.items():
         if wait.request is not None and wait.request.key == request.key:
-            if wait.request != request:
+            if wait.request.command_hash != request.command_hash:
                 raise _id_reused()
             return sequence
     return None

@@ -19,17 +19,19 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import field
 from enum import IntEnum
 from hashlib import blake2b, sha256
+from heapq import nsmallest
 from hmac import compare_digest
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
 from tauraft.keys import Rank
-from tauraft.limits import SNAPSHOT_WRITE_BYTES
+from tauraft.limits import SECOND_NS, SNAPSHOT_WRITE_BYTES
 from tauraft.machine import stored_errors
 from tauraft.machine.request_ledger import Request
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.acknowledged import Acknowledged
+from tauraft.protocol.operators import MAX_LISTED, ListSessions, SessionInfo, SessionsPage
 from tauraft.records import dataclass
 
 _BEFORE_RANK: Final = 10  # the number of encoded session fields before the optional ones, such as the rank
@@ -65,6 +67,7 @@ class SessionEvent:
     - ``opened`` or ``ended``: the session began or ended.
     - ``refused``: there are too many sessions to open another. ``nonce`` identifies the request.
     - ``renewed``: a keepalive extended the session. ``serial`` identifies the keepalive.
+    - ``revoked``: an operator has revoked the session, so its client must give it up. It ends later (SAFETY 71).
     - ``rest-ended``: the session must send its next keepalive through the log. While it was idle, a member answered its
       keepalives without writing to the log (see ``Rest``).
 
@@ -141,6 +144,20 @@ class Session:
     tickets: dict[int, OpenTicket] = field(default_factory=dict)
     kept_bytes: int = 0  # bytes of the answers and of the tickets' payloads
     uncounted_bytes: int = 0  # the part of ``kept_bytes`` that depends on the text of errors (``stored_errors``)
+    is_revoked: bool = False  # an operator has ended it, and it only waits for its deadline (SAFETY 71)
+
+    def is_usable(self, now_ns: int) -> bool:
+        """Return whether the session may still be renewed and run commands."""
+        return self.expires_ns > now_ns and not self.is_revoked
+
+    def info(self, now_ns: int) -> SessionInfo:
+        is_detached = self.shared_waits is not None
+        peer_id = self.peer_id.removeprefix(detached_place(self.rank, "")).removeprefix("/")
+        left_ns = min(max(0, self.expires_ns - now_ns), self.ttl_ns)  # a resting session's deadline is only nominal
+        return SessionInfo(
+            self.id, self.label, peer_id if is_detached else self.peer_id, "" if is_detached else self.host, self.pid,
+            self.rank.word, self.ttl_ns / SECOND_NS, left_ns / SECOND_NS, self.is_revoked,
+        )  # fmt: skip
 
     def is_resting(self, now_ns: int) -> bool:
         return self.expires_ns > now_ns + self.ttl_ns
@@ -203,6 +220,7 @@ class Session:
                 self.label,
                 self.presence,
                 *self._optional_fields(),
+                *([True] if self.is_revoked else []),
                 self.acknowledged.floor,
                 self.acknowledged.kept,
                 [[s, int(a.kind), a.data, a.hash, a.revision, a.undo] for s, a in self.answers.items()],
@@ -223,8 +241,11 @@ class Session:
     @classmethod
     def decode(cls, data: bytes) -> Session:
         *plain, floor, kept, answers, tickets = msgpack.unpackb(data, strict_map_key=True)
+        is_revoked = plain[-1] is True
+        if is_revoked:
+            del plain[-1]
         rank, *optional = plain[_BEFORE_RANK:] or [Rank.MEMBER]
-        session = cls(*plain[:_BEFORE_RANK], rank=Rank(rank))  # type: ignore[misc]
+        session = cls(*plain[:_BEFORE_RANK], rank=Rank(rank), is_revoked=is_revoked)  # type: ignore[misc]
         match optional:
             case [peer_id, serial]:
                 session.rest = peer_id, serial
@@ -239,6 +260,11 @@ class Session:
         for sequence, *rest in tickets:
             session.wait(sequence, OpenTicket(*rest))
         return session
+
+
+def detached_place(rank: Rank, caller: str) -> str:
+    """Return what a detached session has in place of a peer id and a host. Below level 4, ``caller`` is empty."""
+    return f"detached/{rank.word}/{caller}" if caller else f"detached/{rank.word}"
 
 
 def _places(peer_id: str, host: str) -> tuple[tuple[str, str], ...]:
@@ -278,6 +304,7 @@ class Sessions:
         return (
             found is not None
             and found.shared_waits is None
+            and not found.is_revoked
             and found.peer_id == peer_id
             and compare_digest(found.secret_hash, sha256(secret).digest())
         )
@@ -295,6 +322,12 @@ class Sessions:
         Each item is (session id, serial number of the keepalive with which the session began resting).
         """
         return [(one.id, one.rest[1]) for one in self._by_id.values() if one.rest and one.is_resting(now_ns)]
+
+    def page(self, query: ListSessions, now_ns: int) -> SessionsPage:
+        limit = min(max(1, query.limit), MAX_LISTED)
+        ids = nsmallest(limit + 1, (one for one in self._by_id if one > query.after))
+        listed = tuple(self._by_id[one].info(now_ns) for one in ids[:limit])
+        return SessionsPage(listed, listed[-1].id if len(ids) > limit else None)
 
     def opened_by(self, nonce: bytes) -> Session | None:
         found = self._by_nonce.get(nonce)

@@ -13,6 +13,7 @@ from tauraft.addresses import Contacts
 from tauraft.fsm import Command
 from tauraft.keys import Rank
 from tauraft.names import SYSTEM
+from tauraft.protocol.operators import ListSessions, RevokeSession
 from tauraft.records import dataclass
 
 
@@ -382,5 +383,5 @@ UNATTENDED = (
     EvictHistory,
     ReportMemory,
 )
-SINCE_LEVEL_4 = (EvictHistory, Deferred, RunDeferred)  # older members cannot decode these
-MESSAGES = (*UNATTENDED, Barrier, Transaction, Deferred, RunDeferred)
+SINCE_LEVEL_4 = (ListSessions, RevokeSession, EvictHistory, Deferred, RunDeferred)  # older members cannot decode these
+MESSAGES = (*UNATTENDED, ListSessions, RevokeSession, Barrier, Transaction, Deferred, RunDeferred)

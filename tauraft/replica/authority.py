@@ -81,7 +81,7 @@ def refusal(
         parts = [part for field in message.encoded_parts for part in getattr(message, field)]
     except InvalidCommand:
         return None  # the message is invalid, so validation rejects it later
-    if message.fsm != SYSTEM:
+    if message.fsm != SYSTEM or message.by_operator:
         found = authority(peer_id, rank, f"{verb}:{message.fsm}/{message.tag}")
         if found is not None:
             return found

@@ -916,8 +916,11 @@ class CommandService:
                 )
                 self._refuse_session(opening.end, full)
         else:
-            closing = self._closes.pop(event.session, None)
-            self._dead_processes.session_ended(event.session)
+            # A revoked session's client is told that the session is gone, although its locks are freed only later.
+            closing = None
+            if event.kind != "revoked":
+                closing = self._closes.pop(event.session, None)
+                self._dead_processes.session_ended(event.session)
             if end is not None:
                 for table in (self._pending, self._tickets):
                     for key in [key for key in table if key[0] == event.session]:

@@ -127,6 +127,7 @@ MECHANISMS: Final = (
     Mechanism("session lost by a program", CallerCore, "_session_was_lost"),
     Mechanism("write with a stale token refused", StaleToken, "__init__"),
     Mechanism("detached session opened", Machine, "_open_detached"),
+    Mechanism("session revoked by an operator", Machine, "_revoke", _returned),
     Mechanism("delegated request run", Machine, "_run_for"),
     Mechanism("retry answered by its request id", Machine, "_stored_answer", _returned),
     Mechanism("quota checked", Machine, "_check_quota"),

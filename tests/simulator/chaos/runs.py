@@ -43,6 +43,7 @@ from tests.simulator.chaos.replay.awkward_plugin import Awkward
 from tests.simulator.chaos.replay.logs import recording
 from tests.simulator.chaos.replay.shadow import check_shadows
 from tests.simulator.chaos.restores import Backup
+from tests.simulator.chaos.revocations import end_a_session
 from tests.simulator.chaos.scale import scaled_down
 from tests.simulator.chaos.stopwatch import Stopwatch, TimeReaders
 from tests.simulator.chaos.tally import RELEASES
@@ -204,6 +205,8 @@ def _start_clients(nursery: trio.Nursery, plan: Plan, workloads: Sequence[Worklo
         nursery.start_soon(cron.employ, _fork(world))
     if plan.delegates and not plan.ledger_release:  # the ledger has a detached caller of its own
         nursery.start_soon(workload.repeat, DetachedCaller(workload, _fork(world)).use_one_session)
+    if plan.ends_sessions:
+        nursery.start_soon(workload.repeat, partial(end_a_session, workload, _fork(world)))
     for other in others:
         nursery.start_soon(other.employ, other.use_registers, _fork(world))
 
