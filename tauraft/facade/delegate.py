@@ -19,7 +19,7 @@ from tauraft.client.watch import Frame, State, Subscription, WatchRequest, watch
 from tauraft.engine.bridge import AsyncPending
 from tauraft.facade.caller_core import CallerCore, transaction_of
 from tauraft.fsm import Command, Query, TableName
-from tauraft.fsm.checks import check_seconds, check_text
+from tauraft.fsm.checks import check_count, check_id, check_seconds, check_text
 from tauraft.fsm.codec import INT_MAX
 from tauraft.fsm.payloads import decode_answer, encode_part
 from tauraft.handle import AsyncWatch, check_timeout
@@ -39,6 +39,7 @@ from tauraft.protocol.delegation import (
     RunFor,
     watcher_suffix,
 )
+from tauraft.protocol.operators import MAX_LISTED, ListSessions, RevokeSession, SessionInfo as SessionInfo, SessionsPage
 from tauraft.types import Consistency
 
 if TYPE_CHECKING:
@@ -221,6 +222,14 @@ class Delegate:
         except errors.SessionLost:
             return False
         return True
+
+    async def list_sessions(self, after: int, limit: int) -> SessionsPage:
+        """Return up to ``limit`` of the cluster's sessions whose ids are above ``after``. Only operators may."""
+        return await self.query(ListSessions(after, check_count(limit, "limit", MAX_LISTED)))
+
+    async def revoke_session(self, session_id: int, *, request_id: str | None = None) -> SessionInfo | None:
+        """Make any session end at its deadline (SAFETY 71). Return None if it does not exist. Only operators may."""
+        return await self.submit(RevokeSession(check_id(session_id, "id")), request_id=request_id)
 
     async def _send(self, command: DelegatedCommand, timeout: float | None = None, wait: float = 0.0) -> bytes:
         caller = self._caller

@@ -10,12 +10,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from tauraft.errors import Refused
-from tauraft.facade.delegate import SessionGrant
-from tauraft.fsm.checks import check_count, check_id
+from tauraft.facade.delegate import SessionGrant, SessionInfo
 from tauraft.http.calls import HttpCall
 from tauraft.http.json_forms import Int32
 from tauraft.http.routes import route
-from tauraft.protocol.operators import MAX_LISTED, ListSessions, RevokeSession, SessionInfo
 
 # When a session is opened, a request id with fewer characters than this is ignored. Such an id is probably a counter,
 # so two programs with the same token could send the same id, and one of them would be refused. Ignoring the id does no
@@ -83,7 +81,7 @@ async def list_sessions(call: HttpCall, limit: Int32 = 100, cursor: int | None =
     A page has up to `limit` sessions (100 by default, at most 1,000). To get the next page, pass this page's `cursor`,
     which is null on the last page.
     """
-    page = await call.query(ListSessions(cursor or 0, check_count(limit, "limit", MAX_LISTED)))
+    page = await call.delegate.list_sessions(cursor or 0, limit)
     return Sessions(page.sessions, page.after)
 
 
@@ -94,7 +92,7 @@ async def end_session(call: HttpCall, id: int) -> SessionInfo:
     The session is revoked at once: it cannot be renewed, and acquires nothing new. Its client may rely on its locks
     until its deadline, so others get them only after `expires_in` seconds, or when that client closes the session.
     """
-    found = await call.submit(RevokeSession(check_id(id, "id")))
+    found = await call.delegate.revoke_session(id, request_id=call.request_id)
     if found is None:
         raise Refused("not-found", f"there is no session {id}; it may have ended already")
     return found
