@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 
-from tauraft.errors import WaitTimeout
+from tauraft.errors import InvalidCommand, WaitTimeout
 from tauraft.fsm.checks import check_name
 from tauraft.http import Call, Int32, route
 from tauraft.types import Owner
-from tauraft_primitives.locks.messages import Acquire, Break, Holds, Info, Release
+from tauraft_primitives.locks.messages import Acquire, Break, Holds, Info, LockInfo, Release
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +53,8 @@ async def acquire_lock(
         return Acquired((await call.wait_for(command)).token)
     except WaitTimeout:
         raise WaitTimeout(
-            f"the lock {name!r} is held, by this session or by another, and was not acquired; to wait longer for it, "
-            "set ?wait=SECONDS (the default is 0)"
+            f"the lock {name!r} is held, by this session or by another, or is in its lock_delay, and was not "
+            "acquired; to wait longer for it, set ?wait=SECONDS (the default is 0)"
         ) from None
 
 
@@ -66,9 +66,14 @@ async def release_lock(call: Call, name: str, token: int) -> None:
 
 @route("GET", "/locks/{name}")
 async def get_lock(call: Call, name: str) -> Lock:
-    """Show who holds a lock, and who waits for it."""
-    info = await call.query(Info(check_name(name)))
-    return Lock(info.name, info.holder, info.token, info.reason, info.since, info.waiters)
+    """Show who holds a lock, and who waits for it.
+
+    During a `lock_delay`, the lock has no holder but cannot be acquired, and `reason` says so.
+    """
+    try:
+        return _shown(await call.query(Info(check_name(name), with_delays=True)))
+    except InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
+        return _shown(await call.query(Info(name)))
 
 
 @route("GET", "/locks/{name}/tokens/{token}")
@@ -89,8 +94,17 @@ async def break_lock(call: Call, name: str, reason: str, token: int | None = Non
     The lock is free once the holder releases it or the holder's session ends.
 
     With `token`, this fails with `not-holder` if the lock has changed hands.
+
+    If the lock is in its `lock_delay`, this ends the delay, unless you pass the `token` of a hold. Pass the `token` 0 to
+    end only a delay, and never break a holder. First make sure that the last holder has stopped.
     """
     return Broken(await call.submit(Break(name, reason, call.who, token)))
+
+
+def _shown(info: LockInfo) -> Lock:
+    until = info.delayed_until
+    reason = info.reason if until is None else f"in its lock_delay until {until:%Y-%m-%d %H:%M:%S} UTC"
+    return Lock(info.name, info.holder, info.token, reason, info.since, info.waiters)
 
 
 ROUTES: Final = (acquire_lock, release_lock, get_lock, check_lock_token, break_lock)

@@ -25,6 +25,9 @@ LOCKS: Final = "tauraft.locks"
 MAX_NAMES: Final = 256  # per ``lock_all``
 MAX_REASON_BYTES: Final = 4_096
 MIN_TTL_S: Final = 0.5
+ENDS_DELAYS: Final = 4  # the cluster level from which ``Break`` ends a ``lock_delay``, and lost holds are recorded
+NO_HOLDER: Final = 0  # the token with which ``Break`` only ends a ``lock_delay``
+_LEVEL_4: Final = {"tauraft_level": ENDS_DELAYS}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -44,6 +47,9 @@ class LockInfo:
 
     ``waiters`` are in the order in which they will get the lock. ``last_break`` records the last time that an operator
     took the lock away from its holder.
+
+    During a ``lock_delay``, the lock has no holder but cannot be acquired. ``delayed_until`` then says when the delay
+    ends, and ``lost_by`` who lost the lock, if that is known.
     """
 
     name: str
@@ -53,6 +59,8 @@ class LockInfo:
     since: datetime | None
     waiters: tuple[Owner, ...]
     last_break: LockBreak | None = None
+    delayed_until: datetime | None = None
+    lost_by: Owner | None = None
 
 
 Reason: TypeAlias = Annotated[str, partial(check_text, most=MAX_REASON_BYTES)]
@@ -143,6 +151,9 @@ class Break(Checked, Command[int | None], fsm=LOCKS, by_operator=True, touches="
     working, so nobody else gets the lock until the holder releases it, or its ttl or session expires (SAFETY 46).
 
     If ``token`` is set, only that hold is broken, and ``NotHolder`` is raised if the lock has changed hands.
+
+    From cluster level 4 on, breaking a lock that is in its ``lock_delay`` ends the delay, and returns the token of the
+    lost hold, or 0 if that is unknown. This happens only if ``token`` is None or ``NO_HOLDER`` (SAFETY 72).
     """
 
     name: Name
@@ -192,7 +203,10 @@ class DelayEnds(Command[None], fsm=LOCKS, by_timer=True):
 
 @dataclass(frozen=True, slots=True)
 class Info(Query[LockInfo], fsm=LOCKS, touches="name"):
+    """Return a lock's state. Only with ``with_delays`` does it show a ``lock_delay``, which older clients cannot read."""
+
     name: str
+    with_delays: bool = dataclasses.field(default=False, metadata=_LEVEL_4)
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,6 +215,7 @@ class ListLocks(Query[tuple[LockInfo, ...]], fsm=LOCKS):
 
     after: str = ""
     limit: int = 100
+    with_delays: bool = dataclasses.field(default=False, metadata=_LEVEL_4)  # also list the delayed locks
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,6 +268,7 @@ class LockExplained:
 @dataclass(frozen=True, slots=True)
 class ExplainLock(Query[LockExplained], fsm=LOCKS, touches="name"):
     name: str
+    with_delays: bool = dataclasses.field(default=False, metadata=_LEVEL_4)
 
 
 # ---- table rows that clients can watch ----
@@ -299,6 +315,15 @@ class Hold:
     expires_ns: int | None
     request: Request
     is_broken: bool = False  # an operator broke the lock, and the holder has not released it yet
+
+
+@dataclass(frozen=True, slots=True)
+class LostHold:
+    """The hold whose loss began a ``lock_delay``. ``until_ns`` is the wall-clock time at which the delay ends."""
+
+    owner: Owner
+    token: int
+    until_ns: int
 
 
 HOLDS: Final = TableName(LOCKS, "holds", str, Hold, keyed_by_name=True)
