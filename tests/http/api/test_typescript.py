@@ -1,6 +1,7 @@
-"""A generated TypeScript client and a Python process share a lock and a queue while members are killed.
+"""The reference client in ``examples/client.ts`` and a generated TypeScript client work against real members.
 
-This needs Node.js and npm's registry. Both programs append to one journal, whose order is thus the order in real time.
+This needs Node.js and npm's registry. While members are killed, the reference client and a Python process append to one
+journal, whose order is thus the order in real time.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import pytest
 import tauraft
 from tauraft.http.tokens import Bearer, make_token
 from tauraft.keys import Rank
-from tests.http.api.served import CLIENT, KEY, Served
+from tests.http.api.served import CLIENT, KEY, OPERATOR, Served
 from tests.http.nodes import NAMESPACE, PATIENCE_S, Nodes, free_address, get, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -74,8 +75,9 @@ class Members:
 
 
 def build_client(directory: Path, address: str) -> Path:
-    """Generate the client from a member's OpenAPI description, compile the program strictly, and return its path."""
+    """Generate a client from a member's OpenAPI description, compile all programs strictly, and return the contender."""
     shutil.copytree(Path(__file__).parent / "typescript", directory)
+    shutil.copy(ROOT / "examples" / "client.ts", directory)
     (directory / "openapi.json").write_text(get(address, "/v1/openapi.json")[1])
     for command in (
         ["npm", "install", "--ignore-scripts", "--no-audit", "--no-fund"],
@@ -168,3 +170,8 @@ def test_typescript_and_python_share_a_lock_and_a_queue_while_members_are_killed
 def test_a_generated_client_manages_a_cron_schedule(api: Served, tmp_path: Path) -> None:
     program = build_client(tmp_path / "client", api.address).with_name("schedules.js")
     subprocess.run(["node", program, api.address], env=os.environ | {"TOKEN": CLIENT}, check=True)
+
+
+def test_the_reference_client_passes_its_checks(api: Served, tmp_path: Path) -> None:
+    program = build_client(tmp_path / "client", api.address).with_name("client_checks.js")
+    subprocess.run(["node", program, api.address], env=os.environ | {"TOKEN": OPERATOR}, check=True, timeout=120)
