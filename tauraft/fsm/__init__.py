@@ -175,7 +175,8 @@ class Query(Message[R_co]):
 class Ticket(Generic[R]):
     """Identifies a caller that is waiting for the answer to a command. A ticket can be stored in a table row.
 
-    ``revision`` is the revision at which the waiting command was applied.
+    ``revision`` is the revision at which the waiting command was applied. If the handler passed ``line`` to
+    ``Context.wait``, it can be the revision of an earlier wait that this one continues.
     """
 
     session: int
@@ -370,11 +371,16 @@ class Context(Protocol):
     def random(self) -> Random:
         """A random generator seeded by the revision, so it gives the same numbers on every replica."""
 
-    def wait(self, kind: type[Command[R]]) -> Ticket[R]:
+    def wait(self, kind: type[Command[R]], *, line: str | None = None) -> Ticket[R]:
         """Create a ticket with which the current command can be answered later.
 
         ``kind`` is the class of the current command. Store the ticket in a table, and return it from the handler. The
         client then waits until some handler passes the ticket to ``context.answer``.
+
+        Pass ``line``, such as the name of a lock, to let HTTP callers keep their place from one poll to the next
+        (cluster level 4). If the caller's session has recently had a wait of this ``kind`` and ``line`` withdrawn, the
+        new ticket gets the ``revision`` of the withdrawn one. Order your waiters by ``ticket.revision``, and expect that
+        a new ticket can sort before older ones. Open tickets never share a revision. Do not use it as a fencing token.
         """
 
     def answer(self, ticket: Ticket[R], value: R | Refused) -> None:

@@ -9,7 +9,7 @@ Attempts with the same request id run the command only once. If the command is s
 the attempts wait together for its answer (``SharedWait``). The answers for retries are stored by request id
 (``request_ledger``), and not in the detached session.
 
-docs/internals/detached-sessions.md explains the rules (SAFETY 49 to 51).
+docs/internals/detached-sessions.md explains the rules (SAFETY 49 to 51, 69 and 70).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Any
 from tauraft import errors
 from tauraft.errors import InvalidCommand, Overloaded, Refused, TauraftError
 from tauraft.fsm import Message
-from tauraft.fsm.codec import names_of
+from tauraft.fsm.codec import INT_MAX, names_of
 from tauraft.fsm.payloads import encode_answer
 from tauraft.keys import Rank
 from tauraft.limits import (
@@ -34,11 +34,13 @@ from tauraft.limits import (
 )
 from tauraft.machine import levels
 from tauraft.machine.context import SessionlessContext, needs_session
+from tauraft.machine.places import KEPT_NS, KeptPlaces, Place, line_of
 from tauraft.machine.registry import Registry
 from tauraft.machine.request_ledger import Request, RequestLedger, most_ids
 from tauraft.machine.revocation import RevocationRunner
 from tauraft.machine.runner import POSTPONED, Result
 from tauraft.machine.session_labels import with_label
+from tauraft.machine.session_runner import wait_timer_key
 from tauraft.machine.sessions import OpenTicket, Session, SharedWait, StoredAnswer, detached_place
 from tauraft.names import SYSTEM
 from tauraft.protocol import TRY_NS, AnswerKind
@@ -66,6 +68,7 @@ class DelegationRunner(RevocationRunner):
         super().__init__(registry)
         self.requests = RequestLedger()
         self._sessionless = SessionlessContext(self)
+        self._offered: Place | None = None  # the place in the ticket of the running command
 
     def _run_delegated(self, gateway: Session, sequence: int, hash_: bytes, command: DelegatedCommand) -> None:
         """Run a gateway's command, and store the answer in the gateway's session.
@@ -227,6 +230,8 @@ class DelegationRunner(RevocationRunner):
         kind, data, may_withdraw = self._execute_or_defer(message, payload, session.id, own_sequence)
         revision = self._context.revision
         if kind is None:
+            if wait_ns == TRY_NS and revision == own_sequence:
+                session.shared_waits[own_sequence].place = None  # a caller that does not wait earns no new place
             session.wait(own_sequence, OpenTicket(data or payload, b"", revision))
             self._limit_wait(session.id, own_sequence, wait_ns)
         else:
@@ -290,6 +295,52 @@ class DelegationRunner(RevocationRunner):
             raise needs_session(message)
         return result
 
+    # Places in line.
+
+    def place_in_line(self, session_id: int, kind: type[Message[Any]], name: str, revision: int) -> int:
+        """Return the revision of the session's best place in this line, or ``revision`` if it has none.
+
+        The place is not taken yet, because the command may be rolled back and run again.
+        """
+        session = self.sessions.get(session_id)
+        is_detached = session is not None and session.shared_waits is not None
+        if session is None or not is_detached or self.level < levels.KEEPS_PLACES:
+            return revision
+        if self._offered is None:  # a command stands in one line only, even if its handler makes several tickets
+            line = line_of(kind.fsm, kind.tag, name)
+            kept = None if session.places is None else session.places.best(line, self.now_ns)
+            self._offered = kept or Place(line, revision)
+        return self._offered.revision
+
+    def _execute_or_defer(self, message: Message[Any], payload: bytes, session_id: int, sequence: int) -> Result:
+        """Run a session's command, and let it occupy the place in line that its ticket has, if any."""
+        result = super()._execute_or_defer(message, payload, session_id, sequence)
+        place, self._offered = self._offered, None
+        if place is None or (result[0] is None and result[1]):  # a deferred command was rolled back, and runs later
+            return result
+        session = self.sessions.to_change(session_id)
+        assert session is not None and session.shared_waits is not None
+        if session.places is not None:
+            session.places.take(place)
+        session.shared_waits[sequence].place = place
+        self._context.revision = place.revision  # the callers store this, to rebuild the ticket for a withdrawal
+        return result
+
+    def _keep_place(self, session: Session, place: Place | None) -> None:
+        """Keep the place of a command that has just been withdrawn from its plugin (SAFETY 69)."""
+        if place is None:
+            return
+        assert session.shared_waits is not None
+        # After a disconnect, the caller's next poll may have arrived first. The place must last for the one after it.
+        since_ns = self.now_ns
+        for sequence, wait in session.shared_waits.items():
+            if wait.place is not None and wait.place.line == place.line:
+                timeout = self.system.timer_places.get((SYSTEM, wait_timer_key(session.id, sequence)))
+                since_ns = max(since_ns, 0 if timeout is None else timeout.deadline_ns)
+        if session.places is None:
+            session.places = KeptPlaces()
+        session.places.keep(place, min(since_ns + KEPT_NS, INT_MAX))
+
     # Attempts.
 
     def _join(self, session: Session, own_sequence: int, gateway: Session, sequence: int, hash_: bytes) -> None:
@@ -318,10 +369,12 @@ class DelegationRunner(RevocationRunner):
         if stored.kind is AnswerKind.WITHDRAWN:
             timed_out = Refused(WAIT_TIMED_OUT, "the wait timed out and was withdrawn; nothing is held")
             answer = AnswerKind.ERROR, errors.encode(timed_out)
+            self._keep_place(session, wait.place)
         undo = sole_attempt = None
         if stored.undo is not None and len(wait.attempts) == 1:
             key = b"" if wait.request is None else wait.request.key
-            undo = self.registry.encode(Attempt(session.id, sequence, stored.undo, stored.revision, key))
+            line = b"" if wait.place is None else wait.place.line
+            undo = self.registry.encode(Attempt(session.id, sequence, stored.undo, stored.revision, key, line))
             [sole_attempt] = wait.attempts
         if wait.request is not None:
             self.requests.add(wait.request, self.now_ns, *answer, sole_attempt, self._quota_bytes, self.level)
@@ -360,7 +413,7 @@ class DelegationRunner(RevocationRunner):
         if not attempt.granted:
             self._leave_wait(session, attempt.sequence, (session_id, sequence))
         elif not has_ended:  # a gateway that died may already have told its caller of the grant (SAFETY 51)
-            self._undo_sole_grant(attempt, (session_id, sequence))
+            self._undo_sole_grant(session, attempt, (session_id, sequence))
 
     def _leave_wait(self, session: Session, own_sequence: int, leaving: tuple[int, int]) -> None:
         """Stop one attempt (the first try or a retry) from waiting for the answer to a request.
@@ -375,8 +428,9 @@ class DelegationRunner(RevocationRunner):
         if not wait.attempts:
             del session.shared_waits[own_sequence]
             self._withdraw(Withdraw(session.id, own_sequence, 0, True))
+            self._keep_place(session, wait.place)
 
-    def _undo_sole_grant(self, attempt: Attempt, leaving: tuple[int, int]) -> None:
+    def _undo_sole_grant(self, session: Session, attempt: Attempt, leaving: tuple[int, int]) -> None:
         """Undo a grant, such as a lock, whose caller has disconnected (SAFETY 51).
 
         The grant is kept if a retry of the request may have delivered it to the caller.
@@ -387,6 +441,7 @@ class DelegationRunner(RevocationRunner):
                 return
             self.requests.remove(attempt.request)
         super()._undo_grant(attempt.session, attempt.sequence, attempt.granted, attempt.revision)
+        self._keep_place(session, Place(attempt.line, attempt.revision) if attempt.line else None)
 
 
 def _is_unclaimed(session: Session, secret: bytes) -> bool:

@@ -48,6 +48,7 @@ MIGRATES: Final = 4  # an upgrade converts rows in portions, and is refused if i
 REVOKES_SESSIONS: Final = 4  # the command ``RevokeSession``
 SHARES_BY_NAME: Final = 4  # detached sessions, request ids and their answers are limited for each caller's name
 SHOWS_SESSION_LABELS: Final = 4  # a gateway's caller is shown under its session's label (``session_labels``)
+KEEPS_PLACES: Final = 4  # a detached session keeps its place in line from one wait to the next (``places``)
 NEWEST: Final = 4
 
 DIGEST: Final = b""  # levels have no digest, unlike plugin versions

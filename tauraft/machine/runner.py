@@ -245,6 +245,10 @@ class Runner:
             raise self._postpone()
         return False
 
+    def place_in_line(self, session_id: int, kind: type[Message[Any]], name: str, revision: int) -> int:
+        """Return the revision for the ticket of the command that runs at ``revision``. See ``DelegationRunner``."""
+        raise NotImplementedError
+
     def _why_suspended(self, fsm: str) -> PluginSuspended | None:
         row = self.system.manifest.rows.get(fsm)
         if row is None or not row.suspended:

@@ -28,6 +28,7 @@ import msgpack
 from tauraft.keys import Rank
 from tauraft.limits import SECOND_NS, SNAPSHOT_WRITE_BYTES
 from tauraft.machine import stored_errors
+from tauraft.machine.places import KeptPlaces, Place
 from tauraft.machine.request_ledger import Request
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.acknowledged import Acknowledged
@@ -112,11 +113,12 @@ class SharedWait:
     """A waiting command, such as a lock request over HTTP, whose retries all wait for the same answer.
 
     ``attempts`` has one item for each try that is still waiting. An item is the (session, sequence) under which the
-    gateway, such as the HTTP server, forwarded that try.
+    gateway, such as the HTTP server, forwarded that try. ``place`` is what the session keeps if the command is withdrawn.
     """
 
     request: Request | None
     attempts: list[tuple[int, int]]
+    place: Place | None = None
 
 
 @dataclass(slots=True)
@@ -139,6 +141,7 @@ class Session:
     # The waiting commands by sequence number. This is None unless the session is detached
     # (docs/internals/detached-sessions.md).
     shared_waits: dict[int, SharedWait] | None = None
+    places: KeptPlaces | None = None  # None until a detached session first keeps a place in line
     acknowledged: Acknowledged = field(default_factory=Acknowledged)
     answers: dict[int, StoredAnswer] = field(default_factory=dict)
     tickets: dict[int, OpenTicket] = field(default_factory=dict)
@@ -235,7 +238,8 @@ class Session:
         Unused fields are omitted, so that older tauraft versions can read the snapshot.
         """
         if self.shared_waits is not None:
-            return [self.rank.value, [[s, w.request, w.attempts] for s, w in self.shared_waits.items()]]
+            waits = [[s, w.request, w.attempts, *(w.place or ())] for s, w in self.shared_waits.items()]
+            return [self.rank.value, waits, *([] if self.places is None else [self.places.rows()])]
         return [] if self.rank is Rank.MEMBER and self.rest is None else [self.rank.value, *(self.rest or ())]
 
     @classmethod
@@ -247,13 +251,16 @@ class Session:
         rank, *optional = plain[_BEFORE_RANK:] or [Rank.MEMBER]
         session = cls(*plain[:_BEFORE_RANK], rank=Rank(rank), is_revoked=is_revoked)  # type: ignore[misc]
         match optional:
-            case [peer_id, serial]:
+            case [str() as peer_id, serial]:
                 session.rest = peer_id, serial
-            case [waits]:
+            case [waits, *places]:
                 session.shared_waits = {
-                    sequence: SharedWait(request and Request(*request), list(map(tuple, attempts)))
-                    for sequence, request, attempts in waits
+                    sequence: SharedWait(
+                        request and Request(*request), list(map(tuple, attempts)), Place(*place) if place else None
+                    )
+                    for sequence, request, attempts, *place in waits
                 }
+                session.places = KeptPlaces(places[0]) if places else None
         session.acknowledged = Acknowledged(floor, kept)
         for sequence, kind, *rest in answers:
             session.answer(sequence, StoredAnswer(AnswerKind(kind), *rest))

@@ -119,6 +119,7 @@ class Attempt(Command[None], fsm=SYSTEM):
     - ``granted`` is that command, encoded.
     - ``revision`` is the revision at which that command first ran.
     - ``request`` is the key under which the caller's request id is stored, or empty if there is no id.
+    - ``line`` is the line in which the caller keeps its place if the grant is undone, or empty (cluster level 4).
     """
 
     session: int
@@ -126,6 +127,7 @@ class Attempt(Command[None], fsm=SYSTEM):
     granted: bytes
     revision: int
     request: bytes
+    line: bytes = b""
 
 
 DelegatedCommand = RunFor | OpenFor | KeepAliveFor | CloseFor

@@ -74,7 +74,7 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
 
     @applies(Campaign, uses_reserve=True)
     def campaign(self, command: Campaign, context: Context) -> Grant | Ticket[Grant]:
-        ticket = context.wait(Campaign)
+        ticket = context.wait(Campaign, line=command.name)
         owner = replace(command.who, session=ticket.session)
         tenure_ns = int(command.min_tenure * NANOSECONDS)
         candidate = Candidate(ticket, owner, command.value, command.priority, tenure_ns, command.attempt)

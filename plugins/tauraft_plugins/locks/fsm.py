@@ -31,6 +31,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from heapq import merge
+from itertools import islice
 from typing import ClassVar
 
 from tauraft.errors import Deadlock, NotHolder
@@ -71,6 +72,7 @@ from tauraft_primitives.locks.messages import (
 NANOSECONDS = 1_000_000_000
 # After a party (task or thread) is granted a lock, this many of its other waits are checked for deadlocks.
 MAX_OTHER_WAITS = 16
+MAX_MEASURED = 256  # how many of the first requests are searched for the longest wait
 MAX_BREAKS = 1_000  # how many recent breaks are kept here; older ones are in the history
 
 
@@ -95,7 +97,7 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
 
     @applies(Acquire, uses_reserve=True)
     def acquire(self, command: Acquire, context: Context) -> Grant | Ticket[Grant]:
-        ticket = context.wait(Acquire)
+        ticket = context.wait(Acquire, line=command.name)
         request = Request(
             ticket, replace(command.who, session=ticket.session), (command.name,), command.party, command.attempt, command.priority,
             context.wall_ns, command.patience is not None, _ns(command.ttl), command.renews,
@@ -105,7 +107,7 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
 
     @applies(AcquireAll, uses_reserve=True)
     def acquire_all(self, command: AcquireAll, context: Context) -> Grant | Ticket[Grant]:
-        ticket = context.wait(AcquireAll)
+        ticket = context.wait(AcquireAll, line="\0".join(sorted(command.names)))
         request = Request(
             ticket, replace(command.who, session=ticket.session), command.names, command.party, command.attempt, 0,
             context.wall_ns, command.patience is not None, _ns(command.ttl), command.renews, 0, None,
@@ -334,8 +336,9 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
         )
 
     def measurements(self, context: QueryContext) -> Iterator[Sample]:
-        first = self.requests.first()
-        waited_ns = 0 if first is None else max(0, context.wall_ns - first[1].asked_ns)
+        # The first request need not be the oldest, because a new poll of an HTTP caller takes the place of its last one.
+        asked_ns = [request.asked_ns for _, request in islice(self.requests.range(), MAX_MEASURED)]
+        waited_ns = context.wall_ns - min([context.wall_ns, *asked_ns])
         yield Sample("tauraft_locks_held", "gauge", float(len(self.holds)))
         yield Sample("tauraft_lock_waiters", "gauge", float(len(self.requests)))
         yield Sample("tauraft_lock_wait_seconds", "gauge", waited_ns / NANOSECONDS)
@@ -353,7 +356,8 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
         for name in request.names:
             self.queues[name, -request.priority, revision] = None
         self.waits[request.ticket.session, request.party, revision] = None
-        self._settle(context, revision)
+        # A request that goes to the front, by its priority or by a kept place, may find a lock that is only reserved.
+        self._settle(context, *(names if context.level >= 4 else ()), revision)
         return request.ticket
 
     def _grant(self, request: Request, context: Context, *, waited: bool = False) -> Grant:

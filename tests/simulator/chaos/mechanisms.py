@@ -130,6 +130,7 @@ MECHANISMS: Final = (
     Mechanism("session revoked by an operator", Machine, "_revoke", _returned),
     Mechanism("delegated request run", Machine, "_run_for"),
     Mechanism("retry answered by its request id", Machine, "_stored_answer", _returned),
+    Mechanism("place in line resumed", Machine, "place_in_line", lambda call: call.result != call.arguments[4]),
     Mechanism("quota checked", Machine, "_check_quota"),
     Mechanism("command refused by the quota", Machine, "_check_quota", _returned),
     Mechanism("history evicted for a command", Machine, "_make_room", _returned),
