@@ -32,8 +32,10 @@ from tauraft.http.contributions import endpoints_of
 from tauraft.http.endpoints import MAX_BODY_BYTES, Endpoint, encode
 from tauraft.http.keyring import Keyring
 from tauraft.http.openapi import describe
+from tauraft.http.request_metrics import ROUTE
 from tauraft.http.routes import Event
 from tauraft.http.tokens import unauthenticated
+from tauraft.http.unsupported import check_headers
 from tauraft.keys import Rank
 
 _log: Final = logging.getLogger(__name__)  # noqa: TID251 - never used on the engine's thread
@@ -104,10 +106,13 @@ class Api:
         # Starlette's router decodes first, so it would take the lock "a%2Facquire" for the action "acquire" on "a".
         path, method, query = scope["raw_path"].decode(), scope["method"], scope["query_string"]
         if path == f"{ROOT}/openapi.json" and method == "GET":
+            scope[ROUTE] = path
+            check_headers(scope["headers"])
             self._description = self._description or encode(describe(self.endpoints))
             return _json_response(self._description)
         endpoint, in_path = self._match(method, path)
         route, headers = endpoint.route, dict(scope["headers"])
+        scope[ROUTE] = ROOT + route.path
 
         # Check the token before the rest of the request. An unauthenticated caller then learns nothing about the
         # cluster, and cannot make the server read or parse a body.
@@ -121,6 +126,7 @@ class Api:
             raise Refused("not-authorized", "this needs an operator's token: `tauraft key token --rank operator`")
         scope[IS_AUTHENTICATED] = True
 
+        check_headers(scope["headers"])
         arguments, options = endpoint.parse_url(in_path, query)
         if options.get("namespace", cluster.namespace) != cluster.namespace:
             raise Refused("no-such-namespace", f"this server does not serve {options['namespace']!r:.200}")
@@ -129,6 +135,7 @@ class Api:
             token,
             bearer.name,
             wait=options.get("wait", 0.0),
+            details=options.get("details", False),
             **endpoint.parse_headers(headers),
         )
         with self._requests:
@@ -211,10 +218,10 @@ class Api:
             try:
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(write_heartbeats)
-                    await write(_event_text(endpoint, first))
+                    await write(_event_text(endpoint, first, call.details))
                     with anyio.move_on_after(call.wait or None):
                         async for event in events:
-                            await write(_event_text(endpoint, event))
+                            await write(_event_text(endpoint, event, call.details))
                     tasks.cancel_scope.cancel()
             except ExceptionGroup as group:
                 error = self._reported(group.exceptions[0], scope)
@@ -291,11 +298,11 @@ async def _read_body_in_time(headers: Mapping[bytes, bytes], receive: Receive) -
 
 
 async def _run(endpoint: Endpoint, call: HttpCall, arguments: dict[str, Any]) -> Response:
-    return _json_response(encode(endpoint.answer.write(await endpoint.route.function(call, **arguments))))
+    return _json_response(endpoint.answer_text(await endpoint.route.function(call, **arguments), call.details))
 
 
-def _event_text(endpoint: Endpoint, event: Event[Any]) -> str:
-    data = "" if event.data is None else f"data: {encode(endpoint.answer.write(event.data))}\n"
+def _event_text(endpoint: Endpoint, event: Event[Any], details: bool) -> str:
+    data = "" if event.data is None else f"data: {endpoint.answer_text(event.data, details)}\n"
     return f"id: {event.id:d}\n{data}\n"
 
 

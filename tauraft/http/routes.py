@@ -73,6 +73,10 @@ class Call(AsyncSubmitter, Protocol):
         """The seconds that the caller wants to wait, from ``?wait=``. It is 0 by default."""
 
     @property
+    def details(self) -> bool:
+        """Whether the caller has passed ``?details=true`` to a route with ``has_details``."""
+
+    @property
     def last_event_id(self) -> int | None:
         """The id of the last event that the caller received before it reconnected, if any."""
 
@@ -126,6 +130,7 @@ class Route:
     needs_session: bool = False
     waits: bool = False
     streams: bool = False
+    has_details: bool = False
 
     @property
     def has_body(self) -> bool:
@@ -143,6 +148,7 @@ def route(
     rank: Literal["client", "operator"] = "client",
     needs_session: bool = False,
     waits: bool = False,
+    has_details: bool = False,
 ) -> Callable[[Callable[..., Any]], Route]:
     """Turn an async function into a route at ``/v1`` + ``path``.
 
@@ -162,6 +168,8 @@ def route(
     - ``rank``: The lowest rank of a token that may call the route.
     - ``needs_session``: Refuse requests without the header ``Tauraft-Session``. Set it if the route acquires something.
     - ``waits``: Accept ``?wait=``, and cancel the function if the client disconnects. See ``Call.wait_for``.
+    - ``has_details``: Accept ``?details=true``. Without that parameter, the response omits the fields that are declared
+      with ``field(metadata={"tauraft_detail": True})``. Use this to add a field without breaking generated clients.
 
     Raises ``TypeError`` if the declaration is not valid.
 
@@ -199,7 +207,20 @@ def route(
         )
         answer = schema_of(_event_type(name, hints["return"]) if streams else hints["return"], user)
         description = inspect.getdoc(function) or ""
-        made = Route(method, path, name, description, function, parameters, answer, rank, needs_session, waits, streams)
+        made = Route(
+            method,
+            path,
+            name,
+            description,
+            function,
+            parameters,
+            answer,
+            rank,
+            needs_session,
+            waits,
+            streams,
+            has_details,
+        )
         _check(made)
         return made
 
@@ -227,7 +248,8 @@ def _check(made: Route) -> None:
     for one in made.parameters:
         if one.name not in made.in_path and made.has_body:
             continue
-        if one.name in RESERVED and one.name not in made.in_path:
+        is_reserved = one.name in RESERVED or (one.name == "details" and made.has_details)
+        if is_reserved and one.name not in made.in_path:
             raise TypeError(f"{where}: the server reads ?{one.name}= itself; rename the parameter")
         inner = getattr(one.schema, "optional", None) or one.schema
         if inner.parts or one.is_bytes or inner is NONE:
