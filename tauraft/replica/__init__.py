@@ -26,7 +26,6 @@ from tauraft.replica.authority import Authority, refusal, refused_to, refused_to
 from tauraft.replica.backup_report import BackupReport
 from tauraft.replica.clock import Clock
 from tauraft.replica.coalescer import Coalescer
-from tauraft.replica.durations import Durations
 from tauraft.replica.health import HealthState, ObservedHealth, spare_voters
 from tauraft.replica.leaderless import name_of, unavailable_reason, voters_running
 from tauraft.replica.old_versions import RETIRED, versions_of
@@ -43,7 +42,7 @@ from tauraft.replica.snapshots import SnapshotMover, run_at_once
 from tauraft.replica.upkeep import Whereabouts
 
 __all__ = [
-    "Authority", "BackupReport", "Clock", "Coalescer", "Durations", "HealthState", "LeaderInfo", "ObservedHealth", "Progress", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
+    "Authority", "BackupReport", "Clock", "Coalescer", "HealthState", "LeaderInfo", "ObservedHealth", "Progress", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
     "Whereabouts", "confirm_read", "name_of", "open_replica", "refusal", "refused_to", "run_at_once", "spare_voters", "unavailable_reason", "voters_running",
     "refused_to_delegate", "watch_refusal", "MAX_AUTOMATIC_BYTES", "capacity_bytes", "RETIRED", "versions_of",
 ]  # fmt: skip

@@ -42,3 +42,5 @@ def test_a_request_whose_client_left_is_timed_with_the_status_499() -> None:
     asyncio.run(request())
     (total,) = [one for one in metrics.samples() if one.name.endswith("_sum")]
     assert (total.value, dict(total.labels)["status"]) == (2.0, "499")
+    buckets = {dict(one.labels).get("le"): one.value for one in metrics.samples()}
+    assert (buckets["1"], buckets["2.5"], buckets["+Inf"]) == (0, 1, 1)
