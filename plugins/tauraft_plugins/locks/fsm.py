@@ -31,7 +31,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from heapq import merge
-from itertools import islice
+from itertools import islice, takewhile
 from typing import ClassVar
 
 from tauraft.errors import Deadlock, NotHolder
@@ -274,10 +274,10 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
 
     @answers(ListLocks)
     def list_locks(self, query: ListLocks, context: QueryContext) -> tuple[LockInfo, ...]:
-        low = query.after + "\0" if query.after else None
+        low = max(query.prefix, query.after + "\0" if query.after else "")
         delayed = self.cooling.range(low) if query.with_delays else ()
         names = merge((name for name, _ in self.holds.range(low)), (name for name, _ in delayed))
-        listed = zip(names, range(query.limit), strict=False)
+        listed = zip(takewhile(lambda name: name.startswith(query.prefix), names), range(query.limit), strict=False)
         return tuple(self.info(Info(name, query.with_delays), context) for name, _ in listed)
 
     @answers(Holds)

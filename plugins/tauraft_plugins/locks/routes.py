@@ -7,10 +7,12 @@ from datetime import datetime
 from typing import Final
 
 from tauraft.errors import InvalidCommand, WaitTimeout
-from tauraft.fsm.checks import check_name
+from tauraft.fsm.checks import check_count, check_name
 from tauraft.http import Call, Int32, route
 from tauraft.types import Owner
-from tauraft_primitives.locks.messages import Acquire, Break, Holds, Info, LockInfo, Release
+from tauraft_primitives.locks.messages import Acquire, Break, Holds, Info, ListLocks, LockInfo, Release
+
+MAX_LISTED: Final = 250  # this many locks fit into one answer, even with the longest reasons
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +28,12 @@ class Lock:
     reason: str | None
     since: datetime | None
     waiters: tuple[Owner, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Locks:
+    locks: tuple[Lock, ...]
+    cursor: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +84,17 @@ async def get_lock(call: Call, name: str) -> Lock:
         return _shown(await call.query(Info(name)))
 
 
+@route("GET", "/locks")
+async def list_locks(call: Call, prefix: str = "", limit: Int32 = 100, cursor: str | None = None) -> Locks:
+    """List the locks that are held or in their `lock_delay` and whose names start with `prefix`, sorted by name.
+
+    A page has up to `limit` locks (100 by default, at most 250). To get the next page, pass this page's `cursor`, which
+    is null on the last page.
+    """
+    found = await call.query(ListLocks(cursor or "", check_count(limit, "limit", MAX_LISTED) + 1, True, prefix))
+    return Locks(tuple(map(_shown, found[:limit])), found[limit - 1].name if len(found) > limit else None)
+
+
 @route("GET", "/locks/{name}/tokens/{token}")
 async def check_lock_token(call: Call, name: str, token: int) -> Validity:
     """Check whether `token` still holds the lock.
@@ -107,4 +126,4 @@ def _shown(info: LockInfo) -> Lock:
     return Lock(info.name, info.holder, info.token, reason, info.since, info.waiters)
 
 
-ROUTES: Final = (acquire_lock, release_lock, get_lock, check_lock_token, break_lock)
+ROUTES: Final = (acquire_lock, release_lock, get_lock, list_locks, check_lock_token, break_lock)

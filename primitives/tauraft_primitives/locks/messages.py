@@ -15,7 +15,7 @@ from functools import partial
 from typing import Annotated, Final, TypeAlias
 
 from tauraft.errors import InvalidArgument, TooLarge
-from tauraft.fsm import Command, Query, TableName, Ticket
+from tauraft.fsm import Command, Prefix, Query, TableName, Ticket
 from tauraft.fsm.checks import Checked, Name, Seconds, check_name, check_seconds, check_text
 from tauraft.fsm.holds import Grant as Grant, Priority, QueuePosition as QueuePosition, WouldWait as WouldWait
 from tauraft.records import dataclass
@@ -210,12 +210,13 @@ class Info(Query[LockInfo], fsm=LOCKS, touches="name"):
 
 
 @dataclass(frozen=True, slots=True)
-class ListLocks(Query[tuple[LockInfo, ...]], fsm=LOCKS):
-    """Return up to ``limit`` held locks, sorted by name and starting after ``after``."""
+class ListLocks(Query[tuple[LockInfo, ...]], fsm=LOCKS, touches=lambda listing: [Prefix(listing.prefix)]):
+    """Return up to ``limit`` held locks whose names begin with ``prefix``, sorted by name and starting after ``after``."""
 
     after: str = ""
     limit: int = 100
     with_delays: bool = dataclasses.field(default=False, metadata=_LEVEL_4)  # also list the delayed locks
+    prefix: str = ""
 
 
 @dataclass(frozen=True, slots=True)
