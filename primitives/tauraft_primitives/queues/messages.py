@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
 
 from tauraft.errors import InvalidArgument, TooLarge
-from tauraft.fsm import Command, Query, TableName
+from tauraft.fsm import Command, Prefix, Query, TableName
 from tauraft.fsm.checks import (
     Checked,
     Duration,
@@ -43,6 +43,9 @@ MAX_GROUPS: Final = 100
 MIN_VISIBILITY_S: Final = 0.2
 ITEMS_BY_ID: Final = 3  # the cluster level from which one item can be read, cancelled, rescheduled or snoozed
 _BY_ID: Final = {"tauraft_level": ITEMS_BY_ID}
+SETTLES_IN_BATCHES: Final = 4  # the cluster level that ``AckMany`` and the ``backoff`` of ``Nack`` need
+FIRST_DELAY_S: Final = 1.0
+LONGEST_DELAY_S: Final = 600.0
 # The last entry in the history of a cancelled item. A note from a worker always gets a prefix such as "nack: ", so it
 # cannot be mistaken for this entry.
 CANCELLED: Final = "cancelled"
@@ -245,16 +248,39 @@ class Ack(Command[None], fsm=QUEUES):
 
 
 @dataclass(frozen=True, slots=True)
+class AckMany(Checked, Command[tuple[int, ...]], fsm=QUEUES, touches="queue"):
+    """Acknowledge the current claims of ``queue`` among ``tokens``, and return the other tokens."""
+
+    queue: Name
+    tokens: tuple[int, ...]
+
+    def __post_init__(self) -> None:
+        Checked.__post_init__(self)
+        check_count(len(self.tokens), "the number of tokens", MAX_CLAIMED_AT_ONCE, least=0)
+
+
+def backoff_s(attempts: int) -> float:
+    """Return for how long an item is delayed after its attempt number ``attempts`` has failed."""
+    return min(FIRST_DELAY_S * (1 << min(max(attempts - 1, 0), 30)), LONGEST_DELAY_S)
+
+
+@dataclass(frozen=True, slots=True)
 class Nack(Checked, Command[None], fsm=QUEUES):
     """Return a claimed item to its position in the queue. It can be claimed again after ``delay`` seconds.
 
-    With ``snooze``, the attempt is not counted.
+    With ``snooze``, the attempt is not counted. With ``backoff``, the delay is ``backoff_s`` of the item's attempts.
     """
 
     token: int
     delay: Seconds = 0.0
     reason: Reason | None = None
     snooze: bool = field(default=False, metadata=_BY_ID)
+    backoff: bool = field(default=False, metadata={"tauraft_level": SETTLES_IN_BATCHES})
+
+    def __post_init__(self) -> None:
+        Checked.__post_init__(self)
+        if self.backoff and self.delay:
+            raise InvalidArgument("pass either delay or backoff, not both; nothing was sent", option="backoff")
 
 
 @dataclass(frozen=True, slots=True)
@@ -434,6 +460,37 @@ class AckedBy(Checked, Query[int | None], fsm=QUEUES):
 
 
 @dataclass(frozen=True, slots=True)
+class TimeLeft(Checked, Query[tuple[float, ...]], fsm=QUEUES, touches="queue"):
+    """Return for how many more seconds each of these claims lasts at least, or 0 if it is no claim of ``queue``."""
+
+    queue: Name
+    tokens: tuple[int, ...]
+
+    def __post_init__(self) -> None:
+        Checked.__post_init__(self)
+        check_count(len(self.tokens), "the number of tokens", MAX_CLAIMED_AT_ONCE, least=0)
+
+
+@dataclass(frozen=True, slots=True)
+class ListedQueue:
+    name: str
+    ready: int
+    delayed: int
+    claimed: int
+    dead: int
+    paused: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ListQueues(Checked, Query[tuple[ListedQueue, ...]], fsm=QUEUES, touches=lambda one: [Prefix(one.prefix)]):
+    """Return up to ``limit`` queues that have items or settings, sorted by name and starting after ``after``."""
+
+    prefix: str = ""
+    after: str = ""
+    limit: Annotated[int, partial(check_count, most=MAX_PARTS)] = 100
+
+
+@dataclass(frozen=True, slots=True)
 class DeadItems:
     """One page of dead-lettered items, oldest first.
 
@@ -446,11 +503,16 @@ class DeadItems:
 
 @dataclass(frozen=True, slots=True)
 class Dead(Checked, Query[DeadItems], fsm=QUEUES):
-    """Return a page of up to ``limit`` dead-lettered items, or fewer if their bodies are large."""
+    """Return a page of up to ``limit`` dead-lettered items, or fewer if their bodies are large.
+
+    ``id_prefix`` selects the items whose ids start with it. A page that is not the last can then be empty, because one
+    query examines only a limited number of items.
+    """
 
     queue: Name
     limit: Count
     after: int = 0
+    id_prefix: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,6 +29,7 @@ from tauraft.service.dead_processes import DeadProcesses
 from tauraft.service.lagging_reads import LaggingReads
 from tauraft.service.relayed_link import RelayedLink
 from tauraft_plugins.cron.fsm import Cron
+from tauraft_plugins.queues import fsm as queues
 from tauraft_primitives.cron.callbacks import AsyncCallbacks
 from tauraft_primitives.cron.runs import AsyncRuns
 from tests.simulator.chaos import tally
@@ -157,6 +158,9 @@ MECHANISMS: Final = (
     Mechanism("replica stopped for lack of a plugin or level", Applying, "stop"),
     Mechanism("diverged rows copied from the leader", Applying, "renew"),
     Mechanism("plugin suspended", Machine, "_suspend", changes=_revision),
+    Mechanism("queue item returned with backoff", queues, "backoff_s"),
+    Mechanism("current claim found for a batch", queues.Queues, "_find_in", _returned),
+    Mechanism("stale claim passed over in a batch", queues.Queues, "_find_in", lambda call: call.result is None),
     Mechanism("cron run begun below level 4", AsyncRuns, "_confirm", lambda call: call.result and not call.result[1]),
     Mechanism("stored schedule run", AsyncRuns, "_call", lambda call: call.arguments[1].begun.args),
     Mechanism("stored schedule given another function", Cron, "_replace_row", _changes_function),

@@ -195,7 +195,8 @@ def _start_clients(nursery: trio.Nursery, plan: Plan, workloads: Sequence[Worklo
         del jobs[1:4]  # the ledger's callers take their place, so that the run costs about as much
     jobs += [TimeReaders(workload).read_the_time] * 2
     jobs += [getattr(Hazards(workload), name) for name in plan.hazards if name not in ("far_member", AWKWARD)]
-    jobs += [awkward_job(workload)] if AWKWARD in plan.hazards else []
+    # Both of these need the newest cluster level.
+    jobs += [awkward_job(workload), Hazards(workload).settle_queue_items] if AWKWARD in plan.hazards else []
     for job in jobs:
         nursery.start_soon(workload.employ, job, _fork(world))
     for _ in range(2):
