@@ -32,6 +32,10 @@ async def show(view: View) -> Sequence[Block]:
             ),
         ),
     ]
+    cooling = await view.rows("tauraft_elections_cooling", prefix=view.name or view.search, from_start=True)
+    if delayed := [one["key"] for one in cooling if view.name in ("", one["key"])]:
+        links = [(Link(name, "elections", {"name": name}),) for name in delayed]
+        blocks += [Heading("Without a leader until the last one's min_tenure has passed"), Grid(("election",), links)]
     if view.name:
         candidates = await view.rows("tauraft_elections_candidates", under=(view.name,), from_start=True)
         waiting = [(person(one["owner"]), one["priority"]) for one in candidates]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 
@@ -28,6 +28,8 @@ class Lock:
     reason: str | None
     since: datetime | None
     waiters: tuple[Owner, ...]
+    delayed_until: datetime | None = field(default=None, metadata={"tauraft_detail": True})
+    lost_by: Owner | None = field(default=None, metadata={"tauraft_detail": True})
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,11 +74,12 @@ async def release_lock(call: Call, name: str, token: int) -> None:
     await call.submit(Release(check_name(name), token))
 
 
-@route("GET", "/locks/{name}")
+@route("GET", "/locks/{name}", has_details=True)
 async def get_lock(call: Call, name: str) -> Lock:
     """Show who holds a lock, and who waits for it.
 
-    During a `lock_delay`, the lock has no holder but cannot be acquired, and `reason` says so.
+    During a `lock_delay`, the lock has no holder but cannot be acquired, and `reason` says so. The details
+    `delayed_until` and `lost_by` then say when the delay ends, and who lost the lock.
     """
     try:
         return _shown(await call.query(Info(check_name(name), with_delays=True)))
@@ -123,7 +126,7 @@ async def break_lock(call: Call, name: str, reason: str, token: int | None = Non
 def _shown(info: LockInfo) -> Lock:
     until = info.delayed_until
     reason = info.reason if until is None else f"in its lock_delay until {until:%Y-%m-%d %H:%M:%S} UTC"
-    return Lock(info.name, info.holder, info.token, reason, info.since, info.waiters)
+    return Lock(info.name, info.holder, info.token, reason, info.since, info.waiters, until, info.lost_by)
 
 
 ROUTES: Final = (acquire_lock, release_lock, get_lock, list_locks, check_lock_token, break_lock)

@@ -31,21 +31,21 @@ from tauraft.fsm.checks import check_count, check_id, check_seconds, check_value
 from tauraft.fsm.holds import MAX_PRIORITY, Grant
 from tauraft.handle import (
     Calls,
+    Frame,
     Here,
     Holder,
+    RaftStanding,
     Returned,
     Signal,
-    Watch,
-    Frame,
-    RaftStanding,
     State,
+    Watch,
     as_bytes,
     check_callback,
     check_name,
     check_patience,
     must_have_run,
 )
-from tauraft.holds.blocking import Hold, SingleHoldBlock, Entered, acquire_hold, next_attempt
+from tauraft.holds.blocking import Entered, Hold, SingleHoldBlock, acquire_hold, next_attempt
 from tauraft.types import Bytes, instant
 from tauraft_primitives.elections.messages import (
     TERMS,
@@ -208,9 +208,7 @@ class Election:
         self._on_lost = on_lost
         self._terms: list[Term] = []
 
-    def campaign(
-        self, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None
-    ) -> Term:
+    def campaign(self, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None) -> Term:
         """Become a candidate, wait to be elected, and return the term.
 
         After a timeout, the caller is neither a candidate nor the leader.
@@ -262,9 +260,7 @@ class Election:
             ask=lambda session: CampaignStanding(self.name, session, attempt),
         )
 
-    def leadership(
-        self, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None
-    ) -> Leading:
+    def leadership(self, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None) -> Leading:
         """Return a context manager that waits until this process is elected, and resigns when the block exits.
 
         Use it as ``with election.leadership() as term``.
@@ -338,7 +334,10 @@ class Election:
 
     def info(self) -> ElectionInfo:
         """Return the current leader, and the candidates in the order in which they would be elected."""
-        return self._holder.query(AskElection(self.name))
+        try:
+            return self._holder.query(AskElection(self.name, with_delays=True))
+        except errors.InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
+            return self._holder.query(AskElection(self.name))
 
     def observe(self, *, since_revision: int | None = None) -> Watch[Leader | None]:
         """Return a watch that yields the current leader, and then every change of the leader or of its value.

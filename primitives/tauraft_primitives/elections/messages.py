@@ -34,11 +34,15 @@ class Leader:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ElectionInfo:
-    """The state of an election. ``candidates`` are in the order in which they will be elected."""
+    """The state of an election. ``candidates`` are in the order in which they will be elected.
+
+    ``delayed_until`` is set while nobody can be elected, because the last leader's ``min_tenure`` has not passed.
+    """
 
     name: str
     leader: Leader | None
     candidates: tuple[Owner, ...]
+    delayed_until: datetime | None = dataclasses.field(default=None, metadata={"tauraft_detail": True})
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,13 +110,26 @@ class TenureEnds(Command[None], fsm=ELECTIONS, by_timer=True):
 
 
 @dataclass(frozen=True, slots=True)
+class EndDelay(Checked, Command[bool], fsm=ELECTIONS, by_operator=True, touches="name"):
+    """Stop waiting for the last leader's ``min_tenure``, and return whether the election was waiting for it.
+
+    This never ends a term. It needs cluster level 4.
+    """
+
+    name: Name
+
+
+@dataclass(frozen=True, slots=True)
 class GetLeader(Query[Leader | None], fsm=ELECTIONS, touches="name"):
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class AskElection(Query[ElectionInfo], fsm=ELECTIONS, touches="name"):
+    """Return an election's state. Only ``with_delays`` sets ``delayed_until``, which older clients cannot read."""
+
     name: str
+    with_delays: bool = dataclasses.field(default=False, metadata={"tauraft_level": 4})
 
 
 @dataclass(frozen=True, slots=True)
