@@ -10,10 +10,9 @@ from typing import Any, Final, Literal
 
 from tauraft.errors import InvalidArgument, TooLarge
 from tauraft.fsm import Command, Query
-from tauraft.fsm.checks import check_count, check_text
+from tauraft.fsm.checks import check_count, check_name
 from tauraft.handle import decode_part, encode_part
 from tauraft.http import Call, Int32, route
-from tauraft.limits import MAX_NAME_BYTES
 from tauraft_plugins.kv.fsm import MAX_DELETED
 from tauraft_plugins.kv.routes import Deleted
 from tauraft_primitives.fencing.messages import CheckHold
@@ -133,9 +132,9 @@ async def delete_keys(call: Call, prefix: str, limit: Int32 | None = None) -> De
 
 def _deletion(prefix: str, option: str, most: int | None = None) -> DeleteRange:
     # An unset variable in a script must not delete every key.
-    if not check_text(prefix, option, MAX_NAME_BYTES):
+    if not prefix:
         raise InvalidArgument(f"{option} is empty, which would delete every key; nothing was sent", option=option)
-    return DeleteRange(prefix, after_prefix(prefix), most)
+    return DeleteRange(check_name(prefix, option), after_prefix(prefix), most)
 
 
 def _only_field(record: object, *names: str) -> str:

@@ -39,7 +39,7 @@ from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, appl
 from tauraft.fsm.history import HistoryRecord, KeepsHistory
 from tauraft.fsm.holds import IssuesTokens, portion
 from tauraft.fsm.wording import worded
-from tauraft.limits import PAGE_BYTES, READ_LAG_S
+from tauraft.limits import PAGE_BYTES
 from tauraft.types import Sample
 from tauraft_plugins.queues.rows import Content, Key, Place, Waiter
 from tauraft_primitives.queues.messages import (
@@ -93,6 +93,7 @@ MAX_LEDGER: Final = 10_000  # finished items that are remembered, across all que
 MAX_SWEPT: Final = 100
 MAX_SWEPT_BEFORE: Final = 1_000  # the batch size while the cluster level is below ``SWEEPS_LITTLE``
 SWEEPS_LITTLE: Final = 2
+READ_LAG_S: Final = 0.1  # how far ``QueryContext.now_ns`` may be behind the leader's clock
 MAX_HISTORY: Final = 8
 SNOOZED: Final = "snoozed"
 MAX_LISTED: Final = 1_000  # dead-lettered items in one answer; their ids, groups and reasons take up to 1.5 MiB
@@ -477,7 +478,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
 
     @answers(TimeLeft)
     def time_left(self, query: TimeLeft, context: QueryContext) -> tuple[float, ...]:
-        now_ns = context.now_ns + _ns(READ_LAG_S)  # a query's time may be this far behind the leader's clock
+        now_ns = context.now_ns + _ns(READ_LAG_S)
         claims = [self._find_in(query.queue, token, context) for token in query.tokens]
         return tuple(0.0 if one is None else max(0, (one[1].due_ns or 0) - now_ns) / NANOSECONDS for one in claims)
 
