@@ -163,16 +163,19 @@ class Delegate:
         since_revision: int | None = None,
         with_state: bool = False,
         keeps_state_rows: bool = True,
+        with_progress: bool = False,
     ) -> AsyncWatch[Frame[K, V] | State[K, V]]:
         """Watch the rows of ``table``. The arguments are those of the cluster object's ``watch``.
 
         A watch that has missed changes yields a ``State``, which normally contains all current rows. Pass
         ``keeps_state_rows=False`` to get a ``State`` without rows, so that they are not all copied into this process.
+        With ``with_progress``, a quiet watch now and then yields a ``Frame`` without changes, to report its revision.
         """
         request = watch_request(
             table, key=key, low=low, high=high, since_revision=since_revision, with_state=with_state
         )
         request = replace(request, watcher=watcher_suffix(self.peer, self.rank), keeps_state_rows=keeps_state_rows)
+        request = replace(request, with_progress=with_progress)
         return AsyncWatch(_WatchOpener(self._caller), request, lambda frame: (frame,))
 
     async def open_session(

@@ -29,7 +29,7 @@ from tauraft.http import failures
 from tauraft.http.calls import HttpCall
 from tauraft.http.connections import HAS_ARRIVED, IS_AUTHENTICATED, IS_LONG
 from tauraft.http.contributions import endpoints_of
-from tauraft.http.endpoints import MAX_BODY_BYTES, Endpoint, encode
+from tauraft.http.endpoints import EVENT_ID, MAX_BODY_BYTES, Endpoint, encode
 from tauraft.http.keyring import Keyring
 from tauraft.http.openapi import describe
 from tauraft.http.request_metrics import ROUTE
@@ -47,6 +47,7 @@ HEARTBEAT_S: Final = 15.0  # how often a stream sends a heartbeat; proxies close
 MAX_WAITING_BYTES: Final = 3 << 20
 SMALL_BODY_BYTES: Final = 512
 _HEADERS: Final = [(b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff")]
+_IS_STREAM: Final = "tauraft.is_stream"  # a key in a request's ASGI scope
 _STREAM_HEADERS: Final = [(b"content-type", b"text/event-stream"), (b"x-accel-buffering", b"no"), *_HEADERS]
 
 
@@ -87,7 +88,8 @@ class Api:
         except ClientDisconnect:
             return
         except Exception as error:
-            response = _error_response(self._reported(error, scope))
+            failure = self._reported(error, scope)
+            response = _reconnect_response(failure, scope) or _error_response(failure)
         if response is not None:
             await response(scope, receive, send)
 
@@ -112,6 +114,7 @@ class Api:
             return _json_response(self._description)
         endpoint, in_path = self._match(method, path)
         route, headers = endpoint.route, dict(scope["headers"])
+        scope[_IS_STREAM] = route.streams
         scope[ROUTE] = ROOT + route.path
 
         # Check the token before the rest of the request. An unauthenticated caller then learns nothing about the
@@ -124,7 +127,7 @@ class Api:
         bearer = await keyring.verify(token)
         if route.rank == "operator" and not bearer.rank.includes(Rank.OPERATOR):
             raise Refused("not-authorized", "this needs an operator's token: `tauraft key token --rank operator`")
-        scope[IS_AUTHENTICATED] = True
+        scope[IS_AUTHENTICATED] = bearer.name
 
         check_headers(scope["headers"])
         arguments, options = endpoint.parse_url(in_path, query)
@@ -230,7 +233,7 @@ class Api:
                         "this member is cut off from the cluster, so the stream has ended; resume it at another member, "
                         "with the header Last-Event-ID"
                     )
-                await write(f"event: error\ndata: {encode(failures.body_of(error))}\n\n")
+                await write(_error_text(error))
             await send({"type": "http.response.body", "body": b""})
 
 
@@ -303,7 +306,29 @@ async def _run(endpoint: Endpoint, call: HttpCall, arguments: dict[str, Any]) ->
 
 def _event_text(endpoint: Endpoint, event: Event[Any], details: bool) -> str:
     data = "" if event.data is None else f"data: {endpoint.answer_text(event.data, details)}\n"
-    return f"id: {event.id:d}\n{data}\n"
+    name = "event: position\n" if event.is_position else ""
+    return f"{name}id: {event.id:d}\n{data}\n"
+
+
+def _error_text(error: TauraftError) -> str:
+    return f"event: error\ndata: {encode(failures.body_of(error))}\n\n"
+
+
+def _reconnect_response(error: TauraftError, scope: Scope) -> Response | None:
+    """Return a stream with only an ``error`` event, if an EventSource should try again later.
+
+    An EventSource gives up for good after any status but 200. It accepts only ``text/event-stream``, which tells it from
+    curl and from generated clients, and those get the error's own status.
+    """
+    headers = dict(scope["headers"])
+    is_event_source = scope.get(_IS_STREAM) and headers.get(b"accept", b"").lower() == b"text/event-stream"
+    if not is_event_source or failures.status_of(error) not in (429, 503):
+        return None
+    # By the standard, an event without an id at the start of a stream makes the client forget its position.
+    position = headers.get(b"last-event-id", b"").decode("latin-1")
+    response = Response((f"id: {position}\n" if EVENT_ID.fullmatch(position) else "") + _error_text(error))
+    response.raw_headers += _STREAM_HEADERS
+    return response
 
 
 def _json_response(text: str, status: int = 200) -> Response:

@@ -31,7 +31,7 @@ HANDSHAKE_TIMEOUT_S: Final = 10.0
 READ_AT_SHUTDOWN_S: Final = 0.5  # less than the time after which the server cancels requests and logs an error
 
 # The keys that the JSON API sets in a request's ASGI scope.
-IS_AUTHENTICATED: Final = "tauraft.is_authenticated"
+IS_AUTHENTICATED: Final = "tauraft.is_authenticated"  # its value is the name of the caller's token
 IS_LONG: Final = "tauraft.is_long"  # the request waits or streams, and is cancelled if its connection is closed
 # The key that a connection sets there once the whole request has arrived, so that reading it cannot block.
 HAS_ARRIVED: Final = "tauraft.has_arrived"
@@ -50,9 +50,8 @@ class Connection(H11Protocol):
 
     @property
     def caller(self) -> str:
-        if self._has(IS_AUTHENTICATED):
-            return f"token {hash(dict(self.headers)[b'authorization'].split()[-1])}"
-        return f"host {(self.client or '?')[0]}"
+        scope: Any = self.scope
+        return f"token {scope[IS_AUTHENTICATED]}" if IS_AUTHENTICATED in scope else f"host {(self.client or '?')[0]}"
 
     @property
     def is_full(self) -> bool:

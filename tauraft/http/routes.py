@@ -95,12 +95,17 @@ class Call(AsyncSubmitter, Protocol):
         low: K | None = None,
         high: K | None = None,
         since_revision: int | None = None,
+        with_progress: bool = False,
     ) -> AsyncWatch[Frame[K, V] | State[K, V]]:
         """Watch ``table`` like ``watch``, but never load all the watched rows.
 
         A watch can fall so far behind that the changes it missed are no longer available. ``watch`` then yields a
         ``State`` with all watched rows, which it copies into the server's memory. This method yields a ``State``
         without rows instead, so use it for a range that may be large.
+
+        With ``with_progress``, the watch also yields a ``Frame`` without changes from time to time while only other
+        rows change. Only its ``revision`` has a meaning. Send that as an ``Event`` with ``is_position``, so that a client
+        that reconnects does not ask for changes that are no longer kept.
         """
 
 
@@ -108,11 +113,14 @@ class Call(AsyncSubmitter, Protocol):
 class Event(Generic[T]):
     """One server-sent event. A client that reconnects passes the last ``id`` back, as ``call.last_event_id``.
 
-    Without ``data``, the event only tells the client from where to resume.
+    Without ``data``, the event only repeats from where to resume. Some EventSource libraries ignore such an event. To
+    report a position that the client does not know yet, set ``is_position``, and pass ``data`` that means "nothing has
+    changed". The event then has the name ``position``, so ``onmessage`` handlers do not see it.
     """
 
     id: int
     data: T | None = None
+    is_position: bool = False
 
 
 @dataclass(frozen=True, slots=True)

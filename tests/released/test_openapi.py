@@ -104,7 +104,12 @@ def _request(operation: Any) -> Any:
 
 
 def _data(schema: Any) -> Any:
-    """Return the schema of a stream's JSON data. Any other schema is returned as it is."""
+    """Return the schema of a stream's JSON data. Any other schema is returned as it is.
+
+    0.4.0 describes that data inside a field ``data``, and later versions as the first of several forms.
+    """
+    if "anyOf" in schema:
+        return schema["anyOf"][0]
     return schema.get("properties", {}).get("data", {}).get("contentSchema", schema)
 
 
