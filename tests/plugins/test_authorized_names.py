@@ -13,6 +13,7 @@ from tauraft.errors import Refused
 from tauraft.testing import MemoryCluster
 from tauraft_primitives.kv.messages import Compare, Write, WriteBatch
 from tauraft_primitives.locks.messages import Info, ListLocks
+from tauraft_primitives.queues.messages import Enqueue
 
 
 class Recorder:
@@ -46,6 +47,7 @@ def open_watch(cluster: MemoryCluster, **options: Any) -> None:
     [
         (lambda cluster: cluster.kv.put("key", b""), {"key"}, set()),
         (lambda cluster: cluster.query(Info("lock")), {"lock"}, set()),
+        (lambda cluster: cluster.submit(Enqueue("queue", b"")), {"queue"}, set()),
         (lambda cluster: cluster.submit(WriteBatch((Write("a", b""), Write("b", None)))), {"a", "b"}, set()),
         (
             lambda cluster: cluster.kv.transaction([Compare("a", "exists", "==", True)], [Put("b", b"")], [Get("c")]),

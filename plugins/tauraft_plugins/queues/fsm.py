@@ -53,6 +53,7 @@ from tauraft_primitives.queues.messages import (
     AckMany,
     Bury,
     Claimed,
+    ClaimedFrom,
     Dead,
     DeadItems,
     Declare,
@@ -119,7 +120,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
     }
     # The digest leaves these out, and the command is refused below its level (docs/internals/releases.md).
     added_at_level: ClassVar[Mapping[str, int]] = dict.fromkeys(
-        (AckMany.tag, ListQueues.tag, TimeLeft.tag), SETTLES_IN_BATCHES
+        (AckMany.tag, ClaimedFrom.tag, ListQueues.tag, TimeLeft.tag), SETTLES_IN_BATCHES
     )
     items: Table[Key, ItemRow]
     contents: Table[Key, Content]
@@ -137,6 +138,12 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
     def is_held(self, token: int) -> bool:
         """Return whether this fencing token belongs to a current claim."""
         return token in self.claims
+
+    @answers(ClaimedFrom)
+    def claimed_from(self, query: ClaimedFrom, context: QueryContext) -> tuple[str, ...]:
+        if any(token > context.revision for token in query.tokens):
+            return ("",)  # any queue could issue this token before the caller's command arrives
+        return tuple(sorted({self.claims[token][0] for token in query.tokens if token in self.claims}))
 
     def evictable(self, context: QueryContext) -> Iterator[HistoryRecord]:
         """Yield the finished items. Dead letters and items within their ``dedupe_for`` period are not in the ledger."""
