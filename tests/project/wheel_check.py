@@ -31,6 +31,7 @@ NEED_AN_EXTRA = frozenset(
         "tauraft.http.connections",
         "tauraft.http.request_metrics",
         "tauraft.http.server",
+        "tauraft.http.unsent",
     }
 )
 
