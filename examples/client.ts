@@ -78,8 +78,8 @@ export interface Claim {
   attempts: number;
   /** Remove the item from the queue. This fails with `stale-claim` if the claim has ended. */
   ack(): Promise<void>;
-  /** Return the item to the queue as a failed attempt. */
-  nack(options?: { delay?: number; reason?: string }): Promise<void>;
+  /** Return the item to the queue as a failed attempt. With `backoff`, the delay doubles with each attempt. */
+  nack(options?: { delay?: number; backoff?: boolean; reason?: string }): Promise<void>;
   /** Make the claim expire `seconds` from now. */
   extend(seconds: number): Promise<void>;
 }
