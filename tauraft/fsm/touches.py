@@ -1,4 +1,4 @@
-"""Describes which names, such as keys, locks and queues, a message or a watch touches.
+"""Describes which names, such as keys, locks and queues, a message or a watch touches (SAFETY 74).
 
 Limited API tokens and the ``tauraft_authorize`` hook decide by these names. A message that declares nothing touches
 every name, so a missing declaration never widens anybody's access. Declarations decide only whether a message is sent.

@@ -26,6 +26,7 @@ from tauraft.errors import CommandFailed, NoLeader, Overloaded, Refused, Tauraft
 from tauraft.facade.delegate import Delegate
 from tauraft.facade.served_keys import served_keys
 from tauraft.http import failures
+from tauraft.http.admission import RecentTokens, authorized_events, while_authorized
 from tauraft.http.calls import HttpCall
 from tauraft.http.connections import HAS_ARRIVED, IS_AUTHENTICATED, IS_LONG
 from tauraft.http.contributions import endpoints_of
@@ -66,6 +67,7 @@ class Api:
         self._why_off = why_off
         self._default: str = clusters[0].namespace
         self._served = {one.namespace: (one, Keyring(partial(served_keys, one), clock)) for one in clusters}
+        self._recent = {one.namespace: RecentTokens() for one in clusters}
         self._requests = _Limit(max_connections * 7 // 8, "requests in progress")
         self._waits = _Limit(max_connections * 3 // 4, "waits and watches")
         self._waiting_bytes = 0
@@ -127,6 +129,9 @@ class Api:
         bearer = await keyring.verify(token)
         if route.rank == "operator" and not bearer.rank.includes(Rank.OPERATOR):
             raise Refused("not-authorized", "this needs an operator's token: `tauraft key token --rank operator`")
+        bearer.limits.check_namespace(cluster.namespace)
+        delegate = Delegate(cluster, f"http:{bearer.name}", bearer.rank, bearer.limits, bearer.token_id)
+        await self._recent[cluster.namespace].admit(delegate)
         scope[IS_AUTHENTICATED] = bearer.name
 
         check_headers(scope["headers"])
@@ -134,7 +139,7 @@ class Api:
         if options.get("namespace", cluster.namespace) != cluster.namespace:
             raise Refused("no-such-namespace", f"this server does not serve {options['namespace']!r:.200}")
         call = HttpCall(
-            Delegate(cluster, peer=f"http:{bearer.name}", rank=bearer.rank),
+            delegate,
             token,
             bearer.name,
             wait=options.get("wait", 0.0),
@@ -204,7 +209,7 @@ class Api:
 
         An error before the first event is raised. A later error is sent to the client as the final event.
         """
-        events = endpoint.route.function(call, **arguments)
+        events = authorized_events(call.delegate, endpoint.route.function(call, **arguments))
 
         async def write(text: str) -> None:
             await send({"type": "http.response.body", "body": text.encode(), "more_body": True})
@@ -301,7 +306,9 @@ async def _read_body_in_time(headers: Mapping[bytes, bytes], receive: Receive) -
 
 
 async def _run(endpoint: Endpoint, call: HttpCall, arguments: dict[str, Any]) -> Response:
-    return _json_response(endpoint.answer_text(await endpoint.route.function(call, **arguments), call.details))
+    work = endpoint.route.function(call, **arguments)
+    result = await (while_authorized(call.delegate, work) if call.wait else work)
+    return _json_response(endpoint.answer_text(result, call.details))
 
 
 def _event_text(endpoint: Endpoint, event: Event[Any], details: bool) -> str:

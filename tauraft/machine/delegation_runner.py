@@ -79,6 +79,7 @@ class DelegationRunner(RevocationRunner):
         try:
             if gateway.rank is not Rank.MEMBER:
                 raise Refused("not-authorized", "acting for another caller needs a member's key; nothing changed")
+            self.system.refuse_if_revoked(command.token_id)
             if isinstance(command, RunFor):
                 answer = self._run_for(command, gateway, sequence, hash_)
             else:

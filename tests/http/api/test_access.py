@@ -120,7 +120,8 @@ class TestTokens:
 
     def test_a_client_key_makes_client_tokens_only(self, tmp_path: Path) -> None:
         (tmp_path / "key").write_bytes(KEY.derive(Rank.CLIENT).encode())
-        assert printed_token(str(tmp_path / "key"), "--name", "tester") == CLIENT
+        bearer = Verifier([KEY]).verify(printed_token(str(tmp_path / "key"), "--name", "tester"), 100)
+        assert (bearer.rank, bearer.name) == (Rank.CLIENT, "tester")
         result = CliRunner().invoke(root, ["key", "token", str(tmp_path / "key"), "--rank", "operator"])
         assert (result.exit_code, "cannot be derived" in result.output) == (2, True)
 

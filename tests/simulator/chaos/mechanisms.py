@@ -74,6 +74,11 @@ def _is_after_hold_off(call: Call) -> bool:
     return not call.arguments[0].system.migrations
 
 
+def _has_revoked_token(call: Call) -> bool:
+    machine, *_, command = call.arguments
+    return command.token_id in machine.system.tokens.rows
+
+
 def _is_migrating(call: Call) -> bool:
     return call.arguments[0]._machine.successor is not None
 
@@ -127,6 +132,7 @@ MECHANISMS: Final = (
     Mechanism("lock with its own TTL renewed", EngineTenure, "was_renewed"),
     Mechanism("session lost by a program", CallerCore, "_session_was_lost"),
     Mechanism("write with a stale token refused", StaleToken, "__init__"),
+    Mechanism("command of a revoked API token refused", Machine, "_run_delegated", _has_revoked_token),
     Mechanism("detached session opened", Machine, "_open_detached"),
     Mechanism("session revoked by an operator", Machine, "_revoke", _returned),
     Mechanism("delegated request run", Machine, "_run_for"),

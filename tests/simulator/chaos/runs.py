@@ -44,6 +44,7 @@ from tests.simulator.chaos.replay.logs import recording
 from tests.simulator.chaos.replay.shadow import check_shadows
 from tests.simulator.chaos.restores import Backup
 from tests.simulator.chaos.revocations import end_a_session
+from tests.simulator.chaos.revoked_tokens import revoke_a_token
 from tests.simulator.chaos.scale import scaled_down
 from tests.simulator.chaos.stopwatch import Stopwatch, TimeReaders
 from tests.simulator.chaos.tally import RELEASES
@@ -208,6 +209,8 @@ def _start_clients(nursery: trio.Nursery, plan: Plan, workloads: Sequence[Worklo
         nursery.start_soon(workload.repeat, DetachedCaller(workload, _fork(world)).use_one_session)
     if plan.ends_sessions:
         nursery.start_soon(workload.repeat, partial(end_a_session, workload, _fork(world)))
+    if plan.revokes_tokens:
+        nursery.start_soon(workload.repeat, partial(revoke_a_token, workload, _fork(world)))
     for other in others:
         nursery.start_soon(other.employ, other.use_registers, _fork(world))
 
