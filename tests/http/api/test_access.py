@@ -87,6 +87,10 @@ class TestEveryRoute:
                 body = {name: 1 if fields[name].get("type") == "number" else "1" for name in schema.get("required", ())}
                 body |= {name: "1" for name in ("value", "body") if name in fields}
                 body |= {"spec": "@daily"} if "spec" in body else {}
+                body |= {
+                    name: [{"body": "1"} if name == "items" else "1"] for name in ("items", "tokens") if name in body
+                }
+                path += "?prefix=1" if (method, path) == ("DELETE", "/kv") else ""
                 token, caller = (OPERATOR, "admin") if operation["x-rank"] == "operator" else (CLIENT, "tester")
                 asked.clear()
                 assert api.send(method, path, body, token=token, **session).failure == (403, "not-authorized"), path

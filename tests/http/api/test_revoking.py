@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -94,7 +93,7 @@ def test_a_silent_stream_and_a_wait_end_when_the_caller_is_refused(
             HOOK.peers.add(f"http:{code}")
         else:
             api.cluster.revoke_token(token)
-        assert [event["data"]["error"]["code"] for event in events if "data" in event] == [code]
+        assert [event["data"]["error"]["code"] for event in events if event.get("event") == "error"] == [code]
         assert finish(waiting).json["error"]["code"] == code
 
 
