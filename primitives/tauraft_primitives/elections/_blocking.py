@@ -31,21 +31,21 @@ from tauraft.fsm.checks import check_count, check_id, check_seconds, check_value
 from tauraft.fsm.holds import MAX_PRIORITY, Grant
 from tauraft.handle import (
     Calls,
-    Frame,
     Here,
     Holder,
-    RaftStanding,
     Returned,
     Signal,
-    State,
     Watch,
+    Frame,
+    RaftStanding,
+    State,
     as_bytes,
     check_callback,
     check_name,
     check_patience,
     must_have_run,
 )
-from tauraft.holds.blocking import Entered, Hold, SingleHoldBlock, acquire_hold, next_attempt
+from tauraft.holds.blocking import Hold, SingleHoldBlock, Entered, acquire_hold, next_attempt
 from tauraft.types import Bytes, instant
 from tauraft_primitives.elections.messages import (
     TERMS,
@@ -208,7 +208,9 @@ class Election:
         self._on_lost = on_lost
         self._terms: list[Term] = []
 
-    def campaign(self, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None) -> Term:
+    def campaign(
+        self, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None
+    ) -> Term:
         """Become a candidate, wait to be elected, and return the term.
 
         After a timeout, the caller is neither a candidate nor the leader.
@@ -260,7 +262,9 @@ class Election:
             ask=lambda session: CampaignStanding(self.name, session, attempt),
         )
 
-    def leadership(self, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None) -> Leading:
+    def leadership(
+        self, value: Bytes = b"", *, priority: int = 0, timeout: float | timedelta | None = None
+    ) -> Leading:
         """Return a context manager that waits until this process is elected, and resigns when the block exits.
 
         Use it as ``with election.leadership() as term``.
