@@ -18,6 +18,7 @@ from tauraft_plugins.rwlocks.fsm import RwLocks
 from tauraft_plugins.semaphores.fsm import Semaphores
 from tauraft_primitives.elections.messages import Campaign
 from tauraft_primitives.locks.messages import Acquire, AcquireAll, Info
+from tauraft_primitives.queues.messages import Enqueue, TakeItems
 from tauraft_primitives.rwlocks.messages import AcquireRw
 from tauraft_primitives.semaphores.messages import AcquirePermits
 from tests.machine.test_delegation import Caller, code_of
@@ -90,6 +91,15 @@ def test_a_caller_that_polls_is_served_before_a_later_waiter(command: Command[An
     assert not scene.rivals_wait.is_done
     scene.caller.close(scene.gateway)
     assert scene.held.value.token < poll.value.token < scene.rivals_wait.value.token
+
+
+def test_a_consumer_that_polls_gets_an_item_before_a_later_consumer() -> None:
+    scene = Scene(TakeItems("jobs", 30.0, 1, None, wait=True))
+    scene.holder.end()
+    scene.replica.advance(11)
+    poll = scene.poll()
+    scene.gateway.run(Enqueue("jobs", b"item"))
+    assert [claim.body for claim in poll.value] == [b"item"]
 
 
 @pytest.mark.parametrize("has_died", [False, True])

@@ -229,7 +229,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
     @applies(TakeItems, uses_reserve=True)
     def take(self, command: TakeItems, context: Context) -> tuple[Claimed, ...] | Ticket[tuple[Claimed, ...]]:
         queue = command.queue
-        ticket = context.wait(TakeItems)
+        ticket = context.wait(TakeItems, line=queue)
         groups = None if command.groups is None else tuple(dict.fromkeys(command.groups))
         waiter = Waiter(ticket, command.count, _ns(command.visibility), groups)
         taken, freed = self._take(queue, waiter, context)
