@@ -33,6 +33,7 @@ from tauraft.http.contributions import endpoints_of
 from tauraft.http.endpoints import EVENT_ID, MAX_BODY_BYTES, Endpoint, encode
 from tauraft.http.keyring import Keyring
 from tauraft.http.openapi import describe
+from tauraft.http.proxies import longest_wait_s
 from tauraft.http.request_metrics import ROUTE
 from tauraft.http.routes import Event
 from tauraft.http.tokens import unauthenticated
@@ -55,15 +56,22 @@ _STREAM_HEADERS: Final = [(b"content-type", b"text/event-stream"), (b"x-accel-bu
 class Api:
     """Serves the JSON API of ``clusters``, of which the first is the default. ``clock`` returns the Unix time.
 
-    If ``why_off`` is not empty, every request is refused with that reason.
+    If ``why_off`` is not empty, every request is refused with that reason. ``behind_proxy`` says that all requests come
+    through a reverse proxy, which shortens their waits.
 
     Long polls and watches may use three quarters of ``max_connections``, and all API requests together seven eighths.
     This leaves connections free for keepalives and releases, and for health checks.
     """
 
     def __init__(
-        self, clusters: Sequence[Any], clock: Callable[[], float], max_connections: int, why_off: str = ""
+        self,
+        clusters: Sequence[Any],
+        clock: Callable[[], float],
+        max_connections: int,
+        why_off: str = "",
+        behind_proxy: bool = False,
     ) -> None:
+        self._behind_proxy = behind_proxy
         self._why_off = why_off
         self._default: str = clusters[0].namespace
         self._served = {one.namespace: (one, Keyring(partial(served_keys, one), clock)) for one in clusters}
@@ -138,11 +146,14 @@ class Api:
         arguments, options = endpoint.parse_url(in_path, query)
         if options.get("namespace", cluster.namespace) != cluster.namespace:
             raise Refused("no-such-namespace", f"this server does not serve {options['namespace']!r:.200}")
+        wait_s = options.get("wait", 0.0)
+        if wait_s and not route.streams:
+            wait_s = min(wait_s, longest_wait_s(headers, scope["http_version"], self._behind_proxy, route.proxy_wait))
         call = HttpCall(
             delegate,
             token,
             bearer.name,
-            wait=options.get("wait", 0.0),
+            wait=wait_s,
             details=options.get("details", False),
             **endpoint.parse_headers(headers),
         )

@@ -42,6 +42,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 Method: TypeAlias = Literal["GET", "PUT", "POST", "DELETE"]
 RESERVED: Final = ("namespace", "wait")  # the query parameters that the server reads itself
+PROXY_WAIT_S: Final = 40.0  # Debian's HAProxy gives up after 50 s, and nginx and Traefik after 60 s
 PLACEHOLDER: Final = re.compile(r"\{(\w+)(:path)?\}")
 _PATH: Final = re.compile(r"(/([\w.-]+|\{\w+\}))*/([\w.-]+|\{\w+(:path)?\})", re.ASCII)
 
@@ -70,7 +71,7 @@ class Call(AsyncSubmitter, Protocol):
 
     @property
     def wait(self) -> float:
-        """The seconds that the caller wants to wait, from ``?wait=``. It is 0 by default."""
+        """The seconds that the caller wants to wait, from ``?wait=``. It is 0 by default, and capped behind a proxy."""
 
     @property
     def details(self) -> bool:
@@ -139,6 +140,7 @@ class Route:
     waits: bool = False
     streams: bool = False
     has_details: bool = False
+    proxy_wait: float = PROXY_WAIT_S
 
     @property
     def has_body(self) -> bool:
@@ -156,6 +158,7 @@ def route(
     rank: Literal["client", "operator"] = "client",
     needs_session: bool = False,
     waits: bool = False,
+    proxy_wait: float = PROXY_WAIT_S,
     has_details: bool = False,
 ) -> Callable[[Callable[..., Any]], Route]:
     """Turn an async function into a route at ``/v1`` + ``path``.
@@ -176,6 +179,8 @@ def route(
     - ``rank``: The lowest rank of a token that may call the route.
     - ``needs_session``: Refuse requests without the header ``Tauraft-Session``. Set it if the route acquires something.
     - ``waits``: Accept ``?wait=``, and cancel the function if the client disconnects. See ``Call.wait_for``.
+    - ``proxy_wait``: The most seconds that a request waits if it came through a reverse proxy. Lower it if callers lose
+      nothing by an early answer.
     - ``has_details``: Accept ``?details=true``. Without that parameter, the response omits the fields that are declared
       with ``field(metadata={"tauraft_detail": True})``. Use this to add a field without breaking generated clients.
 
@@ -228,6 +233,7 @@ def route(
             waits,
             streams,
             has_details,
+            proxy_wait=proxy_wait,
         )
         _check(made)
         return made
@@ -247,6 +253,8 @@ def _check(made: Route) -> None:
         raise TypeError(f"{where}: the method must be GET, PUT, POST or DELETE, got {made.method!r}")
     if made.rank not in ("client", "operator"):
         raise TypeError(f'{where}: rank must be "client" or "operator", got {made.rank!r}')
+    if not isinstance(made.proxy_wait, (int, float)) or not made.proxy_wait > 0:
+        raise TypeError(f"{where}: proxy_wait must be a number of seconds above 0, got {made.proxy_wait!r}")
     if not _PATH.fullmatch(made.path):
         raise TypeError(f"{where}: expected a path such as /acme.counter/{{name}}, got {made.path!r}")
     if made.path.startswith("/{"):

@@ -86,7 +86,7 @@ class Server:
         self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self.url = f"{'http' if tls is None else 'https'}://{self.address}"
         is_protected = tls is not None or behind_proxy or is_loopback(normal(self.address))
-        api = Api(clusters, time.time, most, "" if is_protected else _API_OFF)
+        api = Api(clusters, time.time, most, "" if is_protected else _API_OFF, behind_proxy)
         numbers, requests = Numbers(), RequestMetrics(time.monotonic_ns)
         self._console = Console(cluster, numbers, time.time)
         # Announce a scheme only for HTTPS. Older versions of `tauraft console` understand only host:port, and treat a

@@ -22,7 +22,7 @@ _REFUSED: Final = {
     b"if-unmodified-since": _NO_VALIDATORS,
     b"content-range": "is not supported, because a write replaces the whole value",
 }
-_SINGLE: Final = (b"authorization", b"tauraft-session", b"idempotency-key", b"last-event-id")
+_SINGLE: Final = (b"authorization", b"tauraft-session", b"idempotency-key", b"last-event-id", b"tauraft-max-wait")
 
 
 def check_headers(headers: Iterable[tuple[bytes, bytes]]) -> None:

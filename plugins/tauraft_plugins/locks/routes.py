@@ -64,7 +64,8 @@ async def acquire_lock(
     except WaitTimeout:
         raise WaitTimeout(
             f"the lock {name!r} is held, by this session or by another, or is in its lock_delay, and was not "
-            "acquired; to wait longer for it, set ?wait=SECONDS (the default is 0)"
+            "acquired; to wait longer for it, set ?wait=SECONDS (the default is 0), or ask again. Behind a proxy, "
+            "a long wait ends early"
         ) from None
 
 

@@ -84,7 +84,7 @@ async def put_item(
     return await call.submit(Enqueue(queue, body, id, delay, priority, group, dedupe_for, ttl, headers or {}))
 
 
-@route("POST", "/queues/{queue}/claim", needs_session=True, waits=True, has_details=True)
+@route("POST", "/queues/{queue}/claim", needs_session=True, waits=True, proxy_wait=15.0, has_details=True)
 async def claim_items(
     call: Call, queue: str, n: Int32 = 1, visibility: float = 30.0, groups: tuple[str, ...] | None = None
 ) -> Claims:
