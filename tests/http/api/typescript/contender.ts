@@ -8,23 +8,26 @@ import { appendFileSync, existsSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client, type Session } from "./client.js";
 
+const NAME = process.env.CONTENDER ?? "typescript";
 const TTL_S = 60;
 const WAIT_S = 2;
 // An attempt is cut off after one of these times, so that many are lost while they wait or are being answered.
 const CUTS_MS = [10, 100, 5000, 5000];
 
 const [directory, ...addresses] = process.argv.slice(2);
-const note = (event: string, detail: string) => appendFileSync(`${directory}/journal`, `typescript ${event} ${detail}\n`);
+const note = (event: string, detail: string) => appendFileSync(`${directory}/journal`, `${NAME} ${event} ${detail}\n`);
 const isTold = (word: "stop" | "done") => existsSync(`${directory}/${word}`);
 
 const unreliableFetch: typeof fetch = async (url, init) => {
   const cut = new AbortController();
   init?.signal?.addEventListener("abort", () => cut.abort());
   setTimeout(() => cut.abort(), CUTS_MS[Math.floor(Math.random() * CUTS_MS.length)]).unref();
+  const headers = new Headers(init?.headers);
+  if (process.env.POLL_S) headers.set("Tauraft-Max-Wait", process.env.POLL_S);
   try {
-    return await fetch(url, { ...init, signal: cut.signal });
+    return await fetch(url, { ...init, headers, signal: cut.signal });
   } catch (error) {
-    note("retry", new Headers(init?.headers).get("Idempotency-Key") ?? "-");
+    note("retry", headers.get("Idempotency-Key") ?? "-");
     throw error;
   }
 };
@@ -47,8 +50,8 @@ async function contend(session: Session): Promise<void> {
 async function produce(): Promise<void> {
   for (let number = 0; !isTold("stop"); number++) {
     // The item has no id of its own, so only the request id keeps a retry from adding it twice.
-    await cluster.enqueue("jobs", `typescript-${number}`);
-    note("put", `typescript-${number}`);
+    await cluster.enqueue("jobs", `${NAME}-${number}`);
+    note("put", `${NAME}-${number}`);
     await sleep(100);
   }
 }
