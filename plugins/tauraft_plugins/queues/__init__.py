@@ -43,6 +43,6 @@ def tauraft_plotted_metrics() -> list[str]:
 
 @hookimpl
 def tauraft_http_routes() -> list[Route]:
-    from tauraft_plugins.queues import bulk_routes, routes
+    from tauraft_plugins.queues.routes import ROUTES
 
-    return [*routes.ROUTES, *bulk_routes.ROUTES]
+    return list(ROUTES)

@@ -34,19 +34,15 @@ class Leader:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ElectionInfo:
-    """The state of an election. ``candidates`` are in the order in which they will be elected.
-
-    ``delayed_until`` is set while nobody can be elected, because the last leader's ``min_tenure`` has not passed.
-    """
+    """The state of an election. ``candidates`` are in the order in which they will be elected."""
 
     name: str
     leader: Leader | None
     candidates: tuple[Owner, ...]
-    delayed_until: datetime | None = dataclasses.field(default=None, metadata={"tauraft_detail": True})
 
 
 @dataclass(frozen=True, slots=True)
-class Campaign(Checked, Command[Grant], fsm=ELECTIONS, takes_work=True, touches="name"):
+class Campaign(Checked, Command[Grant], fsm=ELECTIONS, takes_work=True):
     """Become a candidate in the election ``name``, and wait to be elected.
 
     After this candidate is elected, no successor is elected for ``min_tenure`` seconds. ``patience`` is the caller's
@@ -63,7 +59,7 @@ class Campaign(Checked, Command[Grant], fsm=ELECTIONS, takes_work=True, touches=
 
 
 @dataclass(frozen=True, slots=True)
-class Resign(Command[None], fsm=ELECTIONS, touches="name"):
+class Resign(Command[None], fsm=ELECTIONS):
     """Give up leadership. Raises ``NotHolder`` unless ``token`` is the current leader's."""
 
     name: str
@@ -71,7 +67,7 @@ class Resign(Command[None], fsm=ELECTIONS, touches="name"):
 
 
 @dataclass(frozen=True, slots=True)
-class GiveBackTerm(Command[None], fsm=ELECTIONS, touches="name"):
+class GiveBackTerm(Command[None], fsm=ELECTIONS):
     """Give up the leadership won by this session's ``Campaign`` with the same ``attempt`` number, if it won.
 
     Sent when the caller was interrupted.
@@ -82,7 +78,7 @@ class GiveBackTerm(Command[None], fsm=ELECTIONS, touches="name"):
 
 
 @dataclass(frozen=True, slots=True)
-class Transfer(Checked, Command[None], fsm=ELECTIONS, touches="name"):
+class Transfer(Checked, Command[None], fsm=ELECTIONS):
     """Transfer leadership to the candidate in session ``to`` immediately.
 
     Raises ``NotHolder`` if ``token`` is not the leader's, and ``NoCandidate`` if that session is not a candidate.
@@ -94,7 +90,7 @@ class Transfer(Checked, Command[None], fsm=ELECTIONS, touches="name"):
 
 
 @dataclass(frozen=True, slots=True)
-class Proclaim(Checked, Command[None], fsm=ELECTIONS, touches="name"):
+class Proclaim(Checked, Command[None], fsm=ELECTIONS):
     """Change the leader's published value. Raises ``NotHolder`` unless ``token`` is the current leader's."""
 
     name: str
@@ -110,26 +106,13 @@ class TenureEnds(Command[None], fsm=ELECTIONS, by_timer=True):
 
 
 @dataclass(frozen=True, slots=True)
-class EndDelay(Checked, Command[bool], fsm=ELECTIONS, by_operator=True, touches="name"):
-    """Stop waiting for the last leader's ``min_tenure``, and return whether the election was waiting for it.
-
-    This never ends a term. It needs cluster level 4.
-    """
-
-    name: Name
-
-
-@dataclass(frozen=True, slots=True)
-class GetLeader(Query[Leader | None], fsm=ELECTIONS, touches="name"):
+class GetLeader(Query[Leader | None], fsm=ELECTIONS):
     name: str
 
 
 @dataclass(frozen=True, slots=True)
-class AskElection(Query[ElectionInfo], fsm=ELECTIONS, touches="name"):
-    """Return an election's state. Only ``with_delays`` sets ``delayed_until``, which older clients cannot read."""
-
+class AskElection(Query[ElectionInfo], fsm=ELECTIONS):
     name: str
-    with_delays: bool = dataclasses.field(default=False, metadata={"tauraft_level": 4})
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +135,7 @@ class ListElections(Query[ElectionsPage], fsm=ELECTIONS):
 
 
 @dataclass(frozen=True, slots=True)
-class Leads(Query[bool], fsm=ELECTIONS, touches="name"):
+class Leads(Query[bool], fsm=ELECTIONS):
     """Return whether ``token`` belongs to the election's current leader."""
 
     name: str
@@ -160,7 +143,7 @@ class Leads(Query[bool], fsm=ELECTIONS, touches="name"):
 
 
 @dataclass(frozen=True, slots=True)
-class CampaignStanding(Query[QueuePosition | None], fsm=ELECTIONS, touches="name"):
+class CampaignStanding(Query[QueuePosition | None], fsm=ELECTIONS):
     """Return a candidate's position in the queue, or None if it is not waiting."""
 
     name: str
@@ -190,4 +173,4 @@ class TermRow:
     attempt: int
 
 
-TERMS: Final = TableName(ELECTIONS, "terms", str, TermRow, keyed_by_name=True)
+TERMS: Final = TableName(ELECTIONS, "terms", str, TermRow)

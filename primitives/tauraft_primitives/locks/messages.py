@@ -15,7 +15,7 @@ from functools import partial
 from typing import Annotated, Final, TypeAlias
 
 from tauraft.errors import InvalidArgument, TooLarge
-from tauraft.fsm import Command, Prefix, Query, TableName, Ticket
+from tauraft.fsm import Command, Query, TableName, Ticket
 from tauraft.fsm.checks import Checked, Name, Seconds, check_name, check_seconds, check_text
 from tauraft.fsm.holds import Grant as Grant, Priority, QueuePosition as QueuePosition, WouldWait as WouldWait
 from tauraft.records import dataclass
@@ -25,9 +25,6 @@ LOCKS: Final = "tauraft.locks"
 MAX_NAMES: Final = 256  # per ``lock_all``
 MAX_REASON_BYTES: Final = 4_096
 MIN_TTL_S: Final = 0.5
-ENDS_DELAYS: Final = 4  # the cluster level from which ``Break`` ends a ``lock_delay``, and lost holds are recorded
-NO_HOLDER: Final = 0  # the token with which ``Break`` only ends a ``lock_delay``
-_LEVEL_4: Final = {"tauraft_level": ENDS_DELAYS}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -47,9 +44,6 @@ class LockInfo:
 
     ``waiters`` are in the order in which they will get the lock. ``last_break`` records the last time that an operator
     took the lock away from its holder.
-
-    During a ``lock_delay``, the lock has no holder but cannot be acquired. ``delayed_until`` then says when the delay
-    ends, and ``lost_by`` who lost the lock, if that is known.
     """
 
     name: str
@@ -59,8 +53,6 @@ class LockInfo:
     since: datetime | None
     waiters: tuple[Owner, ...]
     last_break: LockBreak | None = None
-    delayed_until: datetime | None = None
-    lost_by: Owner | None = None
 
 
 Reason: TypeAlias = Annotated[str, partial(check_text, most=MAX_REASON_BYTES)]
@@ -68,7 +60,7 @@ Ttl: TypeAlias = Annotated[float, partial(check_seconds, least=MIN_TTL_S)]
 
 
 @dataclass(frozen=True, slots=True)
-class Acquire(Checked, Command[Grant], fsm=LOCKS, touches="name"):
+class Acquire(Checked, Command[Grant], fsm=LOCKS):
     """Wait for a lock, and acquire it.
 
     If ``ttl`` is None, the hold lasts as long as the session. ``renews`` says whether the holder will keep renewing the
@@ -89,7 +81,7 @@ class Acquire(Checked, Command[Grant], fsm=LOCKS, touches="name"):
 
 
 @dataclass(frozen=True, slots=True)
-class AcquireAll(Checked, Command[Grant], fsm=LOCKS, touches="names"):
+class AcquireAll(Checked, Command[Grant], fsm=LOCKS):
     """Wait until all the named locks are free, and acquire them atomically. See ``Acquire`` for the fields."""
 
     names: tuple[str, ...]
@@ -115,7 +107,7 @@ class AcquireAll(Checked, Command[Grant], fsm=LOCKS, touches="names"):
 
 
 @dataclass(frozen=True, slots=True)
-class Release(Command[None], fsm=LOCKS, touches="name"):
+class Release(Command[None], fsm=LOCKS):
     """Release a lock. Raises ``NotHolder`` unless ``token`` holds it."""
 
     name: str
@@ -123,7 +115,7 @@ class Release(Command[None], fsm=LOCKS, touches="name"):
 
 
 @dataclass(frozen=True, slots=True)
-class GiveBack(Command[None], fsm=LOCKS, touches="names"):
+class GiveBack(Command[None], fsm=LOCKS):
     """Release any locks that were granted to this session's request with the same ``attempt`` number.
 
     Sent when the caller was interrupted before it received the token.
@@ -134,7 +126,7 @@ class GiveBack(Command[None], fsm=LOCKS, touches="names"):
 
 
 @dataclass(frozen=True, slots=True)
-class Renew(Command[None], fsm=LOCKS, touches="name"):
+class Renew(Command[None], fsm=LOCKS):
     """Restart the ttl of a held lock. Raises ``NotHolder`` if the lock was lost."""
 
     name: str
@@ -142,7 +134,7 @@ class Renew(Command[None], fsm=LOCKS, touches="name"):
 
 
 @dataclass(frozen=True, slots=True)
-class Break(Checked, Command[int | None], fsm=LOCKS, by_operator=True, touches="name"):
+class Break(Checked, Command[int | None], fsm=LOCKS, by_operator=True):
     """Revoke the fencing token of a lock's holder, and record which operator did so and why.
 
     Returns the revoked token, or None if the lock is not held.
@@ -151,9 +143,6 @@ class Break(Checked, Command[int | None], fsm=LOCKS, by_operator=True, touches="
     working, so nobody else gets the lock until the holder releases it, or its ttl or session expires (SAFETY 46).
 
     If ``token`` is set, only that hold is broken, and ``NotHolder`` is raised if the lock has changed hands.
-
-    From cluster level 4 on, breaking a lock that is in its ``lock_delay`` ends the delay, and returns the token of the
-    lost hold, or 0 if that is unknown. This happens only if ``token`` is None or ``NO_HOLDER`` (SAFETY 72).
     """
 
     name: Name
@@ -168,7 +157,7 @@ class Break(Checked, Command[int | None], fsm=LOCKS, by_operator=True, touches="
 
 
 @dataclass(frozen=True, slots=True)
-class AwaitEnd(Command[None], fsm=LOCKS, touches="name"):
+class AwaitEnd(Command[None], fsm=LOCKS):
     """Wait until the hold with this token has ended, so that the next waiter can have the lock."""
 
     name: str
@@ -176,7 +165,7 @@ class AwaitEnd(Command[None], fsm=LOCKS, touches="name"):
 
 
 @dataclass(frozen=True, slots=True)
-class AwaitRecall(Command[tuple[int, ...]], fsm=LOCKS, only_listens=True, touches=()):
+class AwaitRecall(Command[tuple[int, ...]], fsm=LOCKS, only_listens=True):
     """Wait for news that an operator has broken one of this session's locks.
 
     ``known`` has the tokens of the broken locks that the caller already knows about. As soon as any other lock of the
@@ -202,25 +191,20 @@ class DelayEnds(Command[None], fsm=LOCKS, by_timer=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Info(Query[LockInfo], fsm=LOCKS, touches="name"):
-    """Return a lock's state. Only with ``with_delays`` does it show a ``lock_delay``, which older clients cannot read."""
-
+class Info(Query[LockInfo], fsm=LOCKS):
     name: str
-    with_delays: bool = dataclasses.field(default=False, metadata=_LEVEL_4)
 
 
 @dataclass(frozen=True, slots=True)
-class ListLocks(Query[tuple[LockInfo, ...]], fsm=LOCKS, touches=lambda listing: [Prefix(listing.prefix)]):
-    """Return up to ``limit`` held locks whose names begin with ``prefix``, sorted by name and starting after ``after``."""
+class ListLocks(Query[tuple[LockInfo, ...]], fsm=LOCKS):
+    """Return up to ``limit`` held locks, sorted by name and starting after ``after``."""
 
     after: str = ""
     limit: int = 100
-    with_delays: bool = dataclasses.field(default=False, metadata=_LEVEL_4)  # also list the delayed locks
-    prefix: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Holds(Query[bool], fsm=LOCKS, touches="name"):
+class Holds(Query[bool], fsm=LOCKS):
     """Return whether ``token`` holds the lock."""
 
     name: str
@@ -228,7 +212,7 @@ class Holds(Query[bool], fsm=LOCKS, touches="name"):
 
 
 @dataclass(frozen=True, slots=True)
-class AskStanding(Query[QueuePosition | None], fsm=LOCKS, touches="name"):
+class AskStanding(Query[QueuePosition | None], fsm=LOCKS):
     """Return a waiter's position in the lock's queue, or None if it is not waiting."""
 
     name: str
@@ -267,9 +251,8 @@ class LockExplained:
 
 
 @dataclass(frozen=True, slots=True)
-class ExplainLock(Query[LockExplained], fsm=LOCKS, touches="name"):
+class ExplainLock(Query[LockExplained], fsm=LOCKS):
     name: str
-    with_delays: bool = dataclasses.field(default=False, metadata=_LEVEL_4)
 
 
 # ---- table rows that clients can watch ----
@@ -318,13 +301,4 @@ class Hold:
     is_broken: bool = False  # an operator broke the lock, and the holder has not released it yet
 
 
-@dataclass(frozen=True, slots=True)
-class LostHold:
-    """The hold whose loss began a ``lock_delay``. ``until_ns`` is the wall-clock time at which the delay ends."""
-
-    owner: Owner
-    token: int
-    until_ns: int
-
-
-HOLDS: Final = TableName(LOCKS, "holds", str, Hold, keyed_by_name=True)
+HOLDS: Final = TableName(LOCKS, "holds", str, Hold)
