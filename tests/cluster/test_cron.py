@@ -14,8 +14,9 @@ from tests.cluster.harness import Processes, Worker, eventually
 pytestmark = pytest.mark.middle
 
 WORKERS = 8
+# By default, a tick is skipped if the machine stalls until the next one is due. With these policies, every tick must run.
 JOIN = """
-[cluster.cron("@every 1s", name="job", run_on="any")(
+[cluster.cron("@every 1s", name="job", run_on="any", misfire="all", overlap="allow")(
     lambda tick: kept.setdefault("ran", []).append(tick.scheduled_at.isoformat())),
  cluster.cron(None, name="led")(lambda tick: kept.setdefault("led", []).append(tick.attempt)),
  cluster.cron(None, name="hangs")(
