@@ -5,6 +5,9 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+from pygments.lexers.special import TextLexer
+from sphinx.highlighting import lexers
+
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE / "_ext"))
 
@@ -15,6 +18,7 @@ source_suffix = {".md": "markdown"}
 exclude_patterns = ["_build", "_ext"]
 myst_heading_anchors = 4
 pygments_style = "friendly"
+lexers["haproxy"] = TextLexer()  # Pygments does not know this language
 
 html_theme = "furo"
 html_title = "tauraft"

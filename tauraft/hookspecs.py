@@ -209,7 +209,9 @@ def tauraft_transport(config: TransportConfig) -> Transport | None:
 
 
 @hookspec
-def tauraft_authorize(peer: str, namespace: str, action: str, rank: str) -> bool | None:
+def tauraft_authorize(
+    peer: str, namespace: str, action: str, rank: str, name: str | None, is_prefix: bool
+) -> bool | None:
     """Decide whether ``peer`` may perform ``action``. Return True, False, or None for no opinion.
 
     The action is refused if any plugin returns False or raises an exception.
@@ -224,8 +226,12 @@ def tauraft_authorize(peer: str, namespace: str, action: str, rank: str) -> bool
     (connect as a client). A client's requests have actions such as ``submit:acme.counter/Add``,
     ``query:acme.counter/Get``, ``watch:acme.counter/counts`` and ``call:sql``. docs/hooks.md lists all calls.
 
-    Each part of a transaction is checked separately. A refused client gets ``Refused`` with the code
-    ``not-authorized``, and no part of its request reaches the log.
+    ``name`` is the key, lock, queue or other name that the request touches, or None if it touches none. The hook is
+    called once for each name. If ``is_prefix`` is true, the request may touch all names that begin with ``name``. An
+    empty prefix means that it may touch any name, as SQL does, or that its names are not known.
+
+    A watch is checked again before changes are sent to it. Each part of a transaction is checked separately. A refused
+    client gets ``Refused`` with the code ``not-authorized``, and no part of its request reaches the log.
 
     Called in the engine for every message, by the member that the client is connected to. The leader also calls it for
     forwarded requests, with the client's peer id and rank, so install the plugin on all members.

@@ -259,3 +259,7 @@ HANDSHAKES_AT_ONCE: Final = 25
 # How many file descriptors connections must leave free. They are reserved for the next log segment, for snapshots, and
 # for whatever the rest of the process opens.
 KEPT_DESCRIPTORS: Final = 64
+
+# The callers with one token name get more of a shared resource only while they have less than this many times what is
+# still free. One name can thus use three quarters, which suits a deployment with a single name and leaves room for others.
+NAME_SHARE_FACTOR: Final = 3

@@ -32,6 +32,16 @@ import os, zlib
 import schemathesis
 
 @schemathesis.hook
+def before_load_schema(context, raw_schema):
+    # schemathesis applies a stream's schema to the fields of each event, and ours describes the JSON in the field `data`.
+    for path, operations in raw_schema["paths"].items():
+        if path.startswith("/v1/watch/"):
+            stream = operations["get"]["responses"]["200"]["content"]["text/event-stream"]
+            objects = {"anyOf": [form for form in stream["schema"]["anyOf"] if form != {"type": "string"}]}
+            data = {"type": "string", "contentMediaType": "application/json", "contentSchema": objects}
+            stream["schema"] = {"type": "object", "properties": {"data": data}}
+
+@schemathesis.hook
 def before_call(context, case, kwargs):
     for name, value in (case.path_parameters or {}).items():
         if name != "token" and zlib.crc32(ascii(value).encode()) % 2:

@@ -1,9 +1,10 @@
 """Records a release for the compatibility tests. Run ``python -m tools.release COMMIT`` once for each release.
 
-It writes three files to ``tests/released/COMMIT``:
+It writes these files to ``tests/released/COMMIT``:
 
 - ``programs.tar.gz`` has the release's documentation and examples, and the tests that run them.
 - ``surface.txt`` lists the release's public interface (see ``tools/surface.py``).
+- ``openapi.json.gz`` is the OpenAPI description of its JSON API, if it has one.
 - ``entries.gz`` has a log, and the meaning of its entries (see ``tests/released/entries.py``).
 
 The files are generated from the commit in git, so the tests themselves do not need the git history.
@@ -36,6 +37,12 @@ LEFT_OUT: Final = (
 )  # fmt: skip
 SUFFIXES: Final = (".md", ".py", ".toml")
 PACKAGES: Final = ("", "plugins", "primitives", "integrations")
+DESCRIBE: Final = """
+import json, sys
+from tauraft.http.contributions import endpoints_of
+from tauraft.http.openapi import describe
+json.dump(describe(endpoints_of((), sys.exit)), sys.stdout)
+"""
 
 
 def keep(commit: str) -> Path:
@@ -58,6 +65,9 @@ def keep(commit: str) -> Path:
             stdout=subprocess.PIPE,
             check=True,
         )
+        if (tree / "tauraft/http/openapi.py").exists():
+            description = subprocess.check_output([sys.executable, "-P", "-c", DESCRIBE], env=path, cwd=tree)
+            (place / "openapi.json.gz").write_bytes(gzip.compress(description, mtime=0))
         if is_new:
             record = [sys.executable, "-P", RELEASED / "entries.py", place / "entries.gz"]
             subprocess.run(record, env=path, cwd=tree, check=True)

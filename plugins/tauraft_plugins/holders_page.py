@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tauraft.console import Block, ConsolePage, Grid, Search, Since, View, instant, person
+from tauraft_plugins.private_cells import visible_grid
 
 
 def holders_page(name: str, title: str, table: str) -> ConsolePage:
@@ -16,7 +17,9 @@ def holders_page(name: str, title: str, table: str) -> ConsolePage:
         ]
         return [
             Search("Name begins with"),
-            Grid(("name", "holder", "held for", "token"), rows, more=holds.more, empty="Nothing is held."),
+            visible_grid(
+                view, Grid(("name", "holder", "held for", "token"), rows, more=holds.more, empty="Nothing is held.")
+            ),
         ]
 
     return ConsolePage(name, title, show, is_open=True)

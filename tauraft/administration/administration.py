@@ -43,6 +43,8 @@ from tauraft.sql.values import from_wire
 ANSWER_TIMEOUT_S: Final = 5.0
 ALONE: Final = Surroundings()
 
+KEPT_FOR_GOOD_S: Final = 1 << 62  # a Unix time that never comes
+
 
 class Administration:
     """Handles the requests to one replica. Run ``run`` as a task, and call ``close`` before closing the replica."""
@@ -71,6 +73,7 @@ class Administration:
             "resume_plugin": self._resume_plugin,
             "retire_plugin": self._retire_plugin,
             "revoke_token": self._revoke_token,
+            "revoke_api_token": self._revoke_api_token,
             "quota": self._quota,
             "set_quota": self._set_quota,
             "evict_history": self._evict_history,
@@ -257,6 +260,16 @@ class Administration:
         await wait_or_raise(self._replica, is_decided, 5.0, "the use of the join token is not committed yet")
         row = tokens.get(number)
         return row is not None and peer_id in row.peer_ids and not row.is_revoked
+
+    async def _revoke_api_token(self, arguments: dict[str, Any]) -> Any:
+        must_lead(self._replica)
+        if (level := self._replica.machine.level) < levels.REVOKES_TOKENS:
+            raise InvalidCommand(
+                f"revoking an API token needs cluster level {levels.REVOKES_TOKENS}, but this cluster is at level "
+                f"{level}; nothing changed. Upgrade all members first, or rotate the cluster key"
+            )
+        # The record outlasts the token's expiry, because each server judges the expiry by its own clock.
+        await self._revoke_token({"number": arguments["token_id"], "expires_s": KEPT_FOR_GOOD_S})
 
     async def _revoke_token(self, arguments: dict[str, Any]) -> Any:
         must_lead(self._replica)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import math
 import os
 import stat
 import time
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
@@ -167,38 +166,69 @@ def invite(target: Target, file: str, uses: int, hours: float, peers: tuple[str,
 @click.option(
     "--hours", type=click.FloatRange(0, 1e6, min_open=True), help="How long it is valid; as long as the key by default."
 )
+@click.option("--read-only", is_flag=True, help="It can read, list and watch, but cannot change anything.")
+@click.option("--only-namespace", metavar="NAMESPACE", help="The one namespace in which it works; all by default.")
+@click.option(
+    "--prefix",
+    "prefixes",
+    multiple=True,
+    help="It works only for keys, locks, queues and other names that begin with this; may be repeated.",
+)
 @pass_target
-def http_token(target: Target, file: str | None, rank: str, name: str, hours: float | None) -> None:
+def http_token(
+    target: Target,
+    file: str | None,
+    rank: Literal["client", "operator"],
+    name: str,
+    hours: float | None,
+    read_only: bool,
+    only_namespace: str | None,
+    prefixes: tuple[str, ...],
+) -> None:
     """Print a bearer token for the JSON API, made from the key in FILE.
 
     Without FILE, the configured key is used, or else this user's default key. The token does not reveal the key. It is
-    valid until the key is rotated out. If FILE has several keys, the last one is used. During a rotation, that is the
-    new key.
+    valid until it is revoked or the key is rotated out. If FILE has several keys, the last one is used. During a
+    rotation, that is the new key.
     """
     from tauraft.config import client_options
-    from tauraft.http.tokens import NEVER, Bearer, make_token
+    from tauraft.facade.token_terms import split_token
+    from tauraft.http import create_token
     from tauraft.storage.user_key import user_key
 
     keys = read_keys(file) if file else client_options("/raft/any", target.keys()).encryption_key
     try:
-        expires_s = NEVER if hours is None else math.ceil(time.time() + hours * 3600)
-        signer = keys[-1] if keys else Key(Rank.MEMBER, user_key())
-        token = make_token(signer, Bearer(Rank[rank.upper()], name, expires_s))
+        token = create_token(
+            keys[-1].encode() if keys else user_key(),
+            name,
+            rank=rank,
+            hours=hours,
+            read_only=read_only,
+            namespace=only_namespace,
+            prefixes=prefixes or None,
+        )
     except ValueError as error:
         raise click.UsageError(str(error)) from None
-    target.show({"token": token, "rank": rank, "name": name, "expires_s": expires_s or None}, token)
+    parts = split_token(token)
+    assert parts is not None
+    expires_s = None if hours is None else parts[0].expires_s
+    target.show({"token": token, "rank": rank, "name": name, "expires_s": expires_s}, token)
 
 
 @key.command()
 @click.argument("token")
 @pass_client
 def revoke(client: Client, token: str) -> Output:
-    """Revoke the join token TOKEN.
+    """Revoke the API token or join token TOKEN in this namespace, for good.
 
-    Nodes that have already joined with it remain members and keep the member key.
+    All members refuse a revoked API token, and end its waits and streams. Nodes that have already joined with a join
+    token remain members and keep the member key.
     """
     client.revoke_token(token)
-    return {"revoked": True}, "the join token was revoked"
+    is_for_api = token.lstrip().startswith("tauraft.")
+    return {
+        "revoked": True
+    }, f"the API token was revoked in {client.namespace}" if is_for_api else "the join token was revoked"
 
 
 def _replace(file: str, keys: tuple[Key, ...]) -> None:

@@ -36,6 +36,7 @@ COMMANDS = {
     "add-voter": ("tauraft.cli.cluster:add_voter", "Promote a learner to a voter."),
     "remove-member": ("tauraft.cli.cluster:remove_member", "Remove a member from the cluster."),
     "transfer-leadership": ("tauraft.cli.cluster:transfer_leadership", "Transfer leadership to another member."),
+    "session": ("tauraft.cli.sessions:session", "List the sessions, or end one."),
     "resume-plugin": ("tauraft.cli.cluster:resume_plugin", "Resume a suspended plugin."),
     "retire-plugin": ("tauraft.cli.cluster:retire_plugin", "Remove a plugin and delete its data."),
     "reset-plugin": ("tauraft.cli.reset_plugin:reset_plugin", "Delete a plugin's data while you develop it."),

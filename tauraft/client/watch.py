@@ -107,6 +107,7 @@ class WatchRequest:
     requires_leader: bool = False
     watcher: str = ""  # Names the caller for which a gateway watches (``protocol.delegation.watcher_suffix``).
     keeps_state_rows: bool = True  # If False, the rows of a ``State`` are dropped as they arrive.
+    with_progress: bool = False  # If True, each bookmark from the replica is yielded as a ``Frame`` without changes.
 
     @property
     def start(self) -> WatchStart:
@@ -167,8 +168,8 @@ def decode_arrived(table: TableName[Any, Any], arrived: Arrived) -> Frame[Any, A
     """
     is_state, revision, session, now_ns, rows, reader, layouts = arrived
     if isinstance(reader, str):
-        if is_state and not rows:
-            return State(revision, now_ns, ())
+        if not rows:
+            return State(revision, now_ns, ()) if is_state else Frame(revision, session, now_ns, ())
         raise unreadable_rows(table, reader)
     key_of, row_of = reader.key_of, reader.row_of
     try:
@@ -254,7 +255,10 @@ class Subscription:
         size = len(message.data)
         self._received += size
         self._buffered += size
-        for is_state, is_last, revision, session, now_ns, rows in decode_records(message.data):
+        records = decode_records(message.data)
+        if self.request.with_progress and not records and self._parts_are is None:
+            records = [(False, True, message.revision, None, 0, [])]
+        for is_state, is_last, revision, session, now_ns, rows in records:
             if self._parts_are != (is_state, revision):
                 # The replica has restarted the state at a newer revision, so the earlier parts are obsolete.
                 self._drop_parts()

@@ -39,7 +39,7 @@ async def show_cluster(view: View) -> Sequence[Block]:
     tolerated = int(values.get("tauraft_failures_tolerated", 0))
     leader, voters = status.leader, sum(member.role == "voter" for member in status.members)
     return [
-        *(Note(warning, "warning") for warning in status.warnings),
+        *_warnings(status, view.has_signed_in),
         Facts(
             [
                 ("leader", Badge("none", "bad") if leader is None else name_of(leader)),
@@ -81,6 +81,13 @@ async def show_cluster(view: View) -> Sequence[Block]:
             ],
         ),
     ]
+
+
+def _warnings(status: Status, has_signed_in: bool) -> list[Note]:
+    """A warning can quote a path, a backup's address or a plugin's error, so other visitors see only the count."""
+    if has_signed_in or not status.warnings:
+        return [Note(warning, "warning") for warning in status.warnings]
+    return [Note(f"This node has {_counted(len(status.warnings), 'warning')}. Sign in to see the details.", "warning")]
 
 
 def name_of(member: Member) -> str:

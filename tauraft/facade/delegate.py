@@ -18,8 +18,9 @@ from tauraft import errors
 from tauraft.client.watch import Frame, State, Subscription, WatchRequest, watch_request
 from tauraft.engine.bridge import AsyncPending
 from tauraft.facade.caller_core import CallerCore, transaction_of
+from tauraft.facade.token_limits import NO_LIMITS, Limits
 from tauraft.fsm import Command, Query, TableName
-from tauraft.fsm.checks import check_seconds, check_text
+from tauraft.fsm.checks import check_count, check_id, check_seconds, check_text
 from tauraft.fsm.codec import INT_MAX
 from tauraft.fsm.payloads import decode_answer, encode_part
 from tauraft.handle import AsyncWatch, check_timeout
@@ -31,6 +32,7 @@ from tauraft.protocol.delegation import (
     WAIT_TIMED_OUT,
     AskFor,
     AuthorizeFor,
+    CheckToken,
     CloseFor,
     DelegatedCommand,
     DelegatedQuery,
@@ -39,6 +41,7 @@ from tauraft.protocol.delegation import (
     RunFor,
     watcher_suffix,
 )
+from tauraft.protocol.operators import MAX_LISTED, ListSessions, RevokeSession, SessionInfo as SessionInfo, SessionsPage
 from tauraft.types import Consistency
 
 if TYPE_CHECKING:
@@ -48,6 +51,7 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 K = TypeVar("K")
 V = TypeVar("V")
+D = TypeVar("D", bound="DelegatedCommand | DelegatedQuery")
 
 SECRET_BYTES: Final = 32
 _CREDENTIAL: Final = re.compile(r"([1-9][0-9]{0,18})\.([A-Za-z0-9_-]{43})")
@@ -77,16 +81,26 @@ class Delegate:
         peer: The caller's name for ``tauraft_authorize``. It must be the same at every member, because a retry
             without a session is recognized by this name and its request id.
         rank: The rank of the key with which the caller has authenticated.
+        limits: The limits of the caller's API token. Whatever exceeds them is refused, and never sent.
+        token_id: The id of the caller's API token. The cluster refuses the caller once that token is revoked.
     """
 
-    __slots__ = ("_caller", "peer", "rank")
+    __slots__ = ("_caller", "can_revoke", "limits", "peer", "rank", "token_id")
 
-    def __init__(self, cluster: AsyncPrimitives | Primitives, peer: str, rank: Rank) -> None:
+    def __init__(
+        self,
+        cluster: AsyncPrimitives | Primitives,
+        peer: str,
+        rank: Rank,
+        limits: Limits = NO_LIMITS,
+        token_id: str = "",
+    ) -> None:
         if not rank.includes(Rank.CLIENT):
             raise errors.Refused("not-authorized", "a join token cannot be used to send requests; nothing changed")
         check_text(peer, "peer", most=MAX_NAME_BYTES)
         self._caller: CallerCore = cluster._caller
-        self.peer, self.rank = peer, rank
+        self.peer, self.rank, self.limits, self.token_id = peer, rank, limits, token_id
+        self.can_revoke = False  # whether the cluster is known to accept a ``token_id``
 
     async def submit(
         self,
@@ -121,7 +135,7 @@ class Delegate:
             if not request_id:
                 raise errors.InvalidArgument("request_id must not be empty; nothing was sent", option="request_id")
         wait = check_seconds(wait, "wait", 0.0)
-        session_id, secret = (0, b"") if session is None else _parse(session)
+        session_id, secret = (0, b"") if session is None else self._parse(session)
         commands = (encode_part(command),)
         wrapped = RunFor(self.peer, self.rank, commands, session_id, secret, request_id or "", int(wait * SECOND_NS))
         answer: R = decode_answer(command, await self._send(wrapped, timeout, wait))
@@ -152,6 +166,14 @@ class Delegate:
         """Raise ``Refused`` unless ``tauraft_authorize`` lets the caller perform ``action``, such as "call:status"."""
         await self._ask(AuthorizeFor(self.peer, self.rank, action), "stale", None)
 
+    async def check_token(self, timeout: float | None = None, consistency: str = "stale") -> None:
+        """Raise ``Refused`` if the caller's token is revoked, or if a hook refuses the caller."""
+        query = CheckToken(self.peer, self.rank, self.token_id)
+        try:
+            self.can_revoke = decode_answer(query, await self._ask_unchecked(query, consistency, timeout))
+        except errors.InvalidCommand:  # the member runs tauraft 0.4.0, so the cluster cannot have revocations
+            self.can_revoke = False
+
     def watch(
         self,
         table: TableName[K, V],
@@ -162,16 +184,20 @@ class Delegate:
         since_revision: int | None = None,
         with_state: bool = False,
         keeps_state_rows: bool = True,
+        with_progress: bool = False,
     ) -> AsyncWatch[Frame[K, V] | State[K, V]]:
         """Watch the rows of ``table``. The arguments are those of the cluster object's ``watch``.
 
         A watch that has missed changes yields a ``State``, which normally contains all current rows. Pass
         ``keeps_state_rows=False`` to get a ``State`` without rows, so that they are not all copied into this process.
+        With ``with_progress``, a quiet watch now and then yields a ``Frame`` without changes, to report its revision.
         """
         request = watch_request(
             table, key=key, low=low, high=high, since_revision=since_revision, with_state=with_state
         )
+        self.limits.check_watch(table, key, low, high)
         request = replace(request, watcher=watcher_suffix(self.peer, self.rank), keeps_state_rows=keeps_state_rows)
+        request = replace(request, with_progress=with_progress)
         return AsyncWatch(_WatchOpener(self._caller), request, lambda frame: (frame,))
 
     async def open_session(
@@ -196,33 +222,57 @@ class Delegate:
             )
         if label is not None:
             check_text(label, "label", most=MAX_NAME_BYTES)
-        secret = hashed = self._caller.engine.entropy(SECRET_BYTES)
+        secret = self._caller.engine.entropy(SECRET_BYTES)
         if retry_key is not None:
             if len(retry_key) < SECRET_PREFIX_BYTES:
                 raise errors.InvalidArgument(
                     f"retry_key must have at least {SECRET_PREFIX_BYTES} bytes, got {len(retry_key)}; nothing was sent",
                     option="retry_key",
                 )
-            hashed = sha256(retry_key).digest()[:SECRET_PREFIX_BYTES]
-            secret = hashed + secret[SECRET_PREFIX_BYTES:]
+            secret = sha256(retry_key).digest()[:SECRET_PREFIX_BYTES] + secret[SECRET_PREFIX_BYTES:]
+        hashed = self.limits.session_secret(self.peer, secret)[: None if retry_key is None else SECRET_PREFIX_BYTES]
         command = OpenFor(self.peer, self.rank, sha256(hashed).digest(), round(ttl * SECOND_NS), label)
         session_id = decode_answer(command, await self._send(command))
         return SessionGrant(session_id, f"{session_id}.{urlsafe_b64encode(secret).decode().rstrip('=')}", ttl)
 
     async def keep_alive(self, session: str) -> SessionGrant:
         """Renew the session with this credential. Raises ``SessionLost`` if it has ended."""
-        command = KeepAliveFor(self.peer, self.rank, *_parse(session))
+        command = KeepAliveFor(self.peer, self.rank, *self._parse(session))
         return SessionGrant(command.session, session, decode_answer(command, await self._send(command)) / SECOND_NS)
 
     async def close_session(self, session: str) -> bool:
         """End the session with this credential, which releases its holds. Return False if there is no such session."""
         try:
-            await self._send(CloseFor(self.peer, self.rank, *_parse(session)))
+            await self._send(CloseFor(self.peer, self.rank, *self._parse(session)))
         except errors.SessionLost:
             return False
         return True
 
+    async def list_sessions(self, after: int, limit: int) -> SessionsPage:
+        """Return up to ``limit`` of the cluster's sessions whose ids are above ``after``. Only operators may."""
+        return await self.query(ListSessions(after, check_count(limit, "limit", MAX_LISTED)))
+
+    async def revoke_session(self, session_id: int, *, request_id: str | None = None) -> SessionInfo | None:
+        """Make any session end at its deadline (SAFETY 71). Return None if it does not exist. Only operators may."""
+        return await self.submit(RevokeSession(check_id(session_id, "id")), request_id=request_id)
+
+    def _parse(self, credential: str) -> tuple[int, bytes]:
+        session_id, secret = _parse(credential)
+        return session_id, self.limits.session_secret(self.peer, secret)
+
+    async def _checked(self, message: D, timeout: float | None, consistency: str = "linearizable") -> D:
+        """Check ``message`` against the token's limits, and return it with the token's id (SAFETY 74 and 75)."""
+        lookups = self.limits.check_message(message)
+        if self.token_id and not self.can_revoke:  # a member that lags may have missed the change of level
+            await self.check_token(timeout, consistency)
+        token_id = self.token_id if self.can_revoke else ""
+        for query in lookups:
+            asked = AskFor(self.peer, self.rank, (encode_part(query),), token_id)
+            self.limits.check_looked_up(decode_answer(query, await self._ask_unchecked(asked, "linearizable", timeout)))
+        return replace(message, token_id=token_id) if token_id else message
+
     async def _send(self, command: DelegatedCommand, timeout: float | None = None, wait: float = 0.0) -> bytes:
+        command = await self._checked(command, timeout)
         caller = self._caller
         seconds = wait + (check_timeout(timeout) or caller.timeout)
         try:
@@ -245,6 +295,9 @@ class Delegate:
         return data
 
     async def _ask(self, query: DelegatedQuery, consistency: str, timeout: float | None) -> bytes:
+        return await self._ask_unchecked(await self._checked(query, timeout, consistency), consistency, timeout)
+
+    async def _ask_unchecked(self, query: DelegatedQuery, consistency: str, timeout: float | None) -> bytes:
         caller = self._caller
         try:
             reply = caller._question(AsyncPending, query, consistency, check_timeout(timeout))

@@ -56,12 +56,13 @@ from tauraft.fsm.registrations import note_module
 from tauraft.fsm.resolve import has_order, register_type, schema_of
 from tauraft.fsm.schema import MUTABLE, NONE, SINCE_LEVEL_3, Schema, walk
 from tauraft.fsm.tables import Table
+from tauraft.fsm.touches import Lookup, Prefix, Touched, Touches, reader_of
 from tauraft.fsm.wording import worded
 from tauraft.types import Sample
 
 __all__ = [
-    "FSM", "Command", "Context", "FrozenMap", "Index", "Message", "PastTable", "Query", "QueryContext", "Table", "TableName", "Ticket",
-    "answer_hint", "answers", "applies", "migrates", "register_type", "session_ended", "withdraws",
+    "FSM", "Command", "Context", "FrozenMap", "Index", "Lookup", "Message", "PastTable", "Prefix", "Query", "QueryContext", "Table",
+    "TableName", "Ticket", "answer_hint", "answers", "applies", "migrates", "register_type", "session_ended", "withdraws",
 ]  # fmt: skip
 
 R = TypeVar("R")
@@ -91,6 +92,12 @@ class Message(Generic[R_co]):
       not send the command.
     - ``only_listens``: The command only waits for a notification, and acquires nothing. Only members that run
       tauraft 0.4.0 make use of this.
+    - ``touches``: The names, such as keys or locks, that the message reads or changes. Pass the name of a field that
+      holds one name or a tuple of names, a tuple of such fields, or a function that takes the message and returns
+      names, ``Prefix`` objects and ``Lookup`` objects. Without this option, the message counts as touching every name,
+      so an API token that is limited to prefixes cannot send it.
+    - ``only_reads``: The command changes nothing, except through its ``encoded_parts``, so a read-only API token may
+      send it.
 
     A command can carry other encoded commands, which its handler runs with ``context.run``. List the fields that
     contain them in the class attribute ``encoded_parts``, so that ``tauraft_authorize`` is called for each nested
@@ -123,6 +130,9 @@ class Message(Generic[R_co]):
     # True if the command only waits for news about what its session holds, and is never granted anything. A session
     # that waits only for such commands still counts as idle (docs/internals/idle.md).
     only_listens: ClassVar[bool] = False
+    # These two are private, because the messages of existing plugins may have fields with the options' names.
+    _touches: ClassVar[Callable[[Any], Iterable[Touched]] | None] = None
+    _only_reads: ClassVar[bool] = False
 
     def __init_subclass__(
         cls,
@@ -134,6 +144,8 @@ class Message(Generic[R_co]):
         declares: bool = False,
         takes_work: bool = False,
         only_listens: bool = False,
+        touches: Touches | None = None,
+        only_reads: bool = False,
     ) -> None:
         super().__init_subclass__()
         # dataclass(slots=True) creates the class twice, the second time without these keywords.
@@ -142,6 +154,9 @@ class Message(Generic[R_co]):
             cls.fsm, cls.tag = fsm, tag or cls.__name__
             cls.by_timer, cls.by_operator, cls.declares = by_timer, by_operator, declares
             cls.takes_work, cls.only_listens = takes_work, only_listens
+            cls._touches, cls._only_reads = None if touches is None else reader_of(cls, touches), only_reads
+        elif touches is not None or only_reads:
+            raise TypeError(f"{cls.__name__} has touches= or only_reads=, which need fsm= in the same class statement")
 
 
 class Command(Message[R_co]):
@@ -160,7 +175,8 @@ class Query(Message[R_co]):
 class Ticket(Generic[R]):
     """Identifies a caller that is waiting for the answer to a command. A ticket can be stored in a table row.
 
-    ``revision`` is the revision at which the waiting command was applied.
+    ``revision`` is the revision at which the waiting command was applied. If the handler passed ``line`` to
+    ``Context.wait``, it can be the revision of an earlier wait that this one continues.
     """
 
     session: int
@@ -175,12 +191,16 @@ class TableName(Generic[K, V]):
     For an FSM that declares ``counts: Table[str, int]``::
 
         COUNTS: Final = TableName("acme.counter", "counts", str, int)
+
+    Pass ``keyed_by_name=True`` if each key, or the first item of each key, is the name that the row belongs to. An API
+    token that is limited to prefixes can watch only such a table.
     """
 
     fsm: str
     table: str
     key: type[K]
     row: type[V]
+    keyed_by_name: bool = field(default=False, repr=False, compare=False, kw_only=True)
     _earlier: tuple[tuple[Any, Callable[[Any], V]], ...] = field(default=(), repr=False, kw_only=True)
 
     @property
@@ -351,11 +371,16 @@ class Context(Protocol):
     def random(self) -> Random:
         """A random generator seeded by the revision, so it gives the same numbers on every replica."""
 
-    def wait(self, kind: type[Command[R]]) -> Ticket[R]:
+    def wait(self, kind: type[Command[R]], *, line: str | None = None) -> Ticket[R]:
         """Create a ticket with which the current command can be answered later.
 
         ``kind`` is the class of the current command. Store the ticket in a table, and return it from the handler. The
         client then waits until some handler passes the ticket to ``context.answer``.
+
+        Pass ``line``, such as the name of a lock, to let HTTP callers keep their place from one poll to the next
+        (cluster level 4). If the caller's session has recently had a wait of this ``kind`` and ``line`` withdrawn, the
+        new ticket gets the ``revision`` of the withdrawn one. Order your waiters by ``ticket.revision``, and expect that
+        a new ticket can sort before older ones. Open tickets never share a revision. Do not use it as a fencing token.
         """
 
     def answer(self, ticket: Ticket[R], value: R | Refused) -> None:

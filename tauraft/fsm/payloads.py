@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import fields as dataclass_fields, is_dataclass, replace
 from functools import lru_cache
-from typing import Any, cast
+from typing import Any, Final, cast
 
 from tauraft import errors
 from tauraft.fsm import Command, Message, answer_schema
@@ -17,10 +17,13 @@ from tauraft.fsm.caller_types import ADVICE, BUNDLED, note_part, why_answer_is_u
 from tauraft.fsm.checks import plain
 from tauraft.fsm.codec import BAD_VALUE, ValueCodec, codec_of, message_codec, message_schema
 from tauraft.fsm.legacy import BELOW_LEVEL_3
-from tauraft.fsm.packing import CodecError, is_same, pack_bytes, unpack_bytes
+from tauraft.fsm.packing import CodecError, is_same, limit_elements, pack_bytes, unpack_bytes
 from tauraft.fsm.schema import HAS_CUSTOM, HAS_ENUM, MAY_ALTER
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_COMMAND_BYTES
+
+# The class that this process has last encoded as a part of another message, by the state machine's name and the tag.
+_PART_KINDS: Final[dict[tuple[str, str], Any]] = {}
 
 
 @lru_cache(maxsize=4096)
@@ -79,7 +82,22 @@ def encode_part(message: Message[Any]) -> bytes:
     payload = encode_message(message)
     if not message.fsm.startswith(BUNDLED):
         note_part(type(message))
+    _PART_KINDS[message.fsm, message.tag] = type(message)
     return payload
+
+
+def decode_own_part(payload: bytes) -> Message[Any] | None:
+    """Decode what ``encode_part`` has returned. Return None if the bytes are not of a class that it has encoded.
+
+    A client has no state machines, so it knows no other classes.
+    """
+    try:
+        limit_elements(payload)
+        fsm, tag, fields = unpack_bytes(payload)
+        message: Message[Any] = message_codec(_PART_KINDS[fsm, tag]).unpack(fields)
+    except (CodecError, KeyError, TypeError, ValueError, errors.TauraftError):
+        return None
+    return message
 
 
 def _check_arrives_unchanged(kind: type, fields: dict[str, Any]) -> None:

@@ -122,7 +122,9 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
             return self._grant(name, asked, context)
         if wait_timeout == 0:
             raise WouldWait("would-wait", worded("{not_free}, and this call does not wait", not_free=self.not_free))
-        self.waiters[name, context.revision] = asked
+        self.waiters[name, asked.ticket.revision] = asked
+        if asked.ticket.revision != context.revision:
+            self._advance(name, context)  # the request has resumed an earlier place, which may be the first
         return asked.ticket
 
     def _withdraw(self, name: str, ticket: Ticket[Grant], context: Context) -> None:

@@ -14,13 +14,14 @@ import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from tauraft.http.issuing import create_token
 from tauraft.http.json_forms import Int32
 from tauraft.http.routes import Call, Event, Route, expose, route
 
 if TYPE_CHECKING:
     from tauraft.http.server import Server, Source
 
-__all__ = ["Call", "Event", "Int32", "Route", "expose", "route", "serve"]
+__all__ = ["Call", "Event", "Int32", "Route", "create_token", "expose", "route", "serve"]
 
 
 def serve(

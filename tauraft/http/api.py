@@ -26,14 +26,18 @@ from tauraft.errors import CommandFailed, NoLeader, Overloaded, Refused, Tauraft
 from tauraft.facade.delegate import Delegate
 from tauraft.facade.served_keys import served_keys
 from tauraft.http import failures
+from tauraft.http.admission import RecentTokens, authorized_events, while_authorized
 from tauraft.http.calls import HttpCall
 from tauraft.http.connections import HAS_ARRIVED, IS_AUTHENTICATED, IS_LONG
 from tauraft.http.contributions import endpoints_of
-from tauraft.http.endpoints import MAX_BODY_BYTES, Endpoint, encode
+from tauraft.http.endpoints import EVENT_ID, MAX_BODY_BYTES, Endpoint, encode
 from tauraft.http.keyring import Keyring
 from tauraft.http.openapi import describe
+from tauraft.http.proxies import longest_wait_s
+from tauraft.http.request_metrics import ROUTE
 from tauraft.http.routes import Event
 from tauraft.http.tokens import unauthenticated
+from tauraft.http.unsupported import check_headers
 from tauraft.keys import Rank
 
 _log: Final = logging.getLogger(__name__)  # noqa: TID251 - never used on the engine's thread
@@ -45,24 +49,33 @@ HEARTBEAT_S: Final = 15.0  # how often a stream sends a heartbeat; proxies close
 MAX_WAITING_BYTES: Final = 3 << 20
 SMALL_BODY_BYTES: Final = 512
 _HEADERS: Final = [(b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff")]
+_IS_STREAM: Final = "tauraft.is_stream"  # a key in a request's ASGI scope
 _STREAM_HEADERS: Final = [(b"content-type", b"text/event-stream"), (b"x-accel-buffering", b"no"), *_HEADERS]
 
 
 class Api:
     """Serves the JSON API of ``clusters``, of which the first is the default. ``clock`` returns the Unix time.
 
-    If ``why_off`` is not empty, every request is refused with that reason.
+    If ``why_off`` is not empty, every request is refused with that reason. ``behind_proxy`` says that all requests come
+    through a reverse proxy, which shortens their waits.
 
     Long polls and watches may use three quarters of ``max_connections``, and all API requests together seven eighths.
     This leaves connections free for keepalives and releases, and for health checks.
     """
 
     def __init__(
-        self, clusters: Sequence[Any], clock: Callable[[], float], max_connections: int, why_off: str = ""
+        self,
+        clusters: Sequence[Any],
+        clock: Callable[[], float],
+        max_connections: int,
+        why_off: str = "",
+        behind_proxy: bool = False,
     ) -> None:
+        self._behind_proxy = behind_proxy
         self._why_off = why_off
         self._default: str = clusters[0].namespace
         self._served = {one.namespace: (one, Keyring(partial(served_keys, one), clock)) for one in clusters}
+        self._recent = {one.namespace: RecentTokens() for one in clusters}
         self._requests = _Limit(max_connections * 7 // 8, "requests in progress")
         self._waits = _Limit(max_connections * 3 // 4, "waits and watches")
         self._waiting_bytes = 0
@@ -85,7 +98,8 @@ class Api:
         except ClientDisconnect:
             return
         except Exception as error:
-            response = _error_response(self._reported(error, scope))
+            failure = self._reported(error, scope)
+            response = _reconnect_response(failure, scope) or _error_response(failure)
         if response is not None:
             await response(scope, receive, send)
 
@@ -104,10 +118,14 @@ class Api:
         # Starlette's router decodes first, so it would take the lock "a%2Facquire" for the action "acquire" on "a".
         path, method, query = scope["raw_path"].decode(), scope["method"], scope["query_string"]
         if path == f"{ROOT}/openapi.json" and method == "GET":
+            scope[ROUTE] = path
+            check_headers(scope["headers"])
             self._description = self._description or encode(describe(self.endpoints))
             return _json_response(self._description)
         endpoint, in_path = self._match(method, path)
         route, headers = endpoint.route, dict(scope["headers"])
+        scope[_IS_STREAM] = route.streams
+        scope[ROUTE] = ROOT + route.path
 
         # Check the token before the rest of the request. An unauthenticated caller then learns nothing about the
         # cluster, and cannot make the server read or parse a body.
@@ -119,16 +137,24 @@ class Api:
         bearer = await keyring.verify(token)
         if route.rank == "operator" and not bearer.rank.includes(Rank.OPERATOR):
             raise Refused("not-authorized", "this needs an operator's token: `tauraft key token --rank operator`")
-        scope[IS_AUTHENTICATED] = True
+        bearer.limits.check_namespace(cluster.namespace)
+        delegate = Delegate(cluster, f"http:{bearer.name}", bearer.rank, bearer.limits, bearer.token_id)
+        await self._recent[cluster.namespace].admit(delegate)
+        scope[IS_AUTHENTICATED] = bearer.name
 
+        check_headers(scope["headers"])
         arguments, options = endpoint.parse_url(in_path, query)
         if options.get("namespace", cluster.namespace) != cluster.namespace:
             raise Refused("no-such-namespace", f"this server does not serve {options['namespace']!r:.200}")
+        wait_s = options.get("wait", 0.0)
+        if wait_s and not route.streams:
+            wait_s = min(wait_s, longest_wait_s(headers, scope["http_version"], self._behind_proxy, route.proxy_wait))
         call = HttpCall(
-            Delegate(cluster, peer=f"http:{bearer.name}", rank=bearer.rank),
+            delegate,
             token,
             bearer.name,
-            wait=options.get("wait", 0.0),
+            wait=wait_s,
+            details=options.get("details", False),
             **endpoint.parse_headers(headers),
         )
         with self._requests:
@@ -194,7 +220,7 @@ class Api:
 
         An error before the first event is raised. A later error is sent to the client as the final event.
         """
-        events = endpoint.route.function(call, **arguments)
+        events = authorized_events(call.delegate, endpoint.route.function(call, **arguments))
 
         async def write(text: str) -> None:
             await send({"type": "http.response.body", "body": text.encode(), "more_body": True})
@@ -211,10 +237,10 @@ class Api:
             try:
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(write_heartbeats)
-                    await write(_event_text(endpoint, first))
+                    await write(_event_text(endpoint, first, call.details))
                     with anyio.move_on_after(call.wait or None):
                         async for event in events:
-                            await write(_event_text(endpoint, event))
+                            await write(_event_text(endpoint, event, call.details))
                     tasks.cancel_scope.cancel()
             except ExceptionGroup as group:
                 error = self._reported(group.exceptions[0], scope)
@@ -223,7 +249,7 @@ class Api:
                         "this member is cut off from the cluster, so the stream has ended; resume it at another member, "
                         "with the header Last-Event-ID"
                     )
-                await write(f"event: error\ndata: {encode(failures.body_of(error))}\n\n")
+                await write(_error_text(error))
             await send({"type": "http.response.body", "body": b""})
 
 
@@ -291,12 +317,36 @@ async def _read_body_in_time(headers: Mapping[bytes, bytes], receive: Receive) -
 
 
 async def _run(endpoint: Endpoint, call: HttpCall, arguments: dict[str, Any]) -> Response:
-    return _json_response(encode(endpoint.answer.write(await endpoint.route.function(call, **arguments))))
+    work = endpoint.route.function(call, **arguments)
+    result = await (while_authorized(call.delegate, work) if call.wait else work)
+    return _json_response(endpoint.answer_text(result, call.details))
 
 
-def _event_text(endpoint: Endpoint, event: Event[Any]) -> str:
-    data = "" if event.data is None else f"data: {encode(endpoint.answer.write(event.data))}\n"
-    return f"id: {event.id:d}\n{data}\n"
+def _event_text(endpoint: Endpoint, event: Event[Any], details: bool) -> str:
+    data = "" if event.data is None else f"data: {endpoint.answer_text(event.data, details)}\n"
+    name = "event: position\n" if event.is_position else ""
+    return f"{name}id: {event.id:d}\n{data}\n"
+
+
+def _error_text(error: TauraftError) -> str:
+    return f"event: error\ndata: {encode(failures.body_of(error))}\n\n"
+
+
+def _reconnect_response(error: TauraftError, scope: Scope) -> Response | None:
+    """Return a stream with only an ``error`` event, if an EventSource should try again later.
+
+    An EventSource gives up for good after any status but 200. It accepts only ``text/event-stream``, which tells it from
+    curl and from generated clients, and those get the error's own status.
+    """
+    headers = dict(scope["headers"])
+    is_event_source = scope.get(_IS_STREAM) and headers.get(b"accept", b"").lower() == b"text/event-stream"
+    if not is_event_source or failures.status_of(error) not in (429, 503):
+        return None
+    # By the standard, an event without an id at the start of a stream makes the client forget its position.
+    position = headers.get(b"last-event-id", b"").decode("latin-1")
+    response = Response((f"id: {position}\n" if EVENT_ID.fullmatch(position) else "") + _error_text(error))
+    response.raw_headers += _STREAM_HEADERS
+    return response
 
 
 def _json_response(text: str, status: int = 200) -> Response:

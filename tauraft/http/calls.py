@@ -28,6 +28,7 @@ class HttpCall:
     request_id: str | None
     wait: float
     last_event_id: int | None
+    details: bool = False
     _commands: int = 0
 
     @property

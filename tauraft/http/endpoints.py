@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import json
 import re
+from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, Final, NoReturn
 from urllib.parse import parse_qsl, unquote
 
+from tauraft.errors import InvalidArgument
 from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.schema import NONE, Record
+from tauraft.http.details import without_details
 from tauraft.http.json_forms import Form, Json, Member, form_of, invalid, object_form
 from tauraft.http.routes import Route
 from tauraft.limits import MAX_DEPTH
@@ -23,6 +26,7 @@ REQUEST_ID: Final = re.compile(r"[!-~]{1,100}")
 EVENT_ID: Final = re.compile(r"[0-9]{1,18}")
 
 NAMESPACE: Final = Member("namespace", schema_of(str), is_required=False)
+DETAILS: Final = Member("details", schema_of(bool), is_required=False)
 WAIT: Final = Member("wait", schema_of(float), is_required=False)
 
 
@@ -33,7 +37,7 @@ class Endpoint:
         self.route = route
         self.in_path = [one for one in route.parameters if one.name in route.in_path]
         others = [one for one in route.parameters if one not in self.in_path]
-        self.options = [NAMESPACE, *[WAIT] * (route.waits or route.streams)]
+        self.options = [NAMESPACE, *[DETAILS] * route.has_details, *[WAIT] * (route.waits or route.streams)]
         self.in_query = [] if route.has_body else others
         self.body = object_form(others if route.has_body else ())
         self.answer = _answer_form(route)
@@ -100,6 +104,11 @@ class Endpoint:
         found: dict[str, Any] = self.body.read(parsed, "")
         return found
 
+    def answer_text(self, answer: Any, details: bool) -> str:
+        """Return the JSON of a response or an event. ``details`` says whether the caller has asked for them."""
+        found = self.answer.write(answer)
+        return encode(without_details(found, self.answer.written) if self.route.has_details and not details else found)
+
 
 def _answer_form(route: Route) -> Form:
     """Return the JSON form of a response. It is always an object, so that fields can be added later."""
@@ -124,7 +133,16 @@ def _refuse_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not a JSON number")
 
 
-_decode: Final = json.JSONDecoder(parse_constant=_refuse_constant).decode
+def _object(pairs: list[tuple[str, Json]]) -> dict[str, Json]:
+    """Refuse a repeated field, because one of its values would be ignored."""
+    found = dict(pairs)
+    if len(found) < len(pairs):
+        ((name, _),) = Counter(name for name, _ in pairs).most_common(1)
+        raise invalid(ascii(name)[1:-1][:60], "appears twice in one object of the body")
+    return found
+
+
+_decode: Final = json.JSONDecoder(parse_constant=_refuse_constant, object_pairs_hook=_object).decode
 encode: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False, check_circular=False).encode
 
 
@@ -132,6 +150,8 @@ def _parse_json(body: bytes) -> Json:
     too_deep = f"must not be nested more than {MAX_DEPTH} levels deep"
     try:
         found = _decode(body.decode())
+    except InvalidArgument:
+        raise
     except RecursionError:
         raise invalid("", too_deep) from None
     except ValueError as error:

@@ -12,6 +12,7 @@ from tauraft.http.routes import PLACEHOLDER
 
 _OPTIONS: Final = {
     "namespace": "The cluster to address, if this server has several. The default is its first.",
+    "details": "Include the optional fields of the response, which clients of earlier releases do not know.",
     "wait": "How many seconds to wait. The default is 0.",
 }
 _SESSION: Final = {
@@ -73,8 +74,11 @@ def _operation(endpoint: Endpoint, schemas: dict[str, Any]) -> dict[str, Any]:
         parameters.append(_SESSION | {"required": route.needs_session})
     answer = _named(endpoint.answer.written, schemas)
     if route.streams:
-        data = {"type": "string", "contentMediaType": "application/json", "contentSchema": answer}
-        content: dict[str, Any] = {"text/event-stream": {"schema": {"type": "object", "properties": {"data": data}}}}
+        # OpenAPI 3.1 cannot describe single events. Some generators apply this schema to the data of each event, and
+        # others to the text of the whole stream, so it allows both.
+        forms = [answer, {"$ref": "#/components/schemas/Error"}, {"type": "string"}]
+        about = "The data of one event, the data of an event named `error`, or the text of the whole stream."
+        content: dict[str, Any] = {"text/event-stream": {"schema": {"description": about, "anyOf": forms}}}
     else:
         content = {"application/json": {"schema": answer}}
     summary, _, description = route.description.partition("\n\n")

@@ -42,6 +42,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 Method: TypeAlias = Literal["GET", "PUT", "POST", "DELETE"]
 RESERVED: Final = ("namespace", "wait")  # the query parameters that the server reads itself
+PROXY_WAIT_S: Final = 40.0  # Debian's HAProxy gives up after 50 s, and nginx and Traefik after 60 s
 PLACEHOLDER: Final = re.compile(r"\{(\w+)(:path)?\}")
 _PATH: Final = re.compile(r"(/([\w.-]+|\{\w+\}))*/([\w.-]+|\{\w+(:path)?\})", re.ASCII)
 
@@ -70,7 +71,11 @@ class Call(AsyncSubmitter, Protocol):
 
     @property
     def wait(self) -> float:
-        """The seconds that the caller wants to wait, from ``?wait=``. It is 0 by default."""
+        """The seconds that the caller wants to wait, from ``?wait=``. It is 0 by default, and capped behind a proxy."""
+
+    @property
+    def details(self) -> bool:
+        """Whether the caller has passed ``?details=true`` to a route with ``has_details``."""
 
     @property
     def last_event_id(self) -> int | None:
@@ -91,12 +96,17 @@ class Call(AsyncSubmitter, Protocol):
         low: K | None = None,
         high: K | None = None,
         since_revision: int | None = None,
+        with_progress: bool = False,
     ) -> AsyncWatch[Frame[K, V] | State[K, V]]:
         """Watch ``table`` like ``watch``, but never load all the watched rows.
 
         A watch can fall so far behind that the changes it missed are no longer available. ``watch`` then yields a
         ``State`` with all watched rows, which it copies into the server's memory. This method yields a ``State``
         without rows instead, so use it for a range that may be large.
+
+        With ``with_progress``, the watch also yields a ``Frame`` without changes from time to time while only other
+        rows change. Only its ``revision`` has a meaning. Send that as an ``Event`` with ``is_position``, so that a client
+        that reconnects does not ask for changes that are no longer kept.
         """
 
 
@@ -104,11 +114,14 @@ class Call(AsyncSubmitter, Protocol):
 class Event(Generic[T]):
     """One server-sent event. A client that reconnects passes the last ``id`` back, as ``call.last_event_id``.
 
-    Without ``data``, the event only tells the client from where to resume.
+    Without ``data``, the event only repeats from where to resume. Some EventSource libraries ignore such an event. To
+    report a position that the client does not know yet, set ``is_position``, and pass ``data`` that means "nothing has
+    changed". The event then has the name ``position``, so ``onmessage`` handlers do not see it.
     """
 
     id: int
     data: T | None = None
+    is_position: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +139,8 @@ class Route:
     needs_session: bool = False
     waits: bool = False
     streams: bool = False
+    has_details: bool = False
+    proxy_wait: float = PROXY_WAIT_S
 
     @property
     def has_body(self) -> bool:
@@ -143,6 +158,8 @@ def route(
     rank: Literal["client", "operator"] = "client",
     needs_session: bool = False,
     waits: bool = False,
+    proxy_wait: float = PROXY_WAIT_S,
+    has_details: bool = False,
 ) -> Callable[[Callable[..., Any]], Route]:
     """Turn an async function into a route at ``/v1`` + ``path``.
 
@@ -162,6 +179,10 @@ def route(
     - ``rank``: The lowest rank of a token that may call the route.
     - ``needs_session``: Refuse requests without the header ``Tauraft-Session``. Set it if the route acquires something.
     - ``waits``: Accept ``?wait=``, and cancel the function if the client disconnects. See ``Call.wait_for``.
+    - ``proxy_wait``: The most seconds that a request waits if it came through a reverse proxy. Lower it if callers lose
+      nothing by an early answer.
+    - ``has_details``: Accept ``?details=true``. Without that parameter, the response omits the fields that are declared
+      with ``field(metadata={"tauraft_detail": True})``. Use this to add a field without breaking generated clients.
 
     Raises ``TypeError`` if the declaration is not valid.
 
@@ -199,7 +220,21 @@ def route(
         )
         answer = schema_of(_event_type(name, hints["return"]) if streams else hints["return"], user)
         description = inspect.getdoc(function) or ""
-        made = Route(method, path, name, description, function, parameters, answer, rank, needs_session, waits, streams)
+        made = Route(
+            method,
+            path,
+            name,
+            description,
+            function,
+            parameters,
+            answer,
+            rank,
+            needs_session,
+            waits,
+            streams,
+            has_details,
+            proxy_wait=proxy_wait,
+        )
         _check(made)
         return made
 
@@ -218,6 +253,8 @@ def _check(made: Route) -> None:
         raise TypeError(f"{where}: the method must be GET, PUT, POST or DELETE, got {made.method!r}")
     if made.rank not in ("client", "operator"):
         raise TypeError(f'{where}: rank must be "client" or "operator", got {made.rank!r}')
+    if not isinstance(made.proxy_wait, (int, float)) or not made.proxy_wait > 0:
+        raise TypeError(f"{where}: proxy_wait must be a number of seconds above 0, got {made.proxy_wait!r}")
     if not _PATH.fullmatch(made.path):
         raise TypeError(f"{where}: expected a path such as /acme.counter/{{name}}, got {made.path!r}")
     if made.path.startswith("/{"):
@@ -227,7 +264,8 @@ def _check(made: Route) -> None:
     for one in made.parameters:
         if one.name not in made.in_path and made.has_body:
             continue
-        if one.name in RESERVED and one.name not in made.in_path:
+        is_reserved = one.name in RESERVED or (one.name == "details" and made.has_details)
+        if is_reserved and one.name not in made.in_path:
             raise TypeError(f"{where}: the server reads ?{one.name}= itself; rename the parameter")
         inner = getattr(one.schema, "optional", None) or one.schema
         if inner.parts or one.is_bytes or inner is NONE:

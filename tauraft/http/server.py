@@ -14,7 +14,7 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias
@@ -36,7 +36,9 @@ from tauraft.errors import InvalidOption, Refused, TauraftError
 from tauraft.http.answers import exposition, why_not_ready
 from tauraft.http.api import ROOT as API_ROOT, Api
 from tauraft.http.connections import BACKLOG, MOST_CONNECTIONS, connection_class
+from tauraft.http.request_metrics import RequestMetrics
 from tauraft.keys import hide_secrets
+from tauraft.types import Sample
 from tauraft_primitives.console.messages import Serve
 
 if TYPE_CHECKING:
@@ -84,14 +86,15 @@ class Server:
         self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self.url = f"{'http' if tls is None else 'https'}://{self.address}"
         is_protected = tls is not None or behind_proxy or is_loopback(normal(self.address))
-        api = Api(clusters, time.time, most, "" if is_protected else _API_OFF)
-        numbers = Numbers()
+        api = Api(clusters, time.time, most, "" if is_protected else _API_OFF, behind_proxy)
+        numbers, requests = Numbers(), RequestMetrics(time.monotonic_ns)
         self._console = Console(cluster, numbers, time.time)
         # Announce a scheme only for HTTPS. Older versions of `tauraft console` understand only host:port, and treat a
         # URL as unreachable.
         announced = self.address if tls is None else self.url
+        pages = _application(cluster, announced, self._console, numbers, requests.samples)
         config = uvicorn.Config(
-            _with_api(api, _with_scheme(_application(cluster, announced, self._console, numbers), behind_proxy)),
+            _with_api(requests.measuring(api), _with_scheme(pages, behind_proxy)),
             loop="asyncio",
             http=connection_class(most, tls),
             timeout_keep_alive=IDLE_TIMEOUT_S,
@@ -176,7 +179,7 @@ def _tls_context(
     return context
 
 
-def _with_api(api: Api, others: ASGIApp) -> ASGIApp:
+def _with_api(api: ASGIApp, others: ASGIApp) -> ASGIApp:
     """Route ``/v1`` to the API.
 
     Starlette's ``Mount`` is unsuitable: it matches the decoded path, and fails on a key that contains a newline.
@@ -235,7 +238,9 @@ def _bound(address: str) -> socket.socket:
     return found
 
 
-def _application(cluster: Any, address: str, console: Console, numbers: Numbers) -> Starlette:
+def _application(
+    cluster: Any, address: str, console: Console, numbers: Numbers, own_samples: Callable[[], list[Sample]] = list
+) -> Starlette:
     # Health checks have their own threads, so they are answered even while console pages wait for a leader or for SQL.
     ask = Reach(cluster, THREADS)
 
@@ -248,7 +253,7 @@ def _application(cluster: Any, address: str, console: Console, numbers: Numbers)
         return PlainTextResponse(f"not ready: {why_not}\n" if why_not else "ready\n", 503 if why_not else 200)
 
     async def metrics(request: Request) -> PlainTextResponse:
-        return PlainTextResponse(exposition(await ask("metrics")), media_type=TEXT_FORMAT)
+        return PlainTextResponse(exposition([*await ask("metrics"), *own_samples()]), media_type=TEXT_FORMAT)
 
     async def to_console(request: Request) -> RedirectResponse:
         return RedirectResponse(ROOT)

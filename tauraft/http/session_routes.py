@@ -1,4 +1,4 @@
-"""The HTTP routes that open a session, keep it alive and close it.
+"""The HTTP routes that open a session, keep it alive and close it, and those that list and end sessions.
 
 These routes belong to no plugin, because all plugins use the same sessions.
 """
@@ -9,8 +9,10 @@ import hmac
 from dataclasses import dataclass
 from typing import Final
 
-from tauraft.facade.delegate import SessionGrant
+from tauraft.errors import Refused
+from tauraft.facade.delegate import SessionGrant, SessionInfo
 from tauraft.http.calls import HttpCall
+from tauraft.http.json_forms import Int32
 from tauraft.http.routes import route
 
 # When a session is opened, a request id with fewer characters than this is ignored. Such an id is probably a counter,
@@ -33,12 +35,19 @@ class SessionClosed:
     was_open: bool
 
 
+@dataclass(frozen=True, slots=True)
+class Sessions:
+    sessions: tuple[SessionInfo, ...]
+    cursor: int | None
+
+
 @route("POST", "/sessions")
 async def open_session(call: HttpCall, ttl: float = 15.0, label: str | None = None) -> Session:
     """Open a session, which owns locks, leaderships and claims until it is closed or expires.
 
     It expires `ttl` seconds (1 to 3600, 15 by default) after its last keepalive. Pass `session` from the response in the
-    header `Tauraft-Session`, at any member.
+    header `Tauraft-Session`, at any member. Others see `label` on the session's locks and leaderships. It is the name of
+    your token by default.
     """
     label = call.caller if label is None else label
     request_id, retry_key = call.request_id or "", None
@@ -65,8 +74,32 @@ async def close_session(call: HttpCall) -> SessionClosed:
     return SessionClosed(await call.delegate.close_session(call.session))
 
 
+@route("GET", "/sessions", rank="operator")
+async def list_sessions(call: HttpCall, limit: Int32 = 100, cursor: int | None = None) -> Sessions:
+    """List the sessions of all processes and HTTP callers, oldest first.
+
+    A page has up to `limit` sessions (100 by default, at most 1,000). To get the next page, pass this page's `cursor`,
+    which is null on the last page.
+    """
+    page = await call.delegate.list_sessions(cursor or 0, limit)
+    return Sessions(page.sessions, page.after)
+
+
+@route("DELETE", "/sessions/{id}", rank="operator")
+async def end_session(call: HttpCall, id: int) -> SessionInfo:
+    """End the session with this public `id`, and free everything that it holds.
+
+    The session is revoked at once: it cannot be renewed, and acquires nothing new. Its client may rely on its locks
+    until its deadline, so others get them only after `expires_in` seconds, or when that client closes the session.
+    """
+    found = await call.delegate.revoke_session(id, request_id=call.request_id)
+    if found is None:
+        raise Refused("not-found", f"there is no session {id}; it may have ended already")
+    return found
+
+
 def _shown(grant: SessionGrant) -> Session:
     return Session(grant.credential, grant.id, grant.ttl)
 
 
-ROUTES: Final = (open_session, keep_session_alive, close_session)
+ROUTES: Final = (open_session, keep_session_alive, close_session, list_sessions, end_session)

@@ -1,44 +1,29 @@
 """Creates and verifies the bearer tokens of the JSON API, without any I/O.
 
-A token is ``tauraft.RANK.NAME.EXPIRES.SIGNATURE``. The signature is an HMAC of the other parts under a secret that is
-derived from the key of that rank. A token therefore reveals no key, its rank, name and expiry cannot be altered, and
-every member can verify it without storing anything. Removing a key revokes all tokens that were made from it.
+A token is its terms (``facade.token_terms``), a dot and a signature. The signature is an HMAC of the terms under a
+secret that is derived from the key of the token's rank. A token therefore reveals no key, its terms cannot be altered,
+and every member can verify it without storing anything. Removing a key revokes all tokens that were made from it.
 """
 
 from __future__ import annotations
 
 import hmac
-import re
 from collections.abc import Iterable
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
 from tauraft.errors import Refused
+from tauraft.facade.token_terms import NEVER, Bearer as Bearer, split_token, terms_of
 from tauraft.keys import Key, Rank, hkdf
 
 RANKS: Final = (Rank.CLIENT, Rank.OPERATOR)  # no HTTP route needs a member's privileges
-NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
-NEVER: Final = 0
 CACHED_TOKENS: Final = 256
-_TOKEN: Final = re.compile(rf"(tauraft\.(client|operator)\.({NAME.pattern})\.([0-9]{{1,12}}))\.([0-9a-f]{{64}})")
 _REMEDY: Final = "`tauraft key token` prints one"
 
 
-@dataclass(frozen=True, slots=True)
-class Bearer:
-    """The caller that a token stands for. ``expires_s`` is a Unix time, or ``NEVER``."""
-
-    rank: Rank
-    name: str
-    expires_s: int = NEVER
-
-
 def make_token(key: Key, bearer: Bearer) -> str:
-    """Sign a token. Raises ``ValueError`` if the name is not valid, or if the key's rank is too low."""
-    if not NAME.fullmatch(bearer.name):
-        raise ValueError(f"a token's name must be 1 to 64 letters, digits, - or _, got {bearer.name!r}")
-    terms = f"tauraft.{bearer.rank.word}.{bearer.name}.{bearer.expires_s}"
+    """Sign a token. Raises ``ValueError`` if the name or the limits are not valid, or if the key's rank is too low."""
+    terms = terms_of(bearer)
     return f"{terms}.{_signature(_secret(key, bearer.rank), terms)}"
 
 
@@ -66,8 +51,8 @@ class Verifier:
         return bearer
 
     def _check_signature(self, token: str) -> Bearer:
-        match = _TOKEN.fullmatch(token)
-        if match is None:
+        parts = split_token(token)
+        if parts is None:
             if token.startswith(f"{Rank.GUEST.word}:"):
                 raise Refused(
                     "not-authorized",
@@ -77,10 +62,11 @@ class Verifier:
             raise unauthenticated(
                 "expected `Authorization: Bearer TOKEN` with a token from `tauraft key token`, not a key"
             )
-        terms, rank, name, expires_s, signature = match.groups()
-        if not any(hmac.compare_digest(_signature(secret, terms), signature) for secret in self._secrets[rank]):
+        bearer, terms, signature = parts
+        secrets = self._secrets[bearer.rank.word]
+        if not any(hmac.compare_digest(_signature(secret, terms), signature) for secret in secrets):
             raise unauthenticated("the token was not signed with any of this server's keys")
-        return Bearer(Rank[rank.upper()], name, int(expires_s))
+        return bearer
 
 
 def unauthenticated(why: str) -> Refused:

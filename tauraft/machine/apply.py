@@ -35,6 +35,7 @@ from tauraft.fsm import FSM, Message
 from tauraft.fsm.attributes import own_tables, use_table
 from tauraft.fsm.codec import CodecError
 from tauraft.fsm.legacy import BELOW_LEVEL_3, BELOW_LEVEL_4, at_level
+from tauraft.fsm.payloads import encode_answer
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_OUTSTANDING, MAX_PART_DEPTH, MAX_SESSION_BYTES
 from tauraft.machine import levels
@@ -73,6 +74,7 @@ from tauraft.machine.timers import MAX_FIRED_PER_ENTRY, TIMER_TABLES
 from tauraft.machine.unknown import AWAITED, Unknown
 from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind, delegation
+from tauraft.protocol.operators import RevokeSession
 from tauraft.protocol.system import (
     MESSAGES,
     Activate,
@@ -312,7 +314,7 @@ class Machine(DelegationRunner):
         message: Message[Any] | None,
     ) -> None:  # fmt: skip
         session = self.sessions.to_change(session_id)
-        if session is None or session.expires_ns <= self.now_ns:
+        if session is None or session.expires_ns <= self.now_ns or session.is_revoked:
             lost = errors.encode(session_lost())
             self._outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, lost))
             return
@@ -369,6 +371,9 @@ class Machine(DelegationRunner):
                 return
         if message.fsm == SYSTEM and isinstance(message, delegation.DelegatedCommand):
             self._run_delegated(session, sequence, hash_, message)
+            return
+        if type(message) is RevokeSession:
+            self._store(session, sequence, AnswerKind.VALUE, encode_answer(message, self._revoke(message)), hash_, None)
             return
         kind, data, undo = self._execute_or_defer(message, payload, session_id, sequence)
         if kind is None:
@@ -455,6 +460,9 @@ class Machine(DelegationRunner):
                 session = self.sessions.get(message.session)
                 if session is not None and session.expires_ns <= self.now_ns:
                     self._end(session.id)
+                elif session is not None and session.is_revoked:
+                    self.sessions.to_change(session.id)
+                    self._end_waits_of_revoked(session)
                 elif session is not None:
                     self._watch_expiry(session)
             case Withdraw():

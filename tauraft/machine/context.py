@@ -75,12 +75,16 @@ class CommandContext:
         self._machine.revision += 1
         return self._machine.revision
 
-    def wait(self, kind: type[Command[R]]) -> Ticket[R]:
+    def wait(self, kind: type[Command[R]], *, line: str | None = None) -> Ticket[R]:
         if self.message is None or type(self.message) is not kind:
             raise TypeError(f"context.wait({kind.__name__}) may only be called by the handler of {kind.__name__}")
         if self.session is None:
             raise TypeError("context.wait cannot be used in a command that a timer runs, because it has no caller")
-        return Ticket(self.session, self.sequence, self.revision)
+        if line is None:
+            return Ticket(self.session, self.sequence, self.revision)
+        if not isinstance(line, str):
+            raise TypeError(f"line must be a str, got {type(line).__name__}")
+        return Ticket(self.session, self.sequence, self._machine.place_in_line(self.session, kind, line, self.revision))
 
     def answer(self, ticket: Ticket[R], value: R | Refused) -> None:
         # Encode the answer while the handler runs, so that a value of the wrong type fails and rolls back this command.
@@ -199,7 +203,7 @@ class SessionlessContext(CommandContext):
     def session(self, session: int | None) -> None:
         self._session = session
 
-    def wait(self, kind: type[Command[R]]) -> Ticket[R]:
+    def wait(self, kind: type[Command[R]], *, line: str | None = None) -> Ticket[R]:
         raise needs_session(kind)
 
 

@@ -9,7 +9,7 @@ Attempts with the same request id run the command only once. If the command is s
 the attempts wait together for its answer (``SharedWait``). The answers for retries are stored by request id
 (``request_ledger``), and not in the detached session.
 
-docs/internals/detached-sessions.md explains the rules (SAFETY 49 to 51).
+docs/internals/detached-sessions.md explains the rules (SAFETY 49 to 51, 69 and 70).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Any
 from tauraft import errors
 from tauraft.errors import InvalidCommand, Overloaded, Refused, TauraftError
 from tauraft.fsm import Message
-from tauraft.fsm.codec import names_of
+from tauraft.fsm.codec import INT_MAX, names_of
 from tauraft.fsm.payloads import encode_answer
 from tauraft.keys import Rank
 from tauraft.limits import (
@@ -32,12 +32,16 @@ from tauraft.limits import (
     REQUEST_ID_NS,
     SECOND_NS,
 )
-from tauraft.machine.activation import ActivationRunner
+from tauraft.machine import levels
 from tauraft.machine.context import SessionlessContext, needs_session
+from tauraft.machine.places import KEPT_NS, KeptPlaces, Place, line_of
 from tauraft.machine.registry import Registry
 from tauraft.machine.request_ledger import Request, RequestLedger, most_ids
+from tauraft.machine.revocation import RevocationRunner
 from tauraft.machine.runner import POSTPONED, Result
-from tauraft.machine.sessions import OpenTicket, Session, SharedWait, StoredAnswer
+from tauraft.machine.session_labels import with_label
+from tauraft.machine.session_runner import wait_timer_key
+from tauraft.machine.sessions import OpenTicket, Session, SharedWait, StoredAnswer, detached_place
 from tauraft.names import SYSTEM
 from tauraft.protocol import TRY_NS, AnswerKind
 from tauraft.protocol.delegation import (
@@ -51,18 +55,20 @@ from tauraft.protocol.delegation import (
     OpenFor,
     RunFor,
 )
+from tauraft.protocol.operators import RevokeSession
 from tauraft.protocol.system import Deferred, Open, Withdraw
 
 _Answer = tuple[AnswerKind, bytes]
 
 
-class DelegationRunner(ActivationRunner):
+class DelegationRunner(RevocationRunner):
     """The part of ``Machine`` that runs commands which a gateway, such as an HTTP server, sends for its clients."""
 
     def __init__(self, registry: Registry) -> None:
         super().__init__(registry)
         self.requests = RequestLedger()
         self._sessionless = SessionlessContext(self)
+        self._offered: Place | None = None  # the place in the ticket of the running command
 
     def _run_delegated(self, gateway: Session, sequence: int, hash_: bytes, command: DelegatedCommand) -> None:
         """Run a gateway's command, and store the answer in the gateway's session.
@@ -73,6 +79,7 @@ class DelegationRunner(ActivationRunner):
         try:
             if gateway.rank is not Rank.MEMBER:
                 raise Refused("not-authorized", "acting for another caller needs a member's key; nothing changed")
+            self.system.refuse_if_revoked(command.token_id)
             if isinstance(command, RunFor):
                 answer = self._run_for(command, gateway, sequence, hash_)
             else:
@@ -100,17 +107,19 @@ class DelegationRunner(ActivationRunner):
         nonce = bytes([command.rank.value]) + command.secret_hash * 2
         known = self.sessions.opened_by(nonce)
         if known is None:
-            # The number of sessions is limited per peer and per host. For these limits, each rank counts as a separate
-            # peer and host.
-            place = f"detached/{command.rank.word}"
+            # The number of sessions is limited per peer and per host. For these limits, each caller's name counts as a
+            # separate peer and host (SAFETY 73). Below level 4, a whole rank does.
+            is_by_name = self.level >= levels.SHARES_BY_NAME
+            place = detached_place(command.rank, command.peer_id if is_by_name else "")
             self._open(
                 Open(nonce, command.secret_hash, command.ttl_ns, place, place, 0, command.label, "", command.rank)
             )
             opened = self.sessions.opened_by(nonce)
             if opened is None:
+                tokens = "tokens of this name" if is_by_name else f"{command.rank.word} tokens"
                 raise Overloaded(
                     f"too many sessions: the cluster allows {MAX_SESSIONS} in total, and callers with "
-                    f"{command.rank.word} tokens have used up their share; no session was opened. Close unused "
+                    f"{tokens} have used up their share; no session was opened. Close unused "
                     "sessions, or try again later",
                     retry_after=1.0,
                 )
@@ -124,7 +133,7 @@ class DelegationRunner(ActivationRunner):
             )
         if (known.ttl_ns, known.label) != (command.ttl_ns, command.label):
             raise _id_reused()
-        if known.expires_ns <= self.now_ns:
+        if not known.is_usable(self.now_ns):
             raise _session_gone()
         self.sessions.to_change(known.id)
         self._expire_in(known, known.ttl_ns)  # the caller counts the ttl from this request
@@ -134,6 +143,8 @@ class DelegationRunner(ActivationRunner):
         """Return the detached session that the caller may use, or raise ``Refused`` (SAFETY 49)."""
         session = self.sessions.to_change(command.session)
         if session is None or session.shared_waits is None or session.expires_ns <= self.now_ns:
+            raise _session_gone()
+        if session.is_revoked and not isinstance(command, CloseFor):  # closing proves that the caller has given up
             raise _session_gone()
         secret_hash = sha256(command.secret).digest()
         if not compare_digest(session.secret_hash, secret_hash) and not _is_unclaimed(session, command.secret):
@@ -148,14 +159,21 @@ class DelegationRunner(ActivationRunner):
         return session
 
     def _end(self, session_id: int) -> None:
-        session = self.sessions.to_change(session_id)
+        self._fail_attempts(self.sessions.to_change(session_id))
+        super()._end(session_id)
+
+    def _end_waits_of_revoked(self, session: Session) -> None:
+        self._fail_attempts(session)
+        super()._end_waits_of_revoked(session)
+
+    def _fail_attempts(self, session: Session | None) -> None:
+        """Tell the gateways that wait for a detached session's commands that the session is gone."""
         if session is not None and session.shared_waits:
             waits, session.shared_waits = session.shared_waits, {}
             gone = AnswerKind.ERROR, errors.encode(_session_gone())
             for wait in waits.values():
                 for attempt in wait.attempts:
                     self._answer_attempt(attempt, gone)
-        super()._end(session_id)
 
     # Commands.
 
@@ -171,7 +189,9 @@ class DelegationRunner(ActivationRunner):
         wait_ns = max(command.wait_ns, TRY_NS)
         request = None
         if command.request_id:
-            request = Request.of(command.request_id, payload, command.session, command.peer_id, command.rank)
+            request = Request.of(
+                command.request_id, payload, command.session, command.peer_id, command.rank, self.level
+            )
             if (answer := self._stored_answer(request)) is not None:
                 return answer
             if session is not None and (waiting := _waiting_as(session, request)) is not None:
@@ -186,8 +206,17 @@ class DelegationRunner(ActivationRunner):
                     retry_after=1.0,
                 )
         message = self._decode_part(payload)
+        if type(message) is RevokeSession:
+            revoked = AnswerKind.VALUE, encode_answer(message, self._revoke(message))
+            if request is not None:
+                self.requests.add(request, self.now_ns, *revoked, None, self._quota_bytes, self.level)
+            return revoked
         if session is None:
             return self._run_sessionless(message, request)
+        if session.label and self.level >= levels.SHOWS_SESSION_LABELS:
+            labelled = with_label(message, command.peer_id, session.label)
+            if labelled is not None:
+                message, payload = labelled, self.registry.encode(labelled)
         assert session.shared_waits is not None
         is_full = len(session.tickets) >= MAX_DETACHED_WAITS or self._counted_bytes(session) >= MAX_SESSION_BYTES
         if is_full and wait_ns != TRY_NS:
@@ -202,6 +231,8 @@ class DelegationRunner(ActivationRunner):
         kind, data, may_withdraw = self._execute_or_defer(message, payload, session.id, own_sequence)
         revision = self._context.revision
         if kind is None:
+            if wait_ns == TRY_NS and revision == own_sequence:
+                session.shared_waits[own_sequence].place = None  # a caller that does not wait earns no new place
             session.wait(own_sequence, OpenTicket(data or payload, b"", revision))
             self._limit_wait(session.id, own_sequence, wait_ns)
         else:
@@ -265,6 +296,52 @@ class DelegationRunner(ActivationRunner):
             raise needs_session(message)
         return result
 
+    # Places in line.
+
+    def place_in_line(self, session_id: int, kind: type[Message[Any]], name: str, revision: int) -> int:
+        """Return the revision of the session's best place in this line, or ``revision`` if it has none.
+
+        The place is not taken yet, because the command may be rolled back and run again.
+        """
+        session = self.sessions.get(session_id)
+        is_detached = session is not None and session.shared_waits is not None
+        if session is None or not is_detached or self.level < levels.KEEPS_PLACES:
+            return revision
+        if self._offered is None:  # a command stands in one line only, even if its handler makes several tickets
+            line = line_of(kind.fsm, kind.tag, name)
+            kept = None if session.places is None else session.places.best(line, self.now_ns)
+            self._offered = kept or Place(line, revision)
+        return self._offered.revision
+
+    def _execute_or_defer(self, message: Message[Any], payload: bytes, session_id: int, sequence: int) -> Result:
+        """Run a session's command, and let it occupy the place in line that its ticket has, if any."""
+        result = super()._execute_or_defer(message, payload, session_id, sequence)
+        place, self._offered = self._offered, None
+        if place is None or (result[0] is None and result[1]):  # a deferred command was rolled back, and runs later
+            return result
+        session = self.sessions.to_change(session_id)
+        assert session is not None and session.shared_waits is not None
+        if session.places is not None:
+            session.places.take(place)
+        session.shared_waits[sequence].place = place
+        self._context.revision = place.revision  # the callers store this, to rebuild the ticket for a withdrawal
+        return result
+
+    def _keep_place(self, session: Session, place: Place | None) -> None:
+        """Keep the place of a command that has just been withdrawn from its plugin (SAFETY 69)."""
+        if place is None:
+            return
+        assert session.shared_waits is not None
+        # After a disconnect, the caller's next poll may have arrived first. The place must last for the one after it.
+        since_ns = self.now_ns
+        for sequence, wait in session.shared_waits.items():
+            if wait.place is not None and wait.place.line == place.line:
+                timeout = self.system.timer_places.get((SYSTEM, wait_timer_key(session.id, sequence)))
+                since_ns = max(since_ns, 0 if timeout is None else timeout.deadline_ns)
+        if session.places is None:
+            session.places = KeptPlaces()
+        session.places.keep(place, min(since_ns + KEPT_NS, INT_MAX))
+
     # Attempts.
 
     def _join(self, session: Session, own_sequence: int, gateway: Session, sequence: int, hash_: bytes) -> None:
@@ -293,10 +370,12 @@ class DelegationRunner(ActivationRunner):
         if stored.kind is AnswerKind.WITHDRAWN:
             timed_out = Refused(WAIT_TIMED_OUT, "the wait timed out and was withdrawn; nothing is held")
             answer = AnswerKind.ERROR, errors.encode(timed_out)
+            self._keep_place(session, wait.place)
         undo = sole_attempt = None
         if stored.undo is not None and len(wait.attempts) == 1:
             key = b"" if wait.request is None else wait.request.key
-            undo = self.registry.encode(Attempt(session.id, sequence, stored.undo, stored.revision, key))
+            line = b"" if wait.place is None else wait.place.line
+            undo = self.registry.encode(Attempt(session.id, sequence, stored.undo, stored.revision, key, line))
             [sole_attempt] = wait.attempts
         if wait.request is not None:
             self.requests.add(wait.request, self.now_ns, *answer, sole_attempt, self._quota_bytes, self.level)
@@ -335,7 +414,7 @@ class DelegationRunner(ActivationRunner):
         if not attempt.granted:
             self._leave_wait(session, attempt.sequence, (session_id, sequence))
         elif not has_ended:  # a gateway that died may already have told its caller of the grant (SAFETY 51)
-            self._undo_sole_grant(attempt, (session_id, sequence))
+            self._undo_sole_grant(session, attempt, (session_id, sequence))
 
     def _leave_wait(self, session: Session, own_sequence: int, leaving: tuple[int, int]) -> None:
         """Stop one attempt (the first try or a retry) from waiting for the answer to a request.
@@ -350,8 +429,9 @@ class DelegationRunner(ActivationRunner):
         if not wait.attempts:
             del session.shared_waits[own_sequence]
             self._withdraw(Withdraw(session.id, own_sequence, 0, True))
+            self._keep_place(session, wait.place)
 
-    def _undo_sole_grant(self, attempt: Attempt, leaving: tuple[int, int]) -> None:
+    def _undo_sole_grant(self, session: Session, attempt: Attempt, leaving: tuple[int, int]) -> None:
         """Undo a grant, such as a lock, whose caller has disconnected (SAFETY 51).
 
         The grant is kept if a retry of the request may have delivered it to the caller.
@@ -362,6 +442,7 @@ class DelegationRunner(ActivationRunner):
                 return
             self.requests.remove(attempt.request)
         super()._undo_grant(attempt.session, attempt.sequence, attempt.granted, attempt.revision)
+        self._keep_place(session, Place(attempt.line, attempt.revision) if attempt.line else None)
 
 
 def _is_unclaimed(session: Session, secret: bytes) -> bool:
@@ -382,7 +463,7 @@ def _waiting_as(session: Session, request: Request) -> int | None:
     assert session.shared_waits is not None
     for sequence, wait in session.shared_waits.items():
         if wait.request is not None and wait.request.key == request.key:
-            if wait.request != request:
+            if wait.request.command_hash != request.command_hash:
                 raise _id_reused()
             return sequence
     return None

@@ -106,7 +106,7 @@ class HoldOffRunner(SessionRunner):
     def _run_deferred(self, command: RunDeferred) -> None:
         """Run a deferred command as if it had just arrived, except that its timeout keeps running."""
         session, sequence = self.sessions.to_change(command.session), command.sequence
-        if session is None or session.expires_ns <= self.now_ns:
+        if session is None or not session.is_usable(self.now_ns):
             return  # the session is ending, which withdraws the command
         ticket = session.end_wait(sequence)
         if ticket is None:

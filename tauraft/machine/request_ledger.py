@@ -18,6 +18,7 @@ from tauraft.limits import (
     FULL_LEDGER_QUOTA_BYTES,
     MAX_KEPT_ANSWER_BYTES,
     MAX_REQUEST_IDS,
+    NAME_SHARE_FACTOR,
     REQUEST_ID_NS,
     SMALL_ANSWER_BYTES,
     SNAPSHOT_WRITE_BYTES,
@@ -26,26 +27,33 @@ from tauraft.machine import levels, stored_errors
 from tauraft.protocol import AnswerKind
 
 KEY_BYTES: Final = 16
+NAME_BYTES: Final = 6  # the length of the hash of a name, with which a share begins
 EXPIRED_AT_ONCE: Final = 2_048  # more records than one log entry can add, so expiry keeps up
 
 
 class Request(NamedTuple):
     """Identifies a request in the ledger. ``key`` is a hash of the request id and the caller.
 
-    The ledger's capacity is divided fairly among groups of requests, and ``share`` identifies the group. For a caller
-    with a session, ``share`` is the session id. For other callers, it is ``-rank.value``, so all callers of one
-    privilege level form one group.
+    The ledger's capacity is divided fairly among groups of requests, and ``share`` identifies the group. A session's
+    requests form one group, and so do a caller's requests without a session. ``share`` is a hash of the caller's name
+    and rank, followed by the session id, so that all groups of one name can be limited together (SAFETY 73).
+
+    Below level 4, ``share`` is the session id or, for all callers of one rank that have no session, ``-rank.value``.
     """
 
     key: bytes
     command_hash: bytes
-    share: int
+    share: int | bytes
 
     @classmethod
-    def of(cls, request_id: str, payload: bytes, session: int, peer_id: str, rank: Rank) -> Request:
+    def of(cls, request_id: str, payload: bytes, session: int, peer_id: str, rank: Rank, level: int) -> Request:
         scope = [session] if session else [peer_id, rank.value]
         key = blake2b(msgpack.packb([request_id, *scope]), digest_size=KEY_BYTES).digest()
-        return cls(key, blake2b(payload, digest_size=16).digest(), session or -rank.value)
+        share: int | bytes = session or -rank.value
+        if level >= levels.SHARES_BY_NAME:
+            name = blake2b(msgpack.packb([rank.value, peer_id]), digest_size=NAME_BYTES).digest()
+            share = name + msgpack.packb(session)
+        return cls(key, blake2b(payload, digest_size=16).digest(), share)
 
 
 class Record(NamedTuple):
@@ -61,7 +69,7 @@ class Record(NamedTuple):
 
     key: bytes
     command_hash: bytes
-    share: int
+    share: int | bytes
     expires_ns: int
     kind: AnswerKind
     data: bytes | None
@@ -86,7 +94,9 @@ class RequestLedger:
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.records: OrderedDict[bytes, Record] = OrderedDict()
-        self._counts: Counter[int] = Counter()  # the number of records of each session or rank
+        self._counts: Counter[int | bytes] = Counter()  # the number of records of each share
+        # By the hash of each name, the number of its records and its part of ``_counted_bytes``.
+        self._of_names: dict[bytes, tuple[int, int]] = {}
         self._large_bytes = 0  # the size of the answers that are not small
         self._counted_bytes = 0  # the same, with errors counted regardless of their text (``stored_errors``)
         for record in records:
@@ -100,9 +110,11 @@ class RequestLedger:
         """Return whether the ledger can store ``request`` without letting one group of callers crowd out the others.
 
         Requests with the same ``Request.share`` form a group. A group is refused once it uses as much of the ledger as
-        is still free. A single group can therefore fill at most about half of the ledger.
+        is still free. A single group can therefore fill at most about half of the ledger. All groups of one name
+        together can fill about three quarters, so that one group leaves room for the other sessions of its name.
         """
-        return self._counts[request.share] < most_ids(quota_bytes) - len(self.records)
+        free = most_ids(quota_bytes) - len(self.records)
+        return self._counts[request.share] < free and self._of_name(request.share)[0] < NAME_SHARE_FACTOR * free
 
     def add(
         self,
@@ -123,7 +135,8 @@ class RequestLedger:
             if kind is AnswerKind.ERROR and not fits:
                 data = stored_errors.shortened(data)
             size = _counted_bytes(kind, data)
-            fits = not size or self._counted_bytes + size <= limit_bytes
+            free_bytes, own_bytes = limit_bytes - self._counted_bytes - size, self._of_name(request.share)[1]
+            fits = not size or own_bytes <= NAME_SHARE_FACTOR * free_bytes
         self._insert(Record(*request, now_ns + REQUEST_ID_NS, kind, data if fits else None, sole_attempt))
 
     def make_final(self, record: Record) -> None:
@@ -139,6 +152,7 @@ class RequestLedger:
         if record is not None:
             self._large_bytes -= _large_bytes(record.data)
             self._counted_bytes -= _counted_bytes(record.kind, record.data)
+            self._count_for_name(record, -1)
             self._counts[record.share] -= 1
             if not self._counts[record.share]:
                 del self._counts[record.share]
@@ -151,7 +165,18 @@ class RequestLedger:
                 return
             self.remove(oldest.key)
 
+    def _of_name(self, share: int | bytes) -> tuple[int, int]:
+        return self._of_names.get(share[:NAME_BYTES], (0, 0)) if isinstance(share, bytes) else (0, 0)
+
+    def _count_for_name(self, record: Record, sign: int) -> None:
+        if isinstance(record.share, bytes):
+            name = record.share[:NAME_BYTES]
+            count, size = self._of_names.pop(name, (0, 0))
+            if count + sign:
+                self._of_names[name] = count + sign, size + sign * _counted_bytes(record.kind, record.data)
+
     def _insert(self, record: Record) -> None:
+        self._count_for_name(record, 1)
         self.records[record.key] = record
         self._counts[record.share] += 1
         self._large_bytes += _large_bytes(record.data)

@@ -42,6 +42,7 @@ from tauraft.machine.timers import Timers
 from tauraft.machine.whole_stack import follows_recursion_error, run_with_whole_stack
 from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind
+from tauraft.protocol.operators import ListSessions
 from tauraft.protocol.system import Barrier, Transaction
 from tauraft.records import dataclass
 from tauraft.types import Sample
@@ -118,6 +119,8 @@ class Runner:
         handler = None if fsm is None else fsm.query_handler(type(query))
         if fsm is None or handler is None:
             self.must_have_rows()
+            if type(query) is ListSessions:
+                return self.sessions.page(query, self._reading(SYSTEM, now_ns).now_ns)
             raise InvalidCommand(
                 worded(
                     "no active plugin on this cluster handles the query {query_fsm}/{query_tag}",
@@ -241,6 +244,10 @@ class Runner:
         if must_wait:
             raise self._postpone()
         return False
+
+    def place_in_line(self, session_id: int, kind: type[Message[Any]], name: str, revision: int) -> int:
+        """Return the revision for the ticket of the command that runs at ``revision``. See ``DelegationRunner``."""
+        raise NotImplementedError
 
     def _why_suspended(self, fsm: str) -> PluginSuspended | None:
         row = self.system.manifest.rows.get(fsm)

@@ -55,7 +55,7 @@ class SessionRunner(Runner):
 
     def stored(self, session_id: int, sequence: int) -> Outcome | StoredState:
         session = self.sessions.get(session_id)
-        if session is None:
+        if session is None or session.is_revoked:
             raise session_lost()
         answer = session.answers.get(sequence)
         if answer is not None:
@@ -220,6 +220,9 @@ class SessionRunner(Runner):
             # The session's deadline has passed, although its expiry timer is still queued behind other timers
             # (SAFETY 16).
             self._end(session_id)
+            return
+        if session.is_revoked:
+            self._events.append(SessionEvent("revoked", session_id))
             return
         if session.rest is None or serial > session.rest[1]:
             session.rest = None if rests_at is None else (rests_at, serial)

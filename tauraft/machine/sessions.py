@@ -19,17 +19,20 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import field
 from enum import IntEnum
 from hashlib import blake2b, sha256
+from heapq import nsmallest
 from hmac import compare_digest
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
 from tauraft.keys import Rank
-from tauraft.limits import SNAPSHOT_WRITE_BYTES
+from tauraft.limits import SECOND_NS, SNAPSHOT_WRITE_BYTES
 from tauraft.machine import stored_errors
+from tauraft.machine.places import KeptPlaces, Place
 from tauraft.machine.request_ledger import Request
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.acknowledged import Acknowledged
+from tauraft.protocol.operators import MAX_LISTED, ListSessions, SessionInfo, SessionsPage
 from tauraft.records import dataclass
 
 _BEFORE_RANK: Final = 10  # the number of encoded session fields before the optional ones, such as the rank
@@ -65,6 +68,7 @@ class SessionEvent:
     - ``opened`` or ``ended``: the session began or ended.
     - ``refused``: there are too many sessions to open another. ``nonce`` identifies the request.
     - ``renewed``: a keepalive extended the session. ``serial`` identifies the keepalive.
+    - ``revoked``: an operator has revoked the session, so its client must give it up. It ends later (SAFETY 71).
     - ``rest-ended``: the session must send its next keepalive through the log. While it was idle, a member answered its
       keepalives without writing to the log (see ``Rest``).
 
@@ -109,11 +113,12 @@ class SharedWait:
     """A waiting command, such as a lock request over HTTP, whose retries all wait for the same answer.
 
     ``attempts`` has one item for each try that is still waiting. An item is the (session, sequence) under which the
-    gateway, such as the HTTP server, forwarded that try.
+    gateway, such as the HTTP server, forwarded that try. ``place`` is what the session keeps if the command is withdrawn.
     """
 
     request: Request | None
     attempts: list[tuple[int, int]]
+    place: Place | None = None
 
 
 @dataclass(slots=True)
@@ -136,11 +141,26 @@ class Session:
     # The waiting commands by sequence number. This is None unless the session is detached
     # (docs/internals/detached-sessions.md).
     shared_waits: dict[int, SharedWait] | None = None
+    places: KeptPlaces | None = None  # None until a detached session first keeps a place in line
     acknowledged: Acknowledged = field(default_factory=Acknowledged)
     answers: dict[int, StoredAnswer] = field(default_factory=dict)
     tickets: dict[int, OpenTicket] = field(default_factory=dict)
     kept_bytes: int = 0  # bytes of the answers and of the tickets' payloads
     uncounted_bytes: int = 0  # the part of ``kept_bytes`` that depends on the text of errors (``stored_errors``)
+    is_revoked: bool = False  # an operator has ended it, and it only waits for its deadline (SAFETY 71)
+
+    def is_usable(self, now_ns: int) -> bool:
+        """Return whether the session may still be renewed and run commands."""
+        return self.expires_ns > now_ns and not self.is_revoked
+
+    def info(self, now_ns: int) -> SessionInfo:
+        is_detached = self.shared_waits is not None
+        peer_id = self.peer_id.removeprefix(detached_place(self.rank, "")).removeprefix("/")
+        left_ns = min(max(0, self.expires_ns - now_ns), self.ttl_ns)  # a resting session's deadline is only nominal
+        return SessionInfo(
+            self.id, self.label, peer_id if is_detached else self.peer_id, "" if is_detached else self.host, self.pid,
+            self.rank.word, self.ttl_ns / SECOND_NS, left_ns / SECOND_NS, self.is_revoked,
+        )  # fmt: skip
 
     def is_resting(self, now_ns: int) -> bool:
         return self.expires_ns > now_ns + self.ttl_ns
@@ -203,6 +223,7 @@ class Session:
                 self.label,
                 self.presence,
                 *self._optional_fields(),
+                *([True] if self.is_revoked else []),
                 self.acknowledged.floor,
                 self.acknowledged.kept,
                 [[s, int(a.kind), a.data, a.hash, a.revision, a.undo] for s, a in self.answers.items()],
@@ -217,28 +238,40 @@ class Session:
         Unused fields are omitted, so that older tauraft versions can read the snapshot.
         """
         if self.shared_waits is not None:
-            return [self.rank.value, [[s, w.request, w.attempts] for s, w in self.shared_waits.items()]]
+            waits = [[s, w.request, w.attempts, *(w.place or ())] for s, w in self.shared_waits.items()]
+            return [self.rank.value, waits, *([] if self.places is None else [self.places.rows()])]
         return [] if self.rank is Rank.MEMBER and self.rest is None else [self.rank.value, *(self.rest or ())]
 
     @classmethod
     def decode(cls, data: bytes) -> Session:
         *plain, floor, kept, answers, tickets = msgpack.unpackb(data, strict_map_key=True)
+        is_revoked = plain[-1] is True
+        if is_revoked:
+            del plain[-1]
         rank, *optional = plain[_BEFORE_RANK:] or [Rank.MEMBER]
-        session = cls(*plain[:_BEFORE_RANK], rank=Rank(rank))  # type: ignore[misc]
+        session = cls(*plain[:_BEFORE_RANK], rank=Rank(rank), is_revoked=is_revoked)  # type: ignore[misc]
         match optional:
-            case [peer_id, serial]:
+            case [str() as peer_id, serial]:
                 session.rest = peer_id, serial
-            case [waits]:
+            case [waits, *places]:
                 session.shared_waits = {
-                    sequence: SharedWait(request and Request(*request), list(map(tuple, attempts)))
-                    for sequence, request, attempts in waits
+                    sequence: SharedWait(
+                        request and Request(*request), list(map(tuple, attempts)), Place(*place) if place else None
+                    )
+                    for sequence, request, attempts, *place in waits
                 }
+                session.places = KeptPlaces(places[0]) if places else None
         session.acknowledged = Acknowledged(floor, kept)
         for sequence, kind, *rest in answers:
             session.answer(sequence, StoredAnswer(AnswerKind(kind), *rest))
         for sequence, *rest in tickets:
             session.wait(sequence, OpenTicket(*rest))
         return session
+
+
+def detached_place(rank: Rank, caller: str) -> str:
+    """Return what a detached session has in place of a peer id and a host. Below level 4, ``caller`` is empty."""
+    return f"detached/{rank.word}/{caller}" if caller else f"detached/{rank.word}"
 
 
 def _places(peer_id: str, host: str) -> tuple[tuple[str, str], ...]:
@@ -278,6 +311,7 @@ class Sessions:
         return (
             found is not None
             and found.shared_waits is None
+            and not found.is_revoked
             and found.peer_id == peer_id
             and compare_digest(found.secret_hash, sha256(secret).digest())
         )
@@ -295,6 +329,12 @@ class Sessions:
         Each item is (session id, serial number of the keepalive with which the session began resting).
         """
         return [(one.id, one.rest[1]) for one in self._by_id.values() if one.rest and one.is_resting(now_ns)]
+
+    def page(self, query: ListSessions, now_ns: int) -> SessionsPage:
+        limit = min(max(1, query.limit), MAX_LISTED)
+        ids = nsmallest(limit + 1, (one for one in self._by_id if one > query.after))
+        listed = tuple(self._by_id[one].info(now_ns) for one in ids[:limit])
+        return SessionsPage(listed, listed[-1].id if len(ids) > limit else None)
 
     def opened_by(self, nonce: bytes) -> Session | None:
         found = self._by_nonce.get(nonce)

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from tauraft.addresses import Contacts
+from tauraft.errors import Refused
 from tauraft.fsm import FSM, Table
 from tauraft.machine import levels
 from tauraft.names import SYSTEM
@@ -196,7 +197,7 @@ class Ending:
 
 @dataclass(frozen=True, slots=True)
 class TokenRow:
-    """A join token that was used or revoked. It is forgotten some time after it has expired."""
+    """A join token that was used or revoked, or a revoked API token. It is forgotten some time after ``expires_s``."""
 
     expires_s: int
     peer_ids: tuple[str, ...] = ()
@@ -245,7 +246,7 @@ class System(FSM, name=SYSTEM, version=1):
     wall_steps: Table[int, WallStep]  # by revision; only the last hundred are kept
     decisions: Table[int, Decision]  # key 0 is the newest decision; key ``ID_FLOOR`` holds the lowest id
     endings: Table[int, Ending]  # one row with key 0, once this cluster is dissolved
-    tokens: Table[str, TokenRow]  # join tokens, by number
+    tokens: Table[str, TokenRow]  # join tokens by number, and revoked API tokens by id
     # Retired plugins with their last version. They are not activated again until an operator resumes them, or until
     # they have been uninstalled from all members.
     retired: Table[str, int]
@@ -315,6 +316,11 @@ class System(FSM, name=SYSTEM, version=1):
         installed = {name for row in self.replicas.values() for name, _, _ in row.supported}
         for name in [name for name in self.retired if name not in installed]:
             del self.retired[name]
+
+    def refuse_if_revoked(self, token_id: str) -> None:
+        """Raise ``Refused`` if the API token with this id has been revoked (SAFETY 75)."""
+        if token_id and token_id in self.tokens.rows:
+            raise Refused("not-authenticated", "the token has been revoked; `tauraft key token` prints a new one")
 
     def note_token(self, command: UseToken, now_s: int) -> None:
         """Record the use or revocation of a join token, and delete the records of tokens that expired long ago."""

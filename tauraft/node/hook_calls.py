@@ -26,6 +26,7 @@ from tauraft.hookspecs import DiscoveryConfig, LogStoreConfig, NodeInfo, Sample,
 from tauraft.keys import Rank
 from tauraft.logs import get_logger
 from tauraft.names import is_plugin_name
+from tauraft.node.hook_names import NO_NAME, Names, names_for_hook
 from tauraft.node.plugin_guards import (
     GuardedDiscoverer,
     GuardedLogStore,
@@ -131,15 +132,21 @@ class HookCalls:
 
     # Permissions.
 
-    def may(self, peer_id: str, rank: Rank, namespace: str, action: str) -> bool:
+    def may(self, peer_id: str, rank: Rank, namespace: str, action: str, names: Names | None = None) -> bool:
         """Ask the plugins' authorization hooks whether a peer may do something. An exception counts as a refusal."""
         if not self.is_implemented("tauraft_authorize"):
             return True
-        is_allowed = True
-        asked = each_plugin(
-            self._hooks, "tauraft_authorize", peer=peer_id, namespace=namespace, action=action, rank=rank.word
+        arguments = {"peer": peer_id, "namespace": namespace, "action": action, "rank": rank.word}
+        # Hooks that take neither argument are asked once for each message, however many names it has.
+        takes_names = any(
+            {"name", "is_prefix"} & {*one.argnames} for one in self._hooks.tauraft_authorize.get_hookimpls()
         )
-        for plugin, call in asked:
+        asked = names_for_hook(action, names) if takes_names else NO_NAME
+        return all(self._allows(**arguments, name=name, is_prefix=is_prefix) for name, is_prefix in asked)
+
+    def _allows(self, **arguments: object) -> bool:
+        is_allowed = True
+        for plugin, call in each_plugin(self._hooks, "tauraft_authorize", **arguments):
             try:
                 is_allowed &= all(map(must_have_run, call()))  # a coroutine would count as a yes
             except BaseException as error:
@@ -156,8 +163,8 @@ class HookCalls:
         if not self.is_implemented("tauraft_authorize"):
             return None
 
-        def refusal(peer_id: str, rank: Rank, action: str) -> Refused | None:
-            if self.may(peer_id, rank, namespace, action):
+        def refusal(peer_id: str, rank: Rank, action: str, names: Names | None = None) -> Refused | None:
+            if self.may(peer_id, rank, namespace, action, names):
                 return None
             return Refused(
                 "not-authorized",

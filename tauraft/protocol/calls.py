@@ -108,6 +108,7 @@ CALLS: Final[Mapping[str, CallRule]] = {
     "evict_history": CallRule(Access.OPERATOR, RunsOn.LEADER),
     "keys": CallRule(Access.OPERATOR, is_idempotent=True),
     "revoke_token": CallRule(Access.OPERATOR, RunsOn.LEADER, is_idempotent=True),
+    "revoke_api_token": CallRule(Access.OPERATOR, RunsOn.LEADER, is_idempotent=True, takes={"token_id": str}),
     # Snapshots and backups. A backup's chunks are read from the member that began it.
     "snapshot": CallRule(Access.OPERATOR, is_idempotent=True),
     "begin_backup": CallRule(Access.OPERATOR, RunsOn.UP_TO_DATE_MEMBER, is_idempotent=True),

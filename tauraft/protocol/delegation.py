@@ -8,6 +8,7 @@ the gateway's. A caller's own session is *detached*, which means that it is not 
 
 from __future__ import annotations
 
+from dataclasses import field
 from typing import ClassVar, Final
 
 from tauraft.fsm import Command, Query
@@ -24,10 +25,12 @@ WAIT_TIMED_OUT: Final = "detached-wait-timed-out"
 SECRET_PREFIX_BYTES: Final = 16
 
 _SEPARATOR: Final = "\0"
+# A message's ``token_id`` names the caller's API token, if it has one. The message is refused if that token is revoked.
+_REVOKES_TOKENS: Final = {"tauraft_level": 4}
 
 
 @dataclass(frozen=True, slots=True)
-class RunFor(Command[bytes], fsm=SYSTEM):
+class RunFor(Command[bytes], fsm=SYSTEM, touches=(), only_reads=True):
     """Runs a command that a gateway, such as the HTTP server, has received from one of its callers.
 
     ``commands`` holds exactly one encoded command, whose encoded answer is returned unchanged. ``session`` and
@@ -42,10 +45,11 @@ class RunFor(Command[bytes], fsm=SYSTEM):
     secret: bytes
     request_id: str
     wait_ns: int
+    token_id: str = field(default="", metadata=_REVOKES_TOKENS)
 
 
 @dataclass(frozen=True, slots=True)
-class OpenFor(Command[int], fsm=SYSTEM):
+class OpenFor(Command[int], fsm=SYSTEM, touches=()):
     """Opens a session for a gateway's caller, and returns its id. Repeating the command renews the session.
 
     ``secret_hash`` is normally the hash of the session's secret.
@@ -60,30 +64,33 @@ class OpenFor(Command[int], fsm=SYSTEM):
     secret_hash: bytes
     ttl_ns: int
     label: str | None
+    token_id: str = field(default="", metadata=_REVOKES_TOKENS)
 
 
 @dataclass(frozen=True, slots=True)
-class KeepAliveFor(Command[int], fsm=SYSTEM):
+class KeepAliveFor(Command[int], fsm=SYSTEM, touches=()):
     """Renews a detached session, and returns its ttl in nanoseconds."""
 
     peer_id: str
     rank: Rank
     session: int
     secret: bytes
+    token_id: str = field(default="", metadata=_REVOKES_TOKENS)
 
 
 @dataclass(frozen=True, slots=True)
-class CloseFor(Command[None], fsm=SYSTEM):
+class CloseFor(Command[None], fsm=SYSTEM, touches=()):
     """Ends a detached session."""
 
     peer_id: str
     rank: Rank
     session: int
     secret: bytes
+    token_id: str = field(default="", metadata=_REVOKES_TOKENS)
 
 
 @dataclass(frozen=True, slots=True)
-class AskFor(Query[bytes], fsm=SYSTEM):
+class AskFor(Query[bytes], fsm=SYSTEM, touches=()):
     """Runs a query on behalf of a gateway's caller, and returns the encoded answer unchanged.
 
     ``queries`` holds exactly one encoded query. It is a tuple because the fields in ``encoded_parts`` must be
@@ -94,6 +101,7 @@ class AskFor(Query[bytes], fsm=SYSTEM):
     peer_id: str
     rank: Rank
     queries: tuple[bytes, ...]
+    token_id: str = field(default="", metadata=_REVOKES_TOKENS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +114,19 @@ class AuthorizeFor(Query[None], fsm=SYSTEM):
     peer_id: str
     rank: Rank
     action: str
+    token_id: str = field(default="", metadata=_REVOKES_TOKENS)
+
+
+@dataclass(frozen=True, slots=True)
+class CheckToken(Query[bool], fsm=SYSTEM):
+    """Fails with ``Refused`` if the caller's API token is revoked, or if the caller may no longer send commands.
+
+    The answer says whether the cluster's level allows revocations, and therefore the ``token_id`` of other messages.
+    """
+
+    peer_id: str
+    rank: Rank
+    token_id: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +140,7 @@ class Attempt(Command[None], fsm=SYSTEM):
     - ``granted`` is that command, encoded.
     - ``revision`` is the revision at which that command first ran.
     - ``request`` is the key under which the caller's request id is stored, or empty if there is no id.
+    - ``line`` is the line in which the caller keeps its place if the grant is undone, or empty (cluster level 4).
     """
 
     session: int
@@ -126,12 +148,13 @@ class Attempt(Command[None], fsm=SYSTEM):
     granted: bytes
     revision: int
     request: bytes
+    line: bytes = b""
 
 
 DelegatedCommand = RunFor | OpenFor | KeepAliveFor | CloseFor
-DelegatedQuery = AskFor | AuthorizeFor
+DelegatedQuery = AskFor | AuthorizeFor | CheckToken
 Delegated = DelegatedCommand | DelegatedQuery
-MESSAGES: Final = (RunFor, OpenFor, KeepAliveFor, CloseFor, AskFor, AuthorizeFor, Attempt)
+MESSAGES: Final = (RunFor, OpenFor, KeepAliveFor, CloseFor, AskFor, AuthorizeFor, CheckToken, Attempt)
 
 
 def actions_of(message: Delegated) -> tuple[str, ...]:

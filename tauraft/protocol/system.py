@@ -13,6 +13,7 @@ from tauraft.addresses import Contacts
 from tauraft.fsm import Command
 from tauraft.keys import Rank
 from tauraft.names import SYSTEM
+from tauraft.protocol.operators import ListSessions, RevokeSession
 from tauraft.records import dataclass
 
 
@@ -284,7 +285,7 @@ class UseToken(Command[None], fsm=SYSTEM):
 
     ``uses`` is the number of peers that the token admits. Once that many have used it, further peers are refused.
 
-    An empty ``peer_id`` revokes the token.
+    An empty ``peer_id`` revokes the token. API tokens are revoked in the same way, from level 4 on (SAFETY 75).
 
     Every field has a default to protect older tauraft versions, which cannot read this command. The leader treats a
     field with a default as new, and refuses a command that sets such a field until all members know the field
@@ -346,7 +347,7 @@ class Barrier(Command[int], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
-class Transaction(Command[tuple[bytes, ...]], fsm=SYSTEM):
+class Transaction(Command[tuple[bytes, ...]], fsm=SYSTEM, touches=(), only_reads=True):
     """Runs several messages atomically in a client's session. The answer holds their encoded answers, in order."""
 
     encoded_parts: ClassVar[tuple[str, ...]] = ("commands",)
@@ -382,5 +383,5 @@ UNATTENDED = (
     EvictHistory,
     ReportMemory,
 )
-SINCE_LEVEL_4 = (EvictHistory, Deferred, RunDeferred)  # older members cannot decode these
-MESSAGES = (*UNATTENDED, Barrier, Transaction, Deferred, RunDeferred)
+SINCE_LEVEL_4 = (ListSessions, RevokeSession, EvictHistory, Deferred, RunDeferred)  # older members cannot decode these
+MESSAGES = (*UNATTENDED, ListSessions, RevokeSession, Barrier, Transaction, Deferred, RunDeferred)

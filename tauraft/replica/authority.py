@@ -7,19 +7,31 @@ again on the leader. A client therefore cannot bypass the hook by connecting to 
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, TypeAlias
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Protocol
+
+import msgpack
 
 from tauraft.errors import InvalidCommand, Refused
 from tauraft.fsm import Message
+from tauraft.fsm.touches import Touched, touched_by, touched_by_watch
 from tauraft.keys import Rank
 from tauraft.limits import MAX_PART_DEPTH
 from tauraft.names import SYSTEM
+from tauraft.protocol import Watch
 from tauraft.protocol.delegation import Delegated, actions_of, split_watcher
 
-Authority: TypeAlias = Callable[
-    [str, Rank, str], Refused | None
-]  # (peer id, its rank, action) -> the error to raise, or None if the action is allowed
+
+class Authority(Protocol):
+    """Returns the error to raise if a peer may not perform ``action``, or None if it may.
+
+    ``names`` returns what the request touches. It is called only if a hook reads names.
+    """
+
+    def __call__(
+        self, peer_id: str, rank: Rank, action: str, names: Callable[[], Iterable[Touched]] | None = None, /
+    ) -> Refused | None: ...
 
 
 def refused_to(rank: Rank, what: str) -> Refused | None:
@@ -46,18 +58,24 @@ def refused_to_delegate(rank: Rank) -> Refused | None:
     )
 
 
-def watch_refusal(authority: Authority | None, peer_id: str, rank: Rank, table: str) -> Refused | None:
-    """Return a ``Refused`` error if the client may not watch ``table``, or None if it may.
+def watch_refusal(authority: Authority | None, peer_id: str, rank: Rank, watch: Watch) -> Refused | None:
+    """Return a ``Refused`` error if the client may not have this watch, or None if it may.
 
     A gateway may watch on behalf of one of its callers. It then appends the caller's identity to the table name that it
-    sends as ``table`` (see ``split_watcher``). That caller's permissions are checked instead of the gateway's.
+    sends (see ``split_watcher``). That caller's permissions are checked instead of the gateway's.
     """
-    table, caller = split_watcher(table)
+    table, caller = split_watcher(watch.table)
+    action, names = f"watch:{table}", partial(_watched, watch)
     if caller is None:
-        return None if authority is None else authority(peer_id, rank, f"watch:{table}")
+        return None if authority is None else authority(peer_id, rank, action, names)
     if authority is None:
         return refused_to_delegate(rank)
-    return refused_to_delegate(rank) or authority(*caller, "commands") or authority(*caller, f"watch:{table}")
+    return refused_to_delegate(rank) or authority(*caller, "commands") or authority(*caller, action, names)
+
+
+def _watched(watch: Watch) -> tuple[Touched]:
+    low, high = (msgpack.unpackb(bound, use_list=False) if bound else None for bound in (watch.low, watch.high))
+    return (touched_by_watch(low, None, None) if watch.low == watch.high else touched_by_watch(None, low, high),)
 
 
 def refusal(
@@ -81,8 +99,8 @@ def refusal(
         parts = [part for field in message.encoded_parts for part in getattr(message, field)]
     except InvalidCommand:
         return None  # the message is invalid, so validation rejects it later
-    if message.fsm != SYSTEM:
-        found = authority(peer_id, rank, f"{verb}:{message.fsm}/{message.tag}")
+    if message.fsm != SYSTEM or message.by_operator:
+        found = authority(peer_id, rank, f"{verb}:{message.fsm}/{message.tag}", partial(touched_by, message))
         if found is not None:
             return found
     elif isinstance(message, Delegated):

@@ -46,7 +46,18 @@ from tauraft.errors import NoLeader, PluginMissing, TauraftError
 from tauraft.fsm import Message
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
-from tauraft.machine import BatchError, Item, Machine, Outcome, SessionEvent, Trials, Verdict, pack_item, unpack_items
+from tauraft.machine import (
+    BatchError,
+    Item,
+    Machine,
+    Outcome,
+    SessionEvent,
+    Trials,
+    Verdict,
+    levels,
+    pack_item,
+    unpack_items,
+)
 from tauraft.replica import heartbeats, leaderless, wire
 from tauraft.replica.absences import Absences
 from tauraft.replica.admission import Admission
@@ -320,6 +331,10 @@ class Replica:
     @property
     def time_reads(self) -> int:
         return self.machine.time_reads
+
+    def check_token(self, token_id: str) -> bool:
+        self.machine.system.refuse_if_revoked(token_id)
+        return self.machine.level >= levels.REVOKES_TOKENS
 
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
         now_ns = self._cluster_clock.time_of_read_ns(seen_now_ns, is_leading=self._leads() is not None)

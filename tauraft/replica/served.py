@@ -127,6 +127,9 @@ class ServedReplica(Protocol):
     def when_applied(self, index: int, done: Callable[[], object]) -> None:
         """Call ``done`` once this replica has applied entry ``index``, or immediately if it already has."""
 
+    def check_token(self, token_id: str) -> bool:
+        """Raise ``Refused`` if this API token is revoked. Return whether the cluster's level allows revocations."""
+
     def attend(self) -> None:
         """Ask the leader to send new entries and commit indexes to this replica promptly.
 

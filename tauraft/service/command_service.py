@@ -823,11 +823,12 @@ class CommandService:
     # ---- watches and other requests of clients ----
 
     def _watch(self, end: ClientConnection, watch: Watch) -> None:
-        refusal = watch_refusal(self._authority, end.peer_id, end.rank, watch.table)
-        if refusal is not None:
+        authorize = partial(watch_refusal, self._authority, end.peer_id, end.rank, watch)
+        if (refusal := authorize()) is not None:
             self._requests.fail(end, watch.watch, refusal)
         else:
-            self._watches.watch(end, replace(watch, table=split_watcher(watch.table)[0]))
+            again = None if self._authority is None else authorize
+            self._watches.watch(end, replace(watch, table=split_watcher(watch.table)[0]), again)
 
     def _call(self, end: ClientConnection, call: Call) -> None:
         if call.method in RELAY_CALLS and self.relay is not None:
@@ -916,8 +917,11 @@ class CommandService:
                 )
                 self._refuse_session(opening.end, full)
         else:
-            closing = self._closes.pop(event.session, None)
-            self._dead_processes.session_ended(event.session)
+            # A revoked session's client is told that the session is gone, although its locks are freed only later.
+            closing = None
+            if event.kind != "revoked":
+                closing = self._closes.pop(event.session, None)
+                self._dead_processes.session_ended(event.session)
             if end is not None:
                 for table in (self._pending, self._tickets):
                     for key in [key for key in table if key[0] == event.session]:

@@ -203,7 +203,7 @@ class Relay:
             case Ask():
                 error, about = self._refusal_of(authority, end, "query", message.payload), (message.request, 0, 0)
             case Watch():
-                error, about = watch_refusal(authority, end.peer_id, end.rank, message.table), (message.watch, 0, 0)
+                error, about = watch_refusal(authority, end.peer_id, end.rank, message), (message.watch, 0, 0)
             case Call():
                 error, about = authority(*asked_by(end, message), f"call:{message.method}"), (message.request, 0, 0)
             case _:

@@ -19,8 +19,8 @@ not depend on sessions.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
-from typing import Any, Final, Protocol
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Protocol, TypeAlias
 
 import trio
 
@@ -58,6 +58,8 @@ FRAMES_A_SLICE: Final = 2_000
 SLICE_S: Final = 0.001
 BOOKMARK_BYTES: Final = 16 << 20  # after so many bytes of changes, idle watchers are told the current revision
 
+Authorize: TypeAlias = Callable[[], errors.Refused | None]
+
 
 class End(Protocol):
     """The interface that the watch service needs from a client connection."""
@@ -83,12 +85,13 @@ class _Link:
 
 class _Watcher:
     __slots__ = (
-        "codecs", "credit", "is_live", "is_over", "is_queued", "link", "message", "number", "outbox", "outbox_bytes",
-        "part", "position", "range", "received", "sent", "state_next", "state_revision", "told",
+        "authorize", "codecs", "credit", "is_live", "is_over", "is_queued", "link", "message", "number", "outbox",
+        "outbox_bytes", "part", "position", "range", "received", "sent", "state_next", "state_revision", "told",
     )  # fmt: skip
 
-    def __init__(self, link: _Link, message: Watch) -> None:
+    def __init__(self, link: _Link, message: Watch, authorize: Authorize | None) -> None:
         self.link = link
+        self.authorize = authorize
         self.message = message
         self.number = message.watch
         self.credit = message.credit
@@ -154,7 +157,8 @@ class WatchService:
 
     # ---- messages of clients ----
 
-    def watch(self, end: End, message: Watch) -> None:
+    def watch(self, end: End, message: Watch, authorize: Authorize | None = None) -> None:
+        """Start a watch. ``authorize`` is called before events are sent, and ends the watch by returning an error."""
         link = self._links.setdefault(end, _Link(end))
         self._drop(link.watchers.get(message.watch))
         if not self._watches.try_acquire(link):
@@ -165,7 +169,7 @@ class WatchService:
             )
             self._refuse(end, message.watch, full)
             return
-        watcher = _Watcher(link, message)
+        watcher = _Watcher(link, message, authorize)
         link.watchers[message.watch] = watcher
         # A resumed watch starts at once if its table exists. Otherwise it first obtains a read index, because a replica
         # that has just started may not have applied the entry that created the table.
@@ -536,6 +540,9 @@ class WatchService:
     def _flush(self, watcher: _Watcher, revision: int | None = None) -> None:
         """Send the watcher's buffered events. If ``revision`` is passed, send a message even if there are none."""
         if watcher.is_over or (revision is None and not watcher.outbox):
+            return
+        if watcher.authorize is not None and watcher.outbox and (refused := watcher.authorize()) is not None:
+            self._end(watcher, refused)
             return
         outbox, watcher.outbox, watcher.outbox_bytes = watcher.outbox, [], 0
         data = encode_records(outbox)

@@ -14,6 +14,7 @@ DOCS = Path(__file__).parent.parent.parent / "docs"
 PAGE = (DOCS / "hooks.md").read_text(encoding="utf-8")
 # The metrics that a healthy cluster of one member does not report.
 ELSEWHERE = {
+    ("tauraft_http_request_seconds", "histogram"),  # tests/http/api/test_request_metrics.py checks this
     ("tauraft_backup_problems", "gauge"),  # tests/simulator/test_automatic_backups.py checks these three
     ("tauraft_backup_failures_total", "counter"),
     ("tauraft_backup_age_seconds", "gauge"),

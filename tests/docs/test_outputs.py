@@ -169,7 +169,7 @@ UNMARKED_TEXT = [
     ("docs/running.md", "<data dir>/"),  # not an output: a diagram
     ("docs/tutorial.md", "kill -9 <"),  # not an output: a command with a placeholder
 ]
-LANGUAGES_OF_SOURCE_CODE = {"python", "sql", "toml", "ini", "js"}
+LANGUAGES_OF_SOURCE_CODE = {"python", "sql", "toml", "ini", "nginx", "haproxy", "yaml", "js"}
 
 
 @pytest.mark.middle

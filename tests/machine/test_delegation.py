@@ -315,7 +315,8 @@ def test_the_ledger_shrinks_with_the_quota(
     for number in range(64):
         Caller().run(a, swap, str(number))
     records = replica.machine.requests.records.values()
-    assert (len(records), sum(record.data is not None for record in records)) == (kept, kept // 2)
+    # There is space for half of the answers, and one name may use three quarters of that.
+    assert (len(records), sum(record.data is not None for record in records)) == (kept, kept * 3 // 8)
 
 
 def test_the_ledger_is_dropped_with_the_rows_to_make_room_for_a_snapshot(replica: Harness, a: SessionOf) -> None:

@@ -29,7 +29,9 @@ NEED_AN_EXTRA = frozenset(
         "tauraft.console.html",
         "tauraft.http.api",
         "tauraft.http.connections",
+        "tauraft.http.request_metrics",
         "tauraft.http.server",
+        "tauraft.http.unsent",
     }
 )
 

@@ -132,6 +132,9 @@ class MachineReplica:
     def time_reads(self) -> int:
         return self.machine.time_reads
 
+    def check_token(self, token_id: str) -> bool:
+        return False
+
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
         return self.machine.now_of_reads_ns(self.clock())
 

@@ -261,6 +261,9 @@ class MemoryReplica:
     applied_now_ns = time_reads = read_lag_ns = 0  # its only query does not read the time
     paused_plugin = ""
 
+    def check_token(self, token_id: str) -> bool:
+        return False
+
     def now_of_reads_ns(self, seen_now_ns: int) -> int:
         return max(seen_now_ns, clock())
 

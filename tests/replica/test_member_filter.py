@@ -71,7 +71,7 @@ def test_plugins_are_asked_about_what_another_member_forwards() -> None:
     cluster.tick(3)
     asked: list[tuple[str, Rank, str]] = []
 
-    def forbid(peer_id: str, rank: Rank, action: str) -> Refused:
+    def forbid(peer_id: str, rank: Rank, action: str, names: object = None) -> Refused:
         asked.append((peer_id, rank, action))
         return Refused("not-authorized", "no")
 

@@ -200,7 +200,7 @@ def test_the_leader_authorizes_a_forwarded_command_as_its_caller() -> None:
         asked: set[tuple[str, str, Rank, str]] = set()
 
         def install(node: SimulatedNode) -> None:
-            def authority(peer_id: str, rank: Rank, action: str) -> errors.Refused | None:
+            def authority(peer_id: str, rank: Rank, action: str, names: object = None) -> errors.Refused | None:
                 asked.add((node.peer_id, peer_id, rank, action))
                 return errors.Refused("not-authorized") if node is world.leader and rank is Rank.CLIENT else None
 

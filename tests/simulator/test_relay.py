@@ -297,8 +297,8 @@ def test_the_hooks_of_both_members_authorize_a_relayed_client_under_its_own_iden
     asked: set[tuple[str, Rank]] = set()
 
     def prepare(world: World) -> None:
-        def authority(node: SimulatedNode) -> Callable[[str, Rank, str], errors.Refused | None]:
-            def refusal(peer_id: str, rank: Rank, action: str) -> errors.Refused | None:
+        def authority(node: SimulatedNode) -> Callable[..., errors.Refused | None]:
+            def refusal(peer_id: str, rank: Rank, action: str, names: object = None) -> errors.Refused | None:
                 asked.add((peer_id, rank))
                 is_refused = (peer_id == node.peer_id) != (action == "submit:acme.tally/Add")
                 return errors.Refused("not-authorized", f"refused by {node.peer_id}") if is_refused else None

@@ -150,9 +150,12 @@ async def _updated_earlier(call: Call, name: str, changes: Changes) -> JobInfo:
     return with_plan(found.job, found.plan)
 
 
-@route("GET", "/cron/{name}")
+@route("GET", "/cron/{name}", has_details=True)
 async def get_job(call: Call, name: str) -> JobInfo:
-    """Show a job's schedule and options, when it is due next, and its `problem` if it is not succeeding."""
+    """Show a job's schedule and when it is due next.
+
+    With `details`, the response also has the job's options, and its `problem` if it is not succeeding.
+    """
     try:
         found = await _find(call, name)
     except InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
@@ -184,7 +187,7 @@ async def delete_job(call: Call, name: str, with_history: bool = False) -> JobDe
     return JobDeleted(await call.submit(Delete(name, with_history)))
 
 
-@route("POST", "/cron/{name}/trigger")
+@route("POST", "/cron/{name}/trigger", has_details=True)
 async def trigger_job(call: Call, name: str) -> TickRow:
     """Schedule one extra run of a job now, and return it without waiting for it."""
     return await call.submit(Trigger(name))
@@ -211,11 +214,14 @@ async def resume_job(call: Call, name: str) -> None:
     await call.submit(Pause(name, False))
 
 
-@route("GET", "/cron/{name}/runs")
+@route("GET", "/cron/{name}/runs", has_details=True)
 async def list_runs(call: Call, name: str, n: Int32 = 100) -> Runs:
-    """List a job's last `n` runs (100 by default) with their outcomes, exit codes and output, newest first."""
+    """List a job's last `n` runs (100 by default) with their outcomes, newest first.
+
+    With `details`, the runs also have their exit codes and output.
+    """
     try:
-        return Runs(await call.query(History(name, n, with_output=True)))
+        return Runs(await call.query(History(name, n, with_output=call.details)))
     except InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
         return Runs(await call.query(History(name, n)))
 

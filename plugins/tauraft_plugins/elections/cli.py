@@ -71,6 +71,18 @@ def info(client: Client, name: str) -> Output:
     return shown(found), in_words(found), int(found.leader is None)
 
 
+@election.command("end-delay")
+@click.argument("name")
+@pass_client
+def end_delay(client: Client, name: str) -> Output:
+    """Let the election NAME go on before its last leader's min_tenure has passed. Exits with 1 if it is not delayed."""
+    from tauraft_primitives.elections.messages import EndDelay
+
+    was_delayed = client.submit(EndDelay(name))
+    text = f"the delay of {name} is over" if was_delayed else f"{name} is not delayed"
+    return {"name": name, "was_delayed": was_delayed}, text, int(not was_delayed)
+
+
 @election.command("list")
 @paginated
 def list_(client: Client) -> Listing[ElectionInfo]:
@@ -109,7 +121,8 @@ def watch(target: Target, name: str, since: int | None, require_leader: bool) ->
 
 
 def shown(info: ElectionInfo) -> dict[str, Any]:
-    return {"name": info.name, "leader": leader_shown(info.leader), "candidates": to_json(info.candidates)}
+    delay = {} if info.delayed_until is None else {"delayed_until": to_json(info.delayed_until)}
+    return {"name": info.name, "leader": leader_shown(info.leader), "candidates": to_json(info.candidates), **delay}
 
 
 def leader_shown(leader: Leader | None) -> dict[str, Any] | None:
@@ -120,6 +133,9 @@ def in_words(info: ElectionInfo) -> str:
     from tauraft.handle import how_long_since
 
     standing = f"; {len(info.candidates)} waiting" if info.candidates else ""
+    if info.delayed_until is not None:
+        until = f"{info.delayed_until:%Y-%m-%d %H:%M:%S} UTC"
+        return f"nobody leads {info.name} until {until}, when the last leader's min_tenure has passed{standing}"
     if info.leader is None:
         return f"nobody leads {info.name}{standing}"
     leader = info.leader

@@ -8,7 +8,7 @@ waiting before the news of its election arrived.
 
 Normally, the command that ends a term also elects the first candidate, so a change of leader takes one commit. But if
 the term lasted less than ``min_tenure`` seconds, the election waits for the rest of that time. This limits how often
-leadership can change. Only a transfer skips the wait.
+leadership can change. Only a transfer, or an operator's ``EndDelay``, skips the wait.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dataclasses import replace
 from typing import ClassVar
 
 from tauraft.errors import NoCandidate, NotHolder
-from tauraft.fsm import FSM, Context, Table, Ticket, answers, applies, session_ended, withdraws
+from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.fsm.holds import Grant, IssuesTokens, QueuePosition, WouldWait, portion
 from tauraft.fsm.wording import worded
 from tauraft.records import dataclass
@@ -32,6 +32,7 @@ from tauraft_primitives.elections.messages import (
     CampaignStanding,
     ElectionInfo,
     ElectionsPage,
+    EndDelay,
     GetLeader,
     GiveBackTerm,
     Leader,
@@ -62,6 +63,7 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
     sql_views: ClassVar[Mapping[str, str]] = {
         "elections": "SELECT key AS name, token, session, value FROM tauraft_elections_terms"
     }
+    added_at_level: ClassVar[Mapping[str, int]] = {EndDelay.tag: 4}
     terms: Table[str, TermRow]
     candidates: Table[tuple[str, int, int], Candidate]  # (name, -priority, revision)
     # (name, session, -priority, revision): finds the candidate to which leadership is transferred
@@ -74,7 +76,7 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
 
     @applies(Campaign, uses_reserve=True)
     def campaign(self, command: Campaign, context: Context) -> Grant | Ticket[Grant]:
-        ticket = context.wait(Campaign)
+        ticket = context.wait(Campaign, line=command.name)
         owner = replace(command.who, session=ticket.session)
         tenure_ns = int(command.min_tenure * NANOSECONDS)
         candidate = Candidate(ticket, owner, command.value, command.priority, tenure_ns, command.attempt)
@@ -145,6 +147,13 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
         if self.cooling.pop(command.name, None) is not None:
             self._elect_next(command.name, context)
 
+    @applies(EndDelay, uses_reserve=True)
+    def end_delay(self, command: EndDelay, context: Context) -> bool:
+        was_delayed = command.name in self.cooling
+        context.cancel(f"tenure/{command.name}")
+        self.tenure_ends(TenureEnds(command.name), context)
+        return was_delayed
+
     @session_ended
     def give_way(self, session: int, context: Context) -> bool:
         held, has_more = portion(self.by_session.under(session), context)
@@ -164,8 +173,11 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
         return None if term is None else Leader(term.owner, term.value, term.token, instant(term.since_ns))
 
     @answers(AskElection)
-    def info(self, query: AskElection) -> ElectionInfo:
-        return self._info(query.name)
+    def info(self, query: AskElection, context: QueryContext) -> ElectionInfo:
+        info, ends_ns = self._info(query.name), self.cooling.get(query.name)
+        if ends_ns is None or not query.with_delays:
+            return info
+        return replace(info, delayed_until=instant(context.wall_ns + ends_ns - context.now_ns))
 
     @answers(ListElections)
     def elections(self, query: ListElections) -> ElectionsPage:

@@ -6,15 +6,30 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final
 
+from tauraft.errors import InvalidCommand
 from tauraft.fsm.checks import check_name
 from tauraft.http import Call, Event, Int32, route
 from tauraft_primitives.elections.handle import leaders_of
-from tauraft_primitives.elections.messages import TERMS, AskElection, Campaign, ElectionInfo, Leader, Proclaim, Resign
+from tauraft_primitives.elections.messages import (
+    TERMS,
+    AskElection,
+    Campaign,
+    ElectionInfo,
+    EndDelay,
+    Leader,
+    Proclaim,
+    Resign,
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Elected:
     token: int
+
+
+@dataclass(frozen=True, slots=True)
+class DelayEnded:
+    was_delayed: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,10 +62,22 @@ async def resign(call: Call, name: str, token: int) -> None:
     await call.submit(Resign(check_name(name), token))
 
 
-@route("GET", "/elections/{name}")
+@route("POST", "/elections/{name}/end-delay", rank="operator")
+async def end_election_delay(call: Call, name: str) -> DelayEnded:
+    """Let an election go on before its last leader's `min_tenure` has passed. This never ends a leadership."""
+    return DelayEnded(await call.submit(EndDelay(name)))
+
+
+@route("GET", "/elections/{name}", has_details=True)
 async def get_election(call: Call, name: str) -> ElectionInfo:
-    """Show the leader, and the candidates in the order in which they will be elected."""
-    return await call.query(AskElection(check_name(name)))
+    """Show the leader, and the candidates in the order in which they will be elected.
+
+    The detail `delayed_until` is set while nobody can be elected, because the last leader's `min_tenure` has not passed.
+    """
+    try:
+        return await call.query(AskElection(check_name(name), with_delays=True))
+    except InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
+        return await call.query(AskElection(name))
 
 
 @route("GET", "/watch/elections/{name}")
@@ -65,4 +92,4 @@ async def watch_election(call: Call, name: str) -> AsyncIterator[Event[LeaderCha
             yield Event(found.revision, LeaderChange(leader))
 
 
-ROUTES: Final = (campaign, proclaim, resign, get_election, watch_election)
+ROUTES: Final = (campaign, proclaim, resign, end_election_delay, get_election, watch_election)

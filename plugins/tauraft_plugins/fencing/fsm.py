@@ -6,8 +6,11 @@ This state machine has no state. ``context.is_held`` asks every state machine th
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+from typing import ClassVar
+
 from tauraft.errors import NotHolder
-from tauraft.fsm import FSM, Context, applies
+from tauraft.fsm import FSM, Context, QueryContext, answers, applies
 from tauraft.fsm.wording import worded
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.elections.fsm import Elections
@@ -19,7 +22,7 @@ from tauraft_plugins.partitions.fsm import Partitions
 from tauraft_plugins.queues.fsm import Queues
 from tauraft_plugins.rwlocks.fsm import RwLocks
 from tauraft_plugins.semaphores.fsm import Semaphores
-from tauraft_primitives.fencing.messages import FENCING, CheckHold
+from tauraft_primitives.fencing.messages import FENCING, CheckHold, HeldNames
 
 # Loading this plugin also loads these state machines, and clusters that were started without autoloading rely on that.
 # The list does not affect which tokens are accepted, so do not add new state machines to it.
@@ -38,6 +41,8 @@ HOLDERS: tuple[type[FSM], ...] = (
 
 
 class Fencing(FSM, name=FENCING, version=1, reads=HOLDERS):
+    added_at_level: ClassVar[Mapping[str, int]] = {HeldNames.tag: 4}  # the digest leaves this out
+
     @applies(CheckHold, uses_reserve=True)
     def check_hold(self, command: CheckHold, context: Context) -> None:
         if not context.is_held(command.token):
@@ -47,3 +52,28 @@ class Fencing(FSM, name=FENCING, version=1, reads=HOLDERS):
                     token=command.token,
                 )
             )
+
+    @answers(HeldNames)
+    def held_names(self, query: HeldNames, context: QueryContext) -> tuple[str, ...]:
+        return tuple(sorted({name for token in query.tokens for name in _names_held(token, context)}))
+
+
+def _names_held(token: int, context: QueryContext) -> Iterator[str]:
+    """Yield the name that ``token`` holds in a bundled plugin, or the empty string if that name cannot be known."""
+    if token > context.revision or context.read(KeyValue).is_held(token) or context.read(Groups).is_held(token):
+        yield ""
+    read = context.read
+    for names in (
+        read(Locks).tokens,
+        read(Semaphores).tokens,
+        read(RwLocks).tokens,
+        read(Elections).tokens,
+        read(Once).tokens,
+    ):
+        if (name := names.get(token)) is not None:
+            yield name
+    for table in (context.read(Queues).claims, context.read(Partitions).tokens):
+        if (key := table.get(token)) is not None:
+            yield key[0]
+    if (run := context.read(Cron).runs.get(token)) is not None:
+        yield run.job

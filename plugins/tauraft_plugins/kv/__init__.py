@@ -36,6 +36,6 @@ def tauraft_console_pages() -> list[ConsolePage]:
 
 @hookimpl
 def tauraft_http_routes() -> list[Route]:
-    from tauraft_plugins.kv.routes import ROUTES
+    from tauraft_plugins.kv import routes, transaction_routes
 
-    return list(ROUTES)
+    return [*routes.ROUTES, *transaction_routes.ROUTES]

@@ -120,21 +120,34 @@ async def watch_keys(
 
     Each event has all changes of one revision. If the requested changes are no longer kept, you get one event with
     `missed` set. In that case, list the keys again, and ignore the events up to the revision of that listing.
+
+    An event named `position` has no changes, and only reports the revision from which to resume.
     """
     if key is not None and prefix is not None:
         raise InvalidArgument("pass either key or prefix, not both", option="key")
     since = since_revision if call.last_event_id is None else call.last_event_id
+    knows_start = since is not None
     if since is None:
         since = (await call.query(Keys(key or prefix or "", 1))).revision
     if key is not None:
-        watch = call.watch_changes(KEYS, key=check_name(key, "key"), since_revision=since)
+        watch = call.watch_changes(KEYS, key=check_name(key, "key"), since_revision=since, with_progress=True)
     else:
-        watch = call.watch_changes(KEYS, low=prefix or None, high=after_prefix(prefix or ""), since_revision=since)
+        low, high = prefix or None, after_prefix(prefix or "")
+        watch = call.watch_changes(KEYS, low=low, high=high, since_revision=since, with_progress=True)
     async with watch:
-        yield Event(since)
+        yield Event(since) if knows_start else _position(since)
         async for found in watch:
-            changes = () if isinstance(found, State) else tuple(map(_change, events_of(found)))
-            yield Event(found.revision, KeyChanges(found.revision, changes, missed=isinstance(found, State)))
+            if isinstance(found, State):
+                yield Event(found.revision, KeyChanges(found.revision, (), missed=True))
+            elif found.changes:
+                yield Event(found.revision, KeyChanges(found.revision, tuple(map(_change, events_of(found)))))
+            else:
+                yield _position(found.revision)
+
+
+def _position(revision: int) -> Event[KeyChanges]:
+    """Return an event that a client also reads correctly if it ignores the names of events."""
+    return Event(revision, KeyChanges(revision, ()), is_position=True)
 
 
 def _change(event: events.Event) -> KeyChange:

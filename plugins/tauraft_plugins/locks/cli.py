@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from datetime import datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -75,10 +76,10 @@ def info(client: Client, name: str) -> Output:
 @lock.command("list")
 @paginated
 def list_(client: Client) -> Listing[LockInfo]:
-    """List the locks that are held."""
+    """List the locks that are held, or unavailable during their lock_delay."""
     from tauraft_primitives.locks.messages import ListLocks
 
-    fetch = fetch_by_name(lambda after, most: client.query(ListLocks(after, most)))
+    fetch = fetch_by_name(lambda after, most: _ask_with_delays(client, ListLocks(after, most)))
     return Listing("locks", fetch, to_json, in_words, "no lock is held")
 
 
@@ -94,6 +95,8 @@ def break_(target: Target, name: str, reason: str) -> int:
     The command returns once the next waiter can acquire the lock. That is when the holder has been notified and has
     released the lock, or when the holder's ttl or session has expired. If --timeout expires first, the lock stays
     broken and the exit code is 124.
+
+    If the lock is in its lock_delay, this ends the delay. First make sure that the last holder has stopped.
     """
     from tauraft.errors import WaitTimeout
     from tauraft_primitives.locks.messages import AwaitEnd
@@ -156,7 +159,7 @@ def explain(client: Client, name: str) -> Output:
     from tauraft.handle import how_long_since
     from tauraft_primitives.locks.messages import ExplainLock
 
-    found = client.query(ExplainLock(name))
+    found = _ask_with_delays(client, ExplainLock(name))
     lines = [in_words(found.info), f"  {found.ends}"]
     if found.ttl is not None and found.expires is not None:
         lines.append(f"  ttl {found.ttl:g} s, runs out {clock(found.expires)} unless it is renewed")
@@ -177,6 +180,15 @@ def explain(client: Client, name: str) -> Output:
     return to_json(found), "\n".join(lines)
 
 
+def _ask_with_delays(client: Client, query: Any) -> Any:
+    from tauraft.errors import InvalidCommand
+
+    try:
+        return client.query(replace(query, with_delays=True))
+    except InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
+        return client.query(query)
+
+
 def clock(instant: datetime) -> str:
     return f"{instant:%Y-%m-%d %H:%M:%S} UTC"
 
@@ -191,6 +203,9 @@ def in_words(info: LockInfo) -> str:
     from tauraft.handle import how_long_since
 
     waiting = f"; {len(info.waiters)} waiting" if info.waiters else ""
+    if info.delayed_until is not None:
+        lost = f"{info.lost_by or 'its holder'} lost it"
+        return f"{info.name} is in its lock_delay until {clock(info.delayed_until)}, because {lost}{waiting}"
     if info.holder is None or info.since is None:
         return f"{info.name} is free{waiting}"
     reason = "" if info.reason is None else f" ({info.reason!r})"

@@ -12,7 +12,8 @@ A hold ends when it is released, when its ttl or session expires, or when the ca
 grant. The hold counts as *lost* only if its ttl or its session expired.
 
 An operator's ``Break`` invalidates the token at once and notifies the holder (``AwaitRecall``). The ttl can no longer
-be renewed. The lock is free when the holder releases it, or when its ttl or session expires (SAFETY 46).
+be renewed. The lock is free when the holder releases it, or when its ttl or session expires (SAFETY 46). A
+``Break`` during the ``lock_delay`` ends the delay (SAFETY 72).
 
 Deadlock detection (``deadlock.py``) runs whenever a request starts to wait, or what it waits for changes. It looks for
 a cycle of requests that wait for each other's locks:
@@ -29,6 +30,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from heapq import merge
+from itertools import islice, takewhile
 from typing import ClassVar
 
 from tauraft.errors import Deadlock, NotHolder
@@ -36,10 +39,12 @@ from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, appl
 from tauraft.fsm.history import HistoryRecord, KeepsHistory
 from tauraft.fsm.holds import MAX_PRIORITY, Grant, IssuesTokens, QueuePosition, WouldWait, portion
 from tauraft.fsm.wording import worded
-from tauraft.types import Sample, instant
+from tauraft.types import NOBODY, Owner, Sample, instant
 from tauraft_plugins.locks.deadlock import Edge, find_cycle
 from tauraft_primitives.locks.messages import (
+    ENDS_DELAYS,
     LOCKS,
+    NO_HOLDER,
     Acquire,
     AcquireAll,
     AskStanding,
@@ -57,6 +62,7 @@ from tauraft_primitives.locks.messages import (
     LockBreak,
     LockExplained,
     LockInfo,
+    LostHold,
     Release,
     Renew,
     Request,
@@ -66,6 +72,7 @@ from tauraft_primitives.locks.messages import (
 NANOSECONDS = 1_000_000_000
 # After a party (task or thread) is granted a lock, this many of its other waits are checked for deadlocks.
 MAX_OTHER_WAITS = 16
+MAX_MEASURED = 256  # how many of the first requests are searched for the longest wait
 MAX_BREAKS = 1_000  # how many recent breaks are kept here; older ones are in the history
 
 
@@ -82,13 +89,15 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
     listeners: Table[int, Ticket[tuple[int, ...]]]  # by session: answered when one of its locks is broken
     breaks: Table[str, LockBreak]  # the latest break of each lock
     broken: Table[int, str]  # the names in ``breaks``, by the revision of the break
+    lost_holds: Table[str, LostHold]  # for each name in ``cooling``, unless its delay began below level 4
+    added_at_level: ClassVar[Mapping[str, int]] = {"lost_holds": ENDS_DELAYS}
     sql_views: ClassVar[Mapping[str, str]] = {"locks": "SELECT key AS name, token, session FROM tauraft_locks_holds"}
 
     # ---- acquiring ----
 
     @applies(Acquire, uses_reserve=True)
     def acquire(self, command: Acquire, context: Context) -> Grant | Ticket[Grant]:
-        ticket = context.wait(Acquire)
+        ticket = context.wait(Acquire, line=command.name)
         request = Request(
             ticket, replace(command.who, session=ticket.session), (command.name,), command.party, command.attempt, command.priority,
             context.wall_ns, command.patience is not None, _ns(command.ttl), command.renews,
@@ -98,7 +107,7 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
 
     @applies(AcquireAll, uses_reserve=True)
     def acquire_all(self, command: AcquireAll, context: Context) -> Grant | Ticket[Grant]:
-        ticket = context.wait(AcquireAll)
+        ticket = context.wait(AcquireAll, line="\0".join(sorted(command.names)))
         request = Request(
             ticket, replace(command.who, session=ticket.session), command.names, command.party, command.attempt, 0,
             context.wall_ns, command.patience is not None, _ns(command.ttl), command.renews, 0, None,
@@ -147,7 +156,8 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
     def break_(self, command: Break, context: Context) -> int | None:
         hold = self.holds.get(command.name)
         if hold is None:
-            return None
+            may_end_delay = context.level >= ENDS_DELAYS and command.token in (None, NO_HOLDER)
+            return self._break_delay(command, context) if may_end_delay and command.name in self.cooling else None
         if command.token not in (None, hold.token):
             raise NotHolder(
                 worded(
@@ -158,20 +168,30 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
             )
         if hold.is_broken:
             return hold.token
+        self._record_break(command, hold.request.owner, hold.token, context)
+        self.holds[command.name] = replace(hold, is_broken=True)
+        listener = self.listeners.pop(hold.session, None)
+        if listener is not None:
+            context.answer(listener, self._broken_of(hold.session))
+        return hold.token
+
+    def _break_delay(self, command: Break, context: Context) -> int:
+        lost = self.lost_holds.get(command.name) or LostHold(NOBODY, NO_HOLDER, 0)
+        self._record_break(command, lost.owner, lost.token, context)
+        context.cancel(f"delay/{command.name}")
+        self.delay_ends(DelayEnds(command.name), context)
+        return lost.token
+
+    def _record_break(self, command: Break, holder: Owner, token: int, context: Context) -> None:
         by = replace(command.who, session=context.session or 0)
         at = instant(context.wall_ns)
-        self.breaks[command.name] = LockBreak(by, at, command.reason, hold.request.owner, hold.token)
+        self.breaks[command.name] = LockBreak(by, at, command.reason, holder, token)
         self.broken[context.revision] = command.name
         if len(self.broken) > MAX_BREAKS:
             oldest, name = next(iter(self.broken.items()))
             del self.broken[oldest]
             if name not in self.broken.values():
                 del self.breaks[name]
-        self.holds[command.name] = replace(hold, is_broken=True)
-        listener = self.listeners.pop(hold.session, None)
-        if listener is not None:
-            context.answer(listener, self._broken_of(hold.session))
-        return hold.token
 
     @applies(AwaitRecall, uses_reserve=True)
     def await_recall(self, command: AwaitRecall, context: Context) -> Ticket[tuple[int, ...]] | tuple[int, ...]:
@@ -210,6 +230,7 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
     @applies(DelayEnds)
     def delay_ends(self, command: DelayEnds, context: Context) -> None:
         self.cooling.pop(command.name, None)
+        self.lost_holds.pop(command.name, None)
         self._settle(context, command.name)
 
     @session_ended
@@ -236,19 +257,28 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
         return name is not None and not self.holds[name].is_broken
 
     @answers(Info)
-    def info(self, query: Info) -> LockInfo:
+    def info(self, query: Info, context: QueryContext) -> LockInfo:
         hold = self.holds.get(query.name)
         waiters = tuple(request.owner for request in self._waiting(query.name))
         last = self.breaks.get(query.name)
         if hold is None:
-            return LockInfo(query.name, None, None, None, None, waiters, last)
+            info = LockInfo(query.name, None, None, None, None, waiters, last)
+            ends_ns = self.cooling.get(query.name) if query.with_delays else None
+            if ends_ns is None:
+                return info
+            if (lost := self.lost_holds.get(query.name)) is None:
+                return replace(info, delayed_until=instant(context.wall_ns + ends_ns - context.now_ns))
+            return replace(info, delayed_until=instant(lost.until_ns), lost_by=lost.owner)
         request = hold.request
         return LockInfo(query.name, request.owner, hold.token, request.reason, instant(hold.since_ns), waiters, last)
 
     @answers(ListLocks)
-    def list_locks(self, query: ListLocks) -> tuple[LockInfo, ...]:
-        beyond = self.holds.range(query.after + "\0" if query.after else None)
-        return tuple(self.info(Info(name)) for (name, _), _ in zip(beyond, range(query.limit), strict=False))
+    def list_locks(self, query: ListLocks, context: QueryContext) -> tuple[LockInfo, ...]:
+        low = max(query.prefix, query.after + "\0" if query.after else "")
+        delayed = self.cooling.range(low) if query.with_delays else ()
+        names = merge((name for name, _ in self.holds.range(low)), (name for name, _ in delayed))
+        listed = zip(takewhile(lambda name: name.startswith(query.prefix), names), range(query.limit), strict=False)
+        return tuple(self.info(Info(name, query.with_delays), context) for name, _ in listed)
 
     @answers(Holds)
     def holds_it(self, query: Holds) -> bool:
@@ -268,12 +298,12 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
         return None
 
     @answers(ExplainLock)
-    def explain(self, query: ExplainLock) -> LockExplained:
+    def explain(self, query: ExplainLock, context: QueryContext) -> LockExplained:
         waits = tuple(
             WaitExplained(request.owner, instant(request.asked_ns), request.priority, request.reason, request.names)
             for request in self._waiting(query.name)
         )
-        cooling = query.name in self.cooling
+        cooling, info = query.name in self.cooling, self.info(Info(query.name, query.with_delays), context)
         hold = self.holds.get(query.name)
         if hold is None:
             if cooling:
@@ -282,7 +312,7 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
                 ends = worded("it is reserved for the first waiter, who also needs locks that are not free")
             else:
                 ends = "nobody holds it"
-            return LockExplained(self.info(Info(query.name)), None, None, None, 0.0, cooling, ends, waits)
+            return LockExplained(info, None, None, None, 0.0, cooling, ends, waits)
         request = hold.request
         ways = ["its release", "the end of its session", "`tauraft lock break`"]
         expires = None
@@ -295,7 +325,7 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
                 "it was broken, and the next waiter gets it when the holder releases it or its ttl or session ends"
             )
         return LockExplained(
-            self.info(Info(query.name)),
+            info,
             None if request.ttl_ns is None else request.ttl_ns / NANOSECONDS,
             None if request.ttl_ns is None else instant(hold.renewed_ns),
             expires,
@@ -306,8 +336,9 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
         )
 
     def measurements(self, context: QueryContext) -> Iterator[Sample]:
-        first = self.requests.first()
-        waited_ns = 0 if first is None else max(0, context.wall_ns - first[1].asked_ns)
+        # The first request need not be the oldest, because a new poll of an HTTP caller takes the place of its last one.
+        asked_ns = [request.asked_ns for _, request in islice(self.requests.range(), MAX_MEASURED)]
+        waited_ns = context.wall_ns - min([context.wall_ns, *asked_ns])
         yield Sample("tauraft_locks_held", "gauge", float(len(self.holds)))
         yield Sample("tauraft_lock_waiters", "gauge", float(len(self.requests)))
         yield Sample("tauraft_lock_wait_seconds", "gauge", waited_ns / NANOSECONDS)
@@ -325,7 +356,8 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
         for name in request.names:
             self.queues[name, -request.priority, revision] = None
         self.waits[request.ticket.session, request.party, revision] = None
-        self._settle(context, revision)
+        # A request that goes to the front, by its priority or by a kept place, may find a lock that is only reserved.
+        self._settle(context, *(names if context.level >= 4 else ()), revision)
         return request.ticket
 
     def _grant(self, request: Request, context: Context, *, waited: bool = False) -> Grant:
@@ -373,6 +405,10 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
         if lost and hold.request.delay_ns:
             until = context.now_ns + hold.request.delay_ns
             self.cooling[name] = until
+            if context.level >= ENDS_DELAYS:
+                self.lost_holds[name] = LostHold(
+                    hold.request.owner, hold.token, context.wall_ns + hold.request.delay_ns
+                )
             context.schedule(f"delay/{name}", until, DelayEnds(name))
         elif self.queues:
             self._settle(context, name)

@@ -30,7 +30,8 @@ from tauraft.console import (
     instant,
     person,
 )
-from tauraft_primitives.locks.messages import Break
+from tauraft_plugins.private_cells import visible_facts, visible_grid
+from tauraft_primitives.locks.messages import NO_HOLDER, Break
 
 MOST_WAITING: Final = 20
 MOST_HISTORY: Final = 200
@@ -42,29 +43,43 @@ async def show(view: View) -> Sequence[Block]:
     blocks: list[Block] = []
     waiting = await view.rows("tauraft_locks_requests", limit=MOST_WAITING, from_start=True)
     if waiting:
-        blocks += [Heading("Waiting longest"), _waits(waiting)]
+        blocks += [Heading("Waiting longest"), visible_grid(view, _waits(waiting))]
+    delayed = await view.rows("tauraft_locks_cooling", prefix=view.search, limit=MOST_WAITING, from_start=True)
+    if delayed:
+        rows = [(_link(one["key"]), *await _delay(view, one["key"])) for one in delayed]
+        blocks += [Heading("In their lock_delay"), Grid(("lock", "lost by", "unavailable until"), rows)]
     holds = await view.rows("tauraft_locks_holds", prefix=view.search)
     blocks += [
         Heading("Held"),
         Search("Name begins with"),
-        Grid(
-            ("lock", "holder", "held for", "token", "reason"),
-            [
-                (
-                    _link(hold["key"]),
-                    person(hold["request"]["owner"]),
-                    Since(instant(hold["since_ns"])),
-                    hold["token"],
-                    Badge("broken", "warning") if hold["is_broken"] else hold["request"]["reason"] or "",
-                )
-                for hold in holds
-            ],
-            more=holds.more,
-            empty="No lock is held.",
+        visible_grid(
+            view,
+            Grid(
+                ("lock", "holder", "held for", "token", "reason", ""),
+                [
+                    (
+                        _link(hold["key"]),
+                        person(hold["request"]["owner"]),
+                        Since(instant(hold["since_ns"])),
+                        hold["token"],
+                        hold["request"]["reason"] or "",
+                        Badge("broken", "warning") if hold["is_broken"] else "",
+                    )
+                    for hold in holds
+                ],
+                more=holds.more,
+                empty="No lock is held.",
+            ),
         ),
         Plot("Locks held", view.numbers.of("tauraft_locks_held", "namespace")),
     ]
     return blocks
+
+
+async def _delay(view: View, name: str) -> tuple[Cell, Cell]:
+    """Return who lost a delayed lock, and when its delay ends. Neither is recorded below cluster level 4."""
+    lost = await view.row("tauraft_locks_lost_holds", name)
+    return ("unknown", "unknown") if lost is None else (person(lost["owner"]), instant(lost["until_ns"]))
 
 
 def _waits(requests: Sequence[Mapping[str, Any]]) -> Grid:
@@ -96,7 +111,14 @@ async def _one(view: View) -> Sequence[Block]:
     queue = await view.rows("tauraft_locks_queues", under=(view.name,))
     requests = [await view.row("tauraft_locks_requests", place["key_2"]) for place in queue]
     blocks: list[Block] = []
-    if hold is None:
+    if hold is None and await view.row("tauraft_locks_cooling", view.name) is not None:
+        seen = {"name": view.name, "token": str(NO_HOLDER)}
+        blocks += [
+            Note("This lock is in its lock_delay. End the delay only if the last holder has stopped.", "warning"),
+            Facts(list(zip(("lost by", "unavailable until"), await _delay(view, view.name), strict=True))),
+            Form("break", "End the delay", [Field("reason", "Reason")], seen, is_grave=True),
+        ]
+    elif hold is None:
         blocks.append(Note("Nobody holds this lock."))
     else:
         request = hold["request"]
@@ -108,7 +130,7 @@ async def _one(view: View) -> Sequence[Block]:
             ("reason", request["reason"]),
             ("ends", "with its session" if hold["expires_ns"] is None else "unless it is renewed"),
         ]
-        blocks.append(Facts(facts))
+        blocks.append(visible_facts(view, Facts(facts)))
         if hold["is_broken"]:
             blocks.append(
                 Note(
@@ -121,7 +143,10 @@ async def _one(view: View) -> Sequence[Block]:
             seen = {"name": view.name, "token": str(hold["token"])}
             form = Form("break", "Break this lock", [Field("reason", "Reason")], seen, is_grave=True)
             blocks.append(form)
-    blocks += [Heading("Waiting, in this order"), _waits([request for request in requests if request is not None])]
+    blocks += [
+        Heading("Waiting, in this order"),
+        visible_grid(view, _waits([one for one in requests if one is not None])),
+    ]
     if view.has_signed_in:
         blocks.append(Later("Previous holders", "history"))
     return blocks
@@ -163,6 +188,12 @@ async def break_lock(change: Change) -> str:
     token = await change.submit(
         Break(name, change.form.get("reason", ""), change.who, int(seen) if seen.isdecimal() else None)
     )
+    if seen == str(NO_HOLDER):
+        return (
+            "No delay was ended: it is over, or the cluster is below level 4."
+            if token is None
+            else "The delay is over."
+        )
     return (
         f"Nobody holds {name!r}."
         if token is None

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 
-from tauraft.errors import WaitTimeout
-from tauraft.fsm.checks import check_name
+from tauraft.errors import InvalidCommand, WaitTimeout
+from tauraft.fsm.checks import check_count, check_name
 from tauraft.http import Call, Int32, route
 from tauraft.types import Owner
-from tauraft_primitives.locks.messages import Acquire, Break, Holds, Info, Release
+from tauraft_primitives.locks.messages import Acquire, Break, Holds, Info, ListLocks, LockInfo, Release
+
+MAX_LISTED: Final = 250  # this many locks fit into one answer, even with the longest reasons
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +28,14 @@ class Lock:
     reason: str | None
     since: datetime | None
     waiters: tuple[Owner, ...]
+    delayed_until: datetime | None = field(default=None, metadata={"tauraft_detail": True})
+    lost_by: Owner | None = field(default=None, metadata={"tauraft_detail": True})
+
+
+@dataclass(frozen=True, slots=True)
+class Locks:
+    locks: tuple[Lock, ...]
+    cursor: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +63,9 @@ async def acquire_lock(
         return Acquired((await call.wait_for(command)).token)
     except WaitTimeout:
         raise WaitTimeout(
-            f"the lock {name!r} is held, by this session or by another, and was not acquired; to wait longer for it, "
-            "set ?wait=SECONDS (the default is 0)"
+            f"the lock {name!r} is held, by this session or by another, or is in its lock_delay, and was not "
+            "acquired; to wait longer for it, set ?wait=SECONDS (the default is 0), or ask again. Behind a proxy, "
+            "a long wait ends early"
         ) from None
 
 
@@ -64,11 +75,28 @@ async def release_lock(call: Call, name: str, token: int) -> None:
     await call.submit(Release(check_name(name), token))
 
 
-@route("GET", "/locks/{name}")
+@route("GET", "/locks/{name}", has_details=True)
 async def get_lock(call: Call, name: str) -> Lock:
-    """Show who holds a lock, and who waits for it."""
-    info = await call.query(Info(check_name(name)))
-    return Lock(info.name, info.holder, info.token, info.reason, info.since, info.waiters)
+    """Show who holds a lock, and who waits for it.
+
+    During a `lock_delay`, the lock has no holder but cannot be acquired, and `reason` says so. The details
+    `delayed_until` and `lost_by` then say when the delay ends, and who lost the lock.
+    """
+    try:
+        return _shown(await call.query(Info(check_name(name), with_delays=True)))
+    except InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
+        return _shown(await call.query(Info(name)))
+
+
+@route("GET", "/locks")
+async def list_locks(call: Call, prefix: str = "", limit: Int32 = 100, cursor: str | None = None) -> Locks:
+    """List the locks that are held or in their `lock_delay` and whose names start with `prefix`, sorted by name.
+
+    A page has up to `limit` locks (100 by default, at most 250). To get the next page, pass this page's `cursor`, which
+    is null on the last page.
+    """
+    found = await call.query(ListLocks(cursor or "", check_count(limit, "limit", MAX_LISTED) + 1, True, prefix))
+    return Locks(tuple(map(_shown, found[:limit])), found[limit - 1].name if len(found) > limit else None)
 
 
 @route("GET", "/locks/{name}/tokens/{token}")
@@ -89,8 +117,17 @@ async def break_lock(call: Call, name: str, reason: str, token: int | None = Non
     The lock is free once the holder releases it or the holder's session ends.
 
     With `token`, this fails with `not-holder` if the lock has changed hands.
+
+    If the lock is in its `lock_delay`, this ends the delay, unless you pass the `token` of a hold. Pass the `token` 0 to
+    end only a delay, and never break a holder. First make sure that the last holder has stopped.
     """
     return Broken(await call.submit(Break(name, reason, call.who, token)))
 
 
-ROUTES: Final = (acquire_lock, release_lock, get_lock, check_lock_token, break_lock)
+def _shown(info: LockInfo) -> Lock:
+    until = info.delayed_until
+    reason = info.reason if until is None else f"in its lock_delay until {until:%Y-%m-%d %H:%M:%S} UTC"
+    return Lock(info.name, info.holder, info.token, reason, info.since, info.waiters, until, info.lost_by)
+
+
+ROUTES: Final = (acquire_lock, release_lock, get_lock, list_locks, check_lock_token, break_lock)

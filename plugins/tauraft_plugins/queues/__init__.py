@@ -43,6 +43,6 @@ def tauraft_plotted_metrics() -> list[str]:
 
 @hookimpl
 def tauraft_http_routes() -> list[Route]:
-    from tauraft_plugins.queues.routes import ROUTES
+    from tauraft_plugins.queues import bulk_routes, routes
 
-    return list(ROUTES)
+    return [*routes.ROUTES, *bulk_routes.ROUTES]

@@ -31,7 +31,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from heapq import heapify, heappop, heappush
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from typing import Any, ClassVar, Final
 
 from tauraft.errors import InvalidCommand, StaleClaim
@@ -47,10 +47,13 @@ from tauraft_primitives.queues.messages import (
     ITEMS_BY_ID,
     MAX_PRIORITY,
     QUEUES,
+    SETTLES_IN_BATCHES,
     Ack,
     AckedBy,
+    AckMany,
     Bury,
     Claimed,
+    ClaimedFrom,
     Dead,
     DeadItems,
     Declare,
@@ -66,6 +69,8 @@ from tauraft_primitives.queues.messages import (
     ItemRow,
     ItemState,
     Length,
+    ListedQueue,
+    ListQueues,
     Nack,
     Pause,
     Peek,
@@ -78,6 +83,8 @@ from tauraft_primitives.queues.messages import (
     Stats,
     Swept,
     TakeItems,
+    TimeLeft,
+    backoff_s,
     generated_id,
 )
 
@@ -87,9 +94,11 @@ MAX_LEDGER: Final = 10_000  # finished items that are remembered, across all que
 MAX_SWEPT: Final = 100
 MAX_SWEPT_BEFORE: Final = 1_000  # the batch size while the cluster level is below ``SWEEPS_LITTLE``
 SWEEPS_LITTLE: Final = 2
+READ_LAG_S: Final = 0.1  # how far ``QueryContext.now_ns`` may be behind the leader's clock
 MAX_HISTORY: Final = 8
 SNOOZED: Final = "snoozed"
 MAX_LISTED: Final = 1_000  # dead-lettered items in one answer; their ids, groups and reasons take up to 1.5 MiB
+MAX_EXAMINED: Final = 10_000  # dead-lettered items that one query compares with a prefix, which takes a few ms
 MAX_ATTEMPTS: Final = "max-attempts"
 DEFAULT_ATTEMPTS: Final = 20  # the default ``max_attempts``, from the cluster level ``LIMITS_ATTEMPTS`` on
 LIMITS_ATTEMPTS: Final = 2
@@ -109,6 +118,10 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         "queue_items": "SELECT key_0 AS queue, key_1 AS id, state FROM tauraft_queues_items "
         "WHERE state IN ('ready', 'delayed', 'claimed', 'dead')"
     }
+    # The digest leaves these out, and the command is refused below its level (docs/internals/releases.md).
+    added_at_level: ClassVar[Mapping[str, int]] = dict.fromkeys(
+        (AckMany.tag, ClaimedFrom.tag, ListQueues.tag, TimeLeft.tag), SETTLES_IN_BATCHES
+    )
     items: Table[Key, ItemRow]
     contents: Table[Key, Content]
     queues: Table[str, QueueRow]
@@ -125,6 +138,12 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
     def is_held(self, token: int) -> bool:
         """Return whether this fencing token belongs to a current claim."""
         return token in self.claims
+
+    @answers(ClaimedFrom)
+    def claimed_from(self, query: ClaimedFrom, context: QueryContext) -> tuple[str, ...]:
+        if any(token > context.revision for token in query.tokens):
+            return ("",)  # any queue could issue this token before the caller's command arrives
+        return tuple(sorted({self.claims[token][0] for token in query.tokens if token in self.claims}))
 
     def evictable(self, context: QueryContext) -> Iterator[HistoryRecord]:
         """Yield the finished items. Dead letters and items within their ``dedupe_for`` period are not in the ledger."""
@@ -210,7 +229,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
     @applies(TakeItems, uses_reserve=True)
     def take(self, command: TakeItems, context: Context) -> tuple[Claimed, ...] | Ticket[tuple[Claimed, ...]]:
         queue = command.queue
-        ticket = context.wait(TakeItems)
+        ticket = context.wait(TakeItems, line=queue)
         groups = None if command.groups is None else tuple(dict.fromkeys(command.groups))
         waiter = Waiter(ticket, command.count, _ns(command.visibility), groups)
         taken, freed = self._take(queue, waiter, context)
@@ -241,6 +260,20 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         key, row = self._held(command.token, context)
         self._offer(key[0], self._finish(key, row, "acked", context), context)
 
+    @applies(AckMany, uses_reserve=True)
+    def ack_many(self, command: AckMany, context: Context) -> tuple[int, ...]:
+        """Acknowledge the current claims, and return the other tokens (SAFETY 76)."""
+        stale: list[int] = []
+        freed: list[Place] = []
+        for token in dict.fromkeys(command.tokens):
+            found = self._find_in(command.queue, token, context)
+            if found is None:
+                stale.append(token)
+            else:
+                freed += self._finish(*found, "acked", context)
+        self._offer(command.queue, freed, context)
+        return tuple(stale)
+
     @applies(Nack, uses_reserve=True)
     def nack(self, command: Nack, context: Context) -> None:
         key, row = self._held(command.token, context)
@@ -249,7 +282,8 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         if command.snooze and row.history and row.history[-1].startswith(SNOOZED):
             # Replace the previous snooze note, so that repeated snoozes do not push failures out of the history.
             row = replace(row, history=row.history[:-1])
-        freed = self._return(key, row, context, note=note, delay_ns=_ns(command.delay), counts=not command.snooze)
+        delay_ns = _ns(backoff_s(row.attempts) if command.backoff else command.delay)
+        freed = self._return(key, row, context, note=note, delay_ns=delay_ns, counts=not command.snooze)
         self._offer(key[0], freed, context)
 
     @applies(GiveBack, uses_reserve=True)
@@ -449,12 +483,31 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         row = self.items.get((query.queue, query.id))
         return row.token if row is not None and row.state == "acked" else None
 
+    @answers(TimeLeft)
+    def time_left(self, query: TimeLeft, context: QueryContext) -> tuple[float, ...]:
+        now_ns = context.now_ns + _ns(READ_LAG_S)
+        claims = [self._find_in(query.queue, token, context) for token in query.tokens]
+        return tuple(0.0 if one is None else max(0, (one[1].due_ns or 0) - now_ns) / NANOSECONDS for one in claims)
+
+    @answers(ListQueues)
+    def list_queues(self, query: ListQueues) -> tuple[ListedQueue, ...]:
+        rows = self.queues.range(max(query.prefix, query.after + "\0"))
+        page = islice(takewhile(lambda one: one[0].startswith(query.prefix), rows), query.limit)
+        return tuple(
+            ListedQueue(name, row.ready, row.delayed, row.claimed, row.dead, row.is_paused) for name, row in page
+        )
+
     @answers(Dead)
     def dead_items(self, query: Dead) -> DeadItems:
         found: list[Item] = []
         size = 0
         after = query.after
-        for (_, order), id_ in self.dead.range((query.queue, after + 1), (query.queue, END)):
+        for examined, ((_, order), id_) in enumerate(self.dead.range((query.queue, after + 1), (query.queue, END))):
+            if examined == MAX_EXAMINED:
+                return DeadItems(tuple(found), after)
+            if not id_.startswith(query.id_prefix):
+                after = order
+                continue
             item = self._item((query.queue, id_), self.items[query.queue, id_])
             size += len(item.body) + _text_bytes(*item.headers, *item.headers.values(), *item.history)
             if len(found) == min(query.limit, MAX_LISTED) or (found and size > PAGE_BYTES):
@@ -666,7 +719,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         self.ready[place] = id_
         return [place]
 
-    def _find(self, token: int, context: Context) -> tuple[Key, ItemRow] | None:
+    def _find(self, token: int, context: Context | QueryContext) -> tuple[Key, ItemRow] | None:
         key = self.claims.get(token)
         if key is None:
             return None
@@ -674,6 +727,10 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         # Check the deadline too. Due timers normally fire before a command, but only a limited number fire per log
         # entry, so an expired claim may still be in the table.
         return (key, row) if row.due_ns is not None and context.now_ns < row.due_ns else None
+
+    def _find_in(self, queue: str, token: int, context: Context | QueryContext) -> tuple[Key, ItemRow] | None:
+        found = self._find(token, context)
+        return found if found is not None and found[0][0] == queue else None
 
     def _held(self, token: int, context: Context) -> tuple[Key, ItemRow]:
         found = self._find(token, context)

@@ -58,7 +58,6 @@ async def _one(view: View) -> Sequence[Block]:
     if queue is None:
         return [Note(f"The queue {name!r} is empty.")]
     hidden = {"name": name}
-    dead = await view.rows("tauraft_queues_dead", under=(name,))
     blocks: list[Block] = [
         Facts([(state, queue[state]) for state in STATES] + [("max attempts", await _max_attempts(view, queue))]),
         *([Note("Nothing is claimed while the queue is paused.", "warning")] if queue["is_paused"] else []),
@@ -67,20 +66,19 @@ async def _one(view: View) -> Sequence[Block]:
         Plot(
             "Age of the oldest item, in seconds", view.numbers.of("tauraft_queue_oldest_seconds", "queue", queue=name)
         ),
-        Heading("Claimed"),
-        await _claims(view),
-        Heading("Dead letters"),
     ]
+    if not view.has_signed_in:  # the ids of items are often built from private data
+        return [*blocks, Note("Sign in to see the claimed items and the dead letters.")]
+    dead = await view.rows("tauraft_queues_dead", under=(name,))
+    blocks += [Heading("Claimed"), await _claims(view), Heading("Dead letters")]
     if dead:
         blocks.append(Form("redrive", "Retry all", hidden=hidden))
     rows: list[Sequence[Cell]] = []
     for place in dead:
         item = await view.row("tauraft_queues_items", name, place["value"])
         if item is not None:
-            told = (_why(item), await _body(view, name, place["value"])) if view.has_signed_in else ()
-            rows.append((place["value"], item["attempts"], *told))
-    # Show reasons only to users who have signed in, because they are often exception messages with private data.
-    columns = ("item", "attempts", "reason", "body") if view.has_signed_in else ("item", "attempts")
+            rows.append((place["value"], item["attempts"], _why(item), await _body(view, name, place["value"])))
+    columns = ("item", "attempts", "reason", "body")
     return [*blocks, Grid(columns, rows, more=dead.more, empty="There are no dead letters.")]
 
 

@@ -5,11 +5,12 @@ A claim is identified by its token alone, so the paths under `/claims` contain n
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Final
 
-from tauraft.errors import Refused, StaleClaim, WaitTimeout
+from tauraft.errors import Refused, StaleClaim, TauraftError, WaitTimeout
 from tauraft.http import Call, Int32, route
 from tauraft_primitives.queues.messages import (
     Ack,
@@ -26,7 +27,10 @@ from tauraft_primitives.queues.messages import (
     Stats,
     Swept,
     TakeItems,
+    TimeLeft,
 )
+
+TIME_LEFT_TIMEOUT_S: Final = 1.0  # short, because the claims run out while the response waits
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +41,7 @@ class Claim:
     headers: Mapping[str, str]
     group: str | None
     attempts: Int32
+    expires_in: float | None = field(default=None, metadata={"tauraft_detail": True})
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +84,7 @@ async def put_item(
     return await call.submit(Enqueue(queue, body, id, delay, priority, group, dedupe_for, ttl, headers or {}))
 
 
-@route("POST", "/queues/{queue}/claim", needs_session=True, waits=True)
+@route("POST", "/queues/{queue}/claim", needs_session=True, waits=True, proxy_wait=15.0, has_details=True)
 async def claim_items(
     call: Call, queue: str, n: Int32 = 1, visibility: float = 30.0, groups: tuple[str, ...] | None = None
 ) -> Claims:
@@ -87,12 +92,27 @@ async def claim_items(
 
     Acknowledge each item within `visibility` seconds (30 by default). If that time passes or the session ends first,
     the item is delivered again.
+
+    With `details`, each claim has `expires_in`: the seconds that were left of it when this response was prepared, also
+    for a retry. The value is 0 if the claim has ended, and null if the cluster could not be asked.
     """
     try:
         taken = await call.wait_for(TakeItems(queue, visibility, n, groups, wait=True))
     except WaitTimeout:
         taken = ()
-    return Claims(tuple(Claim(one.token, one.id, one.body, one.headers, one.group, one.attempts) for one in taken))
+    timed = zip(taken, await _time_left(call, queue, tuple(one.token for one in taken)), strict=True)
+    return Claims(
+        tuple(Claim(one.token, one.id, one.body, one.headers, one.group, one.attempts, left) for one, left in timed)
+    )
+
+
+async def _time_left(call: Call, queue: str, tokens: tuple[int, ...]) -> Sequence[float | None]:
+    """Ask the cluster, because a retry gets a stored answer whose claims may be minutes old (SAFETY 76)."""
+    if call.details and tokens:
+        # The items are claimed by now, so an error must not keep their tokens from the caller.
+        with suppress(TauraftError):
+            return await call.query(TimeLeft(queue, tokens), timeout=TIME_LEFT_TIMEOUT_S)
+    return [None] * len(tokens)
 
 
 @route("GET", "/queues/{queue}")
@@ -140,9 +160,15 @@ async def ack_claim(call: Call, token: int) -> None:
 
 
 @route("POST", "/claims/{token}/nack")
-async def nack_claim(call: Call, token: int, delay: float = 0.0, reason: str | None = None) -> None:
-    """Return a claimed item to its queue, to be delivered again after `delay` seconds. This counts as an attempt."""
-    await call.submit(Nack(token, delay, reason))
+async def nack_claim(
+    call: Call, token: int, delay: float = 0.0, reason: str | None = None, backoff: bool = False
+) -> None:
+    """Return a claimed item to its queue, to be delivered again after `delay` seconds. This counts as an attempt.
+
+    With `backoff` in place of `delay`, the delay is one second after the first attempt, and doubles with each further
+    attempt up to ten minutes.
+    """
+    await call.submit(Nack(token, delay, reason, backoff=backoff))
 
 
 @route("POST", "/claims/{token}/snooze")

@@ -67,7 +67,7 @@ class RwLocks(GivenInTurn[RwAsked, RwHold], FSM, name=RWLOCKS, version=1):
 
     @applies(AcquireRw, uses_reserve=True)
     def acquire(self, command: AcquireRw, context: Context) -> Grant | Ticket[Grant]:
-        ticket = context.wait(AcquireRw)
+        ticket = context.wait(AcquireRw, line=command.name)
         owner = replace(command.who, session=ticket.session)
         asked = RwAsked(ticket, owner, command.mode, command.party, command.attempt)
         own = self._own_mode(command.name, ticket.session, command.party)

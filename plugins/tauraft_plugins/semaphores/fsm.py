@@ -93,7 +93,7 @@ class Semaphores(GivenInTurn[Asked, PermitHold], KeepsHistory, FSM, name=SEMAPHO
 
     @applies(AcquirePermits, uses_reserve=True)
     def acquire(self, command: AcquirePermits, context: Context) -> Grant | Ticket[Grant]:
-        ticket = context.wait(AcquirePermits)
+        ticket = context.wait(AcquirePermits, line=command.name)
         pool = self.pools.get(command.name)
         if pool is None:
             pool = self.pools[command.name] = Pool(command.permits, command.permits)

@@ -73,17 +73,17 @@ class LatchInfo:
 
 
 @dataclass(frozen=True, slots=True)
-class OpenGate(Checked, Command[None], fsm=GATES):
+class OpenGate(Checked, Command[None], fsm=GATES, touches="name"):
     name: Name
 
 
 @dataclass(frozen=True, slots=True)
-class CloseGate(Checked, Command[None], fsm=GATES):
+class CloseGate(Checked, Command[None], fsm=GATES, touches="name"):
     name: Name
 
 
 @dataclass(frozen=True, slots=True)
-class PassGate(Checked, Command[None], fsm=GATES):
+class PassGate(Checked, Command[None], fsm=GATES, touches="name"):
     """Wait until the gate is open."""
 
     name: Name
@@ -92,7 +92,7 @@ class PassGate(Checked, Command[None], fsm=GATES):
 
 
 @dataclass(frozen=True, slots=True)
-class AskGate(Query[GateInfo], fsm=GATES):
+class AskGate(Query[GateInfo], fsm=GATES, touches="name"):
     name: str
 
 
@@ -100,7 +100,7 @@ class AskGate(Query[GateInfo], fsm=GATES):
 
 
 @dataclass(frozen=True, slots=True)
-class CountDown(Checked, Command[int], fsm=LATCHES):
+class CountDown(Checked, Command[int], fsm=LATCHES, touches="name"):
     """Decrease a latch's count by ``n``, and return the remaining count.
 
     Raises ``Mismatch`` if the latch was created with a different ``count``.
@@ -112,7 +112,7 @@ class CountDown(Checked, Command[int], fsm=LATCHES):
 
 
 @dataclass(frozen=True, slots=True)
-class AwaitLatch(Checked, Command[None], fsm=LATCHES):
+class AwaitLatch(Checked, Command[None], fsm=LATCHES, touches="name"):
     """Wait until the latch's count reaches zero."""
 
     name: Name
@@ -122,14 +122,14 @@ class AwaitLatch(Checked, Command[None], fsm=LATCHES):
 
 
 @dataclass(frozen=True, slots=True)
-class ResetLatch(Command[bool], fsm=LATCHES):
+class ResetLatch(Command[bool], fsm=LATCHES, touches="name"):
     """Delete a latch, and return whether it existed. Its waiters get ``BrokenBarrier``."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
-class AskLatch(Query[LatchInfo | None], fsm=LATCHES):
+class AskLatch(Query[LatchInfo | None], fsm=LATCHES, touches="name"):
     name: str
 
 
@@ -145,7 +145,7 @@ class Entered:
 
 
 @dataclass(frozen=True, slots=True)
-class Enter(Checked, Command[Entered], fsm=DOUBLES):
+class Enter(Checked, Command[Entered], fsm=DOUBLES, touches="name"):
     """Enter a double barrier. Waits until ``parties`` have arrived and the previous round's parties have left."""
 
     name: Name
@@ -157,7 +157,7 @@ class Enter(Checked, Command[Entered], fsm=DOUBLES):
 
 
 @dataclass(frozen=True, slots=True)
-class Leave(Command[None], fsm=DOUBLES):
+class Leave(Command[None], fsm=DOUBLES, touches="name"):
     """Leave a double barrier, and wait until all parties inside are leaving too.
 
     If the command is withdrawn, the party still leaves. Raises ``NotHolder`` if the party is not inside.
@@ -169,7 +169,7 @@ class Leave(Command[None], fsm=DOUBLES):
 
 
 @dataclass(frozen=True, slots=True)
-class Depart(Command[None], fsm=DOUBLES):
+class Depart(Command[None], fsm=DOUBLES, touches="name"):
     """Leave a double barrier without waiting for the others. Does nothing if the party is not inside."""
 
     name: str
@@ -177,7 +177,7 @@ class Depart(Command[None], fsm=DOUBLES):
 
 
 @dataclass(frozen=True, slots=True)
-class GiveBackPlace(Command[None], fsm=DOUBLES):
+class GiveBackPlace(Command[None], fsm=DOUBLES, touches="name"):
     """Undo the ``Enter`` that this session sent with the same ``attempt`` number, if that command succeeded.
 
     Sent when the caller was interrupted.
@@ -188,7 +188,7 @@ class GiveBackPlace(Command[None], fsm=DOUBLES):
 
 
 @dataclass(frozen=True, slots=True)
-class AskDouble(Query[BarrierInfo | None], fsm=DOUBLES):
+class AskDouble(Query[BarrierInfo | None], fsm=DOUBLES, touches="name"):
     name: str
 
 
@@ -208,7 +208,7 @@ class Arrived:
 
 
 @dataclass(frozen=True, slots=True)
-class Arrive(Checked, Command[Arrived], fsm=CYCLICS):
+class Arrive(Checked, Command[Arrived], fsm=CYCLICS, touches="name"):
     """Wait at a cyclic barrier until ``parties`` have arrived and one of them has run the action.
 
     Withdrawing this command breaks the barrier.
@@ -224,7 +224,7 @@ class Arrive(Checked, Command[Arrived], fsm=CYCLICS):
 
 
 @dataclass(frozen=True, slots=True)
-class Acted(Command[None], fsm=CYCLICS):
+class Acted(Command[None], fsm=CYCLICS, touches="name"):
     """Report that a cyclic barrier's action has finished, which releases all parties.
 
     Raises ``BrokenBarrier`` if the barrier broke in the meantime.
@@ -235,7 +235,7 @@ class Acted(Command[None], fsm=CYCLICS):
 
 
 @dataclass(frozen=True, slots=True)
-class GiveUp(Command[None], fsm=CYCLICS):
+class GiveUp(Command[None], fsm=CYCLICS, touches="name"):
     """Break a cyclic barrier because a caller was interrupted, or because its ``action`` callback failed.
 
     ``attempt`` identifies the caller's ``Arrive`` command. The barrier breaks only if that caller is still waiting or
@@ -247,7 +247,7 @@ class GiveUp(Command[None], fsm=CYCLICS):
 
 
 @dataclass(frozen=True, slots=True)
-class Abort(Checked, Command[None], fsm=CYCLICS):
+class Abort(Checked, Command[None], fsm=CYCLICS, touches="name"):
     """Break a cyclic barrier until it is reset."""
 
     name: Name
@@ -256,14 +256,14 @@ class Abort(Checked, Command[None], fsm=CYCLICS):
 
 
 @dataclass(frozen=True, slots=True)
-class Reset(Command[None], fsm=CYCLICS):
+class Reset(Command[None], fsm=CYCLICS, touches="name"):
     """Reset a cyclic barrier to its initial state. Its waiters get ``BrokenBarrier``."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
-class AskCyclic(Query[BarrierInfo | None], fsm=CYCLICS):
+class AskCyclic(Query[BarrierInfo | None], fsm=CYCLICS, touches="name"):
     name: str
 
 
@@ -315,7 +315,7 @@ class LatchRow:
     left: int
 
 
-OPEN_GATES: Final = TableName(GATES, "open", str, int)
-LATCH_ROWS: Final = TableName(LATCHES, "latches", str, LatchRow)
-DOUBLE_ROWS: Final = TableName(DOUBLES, "barriers", str, DoubleRow)
-CYCLIC_ROWS: Final = TableName(CYCLICS, "barriers", str, CyclicRow)
+OPEN_GATES: Final = TableName(GATES, "open", str, int, keyed_by_name=True)
+LATCH_ROWS: Final = TableName(LATCHES, "latches", str, LatchRow, keyed_by_name=True)
+DOUBLE_ROWS: Final = TableName(DOUBLES, "barriers", str, DoubleRow, keyed_by_name=True)
+CYCLIC_ROWS: Final = TableName(CYCLICS, "barriers", str, CyclicRow, keyed_by_name=True)

@@ -20,7 +20,7 @@ Number: TypeAlias = Annotated[int, partial(check_count, most=MOST, least=LEAST)]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Add(Checked, Command[int], fsm=COUNTERS):
+class Add(Checked, Command[int], fsm=COUNTERS, touches="counter"):
     """Add ``n`` to a counter, and return the new value.
 
     The command is refused with the code ``overflow`` if the sum does not fit in 64 bits.
@@ -31,7 +31,7 @@ class Add(Checked, Command[int], fsm=COUNTERS):
 
 
 @dataclass(frozen=True, slots=True)
-class Reset(Checked, Command[int], fsm=COUNTERS):
+class Reset(Checked, Command[int], fsm=COUNTERS, touches="counter"):
     """Set a counter to ``value``, and return its previous value."""
 
     counter: Name
@@ -39,14 +39,14 @@ class Reset(Checked, Command[int], fsm=COUNTERS):
 
 
 @dataclass(frozen=True, slots=True)
-class Count(Checked, Query[int], fsm=COUNTERS):
+class Count(Checked, Query[int], fsm=COUNTERS, touches="counter"):
     """Return a counter's value, which is 0 if it was never changed."""
 
     counter: Name
 
 
 @dataclass(frozen=True, slots=True)
-class Reserve(Checked, Command[int], fsm=IDS):
+class Reserve(Checked, Command[int], fsm=IDS, touches="name"):
     """Reserve the next ``n`` consecutive ids from the id generator ``name``, and return the first of them.
 
     With ``forget``, delete the generator instead, and return the last id that was reserved, or 0 if there was none.

@@ -26,7 +26,7 @@ from functools import partial
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 
 from tauraft.errors import InvalidArgument, InvalidSpec, TooLarge
-from tauraft.fsm import Command, Query, TableName
+from tauraft.fsm import Command, Prefix, Query, TableName
 from tauraft.fsm.checks import (
     Checked,
     Name,
@@ -43,6 +43,9 @@ from tauraft.records import dataclass
 from tauraft.types import NOBODY, Owner
 
 # How a job runs: see ``cluster.cron``.
+# The routes of tauraft 0.4.0 send a field with this metadata only to callers that pass ``?details=true``.
+_DETAIL: Final = {"tauraft_detail": True}
+
 Misfire: TypeAlias = Literal["latest", "all", "earliest", "skip"]
 Overlap: TypeAlias = Literal["forbid", "allow", "queue_one", "replace"]
 Delivery: TypeAlias = Literal["at_least_once", "at_most_once"]
@@ -114,8 +117,8 @@ class TickRow:
     error: str | None
     reason: str | None
     until: datetime | None = None
-    exit_code: int | None = field(default=None, compare=False)
-    output: str | None = field(default=None, compare=False)
+    exit_code: int | None = field(default=None, compare=False, metadata=_DETAIL)
+    output: str | None = field(default=None, compare=False, metadata=_DETAIL)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -139,14 +142,14 @@ class JobInfo:
     paused: bool
     next_at: datetime | None
     version: int
-    function: str | None = field(default=None, compare=False)
-    args: Mapping[str, Any] | None = field(default=None, compare=False)
-    start: datetime | None = field(default=None, compare=False)
-    end: datetime | None = field(default=None, compare=False)
-    options: Policy | None = field(default=None, compare=False)
-    problem: str | None = field(default=None, compare=False)
-    failures: int = field(default=0, compare=False)
-    last_success: datetime | None = field(default=None, compare=False)
+    function: str | None = field(default=None, compare=False, metadata=_DETAIL)
+    args: Mapping[str, Any] | None = field(default=None, compare=False, metadata=_DETAIL)
+    start: datetime | None = field(default=None, compare=False, metadata=_DETAIL)
+    end: datetime | None = field(default=None, compare=False, metadata=_DETAIL)
+    options: Policy | None = field(default=None, compare=False, metadata=_DETAIL)
+    problem: str | None = field(default=None, compare=False, metadata=_DETAIL)
+    failures: int = field(default=0, compare=False, metadata=_DETAIL)
+    last_success: datetime | None = field(default=None, compare=False, metadata=_DETAIL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -357,7 +360,9 @@ class Tick:
 
 
 # (job, scheduled_at)
-TICKS: Final[TableName[tuple[str, datetime], Tick]] = TableName(CRON, "ticks", tuple[str, datetime], Tick)
+TICKS: Final[TableName[tuple[str, datetime], Tick]] = TableName(
+    CRON, "ticks", tuple[str, datetime], Tick, keyed_by_name=True
+)
 
 
 def ticks_of(job: str) -> dict[str, tuple[str, datetime]]:
@@ -389,8 +394,13 @@ class Assigned:
     may_be_stopped: bool
 
 
+def _job_and_function(command: Declare | Put) -> list[str]:
+    """Count the function as a name too, because a job with any name can run it, with any arguments."""
+    return [command.job, command.plan.function or command.job]
+
+
 @dataclass(frozen=True, slots=True)
-class Declare(Checked, Command[JobInfo], fsm=CRON, declares=True):
+class Declare(Checked, Command[JobInfo], fsm=CRON, declares=True, touches=_job_and_function):
     """Create or update a job. Idempotent: only a different schedule or policy creates a new version.
 
     If the command creates the job, ``run_now`` adds one run at once.
@@ -409,7 +419,7 @@ class Declare(Checked, Command[JobInfo], fsm=CRON, declares=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Put(Checked, Command[JobInfo], fsm=CRON):
+class Put(Checked, Command[JobInfo], fsm=CRON, touches=_job_and_function):
     """Create or update a job as ``Declare`` does, for a job that no program declares again at its start.
 
     Such a job is data: it counts towards the quota, and its cluster never merges into another one.
@@ -436,7 +446,7 @@ class Put(Checked, Command[JobInfo], fsm=CRON):
 
 
 @dataclass(frozen=True, slots=True)
-class Register(Command[None], fsm=CRON, declares=True):
+class Register(Command[None], fsm=CRON, declares=True, touches="jobs"):
     """Set the list of jobs that this session's process can run, replacing any earlier list.
 
     With ``adds``, extend the list instead. Extending raises ``InvalidCommand`` if the session has no list, or if the
@@ -536,7 +546,7 @@ class AwaitStop(Command[None], fsm=CRON):
 
 
 @dataclass(frozen=True, slots=True)
-class Cancel(Checked, Command[int], fsm=CRON):
+class Cancel(Checked, Command[int], fsm=CRON, touches="job"):
     """Cancel a job's unfinished ticks, or only the one scheduled at ``at_us``, and return how many there were."""
 
     job: Job
@@ -559,7 +569,7 @@ class Stopped(Command[None], fsm=CRON):
 
 
 @dataclass(frozen=True, slots=True)
-class Subscribe(Command[None], fsm=CRON, declares=True):
+class Subscribe(Command[None], fsm=CRON, declares=True, touches="functions"):
     """Add to the functions for which this session's process has an ``on_failure`` callback."""
 
     functions: tuple[str, ...]
@@ -598,7 +608,7 @@ class Reported(Command[None], fsm=CRON):
 
 
 @dataclass(frozen=True, slots=True)
-class Pause(Checked, Command[None], fsm=CRON):
+class Pause(Checked, Command[None], fsm=CRON, touches="job"):
     """Pause or resume a job. Runs that fall due during a pause are skipped for good."""
 
     job: Job
@@ -606,14 +616,14 @@ class Pause(Checked, Command[None], fsm=CRON):
 
 
 @dataclass(frozen=True, slots=True)
-class Trigger(Checked, Command[TickRow], fsm=CRON):
+class Trigger(Checked, Command[TickRow], fsm=CRON, touches="job"):
     """Schedule one extra run of a job now."""
 
     job: Job
 
 
 @dataclass(frozen=True, slots=True)
-class Delete(Checked, Command[bool], fsm=CRON):
+class Delete(Checked, Command[bool], fsm=CRON, touches="job"):
     """Delete a job, and return whether it existed. A run in progress continues.
 
     ``with_history`` also deletes the records of the job's finished runs, even if the job itself was deleted earlier.
@@ -628,7 +638,7 @@ class Delete(Checked, Command[bool], fsm=CRON):
 
 
 @dataclass(frozen=True, slots=True)
-class GetJob(Checked, Query[JobInfo | None], fsm=CRON):
+class GetJob(Checked, Query[JobInfo | None], fsm=CRON, touches="job"):
     job: Job
 
 
@@ -644,7 +654,7 @@ class ListJobs(Checked, Query[tuple[JobInfo, ...]], fsm=CRON):
 
 
 @dataclass(frozen=True, slots=True)
-class FindJobs(Checked, Query[tuple[Described, ...]], fsm=CRON):
+class FindJobs(Checked, Query[tuple[Described, ...]], fsm=CRON, touches=lambda find: [Prefix(find.prefix)]):
     """Return up to ``limit`` jobs of any kind whose names begin with ``prefix`` and sort after ``after``, in order."""
 
     prefix: NameOrEmpty = ""
@@ -653,7 +663,7 @@ class FindJobs(Checked, Query[tuple[Described, ...]], fsm=CRON):
 
 
 @dataclass(frozen=True, slots=True)
-class NextTicks(Checked, Query[tuple[datetime, ...]], fsm=CRON):
+class NextTicks(Checked, Query[tuple[datetime, ...]], fsm=CRON, touches="job"):
     """Return the next ``n`` times at which a job is due under its current schedule, without jitter."""
 
     job: Job
@@ -661,7 +671,7 @@ class NextTicks(Checked, Query[tuple[datetime, ...]], fsm=CRON):
 
 
 @dataclass(frozen=True, slots=True)
-class History(Checked, Query[tuple[TickRow, ...]], fsm=CRON):
+class History(Checked, Query[tuple[TickRow, ...]], fsm=CRON, touches="job"):
     """Return a job's last ``n`` runs, newest first, even if the job was deleted.
 
     ``before_us`` limits the result to runs scheduled before that time. ``with_output`` adds exit codes and output.

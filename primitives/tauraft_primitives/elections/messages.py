@@ -34,15 +34,19 @@ class Leader:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ElectionInfo:
-    """The state of an election. ``candidates`` are in the order in which they will be elected."""
+    """The state of an election. ``candidates`` are in the order in which they will be elected.
+
+    ``delayed_until`` is set while nobody can be elected, because the last leader's ``min_tenure`` has not passed.
+    """
 
     name: str
     leader: Leader | None
     candidates: tuple[Owner, ...]
+    delayed_until: datetime | None = dataclasses.field(default=None, metadata={"tauraft_detail": True})
 
 
 @dataclass(frozen=True, slots=True)
-class Campaign(Checked, Command[Grant], fsm=ELECTIONS, takes_work=True):
+class Campaign(Checked, Command[Grant], fsm=ELECTIONS, takes_work=True, touches="name"):
     """Become a candidate in the election ``name``, and wait to be elected.
 
     After this candidate is elected, no successor is elected for ``min_tenure`` seconds. ``patience`` is the caller's
@@ -59,7 +63,7 @@ class Campaign(Checked, Command[Grant], fsm=ELECTIONS, takes_work=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Resign(Command[None], fsm=ELECTIONS):
+class Resign(Command[None], fsm=ELECTIONS, touches="name"):
     """Give up leadership. Raises ``NotHolder`` unless ``token`` is the current leader's."""
 
     name: str
@@ -67,7 +71,7 @@ class Resign(Command[None], fsm=ELECTIONS):
 
 
 @dataclass(frozen=True, slots=True)
-class GiveBackTerm(Command[None], fsm=ELECTIONS):
+class GiveBackTerm(Command[None], fsm=ELECTIONS, touches="name"):
     """Give up the leadership won by this session's ``Campaign`` with the same ``attempt`` number, if it won.
 
     Sent when the caller was interrupted.
@@ -78,7 +82,7 @@ class GiveBackTerm(Command[None], fsm=ELECTIONS):
 
 
 @dataclass(frozen=True, slots=True)
-class Transfer(Checked, Command[None], fsm=ELECTIONS):
+class Transfer(Checked, Command[None], fsm=ELECTIONS, touches="name"):
     """Transfer leadership to the candidate in session ``to`` immediately.
 
     Raises ``NotHolder`` if ``token`` is not the leader's, and ``NoCandidate`` if that session is not a candidate.
@@ -90,7 +94,7 @@ class Transfer(Checked, Command[None], fsm=ELECTIONS):
 
 
 @dataclass(frozen=True, slots=True)
-class Proclaim(Checked, Command[None], fsm=ELECTIONS):
+class Proclaim(Checked, Command[None], fsm=ELECTIONS, touches="name"):
     """Change the leader's published value. Raises ``NotHolder`` unless ``token`` is the current leader's."""
 
     name: str
@@ -106,13 +110,26 @@ class TenureEnds(Command[None], fsm=ELECTIONS, by_timer=True):
 
 
 @dataclass(frozen=True, slots=True)
-class GetLeader(Query[Leader | None], fsm=ELECTIONS):
+class EndDelay(Checked, Command[bool], fsm=ELECTIONS, by_operator=True, touches="name"):
+    """Stop waiting for the last leader's ``min_tenure``, and return whether the election was waiting for it.
+
+    This never ends a term. It needs cluster level 4.
+    """
+
+    name: Name
+
+
+@dataclass(frozen=True, slots=True)
+class GetLeader(Query[Leader | None], fsm=ELECTIONS, touches="name"):
     name: str
 
 
 @dataclass(frozen=True, slots=True)
-class AskElection(Query[ElectionInfo], fsm=ELECTIONS):
+class AskElection(Query[ElectionInfo], fsm=ELECTIONS, touches="name"):
+    """Return an election's state. Only ``with_delays`` sets ``delayed_until``, which older clients cannot read."""
+
     name: str
+    with_delays: bool = dataclasses.field(default=False, metadata={"tauraft_level": 4})
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +152,7 @@ class ListElections(Query[ElectionsPage], fsm=ELECTIONS):
 
 
 @dataclass(frozen=True, slots=True)
-class Leads(Query[bool], fsm=ELECTIONS):
+class Leads(Query[bool], fsm=ELECTIONS, touches="name"):
     """Return whether ``token`` belongs to the election's current leader."""
 
     name: str
@@ -143,7 +160,7 @@ class Leads(Query[bool], fsm=ELECTIONS):
 
 
 @dataclass(frozen=True, slots=True)
-class CampaignStanding(Query[QueuePosition | None], fsm=ELECTIONS):
+class CampaignStanding(Query[QueuePosition | None], fsm=ELECTIONS, touches="name"):
     """Return a candidate's position in the queue, or None if it is not waiting."""
 
     name: str
@@ -173,4 +190,4 @@ class TermRow:
     attempt: int
 
 
-TERMS: Final = TableName(ELECTIONS, "terms", str, TermRow)
+TERMS: Final = TableName(ELECTIONS, "terms", str, TermRow, keyed_by_name=True)

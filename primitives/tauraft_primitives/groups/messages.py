@@ -50,7 +50,7 @@ class Joined:
 
 
 @dataclass(frozen=True, slots=True)
-class Join(Checked, Command[Joined], fsm=GROUPS):
+class Join(Checked, Command[Joined], fsm=GROUPS, touches="group"):
     """Join a group. If ``id`` is None, the cluster generates one. Raises ``MemberExists`` if the id is taken.
 
     ``instead_of`` is the token of an earlier membership of the same process. If that membership still exists, this
@@ -66,7 +66,7 @@ class Join(Checked, Command[Joined], fsm=GROUPS):
 
 
 @dataclass(frozen=True, slots=True)
-class LeaveGroup(Command[None], fsm=GROUPS):
+class LeaveGroup(Command[None], fsm=GROUPS, touches="group"):
     """Leave a group. Raises ``NotHolder`` unless ``token`` is the member's current fencing token."""
 
     group: str
@@ -75,7 +75,7 @@ class LeaveGroup(Command[None], fsm=GROUPS):
 
 
 @dataclass(frozen=True, slots=True)
-class UpdateMember(Checked, Command[None], fsm=GROUPS):
+class UpdateMember(Checked, Command[None], fsm=GROUPS, touches="group"):
     """Replace a member's metadata. Raises ``NotHolder`` unless ``token`` is the member's current fencing token."""
 
     group: str
@@ -85,7 +85,7 @@ class UpdateMember(Checked, Command[None], fsm=GROUPS):
 
 
 @dataclass(frozen=True, slots=True)
-class GiveBackMember(Command[None], fsm=GROUPS):
+class GiveBackMember(Command[None], fsm=GROUPS, touches="group"):
     """Undo the ``Join`` that this session sent with the same ``attempt`` number, if that command succeeded."""
 
     group: str
@@ -101,7 +101,7 @@ class MembersPage:
 
 
 @dataclass(frozen=True, slots=True)
-class ListMembers(Query[MembersPage], fsm=GROUPS):
+class ListMembers(Query[MembersPage], fsm=GROUPS, touches="group"):
     """Return a page of a group's members, sorted by id and starting after ``after``.
 
     The page has fewer than ``limit`` entries if their metadata is large.
@@ -113,7 +113,7 @@ class ListMembers(Query[MembersPage], fsm=GROUPS):
 
 
 @dataclass(frozen=True, slots=True)
-class IsMember(Query[bool], fsm=GROUPS):
+class IsMember(Query[bool], fsm=GROUPS, touches="group"):
     group: str
     id: str
     token: int
@@ -137,7 +137,7 @@ class MemberRow:
         return GroupMember(id_, self.owner, self.metadata, instant(self.since_ns), self.token)
 
 
-MEMBERS: Final = TableName(GROUPS, "members", tuple[str, str], MemberRow)
+MEMBERS: Final = TableName(GROUPS, "members", tuple[str, str], MemberRow, keyed_by_name=True)
 
 
 def members_of(group: str) -> tuple[tuple[str, str], tuple[str, str]]:

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal, TypeAlias
 
 from tauraft.errors import InvalidArgument, TooLarge
-from tauraft.fsm import Command, Query, TableName
+from tauraft.fsm import Command, Prefix, Query, TableName
 from tauraft.fsm.checks import Checked, Duration, Name, Value, check_name, check_seconds, check_value
 from tauraft.limits import MAX_BATCH_BYTES
 from tauraft.records import dataclass
@@ -122,11 +122,11 @@ class Row:
         return Entry(key, self.value, self.revision, self.created_revision, self.version, self.lease, expires_in)
 
 
-KEYS: Final = TableName(KV, "kv", str, Row)
+KEYS: Final = TableName(KV, "kv", str, Row, keyed_by_name=True)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Put(Checked, Command[int], fsm=KV):
+class Put(Checked, Command[int], fsm=KV, touches="key"):
     """Store a value, and return the revision of the write. ``ttl`` is in seconds, or a timedelta."""
 
     key: Name
@@ -139,7 +139,7 @@ class Put(Checked, Command[int], fsm=KV):
 
 
 @dataclass(frozen=True, slots=True)
-class PutIf(Checked, Command[PutResult], fsm=KV):
+class PutIf(Checked, Command[PutResult], fsm=KV, touches="key"):
     """Store a value, optionally with a condition or a lease, and return the revision and the previous entry.
 
     ``attach`` is a lease id, or 0 for the sender's session. Raises ``CompareFailed`` if the condition fails, and
@@ -162,7 +162,7 @@ class PutIf(Checked, Command[PutResult], fsm=KV):
 
 
 @dataclass(frozen=True, slots=True)
-class CompareAndSet(Checked, Command[int | None], fsm=KV):
+class CompareAndSet(Checked, Command[int | None], fsm=KV, touches="key"):
     """Store ``new`` if the key's value is ``expected``, where None means that the key must not exist.
 
     Returns the new revision, or None if the comparison failed.
@@ -174,14 +174,14 @@ class CompareAndSet(Checked, Command[int | None], fsm=KV):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Delete(Checked, Command[int], fsm=KV):
+class Delete(Checked, Command[int], fsm=KV, touches="key"):
     """Delete a key, and return the number of keys deleted, which is 0 or 1."""
 
     key: Name
 
 
 @dataclass(frozen=True, slots=True)
-class DeleteRange(Command[int], fsm=KV):
+class DeleteRange(Command[int], fsm=KV, touches=lambda delete: [Prefix.covering(delete.low, delete.high)]):
     """Delete the keys with ``low <= key < high``, and return how many were deleted.
 
     If ``high`` is None, there is no upper bound. ``most`` limits the deletion to that many keys, lowest first. The
@@ -205,7 +205,7 @@ class Write:
 
 
 @dataclass(frozen=True, slots=True)
-class WriteBatch(Command[int], fsm=KV):
+class WriteBatch(Command[int], fsm=KV, touches=lambda batch: [write.key for write in batch.writes]):
     """Apply several writes atomically, and return their revision."""
 
     writes: tuple[Write, ...]
@@ -237,7 +237,7 @@ class Transacted:
 
 
 @dataclass(frozen=True, slots=True)
-class Transact(Command[Transacted], fsm=KV):
+class Transact(Command[Transacted], fsm=KV, touches=lambda whole: [one.key for one in whole.when], only_reads=True):
     """Run ``then`` if all conditions in ``when`` hold, and ``otherwise`` if not.
 
     Both are lists of encoded commands and queries of any plugin.
@@ -278,14 +278,14 @@ class LeaseGrant:
 
 
 @dataclass(frozen=True, slots=True)
-class GrantLease(Checked, Command[LeaseGrant], fsm=KV):
+class GrantLease(Checked, Command[LeaseGrant], fsm=KV, touches=()):
     """Create a lease that belongs to the sender's session."""
 
     ttl: LeaseTtl
 
 
 @dataclass(frozen=True, slots=True)
-class AdoptLease(Checked, Command[LeaseGrant], fsm=KV):
+class AdoptLease(Checked, Command[LeaseGrant], fsm=KV, touches=()):
     """Accept a lease that was transferred to the sender's session, and restart it with this ``ttl``.
 
     Raises ``NotHolder`` if the lease has ended or belongs to another session.
@@ -296,7 +296,7 @@ class AdoptLease(Checked, Command[LeaseGrant], fsm=KV):
 
 
 @dataclass(frozen=True, slots=True)
-class RenewLease(Command[None], fsm=KV):
+class RenewLease(Command[None], fsm=KV, touches=()):
     """Restart a lease's ttl. Raises ``NotHolder`` if the lease has ended or belongs to another session."""
 
     id: int
@@ -304,7 +304,7 @@ class RenewLease(Command[None], fsm=KV):
 
 
 @dataclass(frozen=True, slots=True)
-class TransferLease(Command[None], fsm=KV):
+class TransferLease(Command[None], fsm=KV, touches=()):
     """Transfer a lease to another session, with a new token and a restarted ttl.
 
     Raises ``NotHolder`` unless the sender holds the lease.
@@ -316,7 +316,7 @@ class TransferLease(Command[None], fsm=KV):
 
 
 @dataclass(frozen=True, slots=True)
-class RevokeLease(Command[None], fsm=KV):
+class RevokeLease(Command[None], fsm=KV, touches=()):
     """End a lease, and atomically delete its attached keys. Raises ``NotHolder`` unless the sender holds it."""
 
     id: int
@@ -339,7 +339,7 @@ class LeaseEnds(Command[None], fsm=KV, by_timer=True):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Get(Checked, Query[Entry | None], fsm=KV):
+class Get(Checked, Query[Entry | None], fsm=KV, touches="key"):
     """Return a key's entry, or None if it does not exist.
 
     ``at_revision`` reads a past revision, and raises ``Compacted`` if that revision is no longer kept.
@@ -349,8 +349,12 @@ class Get(Checked, Query[Entry | None], fsm=KV):
     at_revision: int | None = None
 
 
+def _listed(query: Keys | Items | Count) -> list[Prefix]:
+    return [Prefix(query.prefix)]
+
+
 @dataclass(frozen=True, slots=True)
-class Keys(Query[Page[str]], fsm=KV):
+class Keys(Query[Page[str]], fsm=KV, touches=_listed):
     """Return a page of up to ``limit`` keys that start with ``prefix``, continuing from ``cursor``.
 
     All pages are read at the revision of the first page. The query raises ``Compacted`` if that revision is no longer
@@ -363,7 +367,7 @@ class Keys(Query[Page[str]], fsm=KV):
 
 
 @dataclass(frozen=True, slots=True)
-class Items(Query[Page[Entry]], fsm=KV):
+class Items(Query[Page[Entry]], fsm=KV, touches=_listed):
     """Return a page of entries whose keys start with ``prefix``. Paging works as in ``Keys``."""
 
     prefix: str = ""
@@ -372,5 +376,5 @@ class Items(Query[Page[Entry]], fsm=KV):
 
 
 @dataclass(frozen=True, slots=True)
-class Count(Query[int], fsm=KV):
+class Count(Query[int], fsm=KV, touches=_listed):
     prefix: str = ""

@@ -136,11 +136,17 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
 
     async def locked(self) -> bool:
         """Return whether any process holds the lock."""
-        return (await self.info()).token is not None
+        return (await self._holder.query(Info(self.name))).token is not None
 
     async def info(self) -> LockInfo:
-        """Return the lock's holder, when and why the lock was acquired, its waiters, and who last broke the lock."""
-        return await self._holder.query(Info(self.name))
+        """Return the lock's holder, when and why the lock was acquired, its waiters, and who last broke the lock.
+
+        If the lock is in its ``lock_delay``, the result says until when, and who lost it.
+        """
+        try:
+            return await self._holder.query(Info(self.name, with_delays=True))
+        except errors.InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
+            return await self._holder.query(Info(self.name))
 
     async def break_(self, reason: str, timeout: float | timedelta | None = None) -> bool:
         """Take the lock away from its holder. Return False if the lock was not held. This is meant for operators.
@@ -148,6 +154,8 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         The holder's token becomes invalid at once, and its ``lost`` signal is set. The call returns once the next
         waiter can acquire the lock. That is when the holder has released the lock, or when the holder's ttl or session
         has expired.
+
+        If the lock is in its ``lock_delay``, this ends the delay and returns True (from cluster level 4 on).
 
         - ``reason``: Why the lock is being broken. The cluster records this with the caller's identity.
         - ``timeout``: How many seconds to wait for the lock to be free before raising ``WaitTimeout``. The lock stays

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Annotated, Final, TypeAlias
 
 from tauraft.errors import InvalidArgument, TooLarge
-from tauraft.fsm import Command, Query, TableName, Ticket
+from tauraft.fsm import Command, Prefix, Query, TableName, Ticket
 from tauraft.fsm.checks import Checked, Name, Seconds, check_name, check_seconds, check_text
 from tauraft.fsm.holds import Grant as Grant, Priority, QueuePosition as QueuePosition, WouldWait as WouldWait
 from tauraft.records import dataclass
@@ -25,6 +25,9 @@ LOCKS: Final = "tauraft.locks"
 MAX_NAMES: Final = 256  # per ``lock_all``
 MAX_REASON_BYTES: Final = 4_096
 MIN_TTL_S: Final = 0.5
+ENDS_DELAYS: Final = 4  # the cluster level from which ``Break`` ends a ``lock_delay``, and lost holds are recorded
+NO_HOLDER: Final = 0  # the token with which ``Break`` only ends a ``lock_delay``
+_LEVEL_4: Final = {"tauraft_level": ENDS_DELAYS}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -44,6 +47,9 @@ class LockInfo:
 
     ``waiters`` are in the order in which they will get the lock. ``last_break`` records the last time that an operator
     took the lock away from its holder.
+
+    During a ``lock_delay``, the lock has no holder but cannot be acquired. ``delayed_until`` then says when the delay
+    ends, and ``lost_by`` who lost the lock, if that is known.
     """
 
     name: str
@@ -53,6 +59,8 @@ class LockInfo:
     since: datetime | None
     waiters: tuple[Owner, ...]
     last_break: LockBreak | None = None
+    delayed_until: datetime | None = None
+    lost_by: Owner | None = None
 
 
 Reason: TypeAlias = Annotated[str, partial(check_text, most=MAX_REASON_BYTES)]
@@ -60,7 +68,7 @@ Ttl: TypeAlias = Annotated[float, partial(check_seconds, least=MIN_TTL_S)]
 
 
 @dataclass(frozen=True, slots=True)
-class Acquire(Checked, Command[Grant], fsm=LOCKS):
+class Acquire(Checked, Command[Grant], fsm=LOCKS, touches="name"):
     """Wait for a lock, and acquire it.
 
     If ``ttl`` is None, the hold lasts as long as the session. ``renews`` says whether the holder will keep renewing the
@@ -81,7 +89,7 @@ class Acquire(Checked, Command[Grant], fsm=LOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class AcquireAll(Checked, Command[Grant], fsm=LOCKS):
+class AcquireAll(Checked, Command[Grant], fsm=LOCKS, touches="names"):
     """Wait until all the named locks are free, and acquire them atomically. See ``Acquire`` for the fields."""
 
     names: tuple[str, ...]
@@ -107,7 +115,7 @@ class AcquireAll(Checked, Command[Grant], fsm=LOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class Release(Command[None], fsm=LOCKS):
+class Release(Command[None], fsm=LOCKS, touches="name"):
     """Release a lock. Raises ``NotHolder`` unless ``token`` holds it."""
 
     name: str
@@ -115,7 +123,7 @@ class Release(Command[None], fsm=LOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class GiveBack(Command[None], fsm=LOCKS):
+class GiveBack(Command[None], fsm=LOCKS, touches="names"):
     """Release any locks that were granted to this session's request with the same ``attempt`` number.
 
     Sent when the caller was interrupted before it received the token.
@@ -126,7 +134,7 @@ class GiveBack(Command[None], fsm=LOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class Renew(Command[None], fsm=LOCKS):
+class Renew(Command[None], fsm=LOCKS, touches="name"):
     """Restart the ttl of a held lock. Raises ``NotHolder`` if the lock was lost."""
 
     name: str
@@ -134,7 +142,7 @@ class Renew(Command[None], fsm=LOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class Break(Checked, Command[int | None], fsm=LOCKS, by_operator=True):
+class Break(Checked, Command[int | None], fsm=LOCKS, by_operator=True, touches="name"):
     """Revoke the fencing token of a lock's holder, and record which operator did so and why.
 
     Returns the revoked token, or None if the lock is not held.
@@ -143,6 +151,9 @@ class Break(Checked, Command[int | None], fsm=LOCKS, by_operator=True):
     working, so nobody else gets the lock until the holder releases it, or its ttl or session expires (SAFETY 46).
 
     If ``token`` is set, only that hold is broken, and ``NotHolder`` is raised if the lock has changed hands.
+
+    From cluster level 4 on, breaking a lock that is in its ``lock_delay`` ends the delay, and returns the token of the
+    lost hold, or 0 if that is unknown. This happens only if ``token`` is None or ``NO_HOLDER`` (SAFETY 72).
     """
 
     name: Name
@@ -157,7 +168,7 @@ class Break(Checked, Command[int | None], fsm=LOCKS, by_operator=True):
 
 
 @dataclass(frozen=True, slots=True)
-class AwaitEnd(Command[None], fsm=LOCKS):
+class AwaitEnd(Command[None], fsm=LOCKS, touches="name"):
     """Wait until the hold with this token has ended, so that the next waiter can have the lock."""
 
     name: str
@@ -165,7 +176,7 @@ class AwaitEnd(Command[None], fsm=LOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class AwaitRecall(Command[tuple[int, ...]], fsm=LOCKS, only_listens=True):
+class AwaitRecall(Command[tuple[int, ...]], fsm=LOCKS, only_listens=True, touches=()):
     """Wait for news that an operator has broken one of this session's locks.
 
     ``known`` has the tokens of the broken locks that the caller already knows about. As soon as any other lock of the
@@ -191,20 +202,25 @@ class DelayEnds(Command[None], fsm=LOCKS, by_timer=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Info(Query[LockInfo], fsm=LOCKS):
+class Info(Query[LockInfo], fsm=LOCKS, touches="name"):
+    """Return a lock's state. Only with ``with_delays`` does it show a ``lock_delay``, which older clients cannot read."""
+
     name: str
+    with_delays: bool = dataclasses.field(default=False, metadata=_LEVEL_4)
 
 
 @dataclass(frozen=True, slots=True)
-class ListLocks(Query[tuple[LockInfo, ...]], fsm=LOCKS):
-    """Return up to ``limit`` held locks, sorted by name and starting after ``after``."""
+class ListLocks(Query[tuple[LockInfo, ...]], fsm=LOCKS, touches=lambda listing: [Prefix(listing.prefix)]):
+    """Return up to ``limit`` held locks whose names begin with ``prefix``, sorted by name and starting after ``after``."""
 
     after: str = ""
     limit: int = 100
+    with_delays: bool = dataclasses.field(default=False, metadata=_LEVEL_4)  # also list the delayed locks
+    prefix: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Holds(Query[bool], fsm=LOCKS):
+class Holds(Query[bool], fsm=LOCKS, touches="name"):
     """Return whether ``token`` holds the lock."""
 
     name: str
@@ -212,7 +228,7 @@ class Holds(Query[bool], fsm=LOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class AskStanding(Query[QueuePosition | None], fsm=LOCKS):
+class AskStanding(Query[QueuePosition | None], fsm=LOCKS, touches="name"):
     """Return a waiter's position in the lock's queue, or None if it is not waiting."""
 
     name: str
@@ -251,8 +267,9 @@ class LockExplained:
 
 
 @dataclass(frozen=True, slots=True)
-class ExplainLock(Query[LockExplained], fsm=LOCKS):
+class ExplainLock(Query[LockExplained], fsm=LOCKS, touches="name"):
     name: str
+    with_delays: bool = dataclasses.field(default=False, metadata=_LEVEL_4)
 
 
 # ---- table rows that clients can watch ----
@@ -301,4 +318,13 @@ class Hold:
     is_broken: bool = False  # an operator broke the lock, and the holder has not released it yet
 
 
-HOLDS: Final = TableName(LOCKS, "holds", str, Hold)
+@dataclass(frozen=True, slots=True)
+class LostHold:
+    """The hold whose loss began a ``lock_delay``. ``until_ns`` is the wall-clock time at which the delay ends."""
+
+    owner: Owner
+    token: int
+    until_ns: int
+
+
+HOLDS: Final = TableName(LOCKS, "holds", str, Hold, keyed_by_name=True)

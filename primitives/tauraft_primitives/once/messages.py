@@ -49,7 +49,7 @@ class Begun:
 
 
 @dataclass(frozen=True, slots=True)
-class Begin(Checked, Command[Begun], fsm=ONCE):
+class Begin(Checked, Command[Begun], fsm=ONCE, touches="name"):
     """Wait until the run-once task ``name`` has a result, or until this caller is chosen to run the task.
 
     ``patience`` is the caller's timeout in seconds, or None to wait forever. With 0, the command raises ``WouldWait``
@@ -67,7 +67,7 @@ class Begin(Checked, Command[Begun], fsm=ONCE):
 
 
 @dataclass(frozen=True, slots=True)
-class Finish(Checked, Command[None], fsm=ONCE):
+class Finish(Checked, Command[None], fsm=ONCE, touches="name"):
     """Store the work's result, and send it to all waiters.
 
     ``token`` is the token that ``Begin`` returned. Raises ``NotHolder`` if it no longer gives the right to run the
@@ -83,7 +83,7 @@ class Finish(Checked, Command[None], fsm=ONCE):
 
 
 @dataclass(frozen=True, slots=True)
-class GiveUpTurn(Command[None], fsm=ONCE):
+class GiveUpTurn(Command[None], fsm=ONCE, touches="name"):
     """Abandon the work, so that the next waiter runs it.
 
     ``token`` is the token that ``Begin`` returned. Raises ``NotHolder`` if it no longer gives the right to run the
@@ -95,7 +95,7 @@ class GiveUpTurn(Command[None], fsm=ONCE):
 
 
 @dataclass(frozen=True, slots=True)
-class GiveBackTurn(Command[None], fsm=ONCE):
+class GiveBackTurn(Command[None], fsm=ONCE, touches="name"):
     """Release the turn granted to this session's ``Begin`` with the same ``attempt`` number, if there is one.
 
     Sent when the caller was interrupted.
@@ -106,18 +106,18 @@ class GiveBackTurn(Command[None], fsm=ONCE):
 
 
 @dataclass(frozen=True, slots=True)
-class ForgetOnce(Command[bool], fsm=ONCE):
+class ForgetOnce(Command[bool], fsm=ONCE, touches="name"):
     """Delete the stored result, so that the work can run again. Returns False if there was no result."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
-class HasTurn(Query[bool], fsm=ONCE):
+class HasTurn(Query[bool], fsm=ONCE, touches="name"):
     name: str
     token: int
 
 
 @dataclass(frozen=True, slots=True)
-class AskOnce(Query[OnceInfo], fsm=ONCE):
+class AskOnce(Query[OnceInfo], fsm=ONCE, touches="name"):
     name: str

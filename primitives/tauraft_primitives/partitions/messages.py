@@ -43,7 +43,7 @@ class PartitionsInfo:
 
 
 @dataclass(frozen=True, slots=True)
-class JoinWorkers(Checked, Command[int], fsm=PARTITIONS):
+class JoinWorkers(Checked, Command[int], fsm=PARTITIONS, touches="name"):
     """Join a group of workers, and return the new worker's id.
 
     Raises ``Mismatch`` if the group has a different number of partitions.
@@ -56,7 +56,7 @@ class JoinWorkers(Checked, Command[int], fsm=PARTITIONS):
 
 
 @dataclass(frozen=True, slots=True)
-class LeaveWorkers(Command[None], fsm=PARTITIONS):
+class LeaveWorkers(Command[None], fsm=PARTITIONS, touches="name"):
     """Remove a worker, and reassign its partitions to the others. Does nothing if the worker does not exist."""
 
     name: str
@@ -64,7 +64,7 @@ class LeaveWorkers(Command[None], fsm=PARTITIONS):
 
 
 @dataclass(frozen=True, slots=True)
-class GiveBackWorker(Command[None], fsm=PARTITIONS):
+class GiveBackWorker(Command[None], fsm=PARTITIONS, touches="name"):
     """Undo the ``JoinWorkers`` that this session sent with the same ``attempt`` number, if that command succeeded."""
 
     name: str
@@ -78,7 +78,7 @@ class TakenPartition:
 
 
 @dataclass(frozen=True, slots=True)
-class TakePartition(Command[TakenPartition], fsm=PARTITIONS, takes_work=True):
+class TakePartition(Command[TakenPartition], fsm=PARTITIONS, takes_work=True, touches="name"):
     """Wait until a partition that is assigned to this worker is free, and acquire it.
 
     ``patience`` is the caller's timeout in seconds, or None to wait forever. With 0, the command raises ``WouldWait``
@@ -92,7 +92,7 @@ class TakePartition(Command[TakenPartition], fsm=PARTITIONS, takes_work=True):
 
 
 @dataclass(frozen=True, slots=True)
-class ReleasePartition(Command[None], fsm=PARTITIONS):
+class ReleasePartition(Command[None], fsm=PARTITIONS, touches="name"):
     """Release a partition.
 
     Releasing does not change which worker the partition is assigned to. If it is still assigned to the caller, the
@@ -107,7 +107,7 @@ class ReleasePartition(Command[None], fsm=PARTITIONS):
 
 
 @dataclass(frozen=True, slots=True)
-class GiveBackPartition(Command[None], fsm=PARTITIONS):
+class GiveBackPartition(Command[None], fsm=PARTITIONS, touches="name"):
     """Release the partition granted to this session's ``TakePartition`` with the same ``attempt`` number, if any."""
 
     name: str
@@ -115,7 +115,7 @@ class GiveBackPartition(Command[None], fsm=PARTITIONS):
 
 
 @dataclass(frozen=True, slots=True)
-class AwaitCall(Command[None], fsm=PARTITIONS):
+class AwaitCall(Command[None], fsm=PARTITIONS, touches="name"):
     """Wait until a held partition is reassigned to another worker, or the hold has ended."""
 
     name: str
@@ -124,12 +124,12 @@ class AwaitCall(Command[None], fsm=PARTITIONS):
 
 
 @dataclass(frozen=True, slots=True)
-class HoldsPartition(Query[bool], fsm=PARTITIONS):
+class HoldsPartition(Query[bool], fsm=PARTITIONS, touches="name"):
     name: str
     partition: int
     token: int
 
 
 @dataclass(frozen=True, slots=True)
-class AskPartitions(Query[PartitionsInfo | None], fsm=PARTITIONS):
+class AskPartitions(Query[PartitionsInfo | None], fsm=PARTITIONS, touches="name"):
     name: str

@@ -74,6 +74,7 @@ from tauraft_primitives.queues.messages import (
     Redrive,
     Stats,
     TakeItems,
+    backoff_s,
     generated_id,
 )
 
@@ -81,9 +82,7 @@ logger: Final = logging.getLogger("tauraft.queues")  # noqa: TID251 - never used
 # If claiming took more than this fraction of the visibility timeout, extend the claim before returning it. Too little
 # time might be left otherwise.
 CONFIRM_AFTER: Final = 0.05
-FIRST_DELAY_S: Final = 1.0
 LOOK_S: Final = 1.0
-LONGEST_DELAY_S: Final = 600.0
 NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 # Up to this many items, ``put_many`` sends a transaction, which works at every cluster level. For more items it first
 # tries a single ``Enqueue``, which needs level 3.
@@ -209,7 +208,7 @@ class AsyncClaim:
         try:
             # Cancellation and shutdown are not failures of the item, so they return it without a delay.
             failed = issubclass(kind, Exception)
-            delay = min(FIRST_DELAY_S * 2 ** min(self.attempts - 1, 30), LONGEST_DELAY_S) if failed else 0
+            delay = backoff_s(self.attempts) if failed else 0
             await self.nack(delay, reason=kind.__name__ if error is None else in_words(error, MAX_REASON_BYTES))
         except (errors.StaleClaim, errors.ForkedProcess):
             pass  # the block's own exception is more important

@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
 
 from tauraft.errors import InvalidArgument, TooLarge
-from tauraft.fsm import Command, Query, TableName
+from tauraft.fsm import Command, Lookup, Prefix, Query, TableName
 from tauraft.fsm.checks import (
     Checked,
     Duration,
@@ -43,6 +43,9 @@ MAX_GROUPS: Final = 100
 MIN_VISIBILITY_S: Final = 0.2
 ITEMS_BY_ID: Final = 3  # the cluster level from which one item can be read, cancelled, rescheduled or snoozed
 _BY_ID: Final = {"tauraft_level": ITEMS_BY_ID}
+SETTLES_IN_BATCHES: Final = 4  # the cluster level that ``AckMany`` and the ``backoff`` of ``Nack`` need
+FIRST_DELAY_S: Final = 1.0
+LONGEST_DELAY_S: Final = 600.0
 # The last entry in the history of a cancelled item. A note from a worker always gets a prefix such as "nack: ", so it
 # cannot be mistaken for this entry.
 CANCELLED: Final = "cancelled"
@@ -153,7 +156,7 @@ class QueueStats:
 
 
 @dataclass(frozen=True, slots=True)
-class Enqueue(Checked, Command[Enqueued], fsm=QUEUES):
+class Enqueue(Checked, Command[Enqueued], fsm=QUEUES, touches="queue"):
     """Add an item, unless the queue already has its ``id``. If ``id`` is None, the queue generates one.
 
     ``put_many`` passes the bodies of further items in ``more``. Those items have the same options as the first. They
@@ -217,7 +220,7 @@ class Claimed:
 
 
 @dataclass(frozen=True, slots=True)
-class TakeItems(Checked, Command[tuple[Claimed, ...]], fsm=QUEUES, takes_work=True):
+class TakeItems(Checked, Command[tuple[Claimed, ...]], fsm=QUEUES, takes_work=True, touches="queue"):
     """Claim up to ``count`` items for ``visibility`` seconds. With ``wait``, block until there is at least one."""
 
     queue: Name
@@ -234,8 +237,19 @@ class TakeItems(Checked, Command[tuple[Claimed, ...]], fsm=QUEUES, takes_work=Tr
                 check_name(group, "groups")
 
 
+@dataclass(frozen=True, slots=True)
+class ClaimedFrom(Query[tuple[str, ...]], fsm=QUEUES):
+    """Return the queues of the claims with these tokens, as the answer to a ``Lookup``."""
+
+    tokens: tuple[int, ...]
+
+
+def _claimed(command: Ack | Nack | GiveBack | Bury) -> list[Lookup]:
+    return [Lookup(ClaimedFrom, (command.token,))]
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
-class Ack(Command[None], fsm=QUEUES):
+class Ack(Command[None], fsm=QUEUES, touches=_claimed):
     """Acknowledge a claimed item, which removes it from the queue.
 
     Use this in a transaction to store the results of the work atomically with the acknowledgement.
@@ -245,27 +259,52 @@ class Ack(Command[None], fsm=QUEUES):
 
 
 @dataclass(frozen=True, slots=True)
-class Nack(Checked, Command[None], fsm=QUEUES):
+class AckMany(Checked, Command[tuple[int, ...]], fsm=QUEUES, touches="queue"):
+    """Acknowledge the current claims of ``queue`` among ``tokens``, and return the other tokens."""
+
+    queue: Name
+    tokens: tuple[int, ...]
+
+    def __post_init__(self) -> None:
+        Checked.__post_init__(self)
+        check_count(len(self.tokens), "the number of tokens", MAX_CLAIMED_AT_ONCE, least=0)
+
+
+def backoff_s(attempts: int) -> float:
+    """Return for how long an item is delayed after its attempt number ``attempts`` has failed."""
+    return min(FIRST_DELAY_S * (1 << min(max(attempts - 1, 0), 30)), LONGEST_DELAY_S)
+
+
+@dataclass(frozen=True, slots=True)
+class Nack(Checked, Command[None], fsm=QUEUES, touches=_claimed):
     """Return a claimed item to its position in the queue. It can be claimed again after ``delay`` seconds.
 
-    With ``snooze``, the attempt is not counted.
+    With ``snooze``, the attempt is not counted. With ``backoff``, the delay is ``backoff_s`` of the item's attempts.
     """
 
     token: int
     delay: Seconds = 0.0
     reason: Reason | None = None
     snooze: bool = field(default=False, metadata=_BY_ID)
+    backoff: bool = field(default=False, metadata={"tauraft_level": SETTLES_IN_BATCHES})
+
+    def __post_init__(self) -> None:
+        Checked.__post_init__(self)
+        if self.backoff and self.delay:
+            raise InvalidArgument("pass either delay or backoff, not both; nothing was sent", option="backoff")
 
 
 @dataclass(frozen=True, slots=True)
-class GiveBack(Command[None], fsm=QUEUES):
+class GiveBack(Command[None], fsm=QUEUES, touches=_claimed):
     """Undo a claim that never reached its caller, without counting the attempt."""
 
     token: int
 
 
 @dataclass(frozen=True, slots=True)
-class Extend(Checked, Command[tuple[int, ...]], fsm=QUEUES):
+class Extend(
+    Checked, Command[tuple[int, ...]], fsm=QUEUES, touches=lambda extend: [Lookup(ClaimedFrom, extend.tokens)]
+):
     """Make these claims expire ``seconds`` from now, and return the tokens of the ones that were still valid."""
 
     tokens: tuple[int, ...]
@@ -277,7 +316,7 @@ class Extend(Checked, Command[tuple[int, ...]], fsm=QUEUES):
 
 
 @dataclass(frozen=True, slots=True)
-class Bury(Checked, Command[None], fsm=QUEUES):
+class Bury(Checked, Command[None], fsm=QUEUES, touches=_claimed):
     """Dead-letter a claimed item. It is kept, but is not delivered again until ``Redrive``."""
 
     token: int
@@ -285,14 +324,14 @@ class Bury(Checked, Command[None], fsm=QUEUES):
 
 
 @dataclass(frozen=True, slots=True)
-class Pop(Checked, Command[Item | None], fsm=QUEUES):
+class Pop(Checked, Command[Item | None], fsm=QUEUES, touches="queue"):
     """Claim and acknowledge the next item in one step. Returns None if no item is available."""
 
     queue: Name
 
 
 @dataclass(frozen=True, slots=True)
-class Declare(Checked, Command[None], fsm=QUEUES, declares=True):
+class Declare(Checked, Command[None], fsm=QUEUES, declares=True, touches="queue"):
     """Set a queue's ``max_attempts``. The latest declaration wins."""
 
     queue: Name
@@ -300,7 +339,7 @@ class Declare(Checked, Command[None], fsm=QUEUES, declares=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Pause(Checked, Command[None], fsm=QUEUES):
+class Pause(Checked, Command[None], fsm=QUEUES, touches="queue"):
     """Pause or resume delivery from a queue. Puts and existing claims are not affected."""
 
     queue: Name
@@ -329,7 +368,7 @@ class Swept:
 
 
 @dataclass(frozen=True, slots=True)
-class Redrive(Checked, Command[Swept], fsm=QUEUES):
+class Redrive(Checked, Command[Swept], fsm=QUEUES, touches="queue"):
     """Requeue one batch of dead-lettered items, or reschedule a single item.
 
     - ``limit``: The most items to requeue.
@@ -352,7 +391,7 @@ class Redrive(Checked, Command[Swept], fsm=QUEUES):
 
 
 @dataclass(frozen=True, slots=True)
-class Purge(Checked, Command[Swept], fsm=QUEUES):
+class Purge(Checked, Command[Swept], fsm=QUEUES, touches="queue"):
     """Delete one batch of items from a queue, or cancel a single item.
 
     By default, the command deletes ready and delayed items.
@@ -382,7 +421,7 @@ class Purge(Checked, Command[Swept], fsm=QUEUES):
 
 
 @dataclass(frozen=True, slots=True)
-class Stats(Checked, Command[QueueStats], fsm=QUEUES):
+class Stats(Checked, Command[QueueStats], fsm=QUEUES, touches="queue", only_reads=True):
     """Return a queue's statistics.
 
     Although it only reads, ``Stats`` is a command, so it goes through the log. The age of the oldest item is measured
@@ -404,7 +443,7 @@ class Peeked(Item):
 
 
 @dataclass(frozen=True, slots=True)
-class Peek(Checked, Query[Peeked | None], fsm=QUEUES):
+class Peek(Checked, Query[Peeked | None], fsm=QUEUES, touches="queue"):
     """Return the next item without claiming it, or None if there is none.
 
     With ``id``, return that item instead, in any state. The item is then in the ``info`` field of the answer, and the
@@ -416,14 +455,14 @@ class Peek(Checked, Query[Peeked | None], fsm=QUEUES):
 
 
 @dataclass(frozen=True, slots=True)
-class Length(Checked, Query[int], fsm=QUEUES):
+class Length(Checked, Query[int], fsm=QUEUES, touches="queue"):
     """Return the total number of ready, delayed and claimed items in a queue."""
 
     queue: Name
 
 
 @dataclass(frozen=True, slots=True)
-class AckedBy(Checked, Query[int | None], fsm=QUEUES):
+class AckedBy(Checked, Query[int | None], fsm=QUEUES, touches="queue"):
     """Return the token of the claim that acknowledged an item.
 
     Returns None if the item was not acknowledged, or its record is no longer kept.
@@ -431,6 +470,37 @@ class AckedBy(Checked, Query[int | None], fsm=QUEUES):
 
     queue: Name
     id: Name
+
+
+@dataclass(frozen=True, slots=True)
+class TimeLeft(Checked, Query[tuple[float, ...]], fsm=QUEUES, touches="queue"):
+    """Return for how many more seconds each of these claims lasts at least, or 0 if it is no claim of ``queue``."""
+
+    queue: Name
+    tokens: tuple[int, ...]
+
+    def __post_init__(self) -> None:
+        Checked.__post_init__(self)
+        check_count(len(self.tokens), "the number of tokens", MAX_CLAIMED_AT_ONCE, least=0)
+
+
+@dataclass(frozen=True, slots=True)
+class ListedQueue:
+    name: str
+    ready: int
+    delayed: int
+    claimed: int
+    dead: int
+    paused: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ListQueues(Checked, Query[tuple[ListedQueue, ...]], fsm=QUEUES, touches=lambda one: [Prefix(one.prefix)]):
+    """Return up to ``limit`` queues that have items or settings, sorted by name and starting after ``after``."""
+
+    prefix: str = ""
+    after: str = ""
+    limit: Annotated[int, partial(check_count, most=MAX_PARTS)] = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -445,12 +515,17 @@ class DeadItems:
 
 
 @dataclass(frozen=True, slots=True)
-class Dead(Checked, Query[DeadItems], fsm=QUEUES):
-    """Return a page of up to ``limit`` dead-lettered items, or fewer if their bodies are large."""
+class Dead(Checked, Query[DeadItems], fsm=QUEUES, touches="queue"):
+    """Return a page of up to ``limit`` dead-lettered items, or fewer if their bodies are large.
+
+    ``id_prefix`` selects the items whose ids start with it. A page that is not the last can then be empty, because one
+    query examines only a limited number of items.
+    """
 
     queue: Name
     limit: Count
     after: int = 0
+    id_prefix: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -544,8 +619,8 @@ class QueueRow:
     is_paused: bool = False
 
 
-ROWS: Final = TableName(QUEUES, "queues", str, QueueRow)
-ITEMS: Final = TableName(QUEUES, "items", tuple[str, str], ItemRow)  # (queue, id)
+ROWS: Final = TableName(QUEUES, "queues", str, QueueRow, keyed_by_name=True)
+ITEMS: Final = TableName(QUEUES, "items", tuple[str, str], ItemRow)  # (queue, id, keyed_by_name=True)
 
 
 def items_of(queue: str) -> tuple[tuple[str, str], tuple[str, str]]:

@@ -50,7 +50,7 @@ class RateInfo:
 
 
 @dataclass(frozen=True, slots=True)
-class TakeTokens(Checked, Command[None], fsm=RATES):
+class TakeTokens(Checked, Command[None], fsm=RATES, touches="name"):
     """Wait for ``n`` tokens and consume them, first come, first served.
 
     Raises ``Mismatch`` if the limit is in use with a different rate or burst. ``patience`` is the caller's timeout in
@@ -71,7 +71,7 @@ class TakeTokens(Checked, Command[None], fsm=RATES):
 
 
 @dataclass(frozen=True, slots=True)
-class TryTokens(Checked, Command[bool], fsm=RATES):
+class TryTokens(Checked, Command[bool], fsm=RATES, touches="name"):
     """Consume ``n`` tokens if they are available and nobody is waiting, and return whether they were consumed.
 
     This command never blocks, so it can be part of a transaction.
@@ -89,7 +89,7 @@ class TryTokens(Checked, Command[bool], fsm=RATES):
 
 
 @dataclass(frozen=True, slots=True)
-class Retune(Checked, Command[None], fsm=RATES):
+class Retune(Checked, Command[None], fsm=RATES, touches="name"):
     """Change a limit's rate and burst for all users.
 
     Each request for tokens carries the rate and burst that its sender expects, and a mismatch is normally refused.
@@ -116,5 +116,5 @@ class TokensDue(Command[None], fsm=RATES, by_timer=True):
 
 
 @dataclass(frozen=True, slots=True)
-class AskRate(Query[RateInfo | None], fsm=RATES):
+class AskRate(Query[RateInfo | None], fsm=RATES, touches="name"):
     name: str

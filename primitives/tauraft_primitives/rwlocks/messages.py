@@ -29,7 +29,7 @@ class RwLockInfo:
 
 
 @dataclass(frozen=True, slots=True)
-class AcquireRw(Checked, Command[Grant], fsm=RWLOCKS):
+class AcquireRw(Checked, Command[Grant], fsm=RWLOCKS, touches="name"):
     """Wait for a read-write lock, and acquire it in shared (``read``) or exclusive (``write``) mode."""
 
     name: Name
@@ -41,7 +41,7 @@ class AcquireRw(Checked, Command[Grant], fsm=RWLOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class ReleaseRw(Command[None], fsm=RWLOCKS):
+class ReleaseRw(Command[None], fsm=RWLOCKS, touches="name"):
     """Release a read-write lock. Raises ``NotHolder`` unless ``token`` holds it."""
 
     name: str
@@ -49,7 +49,7 @@ class ReleaseRw(Command[None], fsm=RWLOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class GiveBackRw(Command[None], fsm=RWLOCKS):
+class GiveBackRw(Command[None], fsm=RWLOCKS, touches="name"):
     """Release the lock granted to this session's ``AcquireRw`` with the same ``attempt`` number, if any."""
 
     name: str
@@ -57,7 +57,7 @@ class GiveBackRw(Command[None], fsm=RWLOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class Downgrade(Command[None], fsm=RWLOCKS):
+class Downgrade(Command[None], fsm=RWLOCKS, touches="name"):
     """Atomically turn a write lock into a read lock with the same token. Does nothing to a read lock."""
 
     name: str
@@ -65,18 +65,18 @@ class Downgrade(Command[None], fsm=RWLOCKS):
 
 
 @dataclass(frozen=True, slots=True)
-class RwInfo(Query[RwLockInfo], fsm=RWLOCKS):
+class RwInfo(Query[RwLockInfo], fsm=RWLOCKS, touches="name"):
     name: str
 
 
 @dataclass(frozen=True, slots=True)
-class HoldsRw(Query[bool], fsm=RWLOCKS):
+class HoldsRw(Query[bool], fsm=RWLOCKS, touches="name"):
     name: str
     token: int
 
 
 @dataclass(frozen=True, slots=True)
-class RwStanding(Query[QueuePosition | None], fsm=RWLOCKS):
+class RwStanding(Query[QueuePosition | None], fsm=RWLOCKS, touches="name"):
     """Return a waiter's position in the queue, or None. The result's ``holder`` is the oldest current holder."""
 
     name: str

@@ -34,7 +34,7 @@ class SemaphoreInfo:
 
 
 @dataclass(frozen=True, slots=True)
-class AcquirePermits(Checked, Command[Grant], fsm=SEMAPHORES):
+class AcquirePermits(Checked, Command[Grant], fsm=SEMAPHORES, touches="name"):
     """Wait for ``count`` permits, and acquire them.
 
     ``permits`` is the size that the caller expects the semaphore to have, that is, its total number of permits. If
@@ -51,7 +51,7 @@ class AcquirePermits(Checked, Command[Grant], fsm=SEMAPHORES):
 
 
 @dataclass(frozen=True, slots=True)
-class ReleasePermits(Command[None], fsm=SEMAPHORES):
+class ReleasePermits(Command[None], fsm=SEMAPHORES, touches="name"):
     """Release permits. Raises ``NotHolder`` unless ``token`` holds permits of this semaphore."""
 
     name: str
@@ -59,7 +59,7 @@ class ReleasePermits(Command[None], fsm=SEMAPHORES):
 
 
 @dataclass(frozen=True, slots=True)
-class GiveBackPermits(Command[None], fsm=SEMAPHORES):
+class GiveBackPermits(Command[None], fsm=SEMAPHORES, touches="name"):
     """Release the permits granted to this session's ``AcquirePermits`` with the same ``attempt`` number, if any."""
 
     name: str
@@ -67,7 +67,7 @@ class GiveBackPermits(Command[None], fsm=SEMAPHORES):
 
 
 @dataclass(frozen=True, slots=True)
-class Resize(Checked, Command[None], fsm=SEMAPHORES):
+class Resize(Checked, Command[None], fsm=SEMAPHORES, touches="name"):
     """Change a semaphore's total number of permits.
 
     Current holders keep their permits. After a reduction, waiters get no permits until the number in use has dropped
@@ -83,20 +83,20 @@ class Resize(Checked, Command[None], fsm=SEMAPHORES):
 
 
 @dataclass(frozen=True, slots=True)
-class PermitsInfo(Query[SemaphoreInfo | None], fsm=SEMAPHORES):
+class PermitsInfo(Query[SemaphoreInfo | None], fsm=SEMAPHORES, touches="name"):
     """Return the state of a semaphore, or None if it has not been used."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
-class HoldsPermits(Query[bool], fsm=SEMAPHORES):
+class HoldsPermits(Query[bool], fsm=SEMAPHORES, touches="name"):
     name: str
     token: int
 
 
 @dataclass(frozen=True, slots=True)
-class PermitsStanding(Query[QueuePosition | None], fsm=SEMAPHORES):
+class PermitsStanding(Query[QueuePosition | None], fsm=SEMAPHORES, touches="name"):
     """Return a waiter's position in the queue, or None. The result's ``holder`` is the oldest current holder."""
 
     name: str

@@ -178,7 +178,16 @@ class Administration(Primitives):
         return tuple(MemberKeys(one["peer_id"], one["host"], tuple(one["keys"]), one["problem"]) for one in told)
 
     def revoke_token(self, token: str) -> None:
-        """Revoke a join token. Nodes that have already joined with it remain members. This is idempotent."""
+        """Revoke an API token or a join token in this namespace, for good. This is idempotent, and needs an operator.
+
+        All members refuse a revoked API token, and end its waits and streams. Its sessions keep their locks until they
+        expire. Revoking an API token needs cluster level 4. Nodes that have joined with a join token remain members.
+        """
+        if isinstance(token, str) and token.lstrip().startswith("tauraft."):
+            from tauraft.facade.token_terms import id_to_revoke
+
+            self._caller.call("revoke_api_token", {"token_id": id_to_revoke(token, self.namespace)}, None)
+            return
         invitation = config.check_token("token", token)
         self._caller.call("revoke_token", {"number": invitation.number, "expires_s": invitation.expires_s}, None)
 

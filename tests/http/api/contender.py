@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from contextlib import suppress
 from itertools import count
@@ -12,6 +13,8 @@ import tauraft
 from tests.http.nodes import NAMESPACE
 
 WAIT_S = 2
+NAME = os.environ.get("CONTENDER", "python")
+HOLD_S = float(os.environ.get("HOLD_S", "0.02"))
 
 
 class Contender:
@@ -20,7 +23,7 @@ class Contender:
 
     def note(self, event: str, detail: object) -> None:
         with (self.directory / "journal").open("a") as journal:
-            journal.write(f"python {event} {detail}\n")
+            journal.write(f"{NAME} {event} {detail}\n")
 
     def is_told(self, word: str) -> bool:
         return (self.directory / word).exists()
@@ -29,15 +32,15 @@ class Contender:
         while not self.is_told("stop"):
             async with self.client.lock("shared") as hold:
                 self.note("enter", hold.token)
-                await asyncio.sleep(0.02)
+                await asyncio.sleep(HOLD_S)
                 self.note("leave", hold.token)
 
     async def produce(self) -> None:
         for number in count():
             if self.is_told("stop"):
                 return
-            await self.client.queue("jobs").put(f"python-{number}")
-            self.note("put", f"python-{number}")
+            await self.client.queue("jobs").put(f"{NAME}-{number}")
+            self.note("put", f"{NAME}-{number}")
             await asyncio.sleep(0.1)
 
     async def add_work(self) -> None:

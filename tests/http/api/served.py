@@ -62,10 +62,12 @@ class Served:
         return {"tauraft_session": self.ok("POST", "/sessions", {"ttl": 600})["session"]}
 
     @contextmanager
-    def watch(self, path: str, **options: Any) -> Iterator[Iterator[dict[str, Any]]]:
+    def watch(self, path: str, *, with_progress: bool = False, **options: Any) -> Iterator[Iterator[dict[str, Any]]]:
+        """Yield a stream's events. Later positions can come at any time, so they are left out unless they are asked for."""
         with closing(self.begin("GET", path, **options)) as connection, connection.getresponse() as response:
             assert (response.status, response.headers["content-type"]) == (200, "text/event-stream")
-            yield _events(response)
+            events = enumerate(_events(response))
+            yield (one for number, one in events if with_progress or not number or one.get("event") != "position")
 
 
 def _events(response: http.client.HTTPResponse) -> Iterator[dict[str, Any]]:

@@ -87,6 +87,10 @@ class TestEveryRoute:
                 body = {name: 1 if fields[name].get("type") == "number" else "1" for name in schema.get("required", ())}
                 body |= {name: "1" for name in ("value", "body") if name in fields}
                 body |= {"spec": "@daily"} if "spec" in body else {}
+                body |= {
+                    name: [{"body": "1"} if name == "items" else "1"] for name in ("items", "tokens") if name in body
+                }
+                path += "?prefix=1" if (method, path) == ("DELETE", "/kv") else ""
                 token, caller = (OPERATOR, "admin") if operation["x-rank"] == "operator" else (CLIENT, "tester")
                 asked.clear()
                 assert api.send(method, path, body, token=token, **session).failure == (403, "not-authorized"), path
@@ -120,7 +124,8 @@ class TestTokens:
 
     def test_a_client_key_makes_client_tokens_only(self, tmp_path: Path) -> None:
         (tmp_path / "key").write_bytes(KEY.derive(Rank.CLIENT).encode())
-        assert printed_token(str(tmp_path / "key"), "--name", "tester") == CLIENT
+        bearer = Verifier([KEY]).verify(printed_token(str(tmp_path / "key"), "--name", "tester"), 100)
+        assert (bearer.rank, bearer.name) == (Rank.CLIENT, "tester")
         result = CliRunner().invoke(root, ["key", "token", str(tmp_path / "key"), "--rank", "operator"])
         assert (result.exit_code, "cannot be derived" in result.output) == (2, True)
 

@@ -81,7 +81,7 @@ class TestWatches:
 
     def test_a_watch_with_a_wait_ends_by_itself(self, api: Served) -> None:
         with api.watch("/watch/kv?key=quiet&wait=0.01") as events:
-            assert [list(event) for event in events] == [["id"]]
+            assert [event["event"] for event in events] == ["position"]
 
     def test_a_watch_says_when_it_has_missed_changes(self, api: Served) -> None:
         since = api.cluster.kv.put("gap", b"")

@@ -1,6 +1,7 @@
-"""A generated TypeScript client and a Python process share a lock and a queue while members are killed.
+"""The reference client in ``examples/client.ts`` and a generated TypeScript client work against real members.
 
-This needs Node.js and npm's registry. Both programs append to one journal, whose order is thus the order in real time.
+This needs Node.js and npm's registry. While members are killed, the reference client and a Python process append to one
+journal, whose order is thus the order in real time.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import shutil
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from random import Random
@@ -21,7 +22,7 @@ import pytest
 import tauraft
 from tauraft.http.tokens import Bearer, make_token
 from tauraft.keys import Rank
-from tests.http.api.served import CLIENT, KEY, Served
+from tests.http.api.served import CLIENT, KEY, OPERATOR, Served
 from tests.http.nodes import NAMESPACE, PATIENCE_S, Nodes, free_address, get, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -74,8 +75,9 @@ class Members:
 
 
 def build_client(directory: Path, address: str) -> Path:
-    """Generate the client from a member's OpenAPI description, compile the program strictly, and return its path."""
+    """Generate a client from a member's OpenAPI description, compile all programs strictly, and return the contender."""
     shutil.copytree(Path(__file__).parent / "typescript", directory)
+    shutil.copy(ROOT / "examples" / "client.ts", directory)
     (directory / "openapi.json").write_text(get(address, "/v1/openapi.json")[1])
     for command in (
         ["npm", "install", "--ignore-scripts", "--no-audit", "--no-fund"],
@@ -89,8 +91,8 @@ def build_client(directory: Path, address: str) -> Path:
 class Journal:
     """Reads what the programs have written, and fails if one of them has exited."""
 
-    def __init__(self, path: Path, programs: list[subprocess.Popen[bytes]]) -> None:
-        self._path, self._programs = path, programs
+    def __init__(self, path: Path, programs: list[subprocess.Popen[bytes]], names: Sequence[str] = LANGUAGES) -> None:
+        self._path, self._programs, self._names = path, programs, names
 
     def events(self) -> list[Event]:
         return [Event(*line.split()) for line in self._path.read_text().split("\n")[:-1]]
@@ -100,15 +102,26 @@ class Journal:
 
     def wait_until(self, reason: str, condition: Callable[[], bool]) -> None:
         def is_met() -> bool:
-            assert [program.poll() for program in self._programs] == [None, None], "a program has failed"
+            assert all(program.poll() is None for program in self._programs), "a program has failed"
             return condition()
 
         wait_until(reason, is_met)
 
+    def check(self) -> None:
+        """Check that the lock had one holder at a time, with rising tokens, and that each item was done once."""
+        events = self.events()
+        holds = [event for event in events if event.kind in ("enter", "leave")]
+        entered = holds[::2]
+        assert holds == [one._replace(kind=kind) for one in entered for kind in ("enter", "leave")], "two holders"
+        tokens = [int(event.detail) for event in entered]
+        assert tokens == sorted(set(tokens))
+        assert self.details("ack") == self.details("put")
+        assert set(self.details("ack").values()) == {1}
+
     def wait_for(self, *kinds: str, after: int = 0) -> None:
-        """Wait until both programs have written each kind of event, not counting the first ``after`` events."""
-        wanted = {(language, kind) for language in LANGUAGES for kind in kinds}
-        self.wait_until(f"both programs write {kinds}", lambda: wanted <= {one[:2] for one in self.events()[after:]})
+        """Wait until all programs have written each kind of event, not counting the first ``after`` events."""
+        wanted = {(name, kind) for name in self._names for kind in kinds}
+        self.wait_until(f"all programs write {kinds}", lambda: wanted <= {one[:2] for one in self.events()[after:]})
 
 
 def test_typescript_and_python_share_a_lock_and_a_queue_while_members_are_killed(nodes: Nodes, tmp_path: Path) -> None:
@@ -152,19 +165,17 @@ def test_typescript_and_python_share_a_lock_and_a_queue_while_members_are_killed
         (tmp_path / "done").touch()
         assert [program.wait(PATIENCE_S) for program in programs] == [0, 0]
 
-    events = journal.events()
-    holds = [event for event in events if event.kind in ("enter", "leave")]
-    entered = holds[::2]
-    assert holds == [one._replace(kind=kind) for one in entered for kind in ("enter", "leave")], "two holders"
-    tokens = [int(event.detail) for event in entered]
-    assert tokens == sorted(set(tokens))
-    assert journal.details("ack") == journal.details("put")
-    assert set(journal.details("ack").values()) == {1}
+    journal.check()
     assert (stats.ready, stats.claimed, stats.dead) == (0, 0, 0)
     assert len(journal.details("retry")) >= KILLS
-    print(sorted(Counter(event[:2] for event in events).items()))
+    print(sorted(Counter(event[:2] for event in journal.events()).items()))
 
 
 def test_a_generated_client_manages_a_cron_schedule(api: Served, tmp_path: Path) -> None:
     program = build_client(tmp_path / "client", api.address).with_name("schedules.js")
     subprocess.run(["node", program, api.address], env=os.environ | {"TOKEN": CLIENT}, check=True)
+
+
+def test_the_reference_client_passes_its_checks(api: Served, tmp_path: Path) -> None:
+    program = build_client(tmp_path / "client", api.address).with_name("client_checks.js")
+    subprocess.run(["node", program, api.address], env=os.environ | {"TOKEN": OPERATOR}, check=True, timeout=120)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
@@ -17,7 +18,11 @@ from tauraft import hookimpl
 from tauraft.console import Block, Change, ConsolePage, Form, Grid, Note, View
 from tauraft.console.application import MOST_READERS
 from tauraft.console.contributions import pages_of
+from tauraft.facade.delegate import Delegate
 from tauraft.fsm import FSM, Command, Context, Table, applies
+from tauraft.keys import Rank
+from tauraft_plugins.locks.cli import in_words
+from tauraft_primitives.locks.messages import Acquire
 from tests.http.console.visitors import Visitor
 from tests.http.nodes import wait_until
 
@@ -124,7 +129,7 @@ def test_a_stranger_sees_names_and_no_values(stranger: Visitor, reader: Visitor,
     mail.claim().bury("no such street")
     with cluster.lock("invoice", reason="billing"):
         assert "invoice" in stranger.see("locks")
-        assert "billing" in stranger.see("locks", name="invoice")
+        assert "billing" in reader.see("locks", name="invoice")
     cluster.cron("0 0 1 1 *", name="failing")(fail)
     cluster.schedules.trigger("failing")
     wait_until("it has failed", lambda: cluster.schedules.history("failing")[0].state == "FAILED")
@@ -397,3 +402,18 @@ def test_a_plugin_that_cannot_be_loaded_is_logged_and_costs_only_its_own_pages(
     with tauraft.http.serve(cluster, "127.0.0.1:0") as server:
         assert "Counters" in Visitor(server.address).see("locks")
     assert "acme_not_on_the_path" in caplog.text
+
+
+def test_an_operator_sees_the_delay_of_a_lock_and_ends_it(operator: Visitor, cluster: tauraft.Cluster) -> None:
+    async def lose() -> None:
+        holder = Delegate(cluster, "gone", Rank.CLIENT)
+        session = (await holder.open_session()).credential
+        await holder.submit(Acquire("delayed", lock_delay=600), session=session)
+        await holder.close_session(session)
+
+    asyncio.run(lose())
+    assert "is in its lock_delay until" in in_words(cluster.lock("delayed").info())
+    assert "In their lock_delay" in operator.see("locks")
+    assert "End the delay" in operator.see("locks", name="delayed")
+    assert "The delay is over" in operator.do("locks/break", name="delayed", token="0", reason="it is gone")[1]
+    assert cluster.lock("delayed").info().delayed_until is None

@@ -20,13 +20,14 @@ from tauraft.simulator.world import SimulatedClient
 from tauraft_primitives.kv.messages import Delete, Get, Put
 from tauraft_primitives.kv.transaction import Transaction
 from tauraft_primitives.locks.messages import Acquire
-from tauraft_primitives.queues.messages import Enqueue, Pop
+from tauraft_primitives.queues.messages import AckMany, Enqueue, Nack, Pop, TakeItems, TimeLeft
 from tests.simulator.chaos.scale import MAX_OUTSTANDING
 from tests.simulator.chaos.unruly import FAILURES, Fail, FailToAnswer, Keep, LookAtTheClock, Mistype, Swallow, Tell
 from tests.simulator.chaos.workload import THINK_S, Workload
 
 LARGE: Final = bytes(5 * MIB)
 MAX_LOST: Final = 2  # how many sessions unrelated faults may end while a large command is pending
+VISIBILITY_S: Final = 1.0
 LARGE_ONES: Final = 3  # together, this many large commands exceed the size limit of a frame
 
 
@@ -73,6 +74,23 @@ class Hazards:
             puts = [Enqueue("finished", b"", random.randbytes(16).hex()) for _ in range(count)]
             with suppress(TauraftError):
                 await client.submit(Transaction((), [*puts, *[Pop("finished")] * count]).command, 3)
+            await trio.sleep(random.uniform(0, 4 * THINK_S))
+
+    async def settle_queue_items(self, client: SimulatedClient, random: Random) -> None:
+        """Claim items, return some with backoff, and acknowledge all in one batch, sometimes too late (SAFETY 76)."""
+        while self._goes_on(client):
+            with suppress(TauraftError):
+                await client.submit(Transaction((), [Enqueue("settled", b"")] * 3).command, 3)
+                tokens = tuple(one.token for one in await client.submit(TakeItems("settled", VISIBILITY_S, 4), 3))
+                returned = tokens[: random.randrange(2)]
+                for token in returned:
+                    await client.submit(Nack(token, backoff=True), 3)
+                await trio.sleep(random.choice((0, 0, 0, 2 * VISIBILITY_S)))
+                left = await client.query(TimeLeft("settled", tokens), 3)
+                assert max(left, default=0) <= VISIBILITY_S, f"claims of {VISIBILITY_S} s are said to last {left} s"
+                stale = await client.submit(AckMany("settled", tokens), 3)
+                assert set(returned) <= set(stale), f"the returned claims {returned} were acknowledged"
+                assert await client.submit(AckMany("settled", tokens), 3) == tokens, "a claim was acknowledged twice"
             await trio.sleep(random.uniform(0, 4 * THINK_S))
 
     async def _must_fail(self, call: object, what: str) -> None:

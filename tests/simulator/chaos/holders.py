@@ -117,7 +117,8 @@ class DetachedCaller:
         try:
             ttl_ns = int((await self._retry(lambda gateway: gateway.keep_alive(session))).ttl * SECOND_NS)
         except errors.SessionLost:
-            if self._clock.boottime_ns() < self._deadlines_ns.get(session, 0):
+            is_revoked = int(session.partition(".")[0]) in self._workload.revoked
+            if self._clock.boottime_ns() < self._deadlines_ns.get(session, 0) and not is_revoked:
                 raise AssertionError("the cluster ended a detached session before its caller's deadline") from None
             raise
         self._deadlines_ns[session] = sent_ns + ttl_ns - margin_ns(ttl_ns)

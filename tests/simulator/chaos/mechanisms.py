@@ -29,6 +29,7 @@ from tauraft.service.dead_processes import DeadProcesses
 from tauraft.service.lagging_reads import LaggingReads
 from tauraft.service.relayed_link import RelayedLink
 from tauraft_plugins.cron.fsm import Cron
+from tauraft_plugins.queues import fsm as queues
 from tauraft_primitives.cron.callbacks import AsyncCallbacks
 from tauraft_primitives.cron.runs import AsyncRuns
 from tests.simulator.chaos import tally
@@ -71,6 +72,11 @@ def _has_live_tick(call: Call) -> bool:
 def _is_after_hold_off(call: Call) -> bool:
     """The commands that a migration has postponed are run by the same method."""
     return not call.arguments[0].system.migrations
+
+
+def _has_revoked_token(call: Call) -> bool:
+    machine, *_, command = call.arguments
+    return command.token_id in machine.system.tokens.rows
 
 
 def _is_migrating(call: Call) -> bool:
@@ -126,9 +132,12 @@ MECHANISMS: Final = (
     Mechanism("lock with its own TTL renewed", EngineTenure, "was_renewed"),
     Mechanism("session lost by a program", CallerCore, "_session_was_lost"),
     Mechanism("write with a stale token refused", StaleToken, "__init__"),
+    Mechanism("command of a revoked API token refused", Machine, "_run_delegated", _has_revoked_token),
     Mechanism("detached session opened", Machine, "_open_detached"),
+    Mechanism("session revoked by an operator", Machine, "_revoke", _returned),
     Mechanism("delegated request run", Machine, "_run_for"),
     Mechanism("retry answered by its request id", Machine, "_stored_answer", _returned),
+    Mechanism("place in line resumed", Machine, "place_in_line", lambda call: call.result != call.arguments[4]),
     Mechanism("quota checked", Machine, "_check_quota"),
     Mechanism("command refused by the quota", Machine, "_check_quota", _returned),
     Mechanism("history evicted for a command", Machine, "_make_room", _returned),
@@ -155,6 +164,9 @@ MECHANISMS: Final = (
     Mechanism("replica stopped for lack of a plugin or level", Applying, "stop"),
     Mechanism("diverged rows copied from the leader", Applying, "renew"),
     Mechanism("plugin suspended", Machine, "_suspend", changes=_revision),
+    Mechanism("queue item returned with backoff", queues, "backoff_s"),
+    Mechanism("current claim found for a batch", queues.Queues, "_find_in", _returned),
+    Mechanism("stale claim passed over in a batch", queues.Queues, "_find_in", lambda call: call.result is None),
     Mechanism("cron run begun below level 4", AsyncRuns, "_confirm", lambda call: call.result and not call.result[1]),
     Mechanism("stored schedule run", AsyncRuns, "_call", lambda call: call.arguments[1].begun.args),
     Mechanism("stored schedule given another function", Cron, "_replace_row", _changes_function),

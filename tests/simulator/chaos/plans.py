@@ -50,6 +50,8 @@ class Plan:
         ledger_release: The release of the ledger that is rolled out as the faults begin (``migrations``), or 0 if the
             run has no ledger. A restore brings two further releases.
         removes_old_classes: Whether the ledger's old classes are removed afterwards, before one more round of faults.
+        ends_sessions: Whether an operator ends the sessions of other callers (``revocations.py``).
+        revokes_tokens: Whether an operator revokes API tokens (``revoked_tokens.py``).
     """
 
     replicas: int
@@ -72,6 +74,8 @@ class Plan:
     runs_cron: bool = False
     ledger_release: int = 0
     removes_old_classes: bool = False
+    ends_sessions: bool = False
+    revokes_tokens: bool = False
 
     @property
     def starts_anew(self) -> bool:
@@ -113,6 +117,8 @@ def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | No
         max_voters=random.choice((1, 5)),
         backs_up=not is_narrow and seed % 10 == 3,
     )
+    if seed % 10 == 9 and seed > 20 and not is_narrow and hazards is None:  # guards rely on the first seeds' stories
+        plan = replace(plan, ends_sessions=True, revokes_tokens=True, delegates=True, first_release=len(RELEASES) - 2)
     if seed % 6 == 4 and not is_narrow and hazards is None:
         plan = replace(plan, is_orchestrated=True, other_namespaces=0, idle_spell=None, restores=False)
     if not is_narrow and hazards is None and plan.idle_spell is None:

@@ -43,6 +43,8 @@ from tests.simulator.chaos.replay.awkward_plugin import Awkward
 from tests.simulator.chaos.replay.logs import recording
 from tests.simulator.chaos.replay.shadow import check_shadows
 from tests.simulator.chaos.restores import Backup
+from tests.simulator.chaos.revocations import end_a_session
+from tests.simulator.chaos.revoked_tokens import revoke_a_token
 from tests.simulator.chaos.scale import scaled_down
 from tests.simulator.chaos.stopwatch import Stopwatch, TimeReaders
 from tests.simulator.chaos.tally import RELEASES
@@ -194,7 +196,8 @@ def _start_clients(nursery: trio.Nursery, plan: Plan, workloads: Sequence[Worklo
         del jobs[1:4]  # the ledger's callers take their place, so that the run costs about as much
     jobs += [TimeReaders(workload).read_the_time] * 2
     jobs += [getattr(Hazards(workload), name) for name in plan.hazards if name not in ("far_member", AWKWARD)]
-    jobs += [awkward_job(workload)] if AWKWARD in plan.hazards else []
+    # Both of these need the newest cluster level.
+    jobs += [awkward_job(workload), Hazards(workload).settle_queue_items] if AWKWARD in plan.hazards else []
     for job in jobs:
         nursery.start_soon(workload.employ, job, _fork(world))
     for _ in range(2):
@@ -204,6 +207,10 @@ def _start_clients(nursery: trio.Nursery, plan: Plan, workloads: Sequence[Worklo
         nursery.start_soon(cron.employ, _fork(world))
     if plan.delegates and not plan.ledger_release:  # the ledger has a detached caller of its own
         nursery.start_soon(workload.repeat, DetachedCaller(workload, _fork(world)).use_one_session)
+    if plan.ends_sessions:
+        nursery.start_soon(workload.repeat, partial(end_a_session, workload, _fork(world)))
+    if plan.revokes_tokens:
+        nursery.start_soon(workload.repeat, partial(revoke_a_token, workload, _fork(world)))
     for other in others:
         nursery.start_soon(other.employ, other.use_registers, _fork(world))
 

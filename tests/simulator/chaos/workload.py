@@ -50,6 +50,7 @@ class Workload:
         self.maybe_counted = 0
         self.acknowledged = 0
         self.called_back: set[tuple[str, datetime, str]] = set()  # the cron outcomes that a callback has had
+        self.revoked: set[int] = set()  # the sessions that an operator has tried to end
         self.is_over = False
         self.clients: list[SimulatedClient] = []  # the clients that are currently running
         self.programs: list[Program] = []

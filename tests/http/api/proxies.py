@@ -1,0 +1,66 @@
+"""Runs nginx, HAProxy and Traefik on loopback, with the configurations that docs/proxies.md prints."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from tests.docs.pages import DOCS, snippets
+from tests.http.nodes import free_address, get, wait_until
+
+LANGUAGES = {"nginx": "nginx", "haproxy": "haproxy", "traefik": "yaml"}  # of each proxy's code block
+
+
+@contextmanager
+def running_proxies(directory: Path, members: Iterable[str]) -> Iterator[dict[str, str]]:
+    """Start each proxy in front of three HTTP addresses, and yield the proxies' own addresses by name."""
+    addresses, members = {}, list(members)
+    with ExitStack() as stack:
+        for name in LANGUAGES:
+            address = addresses[name] = free_address()
+            process = stack.enter_context(subprocess.Popen(_configure(name, directory / name, address, members)))
+            stack.callback(process.kill)
+            wait_until(f"{name} forwards requests", lambda: _is_forwarding(process, address))  # noqa: B023
+        yield addresses
+
+
+def _configure(name: str, directory: Path, address: str, members: list[str]) -> list[str]:
+    """Write the page's configuration with other addresses, and return the command that runs the proxy in one process."""
+    program = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
+    assert program is not None, f"{name} is not installed; .ci/run shows how to install it"
+    [snippet] = snippets(DOCS / "proxies.md", LANGUAGES[name])
+    text = snippet.text.replace("listen 8000", f"listen {address}").replace("bind :8000", f"bind {address}")
+    for number, member in enumerate(members, 1):
+        text = text.replace(f"10.0.0.{number}:8080", member)
+    assert "10.0.0." not in text, "the proxy must only connect to loopback"
+    assert name == "traefik" or address in text, "the proxy must only listen on loopback"
+    directory.mkdir()
+    file = directory / f"configuration.{LANGUAGES[name]}"
+    if name == "nginx":
+        kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+        paths = " ".join(f"{kind}_temp_path {directory / kind};" for kind in kinds)
+        text = f"daemon off; master_process off; pid {directory}/pid; events {{}} http {{ access_log off; {paths} {text} }}"
+    file.write_text(text)
+    options = {
+        "nginx": ["-e", str(directory / "errors"), "-c", str(file)],
+        "haproxy": ["-db", "-q", "-n", "500", "-f", str(file)],
+        "traefik": [
+            f"--entrypoints.web.address={address}",
+            f"--providers.file.filename={file}",
+            "--global.checknewversion=false",
+            "--global.sendanonymoususage=false",
+        ],
+    }
+    return [program, *options[name]]
+
+
+def _is_forwarding(process: subprocess.Popen[bytes], address: str) -> bool:
+    assert process.poll() is None, "the proxy has exited"
+    try:
+        return get(address, "/readyz")[0] == 200
+    except ConnectionError:
+        return False

@@ -1,0 +1,99 @@
+"""The hook ``tauraft_authorize`` sees the names that a request touches, and is asked again during a watch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from tauraft import hookimpl
+from tauraft.commands import Get, Put
+from tauraft.errors import Refused
+from tauraft.testing import MemoryCluster
+from tauraft_primitives.kv.messages import Compare, Write, WriteBatch
+from tauraft_primitives.locks.messages import Info, ListLocks
+from tauraft_primitives.queues.messages import Enqueue
+
+
+class Recorder:
+    def __init__(self) -> None:
+        self.seen: set[tuple[str, bool]] = set()
+        self.refused: set[str | None] = set()
+
+    @hookimpl
+    def tauraft_authorize(self, name: str | None, is_prefix: bool) -> bool:
+        if name is not None:
+            self.seen.add((name, is_prefix))
+        return name not in self.refused
+
+
+HOOK = Recorder()
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[MemoryCluster]:
+    with MemoryCluster(plugins=[HOOK]) as cluster:
+        yield cluster
+
+
+def open_watch(cluster: MemoryCluster, **options: Any) -> None:
+    with cluster.kv.watch(**options):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("request_", "names", "prefixes"),
+    [
+        (lambda cluster: cluster.kv.put("key", b""), {"key"}, set()),
+        (lambda cluster: cluster.query(Info("lock")), {"lock"}, set()),
+        (lambda cluster: cluster.submit(Enqueue("queue", b"")), {"queue"}, set()),
+        (lambda cluster: cluster.submit(WriteBatch((Write("a", b""), Write("b", None)))), {"a", "b"}, set()),
+        (
+            lambda cluster: cluster.kv.transaction([Compare("a", "exists", "==", True)], [Put("b", b"")], [Get("c")]),
+            {"a", "b", "c"},
+            set(),
+        ),
+        (lambda cluster: list(cluster.kv.keys("dir/")), set(), {"dir/"}),
+        (lambda cluster: open_watch(cluster, key="one"), {"one"}, set()),
+        (lambda cluster: open_watch(cluster, prefix="dir/"), set(), {"dir/"}),
+        (open_watch, set(), {""}),
+        (lambda cluster: cluster.query(ListLocks("", 1)), set(), {""}),
+        (lambda cluster: cluster.browse("tauraft_kv_kv"), set(), {""}),
+    ],
+)
+def test_the_hook_sees_each_name_and_prefix(
+    cluster: MemoryCluster, request_: Callable[[MemoryCluster], object], names: set[str], prefixes: set[str]
+) -> None:
+    HOOK.seen.clear()
+    request_(cluster)
+    assert HOOK.seen == {(name, False) for name in names} | {(prefix, True) for prefix in prefixes}
+
+
+def test_one_refused_name_stops_the_whole_batch(cluster: MemoryCluster) -> None:
+    HOOK.refused.add("forbidden")
+    with pytest.raises(Refused, match="tauraft_authorize"):
+        cluster.submit(WriteBatch((Write("first", b""), Write("forbidden", b""))))
+    assert cluster.kv.get("first") is None
+
+
+def test_a_watch_ends_instead_of_delivering_a_change_once_the_hook_refuses_it(cluster: MemoryCluster) -> None:
+    with cluster.kv.watch(prefix="watched/") as watch:
+        HOOK.refused.add("watched/")
+        cluster.kv.put("watched/1", b"secret")
+        with pytest.raises(Refused, match="tauraft_authorize"):
+            next(iter(watch))
+
+
+def test_a_hook_without_the_new_arguments_is_asked_as_often_for_a_batch_as_for_one_write() -> None:
+    asked: list[str] = []
+
+    class Earlier:
+        @hookimpl
+        def tauraft_authorize(self, peer: str, namespace: str, action: str, rank: str) -> None:
+            asked.append(action)
+
+    with MemoryCluster(plugins=[Earlier()]) as cluster:
+        cluster.kv.put("a", b"")
+        cluster.submit(WriteBatch((Write("a", b""), Write("b", b""), Write("c", b""))))
+    assert asked.count("submit:tauraft.kv/WriteBatch") == asked.count("submit:tauraft.kv/Put") > 0

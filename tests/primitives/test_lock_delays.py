@@ -1,0 +1,82 @@
+"""Tests that a lock's delay is visible, and that an operator can end it (SAFETY 72)."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+from tauraft.errors import NotHolder
+from tauraft.types import instant
+from tauraft_plugins.locks.fsm import Locks
+from tauraft_primitives.locks.messages import NO_HOLDER, Acquire, Break, Info, ListLocks
+from tests.primitives.harness import Harness
+
+
+def lose(replica: Harness) -> tuple[int, int]:
+    """Let a holder lose the lock "b" with a delay of 100 s, and return its session id and token."""
+    holder = replica.open()
+    token = holder.run(Acquire("b", lock_delay=100)).value.token
+    holder.end()
+    return holder.id, token
+
+
+def test_a_delay_is_shown_only_to_a_client_that_asks_for_it() -> None:
+    replica = Harness(Locks)
+    session, _ = lose(replica)
+    info = replica.query(Info("b", with_delays=True))
+    assert info.delayed_until == instant(replica.machine.wall_ns) + timedelta(seconds=100)
+    assert info.lost_by is not None
+    assert info.lost_by.session == session
+    assert replica.query(Info("b")).delayed_until is None
+    replica.advance(101)
+    assert replica.query(Info("b", with_delays=True)).delayed_until is None
+    assert not replica.fsm(Locks).lost_holds
+
+
+def test_delayed_locks_are_listed_among_the_held_ones() -> None:
+    replica = Harness(Locks)
+    lose(replica)
+    for name in "ac":
+        replica.open().run(Acquire(name))
+    assert [one.name for one in replica.query(ListLocks(with_delays=True))] == ["a", "b", "c"]
+    assert [one.name for one in replica.query(ListLocks())] == ["a", "c"]
+
+
+def test_a_break_ends_the_delay_and_is_recorded() -> None:
+    replica = Harness(Locks)
+    _, token = lose(replica)
+    waiting = replica.open().run(Acquire("b"))
+    assert replica.open().run(Break("b", "it is gone")).value == token
+    assert waiting.value.token > token
+    last = replica.query(Info("b")).last_break
+    assert last is not None
+    assert (last.token, last.reason) == (token, "it is gone")
+
+
+def test_a_break_that_is_aimed_at_a_holder_never_ends_the_delay() -> None:
+    replica = Harness(Locks)
+    _, token = lose(replica)
+    waiting = replica.open().run(Acquire("b"))
+    assert replica.open().run(Break("b", "it hangs", token=token)).value is None
+    assert not waiting.is_done
+
+
+def test_a_break_that_is_aimed_at_the_delay_never_breaks_the_next_holder() -> None:
+    replica = Harness(Locks)
+    lose(replica)
+    replica.open().run(Acquire("b"))
+    replica.advance(101)
+    with pytest.raises(NotHolder):
+        _ = replica.open().run(Break("b", "it is gone", token=NO_HOLDER)).value
+
+
+def test_a_delay_that_began_at_level_3_is_shown_and_can_be_ended_at_level_4() -> None:
+    replica = Harness(Locks, level=3)
+    lose(replica)
+    operator, waiting = replica.open(), replica.open().run(Acquire("b"))
+    assert operator.run(Break("b", "it is gone")).value is None
+    assert replica.query(Info("b", with_delays=True)).delayed_until is not None
+    replica.raise_level(4)
+    assert operator.run(Break("b", "it is gone")).value == NO_HOLDER
+    assert waiting.is_done
