@@ -10,7 +10,7 @@ import asyncio
 import logging
 import math
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Final
@@ -22,7 +22,7 @@ from starlette.responses import Response
 from starlette.routing import compile_path
 from starlette.types import Receive, Scope, Send
 
-from tauraft.errors import CommandFailed, NoLeader, Overloaded, Refused, TauraftError, TooLarge
+from tauraft.errors import CommandFailed, NoLeader, Refused, TauraftError, TooLarge
 from tauraft.facade.delegate import Delegate
 from tauraft.facade.served_keys import served_keys
 from tauraft.http import failures
@@ -36,6 +36,7 @@ from tauraft.http.openapi import describe
 from tauraft.http.proxies import longest_wait_s
 from tauraft.http.request_metrics import ROUTE
 from tauraft.http.routes import Event
+from tauraft.http.shares import SharedLimit
 from tauraft.http.tokens import unauthenticated
 from tauraft.http.unsupported import check_headers
 from tauraft.keys import Rank
@@ -60,7 +61,8 @@ class Api:
     through a reverse proxy, which shortens their waits.
 
     Long polls and watches may use three quarters of ``max_connections``, and all API requests together seven eighths.
-    This leaves connections free for keepalives and releases, and for health checks.
+    This leaves connections free for keepalives and releases, and for health checks. One token name may use only a
+    share of each limit (``shares``).
     """
 
     def __init__(
@@ -76,9 +78,11 @@ class Api:
         self._default: str = clusters[0].namespace
         self._served = {one.namespace: (one, Keyring(partial(served_keys, one), clock)) for one in clusters}
         self._recent = {one.namespace: RecentTokens() for one in clusters}
-        self._requests = _Limit(max_connections * 7 // 8, "requests in progress")
-        self._waits = _Limit(max_connections * 3 // 4, "waits and watches")
-        self._waiting_bytes = 0
+        self._requests = SharedLimit(max_connections * 7 // 8, "requests in progress")
+        self._waits = SharedLimit(max_connections * 3 // 4, "waits and watches")
+        self._waiting_bytes = SharedLimit(
+            MAX_WAITING_BYTES, "bytes in the bodies of waiting requests", "Use another member, or send a smaller value"
+        )
         # Load the plugins' routes at startup, when the node loads its plugins too. If a package were installed in the
         # meantime, loading them later could find routes that do not match the node's plugins.
         plugins = [plugin for one in clusters for plugin in getattr(getattr(one, "options", None), "plugins", ())]
@@ -157,14 +161,14 @@ class Api:
             details=options.get("details", False),
             **endpoint.parse_headers(headers),
         )
-        with self._requests:
+        caller = bearer.name, bearer.rank
+        with self._requests.taken_by(caller):
             body = await (_read_body if HAS_ARRIVED in scope else _read_body_in_time)(headers, receive)
             arguments |= endpoint.parse_body(body)
             if not (route.streams or route.waits):
                 return await _run(endpoint, call, arguments)
             with (
-                self._waits if route.streams or call.wait else nullcontext(),
-                self._waiting_with(len(body)) if call.wait else nullcontext(),
+                self._waiting(caller, len(body)) if route.streams or call.wait else nullcontext(),
                 _until_disconnect(scope, receive),
             ):
                 if not route.streams:
@@ -173,25 +177,18 @@ class Api:
         return None
 
     @contextmanager
-    def _waiting_with(self, size: int) -> Iterator[None]:
-        """Count a request's body towards ``MAX_WAITING_BYTES`` while the request waits, for a lock for example.
+    def _waiting(self, caller: Hashable, size: int) -> Iterator[None]:
+        """Count a request that waits or streams, and its body of ``size`` bytes, towards the limits on those.
 
-        Raise ``Overloaded`` if the body does not fit. Bodies of up to ``SMALL_BODY_BYTES`` are not counted, because the
-        limit on the number of waiting requests already bounds their total size.
+        Bodies of up to ``SMALL_BODY_BYTES`` are not counted, because the limit on the number of waiting requests already
+        bounds their total size.
         """
-        size = size if size > SMALL_BODY_BYTES else 0
-        if self._waiting_bytes + size > MAX_WAITING_BYTES:
-            raise Overloaded(
-                "this server cannot accept another waiting request, because the bodies of all waiting requests would "
-                f"exceed {MAX_WAITING_BYTES >> 20} MiB; the request was not run. Use another member, or send a "
-                "smaller value",
-                retry_after=1.0,
-            )
-        self._waiting_bytes += size
-        try:
+        with (
+            self._waits.taken_by(caller),
+            self._waiting_bytes.taken_by(caller, size if size > SMALL_BODY_BYTES else 0),
+            self._requests.charged_elsewhere(caller),
+        ):
             yield
-        finally:
-            self._waiting_bytes -= size
 
     def _match(self, method: str, path: str) -> tuple[Endpoint, dict[str, str]]:
         allowed = ["GET"] if path == f"{ROOT}/openapi.json" else []
@@ -251,25 +248,6 @@ class Api:
                     )
                 await write(_error_text(error))
             await send({"type": "http.response.body", "body": b""})
-
-
-class _Limit:
-    """Limits how many requests are in progress at once, and rejects further ones without waiting."""
-
-    def __init__(self, most: int, what: str) -> None:
-        self._most, self._what, self._count = most, what, 0
-
-    def __enter__(self) -> None:
-        if self._count >= self._most:
-            raise Overloaded(
-                f"this server has {self._most} {self._what}, which is its limit; the request was not run. Use another "
-                "member, or raise --http-connections",
-                retry_after=1.0,
-            )
-        self._count += 1
-
-    def __exit__(self, *exception: object) -> None:
-        self._count -= 1
 
 
 @contextmanager

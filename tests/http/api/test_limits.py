@@ -11,7 +11,7 @@ import pytest
 from tauraft.http import api as api_module
 from tauraft.http.endpoints import MAX_BODY_BYTES
 from tests.cluster.harness import eventually
-from tests.http.api.served import Served, finish, serving
+from tests.http.api.served import OPERATOR, Served, finish, serving
 from tests.http.nodes import get
 
 
@@ -83,11 +83,13 @@ def test_waits_at_their_limit_leave_room_for_the_release_and_survive_strangers(a
     token = api.ok("POST", "/locks/busy/acquire", **session)["token"]
     with serving(api.cluster, max_connections=16) as small, ExitStack() as stack:
         waits = []
-        for _ in range(12):
+        for _ in range(9):  # the share of one name in 12 waits
             waits.append(stack.enter_context(closing(small.begin("POST", "/locks/busy/acquire?wait=60", **session))))
             eventually(lambda: len(lock.info().waiters) == len(waits), "the request waits")
         refused = small.send("GET", "/watch/kv")
         assert (*refused.failure, refused.headers["retry-after"]) == (429, "overloaded", "1")
+        with small.watch("/watch/kv", token=OPERATOR) as events:
+            assert "id" in next(events), "another name still has room"
         host, _, port = small.address.partition(":")
         for _ in range(40):
             stack.enter_context(socket.create_connection((host, int(port))))
