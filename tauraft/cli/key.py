@@ -228,7 +228,7 @@ def revoke(client: Client, token: str) -> Output:
     is_for_api = token.lstrip().startswith("tauraft.")
     return {
         "revoked": True
-    }, f"the API token was revoked in {client.namespace}" if is_for_api else "the join token was revoked"
+    }, "the API token was revoked in this namespace" if is_for_api else "the join token was revoked"
 
 
 def _replace(file: str, keys: tuple[Key, ...]) -> None:
