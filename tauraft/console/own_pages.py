@@ -32,7 +32,7 @@ MOST_SQL_ROWS: Final = 500
 
 
 async def show_cluster(view: View) -> Sequence[Block]:
-    if view.part == "health":
+    if view.part == "health" and view.has_signed_in:  # the findings quote warnings, paths and errors
         return await _health(view)
     status: Status = await view.reach("status")
     values = {sample.name: sample.value for sample in await view.reach("metrics")}
