@@ -8,9 +8,12 @@ from typing import Any
 
 import pytest
 
+from tauraft.errors import Refused
+from tauraft.facade.token_limits import Limits
 from tauraft.fsm import Command, Prefix
 from tauraft.fsm.touches import EVERYTHING, touched_by, touched_by_watch
 from tauraft_primitives.kv.handle import after_prefix
+from tauraft_primitives.queues.messages import ITEMS, items_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,3 +73,10 @@ def test_a_range_of_tuples_includes_the_name_of_its_upper_bound() -> None:
     assert touched_by_watch(None, ("a/", ""), ("a0", "x")) == Prefix("a")
     assert touched_by_watch(None, ("a", ""), ("a", "x")) == "a"
     assert touched_by_watch(None, ("a", ""), None) == touched_by_watch(7, None, None) == EVERYTHING
+
+
+def test_a_limited_token_may_watch_the_items_of_its_own_queues_only() -> None:
+    limits = Limits(prefixes=("mine/",))
+    limits.check_watch(ITEMS, None, *items_of("mine/mail"))
+    with pytest.raises(Refused, match="other/mail"):
+        limits.check_watch(ITEMS, None, *items_of("other/mail"))

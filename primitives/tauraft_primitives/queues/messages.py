@@ -620,7 +620,7 @@ class QueueRow:
 
 
 ROWS: Final = TableName(QUEUES, "queues", str, QueueRow, keyed_by_name=True)
-ITEMS: Final = TableName(QUEUES, "items", tuple[str, str], ItemRow)  # (queue, id, keyed_by_name=True)
+ITEMS: Final = TableName(QUEUES, "items", tuple[str, str], ItemRow, keyed_by_name=True)  # (queue, id)
 
 
 def items_of(queue: str) -> tuple[tuple[str, str], tuple[str, str]]:
