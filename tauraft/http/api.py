@@ -123,7 +123,6 @@ class Api:
         path, method, query = scope["raw_path"].decode(), scope["method"], scope["query_string"]
         if path == f"{ROOT}/openapi.json" and method == "GET":
             scope[ROUTE] = path
-            check_headers(scope["headers"])
             self._description = self._description or encode(describe(self.endpoints))
             return _json_response(self._description)
         endpoint, in_path = self._match(method, path)
@@ -146,7 +145,7 @@ class Api:
         await self._recent[cluster.namespace].admit(delegate)
         scope[IS_AUTHENTICATED] = bearer.name
 
-        check_headers(scope["headers"])
+        check_headers(scope["headers"], method, cluster.namespace)
         arguments, options = endpoint.parse_url(in_path, query)
         if options.get("namespace", cluster.namespace) != cluster.namespace:
             raise Refused("no-such-namespace", f"this server does not serve {options['namespace']!r:.200}")

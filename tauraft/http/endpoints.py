@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from types import SimpleNamespace
@@ -134,11 +133,12 @@ def _refuse_constant(name: str) -> NoReturn:
 
 
 def _object(pairs: list[tuple[str, Json]]) -> dict[str, Json]:
-    """Refuse a repeated field, because one of its values would be ignored."""
+    """Refuse a field that is repeated with different values, because one of them would be ignored."""
     found = dict(pairs)
     if len(found) < len(pairs):
-        ((name, _),) = Counter(name for name, _ in pairs).most_common(1)
-        raise invalid(ascii(name)[1:-1][:60], "appears twice in one object of the body")
+        for name, value in pairs:
+            if value is not found[name] and repr(value) != repr(found[name]):  # == would take 1 for true
+                raise invalid(ascii(name)[1:-1][:60], "appears twice in one object of the body, with different values")
     return found
 
 
