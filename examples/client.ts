@@ -76,6 +76,8 @@ export interface Claim {
   body_base64: string;
   headers: Record<string, string>;
   attempts: number;
+  /** The seconds that were left when the server answered, or null if unknown. After a retry, few may be left. */
+  expires_in: number | null;
   /** Remove the item from the queue. This fails with `stale-claim` if the claim has ended. */
   ack(): Promise<void>;
   /** Return the item to the queue as a failed attempt. With `backoff`, the delay doubles with each attempt. */
@@ -170,8 +172,8 @@ export class Client {
   async openSession(options: { ttl?: number; label?: string } = {}): Promise<Session> {
     // An attempt whose answer is lost leaves an empty session behind, which expires.
     type Opened = { session: string; ttl: number };
-    const { answer, sentMs } = await this.retry<Opened>("POST", "/sessions", { body: options });
-    return new Session(this, answer.session, answer.ttl, sentMs);
+    const { answer, sent } = await this.retry<Opened>("POST", "/sessions", { body: options });
+    return new Session(this, answer.session, answer.ttl, sent);
   }
 
   /** Call any route, with `path` relative to /v1. All attempts share one Idempotency-Key, so a write takes effect once. */
@@ -179,36 +181,46 @@ export class Client {
     return (await this.retry<T>(method, path, options, method === "GET" ? undefined : crypto.randomUUID())).answer;
   }
 
-  /** Try the members in turn until one gives a definite answer. `sentMs` is when the successful attempt was sent. */
+  /** Try the members in turn until one gives a definite answer. `sent` starts when the successful attempt is sent. */
   async retry<T>(
     method: string,
     path: string,
     options: RequestOptions,
     idempotencyKey?: string,
-  ): Promise<{ answer: T; sentMs: number }> {
+  ): Promise<{ answer: T; sent: Stopwatch }> {
     const { session, waitS, signal, timeoutS = this.#options.timeoutS ?? 10 } = options;
     const headers = this.#headers({ "Tauraft-Session": session, "Idempotency-Key": idempotencyKey });
     const body = options.body && JSON.stringify(options.body);
-    const giveUpMs = performance.now() + RETRY_S * 1000;
+    const started = new Stopwatch();
+    const isWrite = method !== "GET";
+    let mayBeApplied = false;
     for (let failures = 0; ; failures++) {
-      signal?.throwIfAborted();
+      if (signal?.aborted) throw mayBeApplied ? withUnknownOutcome(signal.reason) : signal.reason;
       const member = this.#member;
       const attempt = new Attempt(signal, timeoutS + (waitS ?? 0));
-      const sentMs = performance.now();
+      const sent = new Stopwatch();
       let failure: unknown;
+      let status: number | undefined;
       try {
         const query = { ...options.query, wait: waitS };
         const response = await this.#fetch(member, path, query, { method, headers, body, signal: attempt.signal });
+        status = response.status;
         await throwIfFailed(response);
-        return { answer: (await response.json()) as T, sentMs };
+        return { answer: (await response.json()) as T, sent };
       } catch (error) {
-        if (error instanceof TauraftError) throw error;
+        if (error instanceof TauraftError && error !== signal?.reason) {
+          // A retry gets the cluster's first answer again, so a 409 covers all attempts. Other refusals, such as that
+          // of an expired token, say nothing about an earlier attempt.
+          const coversAll = status === 409 && error.code !== "request-id-reused";
+          throw mayBeApplied && !coversAll ? withUnknownOutcome(error) : error;
+        }
+        mayBeApplied ||= isWrite && !(error instanceof NotAppliedYet);
         failure = error;
       } finally {
         attempt.end();
       }
       await this.#moveOn(member, failures, signal);
-      if (performance.now() > giveUpMs) {
+      if (started.elapsedS > RETRY_S && !signal?.aborted) {
         throw new TauraftError("unavailable", `no member answered within ${RETRY_S} s (${failure})`, "unknown");
       }
     }
@@ -263,15 +275,17 @@ export class Session {
   #secret: string;
   #ttlS: number;
   #ended = new AbortController();
-  #deadlineMs = Infinity;
+  /** Runs since the last request that renewed the session was sent. */
+  #renewed: Stopwatch;
   #timer: ReturnType<typeof setTimeout> | undefined;
 
   /** Use `Client.openSession` to make a session. */
-  constructor(client: Client, secret: string, ttlS: number, sentMs: number) {
+  constructor(client: Client, secret: string, ttlS: number, sent: Stopwatch) {
     this.#client = client;
     this.#secret = secret;
     this.#ttlS = ttlS;
-    this.#keepAlive(sentMs).catch((error) => this.#end(error));
+    this.#renewed = sent;
+    this.#keepAlive().catch((error) => this.#end(error));
   }
 
   /** Aborts when the session is lost or closed. */
@@ -281,7 +295,7 @@ export class Session {
 
   /** Throw `session-lost` if the session has ended or its deadline has passed. */
   check(): void {
-    if (performance.now() >= this.#deadlineMs) this.#expire();
+    if (this.#leftS() <= 0) this.#expire();
     this.signal.throwIfAborted();
   }
 
@@ -339,9 +353,11 @@ export class Session {
     const { timeoutS = Infinity, ...body } = options;
     for (const waitS of polls(timeoutS)) {
       const path = `/queues/${segment(queue)}/claim`;
-      const [item] = (await this.request<{ claims: Claim[] }>("POST", path, { body, waitS })).claims;
+      const query = { details: true };
+      const [item] = (await this.request<{ claims: Claim[] }>("POST", path, { query, body, waitS })).claims;
       this.check();
-      if (item === undefined) continue;
+      // A retry gets the claim of the first attempt, which may have ended since.
+      if (item === undefined || item.expires_in === 0) continue;
       const settle = (action: string, body?: object) =>
         this.#client.request<void>("POST", `/claims/${item.token}/${action}`, { body });
       return {
@@ -388,23 +404,30 @@ export class Session {
     };
   }
 
-  async #keepAlive(sentMs: number): Promise<void> {
+  async #keepAlive(): Promise<void> {
     const ttlS = this.#ttlS;
     for (;;) {
-      // The cluster counts the ttl from some time after the request was sent, so this deadline passes first. The margin
-      // allows for clocks that run at different speeds.
-      this.#deadlineMs = sentMs + (ttlS - Math.max(0.03 * ttlS, 0.1)) * 1000;
       clearTimeout(this.#timer);
-      this.#timer = setTimeout(() => this.#expire(), this.#deadlineMs - performance.now());
-      await sleep(ttlS / 3 - (performance.now() - sentMs) / 1000, this.signal);
+      this.#timer = setTimeout(() => this.#expire(), this.#leftS() * 1000);
+      await sleep(ttlS / 3 - this.#renewed.elapsedS, this.signal);
+      this.check(); // timers stop while the machine is suspended
       const options = { session: this.#secret, signal: this.signal, timeoutS: Math.min(ttlS / 5, 10) };
+      let sent = this.#renewed;
       try {
-        ({ sentMs } = await this.#client.retry("POST", "/session/keepalive", options));
+        ({ sent } = await this.#client.retry("POST", "/session/keepalive", options));
       } catch (error) {
         if (!hasCode(error, "unavailable")) throw error;
       }
       this.check();
+      this.#renewed = sent;
     }
+  }
+
+  /** Return the time until the session's deadline. */
+  #leftS(): number {
+    // The cluster counts the ttl from some time after the request was sent, so this deadline passes first. The margin
+    // allows for clocks that run at different speeds.
+    return this.#ttlS - Math.max(0.03 * this.#ttlS, 0.1) - this.#renewed.elapsedS;
   }
 
   #expire(): void {
@@ -430,6 +453,24 @@ export function segment(name: string): string {
   }
   return encodeURIComponent(name);
 }
+
+/**
+ * Measures the time since it was made, by whichever of two clocks has advanced more.
+ *
+ * `performance.now()` stops while the machine is suspended, and `Date.now()` can be set back. If `Date.now()` is set
+ * forward, a session or a retry is given up early, which is safe.
+ */
+class Stopwatch {
+  #monotonicMs = performance.now();
+  #wallMs = Date.now();
+
+  get elapsedS(): number {
+    return Math.max(performance.now() - this.#monotonicMs, Date.now() - this.#wallMs) / 1000;
+  }
+}
+
+/** A member has declined one attempt, which had no effect and should be retried. */
+class NotAppliedYet extends Error {}
 
 /** An abort signal that follows its parent, and has a timeout that can be restarted. */
 class Attempt {
@@ -462,10 +503,18 @@ async function throwIfFailed(response: Response): Promise<void> {
   if (response.ok) return;
   const text = await response.text();
   const summary = `status ${response.status}, ${text.slice(0, 300).trim()}`;
-  if (RETRIED_STATUSES.includes(response.status)) throw new Error(summary);
-  if (!text.startsWith('{"error":')) throw new TauraftError("unexpected-response", summary, "unknown");
-  const { code, message, outcome, details } = JSON.parse(text).error;
-  throw new TauraftError(code, message, outcome, details);
+  const error = text.startsWith('{"error":') ? JSON.parse(text).error : undefined;
+  if (RETRIED_STATUSES.includes(response.status)) {
+    throw error?.outcome === "not-applied" ? new NotAppliedYet(summary) : new Error(summary);
+  }
+  if (error === undefined) throw new TauraftError("unexpected-response", summary, "unknown");
+  throw new TauraftError(error.code, error.message, error.outcome, error.details);
+}
+
+/** Return a copy of a `TauraftError` with the outcome "unknown". Return any other error unchanged. */
+function withUnknownOutcome(error: unknown): unknown {
+  if (!(error instanceof TauraftError)) return error;
+  return new TauraftError(error.code, error.message.slice(`${error.code}: `.length), "unknown", error.details);
 }
 
 /** Yield the fields of each server-sent event. This parses what tauraft sends, not the whole standard. */
@@ -488,9 +537,9 @@ async function* readEvents(response: Response, attempt: Attempt): AsyncGenerator
 
 /** Yield the `wait` of each long poll until `timeoutS` has passed. A server may end a poll earlier than it was asked to. */
 function* polls(timeoutS: number): Generator<number> {
-  const endMs = performance.now() + timeoutS * 1000;
-  do yield Math.max(0, Math.min(POLL_S, Math.ceil(endMs - performance.now()) / 1000));
-  while (performance.now() < endMs);
+  const started = new Stopwatch();
+  do yield Math.max(0, Math.min(POLL_S, Math.ceil((timeoutS - started.elapsedS) * 1000) / 1000));
+  while (started.elapsedS < timeoutS);
 }
 
 /** Return after `seconds`, or as soon as `signal` aborts. */

@@ -58,6 +58,78 @@ test("the deadline counts from when the request was sent, not from its answer", 
   assert.ok(session.signal.aborted);
 });
 
+test("the deadline passes while the machine is suspended", async (context) => {
+  const session = await cluster.openSession({ ttl: 30 });
+  context.after(() => session.close());
+  const hold = await session.acquire("suspended");
+  const wokenMs = Date.now() + 30_000; // a suspension moves only the wall clock
+  context.mock.method(Date, "now", () => wokenMs);
+  assert.throws(() => hold.check(), { code: "session-lost" });
+});
+
+test("the deadline passes although the wall clock is set back", async (context) => {
+  const session = await cluster.openSession({ ttl: 30 });
+  context.after(() => session.close());
+  const laterMs = performance.now() + 30_000;
+  context.mock.method(Date, "now", () => 0);
+  context.mock.method(performance, "now", () => laterMs);
+  assert.throws(() => session.check(), { code: "session-lost" });
+});
+
+test("a write is not retried after a suspension that outlasts its Idempotency-Key", async (context) => {
+  let attempts = 0;
+  const suspending: typeof fetch = async (url, init) => {
+    if (attempts++ > 0) return fetch(url, init);
+    const wokenMs = Date.now() + 121_000;
+    context.mock.method(Date, "now", () => wokenMs);
+    throw new TypeError("fetch failed");
+  };
+  const writing = new Client({ ...options, fetch: suspending }).put("late", "1");
+  await assert.rejects(writing, { code: "unavailable", outcome: "unknown" });
+  assert.equal(attempts, 1);
+});
+
+test("a refused retry has an unknown outcome only if an earlier attempt may have taken effect", async () => {
+  const refusal = (status: number, code: string) =>
+    Response.json({ error: { code, message: "refused", outcome: "not-applied", details: {} } }, { status });
+  const send = (method: string, ...responses: Response[]) =>
+    new Client({ ...options, fetch: async () => responses.shift()! }).request(method, "/kv/refused");
+  const lost = () => new Response("Bad Gateway", { status: 502 });
+  const codes = { "not-authenticated": 401, "not-authorized": 403, "request-id-reused": 409, "session-lost": 410 };
+  for (const [code, status] of Object.entries(codes)) {
+    const [busy, refused] = [() => refusal(429, "overloaded"), () => refusal(status, code)];
+    await assert.rejects(send("PUT", lost(), busy(), refused()), { code, outcome: "unknown" });
+    await assert.rejects(send("PUT", busy(), refused()), { code, outcome: "not-applied" });
+    await assert.rejects(send("GET", lost(), refused()), { code, outcome: "not-applied" });
+  }
+  await assert.rejects(send("PUT", lost(), refusal(409, "compare-failed")), { outcome: "not-applied" });
+});
+
+test("a write that the end of its session interrupts has an unknown outcome", async () => {
+  const session = await cluster.openSession();
+  const acquiring = session.request("POST", "/locks/interrupted/acquire");
+  await Promise.all([assert.rejects(acquiring, { code: "session-lost", outcome: "unknown" }), session.close()]);
+});
+
+test("a claim that has expired before its retry is answered is not returned", async (context) => {
+  let claims = 0;
+  const lossy: typeof fetch = async (url, init) => {
+    const response = await fetch(url, init);
+    if (!String(url).includes("/claim?") || claims++ > 0) return response;
+    const readItem = () => cluster.request<{ state: string }>("GET", "/queues/late/items/a");
+    while ((await readItem()).state === "claimed") await sleep(50);
+    throw new TypeError("fetch failed");
+  };
+  await cluster.enqueue("late", "work", { id: "a" });
+  const session = await new Client({ ...options, fetch: lossy }).openSession();
+  context.after(() => session.close());
+  assert.equal(await session.claim("late", { visibility: 1, timeoutS: 0 }), null);
+  const claim = (await session.claim("late", { visibility: 60 }))!;
+  assert.equal(claim.attempts, 2);
+  assert.ok(claim.expires_in! > 0);
+  await claim.ack();
+});
+
 test("a hold's signal aborts when the cluster cannot be reached", async () => {
   let isCut = false;
   const cuttable: typeof fetch = (url, init) => (isCut ? Promise.reject(new TypeError("cut")) : fetch(url, init));
