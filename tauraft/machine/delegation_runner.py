@@ -68,7 +68,6 @@ class DelegationRunner(RevocationRunner):
         super().__init__(registry)
         self.requests = RequestLedger()
         self._sessionless = SessionlessContext(self)
-        self._offered: Place | None = None  # the place in the ticket of the running command
 
     def _run_delegated(self, gateway: Session, sequence: int, hash_: bytes, command: DelegatedCommand) -> None:
         """Run a gateway's command, and store the answer in the gateway's session.
@@ -313,19 +312,16 @@ class DelegationRunner(RevocationRunner):
             self._offered = kept or Place(line, revision)
         return self._offered.revision
 
-    def _execute_or_defer(self, message: Message[Any], payload: bytes, session_id: int, sequence: int) -> Result:
-        """Run a session's command, and let it occupy the place in line that its ticket has, if any."""
-        result = super()._execute_or_defer(message, payload, session_id, sequence)
+    def _occupy_place(self, result: Result, session_id: int, sequence: int) -> None:
         place, self._offered = self._offered, None
         if place is None or (result[0] is None and result[1]):  # a deferred command was rolled back, and runs later
-            return result
+            return
         session = self.sessions.to_change(session_id)
         assert session is not None and session.shared_waits is not None
         if session.places is not None:
             session.places.take(place)
         session.shared_waits[sequence].place = place
         self._context.revision = place.revision  # the callers store this, to rebuild the ticket for a withdrawal
-        return result
 
     def _keep_place(self, session: Session, place: Place | None) -> None:
         """Keep the place of a command that has just been withdrawn from its plugin (SAFETY 69)."""

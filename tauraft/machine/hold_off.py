@@ -17,6 +17,7 @@ from tauraft import errors
 from tauraft.fsm import FSM, Message
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.limits import SECOND_NS
+from tauraft.machine.places import Place
 from tauraft.machine.runner import POSTPONED, Raised, Result
 from tauraft.machine.session_runner import SessionRunner, wait_timer_key
 from tauraft.machine.sessions import OpenTicket, Outcome
@@ -54,6 +55,8 @@ class HoldOffRunner(SessionRunner):
             ends_ns, payload = self.now_ns + duration_ns, self.registry.encode(Tick())
             self._in_own_scope(partial(self.timers.schedule, *HOLD_OFF, ends_ns, payload, False))
 
+    _offered: Place | None = None  # the place in line in the ticket of the running command
+
     def _execute_or_defer(self, message: Message[Any], payload: bytes, session_id: int, sequence: int) -> Result:
         """Execute a session's command, or defer it if it takes a hold during the hold-off.
 
@@ -61,7 +64,15 @@ class HoldOffRunner(SessionRunner):
         """
         run = partial(self._run_or_defer, payload) if HOLD_OFF in self.system.timer_places.rows else None
         result = self._execute(message, session_id, sequence, run)
-        return self._postpone_command(payload, session_id, sequence) if result is POSTPONED else result
+        if result is POSTPONED:
+            result = self._postpone_command(payload, session_id, sequence)
+        if self._offered is not None:
+            self._occupy_place(result, session_id, sequence)
+        return result
+
+    def _occupy_place(self, result: Result, session_id: int, sequence: int) -> None:
+        """Let the command that has just run occupy the place in line that its ticket has."""
+        raise NotImplementedError
 
     def _postpone_command(self, payload: bytes, session_id: int, sequence: int) -> Result:
         """Defer a command until the migration of a plugin that it needs has ended."""
