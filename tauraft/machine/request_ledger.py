@@ -111,10 +111,12 @@ class RequestLedger:
 
         Requests with the same ``Request.share`` form a group. A group is refused once it uses as much of the ledger as
         is still free. A single group can therefore fill at most about half of the ledger. All groups of one name
-        together can fill about three quarters, so that one group leaves room for the other sessions of its name.
+        together can fill about three quarters. A group's own records count twice towards that limit, so that busy
+        sessions are refused before the quiet ones of their name.
         """
         free = most_ids(quota_bytes) - len(self.records)
-        return self._counts[request.share] < free and self._of_name(request.share)[0] < NAME_SHARE_FACTOR * free
+        own = self._counts[request.share]
+        return own < free and own + self._of_name(request.share)[0] < NAME_SHARE_FACTOR * free
 
     def add(
         self,

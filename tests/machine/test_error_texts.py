@@ -188,7 +188,7 @@ def test_errors_that_were_stored_before_level_4_count_regardless_of_their_text_a
 
 
 def test_the_ledger_keeps_the_same_answers_with_any_wording(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(request_ledger, "MAX_KEPT_ANSWER_BYTES", 3_500)
+    monkeypatch.setattr(request_ledger, "MAX_KEPT_ANSWER_BYTES", 4_700)  # one name may use 3,500 of them
     commands = [Buy(), Buy(1_000), PutIf("key", bytes(1_000)), Buy(1_000), Buy(1_000), Buy()]
     found = []
     for text in (*WORDINGS, *UNUSUAL_WORDINGS):

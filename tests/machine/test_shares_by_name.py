@@ -49,9 +49,10 @@ def test_a_name_with_many_sessions_leaves_request_ids_for_another(monkeypatch: p
     replica = Harness(Counters)
     gateway = replica.open()
     busy = [Caller(peer="http:busy"), *(caller_of(gateway, "busy", bytes([number])) for number in range(6))]
-    assert [accepted_ids(gateway, caller, 20) for caller in busy[:2]] == [16, 8]
+    assert [accepted_ids(gateway, caller, 20) for caller in busy[:2]] == [16, 7]
     replica.restore()
-    assert not any(accepted_ids(gateway, caller, 2) for caller in busy[2:])
+    assert accepted_ids(gateway, busy[2], 1) == 1  # the busy callers have left room for a quiet one of their name
+    assert not any(accepted_ids(gateway, caller, 2) for caller in busy[3:])
     assert accepted_ids(gateway, Caller(peer="http:quiet"), 8) == 4
     replica.advance(REQUEST_ID_NS / SECOND_NS + 1)
     assert accepted_ids(gateway, busy[2], 20) == 16
