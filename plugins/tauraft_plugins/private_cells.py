@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from tauraft.console import Facts, Grid, View
+from tauraft.console import Grid, View
 
 PRIVATE: Final = ("member", "reason", "token")
 
@@ -21,8 +21,3 @@ def visible_grid(view: View, grid: Grid) -> Grid:
     kept = [place for place, column in enumerate(grid.columns) if column not in PRIVATE]
     rows = [[row[place] for place in kept] for row in grid.rows]
     return replace(grid, columns=[grid.columns[place] for place in kept], rows=rows)
-
-
-def visible_facts(view: View, facts: Facts) -> Facts:
-    """Return ``facts``, without the private ones unless the visitor has signed in."""
-    return facts if view.has_signed_in else Facts([fact for fact in facts.items if fact[0] not in PRIVATE])
