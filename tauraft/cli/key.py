@@ -202,7 +202,7 @@ def http_token(
             keys[-1].encode() if keys else user_key(),
             name,
             rank=rank,
-            hours=hours,
+            ttl=None if hours is None else hours * 3600,
             read_only=read_only,
             namespace=only_namespace,
             prefixes=prefixes or None,

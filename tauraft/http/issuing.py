@@ -6,6 +6,7 @@ import math
 import secrets
 import time
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Final, Literal
 
 from tauraft.errors import InvalidArgument
@@ -15,6 +16,7 @@ from tauraft.fsm.checks import check_name, check_rate
 from tauraft.http.tokens import RANKS, make_token
 from tauraft.keys import parse_keys
 from tauraft.names import check_namespace
+from tauraft.types import as_seconds
 
 MAX_HOURS: Final = 1e6
 # A token without an expiry gets a random one after the year 30,000. It then differs from all earlier tokens of its name,
@@ -27,7 +29,7 @@ def create_token(
     name: str,
     *,
     rank: Literal["client", "operator"] = "client",
-    hours: float | None = None,
+    ttl: float | timedelta | None = None,
     read_only: bool = False,
     namespace: str | None = None,
     prefixes: Sequence[str] | None = None,
@@ -37,7 +39,7 @@ def create_token(
     - ``key``: The cluster key, or the contents of a key file. If there are several keys, the last one is used.
     - ``name``: Who will use the token. Others see this name on its locks and sessions.
     - ``rank``: Only an operator's token can break locks.
-    - ``hours``: How long the token is valid. By default, it is valid as long as the key.
+    - ``ttl``: For how many seconds the token is valid. By default, it is valid as long as the key.
     - ``read_only``: The token can read, list and watch, but cannot change anything or open a session.
     - ``namespace``: The token works only in this namespace.
     - ``prefixes``: The token works only for keys, locks, queues and other names that begin with one of these.
@@ -50,10 +52,10 @@ def create_token(
     if type(read_only) is not bool:
         raise TypeError(f"read_only must be a bool, got {type(read_only).__name__}")
     limits = Limits(read_only, "" if namespace is None else check_namespace(namespace), _checked_prefixes(prefixes))
-    if hours is None:
+    if ttl is None:
         expires_s = secrets.choice(_FAR_FUTURE_S)
     else:
-        expires_s = math.ceil(time.time() + check_rate(hours, "hours", 1e-9, MAX_HOURS) * 3600)
+        expires_s = math.ceil(time.time() + check_rate(as_seconds(ttl), "ttl", 1e-9, MAX_HOURS * 3600))
     try:
         signer = parse_keys(key)[-1]
         return make_token(signer, Bearer(ranks[rank], check_name(name), expires_s, limits))

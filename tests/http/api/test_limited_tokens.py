@@ -150,7 +150,7 @@ def test_a_token_for_one_namespace_is_refused_in_another_of_the_same_server(api:
 
 def test_an_older_version_recognizes_a_new_token_only_if_it_has_no_limits() -> None:
     assert RELEASED_FORM.fullmatch(create_token(KEY.secret, "a"))
-    assert RELEASED_FORM.fullmatch(create_token(KEY.secret, "a", hours=1))
+    assert RELEASED_FORM.fullmatch(create_token(KEY.secret, "a", ttl=3600))
     limits: list[dict[str, Any]] = [{"read_only": True}, {"namespace": "/raft/a"}, {"prefixes": ["1"]}]
     assert not any(RELEASED_FORM.fullmatch(create_token(KEY.secret, "a", **one)) for one in limits)
 
@@ -169,7 +169,7 @@ def test_errors_hide_a_limited_token() -> None:
 
 @pytest.mark.parametrize(
     "options",
-    [{"prefixes": "mine/"}, {"prefixes": []}, {"prefixes": [""]}, {"namespace": ""}, {"rank": "member"}, {"hours": 0}],
+    [{"prefixes": "mine/"}, {"prefixes": []}, {"prefixes": [""]}, {"namespace": ""}, {"rank": "member"}, {"ttl": 0}],
 )
 def test_an_option_that_would_not_limit_the_token_as_meant_is_refused(options: dict[str, Any]) -> None:
     with pytest.raises((TypeError, ValueError), match=next(iter(options)).removesuffix("es")):
