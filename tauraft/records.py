@@ -42,6 +42,15 @@ def transient(cls: type[T]) -> type[T]:
     return _record(cls, refuses_changes=False)
 
 
+def loads_old_pickles(cls: type[T]) -> type[T]:
+    """Let a standard dataclass with slots load the pickles of releases in which it had fewer fields.
+
+    Put this above ``dataclass``. Without it, such a pickle loads, but reading a new field raises ``AttributeError``.
+    """
+    cls.__setstate__ = _set_state  # type: ignore[attr-defined]
+    return cls
+
+
 _USUAL = {"frozen": True, "slots": True}
 _MADE_HERE = {
     "__init__",
@@ -62,7 +71,8 @@ _GLOBALS = {"__builtins__": __builtins__, "assign": object.__setattr__}
 def _record(cls: type[T], refuses_changes: bool = True) -> type[T]:
     own = _own_fields(cls)
     if own is None:
-        return dataclasses.dataclass(frozen=True, slots=True)(cls)
+        made = dataclasses.dataclass(frozen=True, slots=True)(cls)
+        return made if "__setstate__" in vars(cls) else loads_old_pickles(made)
     fields = {**getattr(cls, "__dataclass_fields__", {}), **own}
     names = tuple(fields)
     defaults = tuple([field.default for field in fields.values() if field.default is not MISSING])
@@ -197,7 +207,13 @@ def _get_state(self: Any) -> list[Any]:
 
 
 def _set_state(self: Any, state: list[Any]) -> None:
-    for field, value in zip(dataclasses.fields(self), state, strict=True):
+    """Restore a pickled instance. The fields that its class has gained since get their defaults."""
+    fields = dataclasses.fields(self)
+    newer = [
+        field.default if field.default_factory is MISSING else field.default_factory() for field in fields[len(state) :]
+    ]
+    defaults = [value for value in newer if value is not MISSING]
+    for field, value in zip(fields, [*state, *defaults], strict=True):
         object.__setattr__(self, field.name, value)
 
 

@@ -16,6 +16,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeAlias, TypeVar, overload
 
 import tauraft
+from tauraft.records import loads_old_pickles
 
 if TYPE_CHECKING:
     import pyarrow
@@ -112,6 +113,7 @@ class MemberKeys:
     problem: str
 
 
+@loads_old_pickles
 @dataclass(frozen=True, slots=True)
 class Status:
     """One node's view of its cluster.
@@ -276,6 +278,7 @@ class Finding:
     peer_id: str = ""
 
 
+@loads_old_pickles
 @dataclass(frozen=True, slots=True)
 class MemberHealth:
     """One member's answer to a health check.

@@ -59,7 +59,7 @@ MODULES: Final[dict[str, tuple[str, ...]]] = {
     "tauraft.http": (),
     "tauraft.keys": ("Rank",),
     "tauraft.limits": ("MAX_BATCH_BYTES", "MAX_DURATION_S", "MAX_PARTS", "PAGE_BYTES"),
-    "tauraft.records": ("dataclass",),
+    "tauraft.records": ("dataclass", "loads_old_pickles"),
     "tauraft.storage.log_store": (),
     "tauraft.testing": (),
     "tauraft.tracing": ("Work", "headers_with_trace", "putting", "running", "waiting"),

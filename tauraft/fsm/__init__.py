@@ -58,6 +58,7 @@ from tauraft.fsm.schema import MUTABLE, NONE, SINCE_LEVEL_3, Schema, walk
 from tauraft.fsm.tables import Table
 from tauraft.fsm.touches import Lookup, Prefix, Touched, Touches, reader_of
 from tauraft.fsm.wording import worded
+from tauraft.records import loads_old_pickles
 from tauraft.types import Sample
 
 __all__ = [
@@ -184,6 +185,7 @@ class Ticket(Generic[R]):
     revision: int
 
 
+@loads_old_pickles
 @dataclass(frozen=True, slots=True)
 class TableName(Generic[K, V]):
     """The name and types of a table, for code that does not import the FSM's class. Handles use it to watch a table.

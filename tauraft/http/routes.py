@@ -10,6 +10,7 @@ import inspect
 import re
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -31,6 +32,8 @@ from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.schema import NONE, Schema
 from tauraft.handle import AsyncSubmitter
 from tauraft.http.json_forms import Member, construct, is_int32, members_of
+from tauraft.records import loads_old_pickles
+from tauraft.types import as_seconds
 
 if TYPE_CHECKING:
     from tauraft.handle import AsyncWatch, Frame, State
@@ -110,6 +113,7 @@ class Call(AsyncSubmitter, Protocol):
         """
 
 
+@loads_old_pickles
 @dataclass(frozen=True, slots=True)
 class Event(Generic[T]):
     """One server-sent event. A client that reconnects passes the last ``id`` back, as ``call.last_event_id``.
@@ -158,7 +162,7 @@ def route(
     rank: Literal["client", "operator"] = "client",
     needs_session: bool = False,
     waits: bool = False,
-    proxy_wait: float = PROXY_WAIT_S,
+    proxy_wait: float | timedelta = PROXY_WAIT_S,
     has_details: bool = False,
 ) -> Callable[[Callable[..., Any]], Route]:
     """Turn an async function into a route at ``/v1`` + ``path``.
@@ -233,7 +237,7 @@ def route(
             waits,
             streams,
             has_details,
-            proxy_wait=proxy_wait,
+            proxy_wait=as_seconds(proxy_wait),
         )
         _check(made)
         return made

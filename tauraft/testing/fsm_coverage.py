@@ -22,12 +22,14 @@ from tauraft.fsm.attributes import DECLARED_MIGRATIONS, declared_migrations
 from tauraft.fsm.migrations import DeclaredMigration
 from tauraft.fsm.payloads import encode_answer
 from tauraft.machine import NotYet, migrations_from
+from tauraft.records import loads_old_pickles
 from tauraft.testing.hash_order import has_no_file
 
 MAX_REASON_CHARS: Final = 120
 _UPGRADE: Final = "upgrade"
 
 
+@loads_old_pickles
 @dataclass(frozen=True, slots=True)
 class FSMReport:
     """What ``check_fsm`` reached and what it did not. Code that never ran was not checked.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import dataclasses
 import pickle
 import typing
 
@@ -10,6 +11,8 @@ import pytest
 
 import tauraft
 from tauraft import events, types
+from tauraft.http import Event
+from tauraft_primitives.queues.messages import Nack
 from tests.project.test_imports import in_fresh_process
 
 # Written by release 0.3.0.
@@ -25,6 +28,15 @@ def test_a_pickle_of_a_release_is_loaded() -> None:
         tauraft.LockInfo("x", tauraft.Owner(1), 7, None, None, ()),
         events.Put("k", 3, tauraft.Entry("k", b"v", 3, 3, 1), None),
     ]
+
+
+@pytest.mark.parametrize("kind", [tauraft.LockInfo, tauraft.ElectionInfo, tauraft.JobInfo, tauraft.Status, Nack, Event])
+def test_a_pickle_without_the_newest_field_gets_its_default(kind) -> None:
+    *released, newest = dataclasses.fields(kind)
+    loaded = kind.__new__(kind)
+    loaded.__setstate__([field.name for field in released])
+    assert [getattr(loaded, field.name) for field in released] == [field.name for field in released]
+    assert getattr(loaded, newest.name) in (newest.default, {})
 
 
 def test_a_star_import_of_the_types_includes_those_of_the_primitives() -> None:

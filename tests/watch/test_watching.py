@@ -501,7 +501,7 @@ def test_where_many_are_behind_all_others_have_the_loop_half_of_the_time(monkeyp
         monkeypatch.setattr(service, "_advance", lambda watcher: clock.jump(cost_s))
         for number in range(count):
             watch = Watch(number, NOTES.full, b"", b"", WatchStart.NOW, b"", 0, 1)
-            service._queue(_Watcher(_Link(Deafened()), watch))
+            service._queue(_Watcher(_Link(Deafened()), watch, None))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(service.run)
             while service._behind:

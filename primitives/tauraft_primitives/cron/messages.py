@@ -39,7 +39,7 @@ from tauraft.fsm.checks import (
     one_of,
 )
 from tauraft.limits import MAX_DURATION_S
-from tauraft.records import dataclass
+from tauraft.records import dataclass, loads_old_pickles
 from tauraft.types import NOBODY, Owner
 
 # How a job runs: see ``cluster.cron``.
@@ -85,6 +85,7 @@ Job: TypeAlias = Annotated[str, check_name, "name"]
 Page: TypeAlias = Annotated[int, partial(check_count, most=MAX_PAGE)]
 
 
+@loads_old_pickles
 @dataclasses.dataclass(frozen=True, slots=True)
 class TickRow:
     """The record of one scheduled run of a job, and its outcome.
@@ -121,6 +122,7 @@ class TickRow:
     output: str | None = field(default=None, compare=False, metadata=_DETAIL)
 
 
+@loads_old_pickles
 @dataclasses.dataclass(frozen=True, slots=True)
 class JobInfo:
     """The state of a cron job.

@@ -13,7 +13,7 @@ from typing import Final
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import Checked, Id, Name, Seconds, Value
 from tauraft.fsm.holds import Grant, Priority, QueuePosition
-from tauraft.records import dataclass
+from tauraft.records import dataclass, loads_old_pickles
 from tauraft.types import NOBODY, Owner
 
 ELECTIONS: Final = "tauraft.elections"
@@ -32,6 +32,7 @@ class Leader:
     since: datetime
 
 
+@loads_old_pickles
 @dataclasses.dataclass(frozen=True, slots=True)
 class ElectionInfo:
     """The state of an election. ``candidates`` are in the order in which they will be elected.

@@ -18,7 +18,7 @@ from tauraft.errors import InvalidArgument, TooLarge
 from tauraft.fsm import Command, Prefix, Query, TableName, Ticket
 from tauraft.fsm.checks import Checked, Name, Seconds, check_name, check_seconds, check_text
 from tauraft.fsm.holds import Grant as Grant, Priority, QueuePosition as QueuePosition, WouldWait as WouldWait
-from tauraft.records import dataclass
+from tauraft.records import dataclass, loads_old_pickles
 from tauraft.types import NOBODY, Owner
 
 LOCKS: Final = "tauraft.locks"
@@ -41,6 +41,7 @@ class LockBreak:
     token: int
 
 
+@loads_old_pickles
 @dataclasses.dataclass(frozen=True, slots=True)
 class LockInfo:
     """The state of a lock.
