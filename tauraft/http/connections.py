@@ -98,7 +98,13 @@ class Connection(H11Protocol):
 
         if self.is_full:  # the request is pipelined, and its response would wait in memory without being counted
             await self.flow.drain()
-        await application(scope, receive, send_or_refuse)
+        try:
+            await application(scope, receive, send_or_refuse)
+        finally:
+            # A stream can start an event after ``connection_lost``, and be cancelled before the event is sent. On an
+            # open connection, the counted bytes may already belong to the next request.
+            if self not in self.connections:
+                self.backlog.remove(self)
 
     def _should_upgrade(self) -> bool:
         """Ignore an offer to change the protocol. uvicorn would log warnings, and Java offers HTTP/2 with each request."""

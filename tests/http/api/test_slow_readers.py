@@ -12,9 +12,13 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
+import anyio
 import pytest
+import uvicorn
+from uvicorn.server import ServerState
 
 from tauraft.http import unsent
+from tauraft.http.connections import IS_AUTHENTICATED, connection_class
 from tauraft.http.unsent import MAX_CALLER_BYTES, MAX_UNSENT_BYTES, SLICE_BYTES, Backlog, PacedResponse
 from tests.cluster.harness import eventually
 from tests.http.api.served import CLIENT, OPERATOR, Served, new_cluster, serving
@@ -132,6 +136,30 @@ def test_an_event_whose_sender_is_cancelled_is_finished_before_the_next_one() ->
 
     asyncio.run(run())
     assert b"".join(sent) == large + b"next"
+
+
+def test_an_event_that_is_cancelled_after_a_disconnect_is_no_longer_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(unsent, "MAX_CALLER_BYTES", 1)
+    connection, ended = connection_class(8, None), asyncio.Event()
+
+    async def stream(scope: Any, receive: Any, send: Any) -> None:
+        scope[IS_AUTHENTICATED] = "watcher"
+        while (await receive())["type"] != "http.disconnect":
+            pass
+        with anyio.move_on_after(0):
+            await send({"type": "http.response.body", "body": b"e" * 3 * SLICE_BYTES, "more_body": True})
+        ended.set()
+
+    async def run() -> None:
+        config = uvicorn.Config(stream, log_config=None, ws="none")
+        ours, theirs = socket.socketpair()
+        with theirs:
+            theirs.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        await asyncio.get_running_loop().connect_accepted_socket(lambda: connection(config, ServerState(), {}), ours)
+        await asyncio.wait_for(ended.wait(), PATIENCE_S)
+
+    asyncio.run(run())
+    assert connection.backlog.has_capacity("token watcher")
 
 
 def test_an_offer_to_upgrade_to_http_2_is_ignored_without_a_warning(
