@@ -224,11 +224,11 @@ def revoke(client: Client, token: str) -> Output:
     All members refuse a revoked API token, and end its waits and streams. Nodes that have already joined with a join
     token remain members and keep the member key.
     """
+    from tauraft.facade.token_terms import api_token_in
+
     client.revoke_token(token)
-    is_for_api = token.lstrip().startswith("tauraft.")
-    return {
-        "revoked": True
-    }, "the API token was revoked in this namespace" if is_for_api else "the join token was revoked"
+    text = "the API token was revoked in this namespace" if api_token_in(token) else "the join token was revoked"
+    return {"revoked": True}, text
 
 
 def _replace(file: str, keys: tuple[Key, ...]) -> None:

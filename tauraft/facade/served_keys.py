@@ -11,7 +11,7 @@ from tauraft.storage.user_key import user_key
 def served_keys(cluster: Any) -> tuple[Key, ...]:
     """Return the cluster keys with which the HTTP API authenticates requests to ``cluster``.
 
-    ``cluster`` is a cluster or client object. This function reads files, so call it in a worker thread.
+    ``cluster`` is a cluster or client object. This function reads files, so a server calls it in a worker thread.
 
     If no key is configured, the result is this user's default key. That holds even with ``insecure=True``, so that the
     HTTP API is never open to everybody. The result is empty while a node that joins with a token has not received the

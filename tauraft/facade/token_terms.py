@@ -2,21 +2,23 @@
 
 The terms are ``tauraft.RANK.NAME.EXPIRES``. A limited token adds ``.LIMITS``, which is JSON in base64. Older tauraft
 versions do not recognize that form, so they refuse the token instead of ignoring its limits (SAFETY 74).
-``tauraft.http.tokens`` signs and verifies the terms.
+This module also computes signatures, with which ``tauraft.http.tokens`` signs and verifies the terms.
 """
 
 from __future__ import annotations
 
+import hmac
 import json
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Final
 
 from tauraft.errors import InvalidArgument
 from tauraft.facade.token_limits import NO_LIMITS, Limits
-from tauraft.keys import Rank
+from tauraft.keys import Key, Rank, hkdf
 
 NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 NEVER: Final = 0
@@ -25,6 +27,7 @@ _TOKEN: Final = re.compile(
     rf"(tauraft\.(client|operator)\.({NAME.pattern})\.([0-9]{{1,12}})"
     rf"(?:\.([A-Za-z0-9_-]{{1,{MAX_LIMITS_CHARACTERS}}}))?)\.([0-9a-f]{{64}})"
 )
+_HEADER: Final = re.compile(r"\s*(authorization:\s*)?(bearer\s+)?", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,18 +74,43 @@ def split_token(token: str) -> tuple[Bearer, str, str] | None:
     return Bearer(Rank[rank.upper()], name, int(expires_s), limits, token_id), terms, signature
 
 
-def id_to_revoke(token: str, namespace: str) -> str:
-    """Return the id of ``token``. Raises ``InvalidArgument`` if revoking that id in ``namespace`` cannot be meant."""
-    parts = split_token(token.strip())
+def signing_secret(key: Key, rank: Rank) -> bytes:
+    return hkdf(key.derive(rank).secret, b"tauraft http tokens 1")
+
+
+def signature_of(secret: bytes, terms: str) -> str:
+    return hmac.digest(secret, terms.encode(), "sha256").hex()
+
+
+def api_token_in(text: str) -> str | None:
+    """Return ``text`` without a leading ``Authorization: Bearer``, or None if it does not begin like an API token."""
+    token = _HEADER.sub("", text, count=1).rstrip()
+    return token if token.startswith("tauraft.") else None
+
+
+def id_to_revoke(token: str, namespace: str, keys: Iterable[Key]) -> str:
+    """Return the id of ``token``. Raises ``InvalidArgument`` if revoking that id in ``namespace`` cannot be meant.
+
+    One of ``keys`` must have signed the token. A mistyped token has another id, so the real token would keep working.
+    """
+    parts = split_token(token)
     if parts is None:
         raise InvalidArgument("the API token is malformed or incomplete; nothing was revoked", option="token")
-    if parts[0].limits.namespace not in ("", namespace):
+    bearer, terms, signature = parts
+    secrets = [signing_secret(key, bearer.rank) for key in keys if key.rank.includes(bearer.rank)]
+    if not any(hmac.compare_digest(signature_of(secret, terms), signature) for secret in secrets):
         raise InvalidArgument(
-            f"the token is limited to the namespace {parts[0].limits.namespace}, so revoke it there and not in "
+            "the API token is mistyped, or was not signed with any of the caller's keys; nothing was revoked. Check the "
+            "token, and use an operator or member key of the key that it was made from",
+            option="token",
+        )
+    if bearer.limits.namespace not in ("", namespace):
+        raise InvalidArgument(
+            f"the token is limited to the namespace {bearer.limits.namespace}, so revoke it there and not in "
             f"{namespace}; nothing was revoked",
             option="token",
         )
-    return parts[0].token_id
+    return bearer.token_id
 
 
 def _read_limits(encoded: str) -> Limits | None:

@@ -13,8 +13,8 @@ from functools import lru_cache
 from typing import Final
 
 from tauraft.errors import Refused
-from tauraft.facade.token_terms import NEVER, Bearer as Bearer, split_token, terms_of
-from tauraft.keys import Key, Rank, hkdf
+from tauraft.facade.token_terms import NEVER, Bearer as Bearer, signature_of, signing_secret, split_token, terms_of
+from tauraft.keys import Key, Rank
 
 RANKS: Final = (Rank.CLIENT, Rank.OPERATOR)  # no HTTP route needs a member's privileges
 CACHED_TOKENS: Final = 256
@@ -24,7 +24,7 @@ _REMEDY: Final = "`tauraft key token` prints one"
 def make_token(key: Key, bearer: Bearer) -> str:
     """Sign a token. Raises ``ValueError`` if the name or the limits are not valid, or if the key's rank is too low."""
     terms = terms_of(bearer)
-    return f"{terms}.{_signature(_secret(key, bearer.rank), terms)}"
+    return f"{terms}.{signature_of(signing_secret(key, bearer.rank), terms)}"
 
 
 class Verifier:
@@ -37,7 +37,7 @@ class Verifier:
         self._secrets: dict[str, list[bytes]] = {rank.word: [] for rank in RANKS}
         for key in keys:
             for rank in filter(key.rank.includes, RANKS):
-                self._secrets[rank.word].append(_secret(key, rank))
+                self._secrets[rank.word].append(signing_secret(key, rank))
         self._bearer_of = lru_cache(CACHED_TOKENS)(self._check_signature)  # invalid tokens raise, so are never cached
 
     def verify(self, token: str, now_s: float) -> Bearer:
@@ -64,18 +64,10 @@ class Verifier:
             )
         bearer, terms, signature = parts
         secrets = self._secrets[bearer.rank.word]
-        if not any(hmac.compare_digest(_signature(secret, terms), signature) for secret in secrets):
+        if not any(hmac.compare_digest(signature_of(secret, terms), signature) for secret in secrets):
             raise unauthenticated("the token was not signed with any of this server's keys")
         return bearer
 
 
 def unauthenticated(why: str) -> Refused:
     return Refused("not-authenticated", f"{why}; {_REMEDY}")
-
-
-def _secret(key: Key, rank: Rank) -> bytes:
-    return hkdf(key.derive(rank).secret, b"tauraft http tokens 1")
-
-
-def _signature(secret: bytes, terms: str) -> str:
-    return hmac.digest(secret, terms.encode(), "sha256").hex()

@@ -182,11 +182,23 @@ class Administration(Primitives):
 
         All members refuse a revoked API token, and end its waits and streams. Its sessions keep their locks until they
         expire. Revoking an API token needs cluster level 4. Nodes that have joined with a join token remain members.
-        """
-        if isinstance(token, str) and token.lstrip().startswith("tauraft."):
-            from tauraft.facade.token_terms import id_to_revoke
 
-            self._caller.call("revoke_api_token", {"token_id": id_to_revoke(token, self.namespace)}, None)
+        Raises ``InvalidArgument`` if none of this object's keys has signed the API token, as when it is mistyped.
+        """
+        from tauraft.facade.served_keys import served_keys
+        from tauraft.facade.token_terms import api_token_in, id_to_revoke
+
+        if isinstance(token, str) and (api_token := api_token_in(token)):
+            try:
+                keys = served_keys(self)
+            except (OSError, ValueError) as error:
+                why = error.strerror if isinstance(error, OSError) else error
+                raise errors.InvalidArgument(
+                    f"the key that verifies the API token cannot be read ({why}); nothing was revoked",
+                    option="key_file",
+                ) from None
+            token_id = id_to_revoke(api_token, self.namespace, keys)
+            self._caller.call("revoke_api_token", {"token_id": token_id}, None)
             return
         invitation = config.check_token("token", token)
         self._caller.call("revoke_token", {"number": invitation.number, "expires_s": invitation.expires_s}, None)

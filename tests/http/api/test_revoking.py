@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
 import tauraft
+from tauraft.cli import Target
+from tauraft.cli.key import revoke
 from tauraft.errors import InvalidArgument, InvalidCommand, Refused
 from tauraft.facade.delegate import Delegate
 from tauraft.http import admission, create_token
@@ -124,6 +128,30 @@ def test_a_token_that_is_incomplete_or_for_another_namespace_is_not_taken_as_rev
         with pytest.raises(InvalidArgument, match="nothing was revoked") as refused:
             api.cluster.revoke_token(wrong)
         assert wrong[-40:] not in str(refused.value)
+
+
+def test_a_mistyped_token_is_not_taken_as_revoked(api: Served, token: str) -> None:
+    for wrong in (token.replace(".service.", ".servise."), create_token(b"x" * 32, "service")):
+        with pytest.raises(InvalidArgument, match=r"mistyped.*nothing was revoked") as refused:
+            api.cluster.revoke_token(wrong)
+        assert wrong[-40:] not in str(refused.value)
+
+
+def test_a_token_of_either_key_can_be_revoked_during_a_rotation() -> None:
+    keys = [KEY.secret, b"x" * 32]
+    with new_cluster(encryption_key=keys) as cluster, serving(cluster) as api:
+        for token in (create_token(key, "service") for key in keys):
+            cluster.revoke_token(token)
+            assert api.send("GET", "/counters/c", token=token).failure == REVOKED
+
+
+@pytest.mark.parametrize("before", ["Bearer ", "Authorization: bearer "])
+def test_a_token_can_be_revoked_as_it_stands_in_a_header(
+    api: Served, token: str, before: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Target, "client", lambda *_, **__: nullcontext(api.cluster))
+    assert "the API token was revoked" in CliRunner().invoke(revoke, [before + token]).output
+    assert api.send("GET", "/counters/c", token=token).failure == REVOKED
 
 
 def test_below_level_4_tokens_work_and_revoking_is_refused(token: str) -> None:

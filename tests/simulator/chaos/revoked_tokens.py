@@ -31,7 +31,8 @@ async def revoke_a_token(workload: Workload, random: Random) -> None:
     for gateway in _gateways(workload, random)[:1]:
         await _is_accepted(gateway, parts[0], random)
         with trio.move_on_after(3), suppress(errors.TauraftError):  # below level 4, the cluster refuses the call
-            await gateway.revoke_token(token)
+            # ``revoke_token`` would read a key from the real disk, to verify the token's signature.
+            await gateway._caller.call("revoke_api_token", {"token_id": parts[0].token_id}, None)
             is_revoked = True
     for gateway in _gateways(workload, random) if is_revoked else ():
         if not workload.is_over and await _is_accepted(gateway, parts[0], random):
