@@ -46,7 +46,8 @@ class Limits:
                 if isinstance(touched, Lookup):
                     ids.setdefault(touched.query, []).extend(touched.ids)
                 else:
-                    self._check(touched, f"{message.fsm}/{message.tag}")
+                    is_declared = type(message)._touches is not None
+                    self._check(touched, f"{message.fsm}/{message.tag}", takes_prefix=is_declared)
         return [query(tuple(found)) for query, found in ids.items()]
 
     def check_looked_up(self, names: tuple[str, ...]) -> None:
@@ -57,7 +58,7 @@ class Limits:
     def check_watch(self, table: TableName[Any, Any], key: object, low: object, high: object) -> None:
         if self.prefixes:
             touched = touched_by_watch(key, low, high) if table.keyed_by_name else EVERYTHING
-            self._check(touched, f"a watch of {table.full}")
+            self._check(touched, f"a watch of {table.full}", takes_prefix=table.keyed_by_name)
 
     def session_secret(self, peer: str, secret: bytes) -> bytes:
         """Return the secret that the cluster knows for a session whose credential contains ``secret``.
@@ -72,7 +73,9 @@ class Limits:
         salt, size = sha256(scope.encode()).digest(), SECRET_PREFIX_BYTES
         return sha256(salt + secret[:size]).digest()[:size] + sha256(salt + secret).digest()[size:]
 
-    def _check(self, touched: str | Prefix, what: str) -> None:
+    def _check(self, touched: str | Prefix, what: str, *, takes_prefix: bool) -> None:
+        if touched == EVERYTHING and takes_prefix:
+            raise self._outside("covers all names; pass a `prefix` that begins with one of the token's")
         if touched == EVERYTHING:
             raise self._outside(f"needs {what}, which is not restricted to a prefix")
         if isinstance(touched, Prefix):

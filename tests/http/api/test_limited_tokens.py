@@ -182,3 +182,10 @@ def test_the_command_line_makes_a_limited_token(tmp_path: Path) -> None:
     printed = CliRunner().invoke(root, [*command, "--prefix", "b"]).output.strip()
     assert Verifier([KEY]).verify(printed, 0).limits == Limits(True, "/raft/a", ("b", "é/"))
     assert CliRunner().invoke(root, [*command, "--prefix", ""]).exit_code == 2
+
+
+@pytest.mark.parametrize("path", ["/kv", "/locks", "/watch/kv"])
+def test_a_listing_without_a_prefix_is_told_to_pass_one(api: Served, path: str) -> None:
+    reply = api.send("GET", path, token=LIMITED)
+    assert reply.failure == FORBIDDEN
+    assert "pass a `prefix`" in reply.json["error"]["message"] and "tauraft." not in reply.json["error"]["message"]
