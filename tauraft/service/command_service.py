@@ -889,6 +889,7 @@ class CommandService:
                 self._replica.stored(session, 0)
             except errors.SessionLost:
                 self._session_event(self._replica.applied_index, SessionEvent("ended", session))
+                self._watch_process_of(session)  # the session may only have been revoked
         self._pending |= self._tickets
         self._tickets = {}
         for pending in self._pending.values():
@@ -929,11 +930,19 @@ class CommandService:
                 del self._by_session[event.session]
                 end.sessions.discard(event.session)
                 self._last_ended[end] = event.session
+                if event.kind == "revoked":
+                    self._watch_process_of(event.session)
             asker = closing.end if closing is not None else None
             if asker is not None:
                 asker.deliver(Closed(event.session))
             elif end is not None:
                 end.deliver(Gone(event.session))
+
+    def _watch_process_of(self, session: int) -> None:
+        """Close a revoked session, which no connection has any more, as soon as its process has exited (SAFETY 71)."""
+        # The connection's presence id must not be used. For a relayed client it names a file lock on another host, and
+        # that lock would look free here. The replica lists only the sessions of its own host.
+        self._dead_processes.lost_link([session], self._replica.presences().get(session, ""))
 
     def leader_changed(self, leader: LeaderInfo | None) -> None:
         says = LeaderIs(leader.peer_id, leader.addresses[:MAX_ADDRESSES]) if leader is not None else LeaderIs("", ())

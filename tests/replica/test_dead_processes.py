@@ -7,13 +7,16 @@ from contextlib import asynccontextmanager
 from random import Random
 from typing import Any
 
+import pytest
 import trio
 import trio.testing
 
 from tauraft.client.connector import Connector, LocalDialer
 from tauraft.client.session import Session
+from tauraft.errors import SessionLost
 from tauraft.fsm.payloads import encode_message
 from tauraft.machine.batch import Item
+from tauraft.machine.sessions import SessionEvent
 from tauraft.protocol import Hello
 from tauraft.protocol.system import Close
 from tauraft.service.command_service import CommandService
@@ -166,5 +169,49 @@ def test_late_news_of_an_ended_process_ends_no_session_of_the_next_one() -> None
             await trio.sleep(1)
             assert list(host.replica.held) == ["lock"]
             await take(session, "another")
+
+    run(story)
+
+
+def revoke(host: Host, service: CommandService, session: int, kind: str) -> None:
+    """Report a revocation as a replica does, which has either applied the command or installed a later snapshot."""
+
+    def refuse(session: int, sequence: int) -> Any:
+        raise SessionLost("the session is revoked")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(host.replica, "stored", refuse)
+        event = SessionEvent("revoked", session) if kind == "revoked" else SessionEvent("replaced", 0)
+        service.applied(host.replica.applied_index, (), (event,))
+
+
+@pytest.mark.parametrize("kind", ["revoked", "replaced"])
+def test_a_revoked_session_keeps_its_lock_until_its_process_has_exited(kind: str) -> None:
+    async def story(host: Host) -> None:
+        async with host.node() as service:
+            async with host.program(service, "hung") as session:
+                await take(session, "lock")
+                [hung] = host.replica.presences()
+                revoke(host, service, hung, kind)
+                await trio.sleep(5)
+            await trio.sleep(5)
+            assert list(host.replica.held) == ["lock"]
+            host.ended.add("hung")
+            await trio.sleep(1.1)
+            assert not host.replica.held
+
+    run(story)
+
+
+def test_a_revoked_session_of_another_host_is_not_judged_by_this_hosts_file_locks() -> None:
+    async def story(host: Host) -> None:
+        async with host.node() as service, host.program(service, "relayed") as session:
+            await take(session, "lock")
+            [relayed] = host.replica.presences()
+            host.replica.presences = dict  # type: ignore[method-assign]  # it lists only this host's sessions
+            host.ended.add("relayed")  # the process holds its file lock on its own host, so the lock is free here
+            revoke(host, service, relayed, "revoked")
+            await trio.sleep(5)
+            assert list(host.replica.held) == ["lock"]
 
     run(story)
