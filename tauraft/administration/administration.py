@@ -35,15 +35,13 @@ from tauraft.machine import levels
 from tauraft.peer_ids import meant_peer_id
 from tauraft.protocol import FORWARDED
 from tauraft.protocol.calls import CALLS, RunsOn, administration_rule
-from tauraft.protocol.system import EvictHistory, Resume, Retire, UseToken
+from tauraft.protocol.system import KEPT_FOR_GOOD_S, EvictHistory, Resume, Retire, UseToken
 from tauraft.replica import LeaderInfo, Replica, confirm_read
 from tauraft.sql.recorder import as_of_from_wire
 from tauraft.sql.values import from_wire
 
 ANSWER_TIMEOUT_S: Final = 5.0
 ALONE: Final = Surroundings()
-
-KEPT_FOR_GOOD_S: Final = 1 << 62  # a Unix time that never comes
 
 
 class Administration:

@@ -76,6 +76,7 @@ from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind, delegation
 from tauraft.protocol.operators import RevokeSession
 from tauraft.protocol.system import (
+    KEPT_FOR_GOOD_S,
     MESSAGES,
     Activate,
     AdaptQuota,
@@ -148,7 +149,7 @@ class Machine(DelegationRunner):
 
     @property
     def has_data(self) -> bool:
-        """Whether any user command has ever written to this cluster. Once true, it stays true."""
+        """Whether any user command has ever written to this cluster, or revoked an API token. Once true, it stays true."""
         return self.user_commands > 0
 
     @property
@@ -500,6 +501,8 @@ class Machine(DelegationRunner):
                 self._in_own_scope(lambda: self.system.note_absence(message, self.now_ns))
             case UseToken():
                 self.revision += 1
+                if message.expires_s == KEPT_FOR_GOOD_S and self.level >= levels.REVOKES_TOKENS:
+                    self.user_commands += 1  # the revocation of an API token is data (SAFETY 9)
                 self._in_own_scope(lambda: self.system.note_token(message, self.wall_ns // 1_000_000_000))
             case SetQuota():
                 self._set_quota(message.size_bytes, message.is_automatic)

@@ -7,7 +7,7 @@ recognizes its own proposal by the content.
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from tauraft.addresses import Contacts
 from tauraft.fsm import Command
@@ -277,6 +277,9 @@ class NoteAbsence(Command[None], fsm=SYSTEM):
     peer_id: str
     incarnation: int
     is_over: bool
+
+
+KEPT_FOR_GOOD_S: Final = 1 << 62  # a Unix time that never comes, which marks the revocation of an API token
 
 
 @dataclass(frozen=True, slots=True)

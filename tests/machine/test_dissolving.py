@@ -10,7 +10,7 @@ import pytest
 from tauraft.formation.rivals import Outcome, Side, meet
 from tauraft.fsm import Command
 from tauraft.machine.tables import Decision
-from tauraft.protocol.system import Dissolve, Keep
+from tauraft.protocol.system import Dissolve, Keep, UseToken
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_plugins.queues.fsm import Queues
 from tauraft_primitives.kv.messages import Get, Put
@@ -40,6 +40,19 @@ def test_a_write_before_it_keeps_the_cluster_and_a_declaration_does_not() -> Non
     client.run(Put("early", b"1"))
     cluster.system(Dissolve(OTHER, ()))
     assert cluster.machine.ending is None and client.run(Put("later", b"1")).is_done
+
+
+@pytest.mark.parametrize(
+    ("level", "expires_s", "stays"), [(4, 1 << 62, True), (3, 1 << 62, False), (4, 1 << 32, False)]
+)
+def test_a_revoked_api_token_keeps_the_cluster_and_a_revoked_join_token_does_not(
+    level: int, expires_s: int, stays: bool
+) -> None:
+    cluster = Harness(KeyValue, level=level)
+    cluster.system(UseToken("token", expires_s))
+    cluster.restore()
+    cluster.system(Dissolve(OTHER, ()))
+    assert (cluster.machine.ending is None) == stays
 
 
 def test_people_decide_about_one_with_data_and_the_newest_decision_counts() -> None:
