@@ -50,7 +50,10 @@ class Grant:
 
 @dataclass(frozen=True, slots=True)
 class QueuePosition:
-    """A waiter's view of a lock's queue: who holds the lock, why and since when, and how many waiters are ahead."""
+    """A waiter's view of a lock's queue: who holds the lock, why and since when, and how many waiters are ahead.
+
+    If there is no ``holder``, ``reason`` may say why the lock is unavailable all the same.
+    """
 
     holder: Owner | None
     reason: str | None

@@ -268,7 +268,7 @@ def position_in_words(position: QueuePosition) -> str:
     """Describe a place in a queue, as in "held by worker-3@host2 pid 812 for 4 m ('backfill'); 2 ahead of you"."""
     ahead = f"{position.ahead} ahead of you"
     if position.holder is None:
-        return f"held by nobody now; {ahead}"
+        return f"{position.reason or 'held by nobody now'}; {ahead}"
     text = f"held by {position.holder}"
     if position.since is not None:
         text += f" for {how_long_since(position.since)}"

@@ -7,9 +7,10 @@ from datetime import timedelta
 import pytest
 
 from tauraft.errors import NotHolder
+from tauraft.holds import position_in_words
 from tauraft.types import instant
 from tauraft_plugins.locks.fsm import Locks
-from tauraft_primitives.locks.messages import NO_HOLDER, Acquire, Break, Info, ListLocks
+from tauraft_primitives.locks.messages import NO_HOLDER, Acquire, AskStanding, Break, Info, ListLocks
 from tests.primitives.harness import Harness
 
 
@@ -32,6 +33,19 @@ def test_a_delay_is_shown_only_to_a_client_that_asks_for_it() -> None:
     replica.advance(101)
     assert replica.query(Info("b", with_delays=True)).delayed_until is None
     assert not replica.fsm(Locks).lost_holds
+
+
+@pytest.mark.parametrize(
+    ("level", "words"), [(3, "held by nobody now"), (4, "in its lock_delay, because its last holder lost it")]
+)
+def test_a_reminder_names_the_delay_from_level_4_on(level: int, words: str) -> None:
+    replica = Harness(Locks, level=level)
+    lose(replica)
+    waiter = replica.open()
+    waiter.run(Acquire("b", attempt=1))
+    position = replica.query(AskStanding("b", waiter.id, 1))
+    assert position is not None
+    assert position_in_words(position) == f"{words}; 0 ahead of you"
 
 
 def test_delayed_locks_are_listed_among_the_held_ones() -> None:

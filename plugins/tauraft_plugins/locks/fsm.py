@@ -285,7 +285,7 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
         return self.tokens.get(query.token) == query.name and self.is_held(query.token)
 
     @answers(AskStanding)
-    def position(self, query: AskStanding) -> QueuePosition | None:
+    def position(self, query: AskStanding, context: QueryContext) -> QueuePosition | None:
         for (_, _, revision), _ in self.waits.under(query.session):
             request = self.requests[revision]
             if request.attempt == query.attempt:
@@ -293,7 +293,9 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
                 place = (query.name, -request.priority, revision)
                 ahead = self.queues.count((query.name, -MAX_PRIORITY, 0), place)
                 if hold is None:
-                    return QueuePosition(None, None, None, ahead)
+                    is_delayed = query.name in self.cooling and context.level >= ENDS_DELAYS
+                    reason = "in its lock_delay, because its last holder lost it" if is_delayed else None
+                    return QueuePosition(None, reason, None, ahead)
                 return QueuePosition(hold.request.owner, hold.request.reason, instant(hold.since_ns), ahead)
         return None
 
