@@ -14,6 +14,7 @@ from tauraft.errors import Refused, StaleToken
 from tauraft.facade.caller_core import CallerCore
 from tauraft.facade.tenure import EngineTenure
 from tauraft.machine import Machine, levels
+from tauraft.machine.request_ledger import RequestLedger, most_ids
 from tauraft.machine.tables import System
 from tauraft.node import new_cluster
 from tauraft.node.backups.restorer import Restorer
@@ -29,6 +30,7 @@ from tauraft.service.dead_processes import DeadProcesses
 from tauraft.service.lagging_reads import LaggingReads
 from tauraft.service.relayed_link import RelayedLink
 from tauraft_plugins.cron.fsm import Cron
+from tauraft_plugins.locks.fsm import Locks
 from tauraft_plugins.queues import fsm as queues
 from tauraft_primitives.cron.callbacks import AsyncCallbacks
 from tauraft_primitives.cron.runs import AsyncRuns
@@ -77,6 +79,12 @@ def _is_after_hold_off(call: Call) -> bool:
 def _has_revoked_token(call: Call) -> bool:
     machine, *_, command = call.arguments
     return command.token_id in machine.system.tokens.rows
+
+
+def _is_refused_for_its_name(call: Call) -> bool:
+    """Return whether a request id was refused although its own session had not used up its share."""
+    requests, request, quota_bytes = call.arguments
+    return not call.result and requests._counts[request.share] < most_ids(quota_bytes) - len(requests.records)
 
 
 def _is_migrating(call: Call) -> bool:
@@ -135,6 +143,8 @@ MECHANISMS: Final = (
     Mechanism("command of a revoked API token refused", Machine, "_run_delegated", _has_revoked_token),
     Mechanism("detached session opened", Machine, "_open_detached"),
     Mechanism("session revoked by an operator", Machine, "_revoke", _returned),
+    Mechanism("lock delay ended by an operator", Locks, "_break_delay"),
+    Mechanism("request id refused for its token name", RequestLedger, "has_capacity", _is_refused_for_its_name),
     Mechanism("delegated request run", Machine, "_run_for"),
     Mechanism("retry answered by its request id", Machine, "_stored_answer", _returned),
     Mechanism("place in line resumed", Machine, "place_in_line", lambda call: call.result != call.arguments[4]),

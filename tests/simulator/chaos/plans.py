@@ -52,6 +52,8 @@ class Plan:
         removes_old_classes: Whether the ledger's old classes are removed afterwards, before one more round of faults.
         ends_sessions: Whether an operator ends the sessions of other callers (``revocations.py``).
         revokes_tokens: Whether an operator revokes API tokens (``revoked_tokens.py``).
+        ends_delays: Whether an operator ends the delays of locks (``lock_delays.py``).
+        fills_a_share: Whether a token name uses up its share of a lowered number of request ids (``name_shares.py``).
     """
 
     replicas: int
@@ -76,6 +78,8 @@ class Plan:
     removes_old_classes: bool = False
     ends_sessions: bool = False
     revokes_tokens: bool = False
+    ends_delays: bool = False
+    fills_a_share: bool = False
 
     @property
     def starts_anew(self) -> bool:
@@ -119,6 +123,9 @@ def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | No
     )
     if seed % 10 == 9 and seed > 20 and not is_narrow and hazards is None:  # guards rely on the first seeds' stories
         plan = replace(plan, ends_sessions=True, revokes_tokens=True, delegates=True, first_release=len(RELEASES) - 2)
+    # A prime stride lets these runs coincide with each of the other kinds that the seed's number selects.
+    if seed % 17 == 12 and seed > 20 and seed not in range(300, 320) and not is_narrow and hazards is None:
+        plan = replace(plan, ends_delays=True, fills_a_share=True, first_release=len(RELEASES) - 2)
     if seed % 6 == 4 and not is_narrow and hazards is None:
         plan = replace(plan, is_orchestrated=True, other_namespaces=0, idle_spell=None, restores=False)
     if not is_narrow and hazards is None and plan.idle_spell is None:

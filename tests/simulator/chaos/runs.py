@@ -29,9 +29,11 @@ from tests.simulator.chaos.cron_jobs import CronPrograms, check_callbacks
 from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.hazards import Hazards
 from tests.simulator.chaos.holders import DetachedCaller, hold_the_lock, leave_a_holder_behind
+from tests.simulator.chaos.lock_delays import end_a_delay
 from tests.simulator.chaos.mechanisms import MECHANISMS
 from tests.simulator.chaos.migrations.callers import LedgerCallers
 from tests.simulator.chaos.migrations.rollouts import FIRST_PACKAGE, Rollouts
+from tests.simulator.chaos.name_shares import GreedyCaller
 from tests.simulator.chaos.orchestrator import Orchestrator
 from tests.simulator.chaos.plans import AWKWARD, Plan, draw_plan
 from tests.simulator.chaos.pods import assembling_pods
@@ -84,8 +86,9 @@ def play(seed: int, *, rounds: int = ROUNDS, only: Sequence[str] = (), hazards: 
     async def story(world: World) -> None:
         found.append(await _story(world, plan, rounds, only, workloads))
 
+    lowered = scaled_down(draw, has_far_member="far_member" in plan.hazards, has_few_request_ids=plan.fills_a_share)
     try:
-        with scaled_down(draw, has_far_member="far_member" in plan.hazards), containing_background_work():
+        with lowered, containing_background_work():
             with checking_cluster_time(), recording() as logs, counting(MECHANISMS) as reached, assembling_pods():
                 run_world(seed, story, replicas=plan.replicas)
             reached += check_shadows(logs, seed, cron_logs)
@@ -211,6 +214,11 @@ def _start_clients(nursery: trio.Nursery, plan: Plan, workloads: Sequence[Worklo
         nursery.start_soon(workload.repeat, partial(end_a_session, workload, _fork(world)))
     if plan.revokes_tokens:
         nursery.start_soon(workload.repeat, partial(revoke_a_token, workload, _fork(world)))
+    stream = f"{world.seed} at {trio.current_time()}"  # a restored cluster must not get the same names and ids again
+    if plan.ends_delays:
+        nursery.start_soon(workload.repeat, partial(end_a_delay, workload, Random(f"delays of {stream}")))
+    if plan.fills_a_share:
+        nursery.start_soon(workload.repeat, GreedyCaller(workload, Random(f"shares of {stream}")).use_one_session)
     for other in others:
         nursery.start_soon(other.employ, other.use_registers, _fork(world))
 

@@ -20,20 +20,23 @@ from tauraft.client import acknowledging
 from tauraft.core import log
 from tauraft.engine import bridge
 from tauraft.limits import BATCH_NS, KEPT_LOG_BYTES, SECOND_NS
-from tauraft.machine import activation, apply, successor
+from tauraft.machine import activation, apply, request_ledger, successor
 from tauraft.replica import applying, handover, quota_keeper, replacement, retention, snapshot_rows, snapshot_transfer
 
 MAX_OUTSTANDING: Final = 64
+FEW_REQUEST_IDS: Final = 160
 
 
 @contextmanager
-def scaled_down(random: Random, *, has_far_member: bool = False) -> Iterator[None]:
+def scaled_down(random: Random, *, has_far_member: bool = False, has_few_request_ids: bool = False) -> Iterator[None]:
     """Lower the limits in the whole process for the duration of the block.
 
     With ``has_far_member``, a snapshot transfer to that member takes seconds, during which the leader's log grows.
+    With ``has_few_request_ids``, one caller can use up its share of the request ids within seconds.
     """
     lowered: Mapping[ModuleType, Mapping[str, Any]] = {
         apply: {"MAX_OUTSTANDING": MAX_OUTSTANDING},
+        request_ledger: {"MAX_REQUEST_IDS": FEW_REQUEST_IDS} if has_few_request_ids else {},
         acknowledging: {"ACKNOWLEDGE_EVERY": MAX_OUTSTANDING // 16},
         log: {"_CACHED_ENTRIES": 4 if has_far_member else random.choice((4, 64, 512))},
         snapshot_rows: {"LARGE_BYTES": random.choice((1, 1, snapshot_rows.LARGE_BYTES))},
