@@ -32,7 +32,6 @@ from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.schema import NONE, Schema
 from tauraft.handle import AsyncSubmitter
 from tauraft.http.json_forms import Member, construct, is_int32, members_of
-from tauraft.records import loads_old_pickles
 from tauraft.types import as_seconds
 
 if TYPE_CHECKING:
@@ -113,7 +112,6 @@ class Call(AsyncSubmitter, Protocol):
         """
 
 
-@loads_old_pickles
 @dataclass(frozen=True, slots=True)
 class Event(Generic[T]):
     """One server-sent event. A client that reconnects passes the last ``id`` back, as ``call.last_event_id``.

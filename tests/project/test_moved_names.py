@@ -11,7 +11,6 @@ import pytest
 
 import tauraft
 from tauraft import events, types
-from tauraft.http import Event
 from tauraft_primitives.queues.messages import Nack
 from tests.project.test_imports import in_fresh_process
 
@@ -30,7 +29,7 @@ def test_a_pickle_of_a_release_is_loaded() -> None:
     ]
 
 
-@pytest.mark.parametrize("kind", [tauraft.LockInfo, tauraft.ElectionInfo, tauraft.JobInfo, tauraft.Status, Nack, Event])
+@pytest.mark.parametrize("kind", [tauraft.LockInfo, tauraft.ElectionInfo, tauraft.JobInfo, tauraft.Status, Nack])
 def test_a_pickle_without_the_newest_field_gets_its_default(kind) -> None:
     *released, newest = dataclasses.fields(kind)
     loaded = kind.__new__(kind)
