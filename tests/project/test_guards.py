@@ -140,9 +140,11 @@ def test_the_packages_are_imported_from_the_tree_that_contains_the_tests(tmp_pat
 def test_without_its_rule_a_test_fails(guard: Guard, tree: Path) -> None:
     assert exit_code_before_edits(guard.test, tree) == 0
     file = tree / guard.edit[0]
-    original = file.read_text(encoding="utf-8")
+    original, status = file.read_text(encoding="utf-8"), file.stat()
     file.write_text(guard.edited_source(tree), encoding="utf-8")
     try:
         assert exit_code(guard.test, tree) == 1
     finally:
         file.write_text(original, encoding="utf-8")
+        # With its old timestamp, the file's cached bytecode is valid again. Otherwise every later run would compile it.
+        os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
