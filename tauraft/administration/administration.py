@@ -110,7 +110,10 @@ class Administration:
                 arguments = {**arguments, name: meant_peer_id(arguments[name])}
         if method == "remove_server" and arguments.get("is_leaving") and arguments["peer_id"] == self._replica.peer_id:
             try:
-                return None if self._has_nothing_to_leave() else await self._route(method, arguments)
+                if not self._has_nothing_to_leave():
+                    await self._route(method, arguments)
+                    self._replica.handed_over_at = self._replica.raft.last_index
+                return None
             finally:  # a request that fails may still take effect
                 self.asked_to_leave.set()
         return await self._route(method, arguments)

@@ -267,8 +267,13 @@ class Namespace:
     def note_departure(self) -> None:
         """Record that the request to leave has succeeded. The replica itself may never hear of its removal."""
         replica = self.replica
-        # The request also succeeds for the last member, which stays.
-        self._has_left = replica is not None and replica.raft.membership.voters != {replica.me}
+        # The request also succeeds for the last member, which stays, and for a member that finds itself removed. Unless
+        # a leader has confirmed that removal, it may not have applied all that this member has acknowledged (SAFETY 56).
+        self._has_left = (
+            replica is not None
+            and replica.raft.membership.voters != {replica.me}
+            and replica.applied_index <= replica.handed_over_at
+        )
 
     async def _write_final_backup(self) -> None:
         """Write a final backup, unless another member or process answers for this member's writes (SAFETY 56)."""

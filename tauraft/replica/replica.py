@@ -169,6 +169,7 @@ class Replica:
         )  # fmt: skip
         self.membership_upkeep = MembershipUpkeep(self, parts)
         self.removed_at: Index = 0  # another member did not list this one at that index (``is_removed``)
+        self.handed_over_at: Index = 0  # the end of the log when a leader last confirmed this member's departure
         self.refusals = Refusals(clock.monotonic_ns)
         self.rivals = Rivals(cluster_id, clock.monotonic_ns)
         self._member_filter = MemberFilter(me.peer_id, raft.membership)

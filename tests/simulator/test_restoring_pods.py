@@ -8,6 +8,8 @@ import pytest
 import trio
 
 from tauraft.addresses import normal
+from tauraft.core import MembershipChange, Step, StepKind
+from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import SIGN_FILE, Sign
 from tauraft.node.backups.writer import SIGN_EVERY_S, SILENCE_S
 from tauraft.simulator.backup_storage import MemoryBackupStorage
@@ -105,5 +107,38 @@ def test_a_new_node_does_not_restore_while_a_survivor_of_a_stopped_cluster_is_re
         await trio.sleep(SILENCE_S + 10)
         assert new.namespace is not None and new.replica is None
         assert "still writes to" in new.namespace.unavailable_reason
+
+    play(story)
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_a_removed_member_writes_a_final_backup_unless_a_leader_has_confirmed_its_departure(is_confirmed: bool) -> None:
+    """Without that confirmation, a slow leader may stop before it has applied what the member has acknowledged."""
+
+    async def story(world: World, deployment: Deployment) -> None:
+        world.backup_interval_s = 3_600
+        pods = deployment.start(2, expect=2)
+        await deployment.until_ready(pods)
+        await trio.sleep(5)
+        follower, leader = sorted(pods, key=lambda pod: pod.replica.is_leader)
+        leader.replica.raft.pause_applying(not is_confirmed)
+        await deployment.put(follower, b"last")
+        if is_confirmed:
+            before = catalog.complete_backups(deployment.storage.sizes)
+            assert await follower.terminate() == ""
+            assert catalog.complete_backups(deployment.storage.sizes) == before
+            await leader.terminate()
+        else:
+            removal = MembershipChange((Step(StepKind.REMOVE, follower.replica.me),))
+            leader.replica.raft.change_membership(removal)
+            leader.replica.wake()
+            await world.wait_until(lambda: follower.replica.is_removed)
+            await leader.engine.perform(leader.namespace.end)
+            await leader.kill()
+            await world.wait_until(lambda: follower.replica.raft.leader is None)
+            assert await follower.terminate() == ""
+        [new] = deployment.start(1, expect=1)
+        await deployment.until_ready([new])
+        assert await deployment.get(new) == b"last"
 
     play(story)

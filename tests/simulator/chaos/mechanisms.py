@@ -95,6 +95,10 @@ def _postponed(what: str, function: str, when: Callable[[Call], object] = lambda
     return Mechanism(f"{what} postponed by a migration", Machine, function, when, lambda one: one.system.postponed)
 
 
+def _is_of_removed_member(call: Call) -> bool:
+    return bool(call.arguments[0]._replica.is_removed)
+
+
 def _raised_to(level: int) -> Mechanism:
     def is_upgrade(call: Call) -> bool:
         """A new cluster takes its first level before it has data, which is not a change of level under load."""
@@ -117,6 +121,7 @@ MECHANISMS: Final = (
     Mechanism("command deferred until a hold-off ended", Machine, "_run_deferred", _is_after_hold_off),
     Mechanism("automatic backup written", BackupWriter, "_back_up"),
     Mechanism("automatic backup failed", BackupWriter, "_fail", lambda call: call.arguments[1] == "backup"),
+    Mechanism("final backup of a removed member", BackupWriter, "finish", _is_of_removed_member),
     Mechanism("cluster restored automatically", Restorer, "restore"),
     Mechanism("shared heartbeat accepted", Quiescence, "hear_heartbeat", lambda call: call.result != REFUSED),
     Mechanism(
