@@ -1,6 +1,6 @@
 """Automatic backups to a real S3 server (``rclone serve s3``), with real processes and the shipped waiting times.
 
-These tests need rclone 1.65 or later on the PATH, and s3fs. ``.ci/run`` installs both. Everything stays on loopback.
+These tests need rclone 1.65 or later on the PATH, and s3fs. ``.ci/counterparts`` installs both. Everything stays on loopback.
 """
 
 from __future__ import annotations

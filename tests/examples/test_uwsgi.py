@@ -149,7 +149,7 @@ def application(environ, start_response):
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(bool(why_not()), reason=why_not())
 def test_a_worker_that_is_told_to_end_finishes_its_work_before_openssl_is_gone(tmp_path: Path) -> None:
-    """``.ci/run`` runs this with both Debian's and the current uWSGI, which order their exit handlers differently."""
+    """CI runs this with both Debian's and the current uWSGI, which order their exit handlers differently."""
     (tmp_path / "app.py").write_text(WORKING)
     done, log = tmp_path / "done", tmp_path / "log"
     with log.open("wb") as output:

@@ -31,7 +31,7 @@ def running_proxies(directory: Path, members: Iterable[str]) -> Iterator[dict[st
 def _configure(name: str, directory: Path, address: str, members: list[str]) -> list[str]:
     """Write the page's configuration with other addresses, and return the command that runs the proxy in one process."""
     program = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
-    assert program is not None, f"{name} is not installed; .ci/run shows how to install it"
+    assert program is not None, f"{name} is not installed; .ci/counterparts shows how to install it"
     [snippet] = snippets(DOCS / "proxies.md", LANGUAGES[name])
     text = snippet.text.replace("listen 8000", f"listen {address}").replace("bind :8000", f"bind {address}")
     for number, member in enumerate(members, 1):
