@@ -142,3 +142,27 @@ def test_a_removed_member_writes_a_final_backup_unless_a_leader_has_confirmed_it
         assert await deployment.get(new) == b"last"
 
     play(story)
+
+
+def test_a_removed_member_writes_no_backup_into_the_storage_of_a_later_cluster() -> None:
+    async def story(world: World, deployment: Deployment) -> None:
+        pods = deployment.start(2, expect=2)
+        await deployment.until_ready(pods)
+        await trio.sleep(5)
+        overlooked, leader = sorted(pods, key=lambda pod: pod.replica.is_leader)
+        await deployment.put(overlooked, b"old")
+        leader.replica.raft.change_membership(MembershipChange((Step(StepKind.REMOVE, overlooked.replica.me),)))
+        leader.replica.wake()
+        await world.wait_until(lambda: overlooked.replica.is_removed and overlooked.replica.raft.leader is None)
+        await leader.terminate()
+        deployment.storage.files.clear()
+        [new] = deployment.start(1, expect=1)
+        world.network.names[normal(SERVICE)] = (f"/memory/{new.peer_id}",)
+        await deployment.until_ready([new])
+        await deployment.put(new, b"new")
+        await new.terminate()
+        before = dict(deployment.storage.files)
+        assert await overlooked.terminate() == ""
+        assert deployment.storage.files == before
+
+    play(story)

@@ -77,6 +77,8 @@ class BackupWriter:
         with trio.move_on_after(FINAL_BACKUP_S):
             while not is_saved:
                 try:
+                    if replica.is_removed and await self._has_successor():
+                        return
                     listing = await self._list()
                     written = await self._back_up(is_final=True) if self._is_due(listing) else None
                     is_saved = True
@@ -96,6 +98,10 @@ class BackupWriter:
                 replica.namespace,
                 problem,
             )
+
+    async def _has_successor(self) -> bool:
+        """Return whether another cluster uses the storage now. A removed member may outlive its own cluster."""
+        return Sign.decode(await read_sign(self._storage)).cluster_id not in ("", self._cluster_id)
 
     # Signs of life.
 
