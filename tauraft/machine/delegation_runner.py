@@ -298,13 +298,12 @@ class DelegationRunner(RevocationRunner):
     # Places in line.
 
     def place_in_line(self, session_id: int, kind: type[Message[Any]], name: str, revision: int) -> int:
-        """Return the revision of the session's best place in this line, or ``revision`` if it has none.
+        """Return the revision of a detached session's best place in this line, or ``revision`` if it has none.
 
         The place is not taken yet, because the command may be rolled back and run again.
         """
         session = self.sessions.get(session_id)
-        is_detached = session is not None and session.shared_waits is not None
-        if session is None or not is_detached or self.level < levels.KEEPS_PLACES:
+        if session is None or self.level < levels.KEEPS_PLACES:
             return revision
         if self._offered is None:  # a command stands in one line only, even if its handler makes several tickets
             line = line_of(kind.fsm, kind.tag, name)
