@@ -38,14 +38,16 @@ from tauraft.fsm.codec import ValueCodec, codec_of, pack_bytes
 from tauraft.fsm.legacy import BELOW_LEVEL_4
 from tauraft.fsm.packing import is_same
 from tauraft.fsm.resolve import schema_of
-from tauraft.fsm.schema import MAY_ALTER, NONE, Record, Scalar, Schema
+from tauraft.fsm.schema import MAY_ALTER, Record, Scalar, Schema
 from tauraft.fsm.sizes import ROW_BYTES, VALUE_BYTES, extra_size, is_flat, row_size, rows_size
 from tauraft.fsm.uncollected import (
+    LARGE_MAP_ROWS,
+    STACK_ERRORS,
+    add_hidden,
     never_collect,
     never_collect_all,
-    never_collect_map,
-    never_collect_sorted_keys,
     stays_tracked,
+    store_hidden,
     untrack,
     untracker,
 )
@@ -232,19 +234,30 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         if row_bytes > MAX_ROW_BYTES:
             raise self._too_large("row", packed_row, MAX_ROW_BYTES)
         if is_tracked(row):
-            self._untrack(row)
+            try:
+                self._untrack(row)
+            except STACK_ERRORS:
+                # Replicas differ in their stack depth and in which rows are hidden already, so this must not fail the
+                # command (SAFETY 53). It does in released versions, and their logs must replay unchanged.
+                if BELOW_LEVEL_4.get():
+                    raise
         if self._hides_keys and old is ABSENT:
             never_collect(key)
         if self.indexes is not None:
             self._update_indexes(key, old, row)
         tables = self._record(key, old)
         tables.size_bound += ROW_BYTES + (key_bytes + row_bytes) * (1 if self.is_flat else 1 + VALUE_BYTES)
+        rows = self.rows
+        is_large = len(rows) >= LARGE_MAP_ROWS
         if old is not ABSENT:
-            _replace(self.rows, key, row)
+            (store_hidden if is_large else _replace)(rows, key, row)
             return
         self.shape += 1
         try:
-            self.rows[key] = row
+            if is_large:
+                store_hidden(rows, key, row)
+            else:
+                rows[key] = row
         except RecursionError:
             self._is_torn = True
             raise
@@ -271,10 +284,14 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             return False
         if max(key_sizes) > MAX_KEY_BYTES or max(row_sizes) > MAX_ROW_BYTES:
             return False
-        for row in filter(is_tracked, rows):
-            untrack(row)  # the garbage collector untracks the tuples inside a plain row by itself
-        if self._hides_keys:
-            never_collect_all(keys, self.key_codec.schema)
+        try:
+            for row in filter(is_tracked, rows):
+                untrack(row)  # the garbage collector untracks the tuples inside a plain row by itself
+            if self._hides_keys:
+                never_collect_all(keys, self.key_codec.schema)
+        except STACK_ERRORS:
+            if BELOW_LEVEL_4.get():  # see ``__setitem__``
+                raise
         tables.journal += chain.from_iterable(zip(repeat(self), keys, repeat(ABSENT)))
         for view in tables.views:
             for key in keys:
@@ -283,7 +300,10 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         tables.size_bound += ROW_BYTES * len(keys) + encoded_bytes * (1 if self.is_flat else 1 + VALUE_BYTES)
         self.shape += 1
         try:
-            self.rows.update(batch)
+            if len(self.rows) + len(batch) > LARGE_MAP_ROWS:
+                add_hidden(self.rows, batch)
+            else:
+                self.rows.update(batch)
         except RecursionError:
             self._is_torn = True
             raise
@@ -408,7 +428,10 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         else:
             if key not in self.rows:
                 self.shape += 1
-            self.rows[key] = row
+            if len(self.rows) >= LARGE_MAP_ROWS:
+                store_hidden(self.rows, key, row)
+            else:
+                self.rows[key] = row
 
     def adopt(self, rows: Any, digest: int, size_bytes: int = 0) -> Any:
         """Replace the table's contents with the SortedDict ``rows``, whose digest and size are given.
@@ -424,10 +447,6 @@ class Table(MutableMapping[K, V], Generic[K, V]):
         """Mark the table as one of a plugin's next version, before it is added to a ``TableSet``."""
         self.name += STAGED
         self.is_hidden = self.is_staged = True
-        if self.row_codec.schema is NONE:
-            # An index gets only tuples and None. If the tuples are hidden from the garbage collector, it stays hidden.
-            self._hides_keys = True
-            never_collect_map(self.rows)
 
     def unstage(self, *, is_hidden: bool) -> None:
         """Give a staged table its final name. Call ``TableSet.consist_of`` afterwards."""
@@ -459,8 +478,6 @@ class Table(MutableMapping[K, V], Generic[K, V]):
             for sign, keys, changed in ((-1, old_keys, old_rows), (1, new_keys, new_rows)):
                 if keys:
                     self._add_to_totals(sign, keys, changed)
-        if count >= MANY_ROWS:
-            never_collect_sorted_keys(rows)
         return count
 
     def _add_to_totals(self, sign: int, keys: Sequence[Any], rows: Sequence[Any]) -> None:
@@ -828,7 +845,10 @@ class FrozenView:
         if last is ABSENT or (last is not None and key > last):
             if kept is None:
                 kept = self._kept[identity] = SortedDict()
-            kept[key] = old
+            if len(kept) >= LARGE_MAP_ROWS:
+                store_hidden(kept, key, old)
+            else:
+                kept[key] = old
 
     def rows(self, max_rows: int) -> Iterator[list[tuple[str, Any, Any]]]:
         """Yield batches of at most ``max_rows`` (table, key, row) tuples.
@@ -845,12 +865,13 @@ class FrozenView:
             while keys := self._next_keys(now, self._kept[id(table)], last, max_rows):
                 last = self._walked[id(table)] = keys[-1]
                 kept = self._kept[id(table)] or {}
+                replace = store_hidden if len(kept) >= LARGE_MAP_ROWS else _replace
                 found = []
                 for key in keys:
                     if key in kept:
                         row = kept[key]
                         # Drop the saved row, so that it is freed as soon as the caller has finished with the batch.
-                        _replace(kept, key, ABSENT)
+                        replace(kept, key, ABSENT)
                     else:
                         row = now[key]
                     if row is not ABSENT:

@@ -1,34 +1,61 @@
-"""Hides keys, rows, change records and the stored commands of held locks from Python's cyclic garbage collector.
+"""Hides keys, rows, the maps of large tables, change records and stored commands from Python's garbage collector.
 
 A full collection pauses the whole process for up to a microsecond per object, or 0.3 s for 200,000 keys with a TTL. The
 collector only looks for reference cycles, and these immutable values cannot be part of one. Reference counting still
 frees an untracked object as usual.
+
+The containers of hidden rows must be hidden too. Python spaces its full collections by the number of objects that it
+tracks, so hidden rows do not make them rarer. If each collection still followed a reference to every row, filling a
+table would take quadratic time. ``docs/internals/loop.md`` compares this design with those that need no ``ctypes``.
 """
 
 from __future__ import annotations
 
 import ctypes
+import sys
 from collections.abc import Callable, Iterable
 from gc import get_referents, is_tracked
+from itertools import starmap
+from operator import call
 from typing import Any, Final
+
+from sortedcontainers import SortedDict
 
 from tauraft.fsm.frozen import FrozenMap, OrderedFrozenSet
 from tauraft.fsm.schema import FixedTuple, Record, Scalar, Schema, Union
 
-# Call this only on containers that are tracked. Other objects may have no GC header to update.
-untrack: Final = ctypes.pythonapi.PyObject_GC_UnTrack
-untrack.argtypes, untrack.restype = [ctypes.py_object], None
+
+def find_untrack(python_api: Any) -> Callable[[Any], None]:
+    """Return the C function that hides an object, or a function that does nothing if Python does not export it."""
+    try:
+        # Unlike the attribute of this name, the item is not shared with other libraries.
+        function = python_api["PyObject_GC_UnTrack"]
+    except AttributeError:
+        return lambda _: None
+    function.argtypes, function.restype = [ctypes.py_object], None
+    return function  # type: ignore[no-any-return]
+
+
+# Call this only on containers that the collector can track. Other objects have no GC header to update.
+untrack: Final = find_untrack(ctypes.pythonapi)
+# Hiding raises one of these when the stack is nearly used up. ctypes turns a RecursionError into an ArgumentError.
+STACK_ERRORS: Final = (RecursionError, ctypes.ArgumentError)
+# A map with at least this many rows is hidden. That needs its sorted list of keys, which is private to
+# ``sortedcontainers``, so no map counts as large if a later version lacks the list.
+LARGE_MAP_ROWS: Final = 5_000 if hasattr(SortedDict(), "_list") else sys.maxsize
 # The collector tracks these scalars: UUID always, and Decimal from Python 3.13 on. They are known by name, because
 # importing their modules would slow down every start.
 _TRACKED_SCALARS: Final = frozenset({"UUID", "Decimal"})
 _CONTAINERS: Final = frozenset({tuple, FrozenMap, OrderedFrozenSet})
-_MANY_KEYS: Final = 5_000
 
 
 def never_collect(value: Any) -> None:
     """Hide a row or message from the garbage collector. The value must not be part of a reference cycle."""
     if is_tracked(value):
-        untrack_row(value)
+        try:
+            untrack_row(value)
+        except STACK_ERRORS:
+            pass  # the value stays tracked, which only costs time
 
 
 def never_collect_all(rows: Iterable[Any], schema: Schema) -> None:
@@ -38,26 +65,49 @@ def never_collect_all(rows: Iterable[Any], schema: Schema) -> None:
         hide(row)
 
 
-def never_collect_sorted_keys(rows: Any) -> None:
-    """Hide the lists in which the ``SortedDict`` ``rows`` keeps its keys in order. Call this again when it has grown.
+def store_hidden(rows: Any, key: Any, row: Any) -> None:
+    """Do ``rows[key] = row`` for a large ``SortedDict``, and leave the map hidden from the garbage collector.
 
-    The collector follows every reference of a tracked list, even to hidden keys. With the four tables of a million rows
-    that a trial holds, that takes 0.25 s of a collection's 0.4 s. The lists are private to ``sortedcontainers``, so
-    nothing is hidden if it no longer has them.
+    Up to Python 3.13, a dict is tracked again when it gets a value such as a dataclass, even a hidden one. It then
+    counts as young, so the next minor collections would walk all of it. The write and the hiding therefore happen in
+    one call into C. No bytecode runs between them, so no other thread can start a collection there.
     """
-    if len(rows) >= _MANY_KEYS:
-        for keys in filter(is_tracked, getattr(getattr(rows, "_list", None), "_lists", ())):
-            untrack(keys)
+    has_split = False
+    if key not in rows:
+        keys = rows._list
+        lists_before = len(keys._lists)
+        keys.add(key)
+        has_split = len(keys._lists) > lists_before
+    try:
+        any(starmap(call, ((dict.__setitem__, rows, key, row), (untrack, rows))))
+        if has_split:
+            _hide_sorted_keys(rows)
+    except STACK_ERRORS:
+        # A write must not fail for lack of the stack that only hiding needs. The next write hides the map.
+        dict.__setitem__(rows, key, row)
+
+
+def add_hidden(rows: Any, batch: dict[Any, Any]) -> None:
+    """Add a ``batch`` of new keys to a large ``SortedDict``, as ``store_hidden`` does for one."""
+    rows._list.update(batch)
+    try:
+        any(starmap(call, ((dict.update, rows, batch), (untrack, rows))))
+        _hide_sorted_keys(rows)
+    except STACK_ERRORS:
+        dict.update(rows, batch)
 
 
 def never_collect_map(rows: Any) -> None:
-    """Hide the ``SortedDict`` ``rows`` itself, whose references cost the collector up to 0.1 s per million rows.
+    """Hide the ``SortedDict`` ``rows`` if it is large. ``store_hidden`` writes to it without undoing this."""
+    if len(rows) >= LARGE_MAP_ROWS:
+        untrack(rows)
+        _hide_sorted_keys(rows)
 
-    Up to Python 3.13, a dict is tracked again as soon as it gets a key or row such as a UUID or a dataclass. It then
-    counts as young, and the next minor collections walk through it too. Therefore never call this between writes.
-    """
-    untrack(rows)
-    never_collect_sorted_keys(rows)
+
+def _hide_sorted_keys(rows: Any) -> None:
+    """Hide the lists, of about a thousand keys each, in which a ``SortedDict`` keeps its keys in order."""
+    for keys in filter(is_tracked, rows._list._lists):
+        untrack(keys)
 
 
 def untracker(schema: Schema) -> Callable[[Any], None]:

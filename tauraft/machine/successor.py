@@ -24,7 +24,6 @@ from tauraft.fsm.attributes import (
 from tauraft.fsm.indexes import IndexWriter
 from tauraft.fsm.migrations import DeclaredMigration
 from tauraft.fsm.tables import ABSENT, TableSet
-from tauraft.fsm.uncollected import never_collect_map
 from tauraft.machine.upgrades import convert_row, migrations_from, why_not_after
 
 # A portion ends at whichever of these limits it reaches first. It takes about 10 ms. All replicas must use the same
@@ -71,8 +70,6 @@ class Successor:
         self._indexes = {id(writer.entries) for writer in own_indexes(new).values()}
         for table in self.staged:
             table.stage()
-        for source, _ in self._passes:
-            never_collect_map(source.rows)  # nothing writes to it during the migration
 
     def _share_indexes(self) -> list[_Pass]:
         """Connect the new version's indexes to the shared tables, and return the passes that build the new ones."""

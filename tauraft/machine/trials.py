@@ -221,7 +221,7 @@ class _Copy:
             else:
                 is_needed = name not in TIMER_TABLES or row.fsm == self.name or row.payload.startswith(self._commands)
             if is_needed:
-                tables[name].rows[key] = row
+                tables[name].restore_row(key, row)
 
     def upgrade(self, rows: Sequence[tuple[str, Any, Any]]) -> Generator[tuple[bytes, str] | None, None, None]:
         """Add ``rows``, the final batch, to this copy of the state, and run the plugin's upgrade on the copy.

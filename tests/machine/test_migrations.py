@@ -64,7 +64,8 @@ def test_each_entry_converts_a_bounded_portion_and_a_snapshot_resumes_it():
     assert not replica.machine.system.migrations
 
 
-def test_the_garbage_collector_walks_neither_the_old_table_nor_the_new_index_during_a_migration():
+def test_the_garbage_collector_walks_neither_the_old_table_nor_the_new_index_during_a_migration(monkeypatch):
+    monkeypatch.setattr("tauraft.fsm.tables.LARGE_MAP_ROWS", 10)
     replica = started(Second)
     activate(replica, Second)
     replica.advance(PORTION_S)

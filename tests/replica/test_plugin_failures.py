@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
 import pytest
@@ -193,6 +196,36 @@ def test_how_deep_a_handler_may_recurse_does_not_depend_on_who_called_the_replic
         states.add(replica.machine.fingerprint())
     assert len(answers) == 1
     assert len(states) == 1
+
+
+@dataclass(frozen=True, slots=True)
+class Depth:
+    frames: int
+
+
+@dataclass(frozen=True, slots=True)
+class WriteDeep(Command[None], fsm="test.deep"):
+    """Writes a dataclass row from ``frames`` calls below the handler."""
+
+    frames: int
+
+
+class Deep(FSM, name="test.deep", version=1):
+    rows: Table[int, Depth]
+
+    @applies(WriteDeep)
+    def write(self, command: WriteDeep, context: Context) -> None:
+        row = Depth(command.frames)
+        below(command.frames, lambda: self.rows.__setitem__(0, row))
+
+
+def test_a_write_near_the_end_of_the_stack_succeeds_whoever_called_the_replica() -> None:
+    replica = Harness(Deep)
+    alice = replica.open()
+    free_frames = sys.getrecursionlimit() - len(inspect.stack(0)) - 100
+    # With one of these depths, the stack ends while the table hides the row from the garbage collector.
+    for frames in range(free_frames - 50, free_frames):
+        assert below(100, partial(alice.run, WriteDeep(frames))).value is None
 
 
 def test_what_runs_out_of_stack_leaves_no_scope_open() -> None:
