@@ -8,10 +8,11 @@ import os
 import statistics
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 from tauraft import Cluster
-from tauraft.errors import WaitTimeout
+from tauraft.errors import QueueEmpty, WaitTimeout
 from tauraft.facade.primitives import AsyncPrimitives
 
 VALUE = bytes(100)
@@ -77,13 +78,34 @@ async def contend(cluster: AsyncPrimitives, tasks: int, seconds: float) -> dict[
     return await _drive(tasks, seconds, turn)
 
 
-WORKLOADS = {
+async def items(cluster: AsyncPrimitives, tasks: int, seconds: float, background_ack: bool = False) -> dict[str, Any]:
+    """Claim and acknowledge the items of a filled queue, for ``seconds`` or until it is empty."""
+    queue = cluster.queue("bench/items", background_ack=background_ack)
+    await queue.put_many([VALUE] * (1_000 - await queue.len()))
+    count, first_index, began = 0, (await cluster.status()).commit_index, time.perf_counter()
+
+    async def work() -> None:
+        nonlocal count
+        with contextlib.suppress(QueueEmpty):
+            while time.perf_counter() - began < seconds:
+                async with queue.claim():
+                    count += 1
+
+    await asyncio.gather(*(work() for _ in range(tasks)))
+    await queue.len()  # this waits for the last acknowledgement
+    per_second = count / (time.perf_counter() - began)
+    return {"per_second": per_second, "entries_each": ((await cluster.status()).commit_index - first_index) / count}
+
+
+WORKLOADS: dict[str, Callable[[AsyncPrimitives, int, float], Awaitable[dict[str, Any]]]] = {
     "puts": puts,
     "large_puts": large_puts,
     "waits": waits,
     "gets": gets,
     "lock_pairs": lock_pairs,
     "contend": contend,
+    "items": items,
+    "items_background_ack": partial(items, background_ack=True),
 }
 
 

@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator, Iterable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import (
@@ -237,6 +237,18 @@ class Tenure(Protocol):
 
     def end(self) -> None:
         """Record that the hold was released. It is no longer renewed, and can no longer be lost."""
+
+    def end_by(
+        self, command: Command[Any], *, what: str, overtaken_by: Collection[type[Command[Any]]]
+    ) -> bridge.SignalState:
+        """Call ``end()``, and submit ``command`` without waiting. The command must be one that never blocks.
+
+        The cluster object sends no further command until ``command`` is answered, except renewals and commands of the
+        classes in ``overtaken_by``. Those can share its log entry, but may also take effect before it (SAFETY 80).
+
+        The returned flag is set when the command is answered or the session ends. Unless the command has succeeded, a
+        warning is logged, which calls it ``what``.
+        """
 
     def when_applied(self, command: Command[Any], applied: Callable[[], object]) -> None:
         """Register a callback for the case that the application itself submits ``command`` while this hold is active.

@@ -24,6 +24,7 @@ acknowledgement instead.
 A ``Withdraw`` can enter the log after a command that was sent later. Suppose that a caller cancels its wait at a
 barrier and at once waits there again. The barrier could then count that caller twice. So if a caller does not wait for
 its ``Withdraw`` to be confirmed, the session holds back later commands and queries until the confirmation arrives.
+It does the same for a fire-and-forget command that must keep its place in the order (SAFETY 80).
 
 A read-only session is unknown to the cluster: nothing is opened, renewed or held. It works as soon as any replica
 answers, even without a majority. It accepts no commands, and its queries are stale reads.
@@ -40,7 +41,7 @@ cluster then takes over the unanswered commands (``declared.py``), and the calle
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from enum import Enum, auto
 from functools import partial
 from hashlib import sha256
@@ -186,6 +187,9 @@ class Session:
         # The unconfirmed withdrawals that later commands wait for, oldest first. Each sequence number maps to its mark
         # (see ``Requests``).
         self._withdrawals: OrderedDict[int, int] = OrderedDict()
+        # The unanswered fire-and-forget commands that later commands wait for, oldest first. Each mark maps to the
+        # classes of the commands that need not wait.
+        self._ahead: OrderedDict[int, Collection[type[Any]]] = OrderedDict()
         self._sent_bytes = 0  # The total size of the payloads in ``_outstanding``.
         # This returns whether callers have already posted more calls. If so, their messages can share one write with
         # the current message.
@@ -258,6 +262,8 @@ class Session:
         is_upkeep: bool = False,
         declares: bool = False,
         types: Types = NO_TYPES,
+        kind: type[Any] | None = None,
+        overtaken_by: Collection[type[Any]] | None = None,
     ) -> Submission:
         """Accept one command, and call ``done`` with its answer or error later.
 
@@ -268,7 +274,9 @@ class Session:
         - ``is_unwatched`` means that the caller continues without waiting for the answer. Its later queries must still
           see the command's effect, so they are held back until the answer arrives.
         - ``is_upkeep`` means that the command renews something, such as a lease. It is sent ahead of queued commands.
-        - ``types`` is the result of ``types_of`` for the command's class.
+        - ``types`` is the result of ``types_of`` for the command's class, and ``kind`` is that class.
+        - ``overtaken_by`` is only for an unwatched command. If it is set, later commands are held back as well, unless
+          they are upkeep or their ``kind`` is listed in it.
 
         Raises ``Overloaded``, ``SessionLost`` or ``AlreadyClosed`` if the command is not accepted.
         """
@@ -299,6 +307,11 @@ class Session:
             submission.done = partial(self._unwatched_answered, submission.mark, done)
         if self._withdrawals and not is_upkeep:
             submission.after = next(reversed(self._withdrawals.values()))
+        if self._ahead and not is_upkeep:
+            awaited = (mark for mark, exempt in reversed(self._ahead.items()) if kind not in exempt)
+            submission.after = max(submission.after, next(awaited, 0))
+        if overtaken_by is not None:
+            self._ahead[submission.mark] = overtaken_by
         if deadline < NEVER:
             self._push_deadline(submission)
         if self._attached and (is_upkeep or (not self._unsent_count and self._may_send(submission))):
@@ -573,11 +586,14 @@ class Session:
     def _may_send(self, submission: Submission) -> bool:
         """Return whether the submission may be sent now. Otherwise it stays in the queue, where its timeout still runs.
 
-        A submission waits until the cluster has confirmed the cancellations of earlier commands. It also waits if it
-        would take the unanswered commands over ``MAX_UNANSWERED_BYTES``, because a replica would refuse it. A command
-        that times out in the queue certainly has no effect.
+        A submission waits until the cluster has confirmed the cancellations of earlier commands, and has answered the
+        commands that it must not overtake. It also waits if it would take the unanswered commands over
+        ``MAX_UNANSWERED_BYTES``, because a replica would refuse it. A command that times out in the queue certainly has
+        no effect.
         """
         if self._withdrawals and next(iter(self._withdrawals.values())) <= submission.after:
+            return False
+        if self._ahead and next(iter(self._ahead)) <= submission.after:
             return False
         return not self._sent_bytes or self._sent_bytes + len(submission.payload) <= MAX_UNANSWERED_BYTES
 
@@ -757,11 +773,13 @@ class Session:
             return
         is_of_this_copy = isinstance(error, errors.Overloaded | errors.Suspended)
         is_repeated = submission.times_sent > 1 or submission.step is Step.WITHDRAWING
-        if is_of_this_copy and (is_repeated or (submission.is_unwatched and isinstance(error, errors.Overloaded))):
+        is_ahead = submission.mark in self._ahead
+        is_resent_here = is_ahead or (submission.is_unwatched and isinstance(error, errors.Overloaded))
+        if is_of_this_copy and (is_repeated or is_resent_here):
             # Retry in two cases: an earlier copy of the command may still take effect, or the command is
             # fire-and-forget and has no caller to resend it.
             self._retry_later(submission)
-            if isinstance(error, errors.Suspended) and submission.sequence in self._withdrawals:
+            if isinstance(error, errors.Suspended) and (is_ahead or submission.sequence in self._withdrawals):
                 self._refuse_held_back(failed.error)
             return
         self._done_with(submission)
@@ -772,10 +790,10 @@ class Session:
         submission.finish(None, error)
 
     def _refuse_held_back(self, refusal: bytes) -> None:
-        """Fail the commands that are queued behind an unconfirmed cancellation (``Withdraw``).
+        """Fail the commands that are queued behind an unconfirmed cancellation (``Withdraw``) or another command.
 
-        This is called when the replica refuses the ``Withdraw`` with ``Suspended``. A suspended replica would refuse
-        the queued commands too, so their callers get the error now instead of a timeout later.
+        This is called when the replica refuses that message with ``Suspended``. A suspended replica would refuse the
+        queued commands too, so their callers get the error now instead of a timeout later.
         """
         for submission in list(self._unsent):
             if submission.step is Step.UNSENT and submission.after and not submission.is_unwatched:
@@ -878,6 +896,8 @@ class Session:
 
     def _unwatched_answered(self, mark: int, done: Done, data: bytes | None, error: BaseException | None) -> None:
         self._requests.command_answered(mark)
+        if self._ahead.pop(mark, None) is not None and self._attached:
+            self._send_unsent()
         done(data, error)
         if self.state is State.CLOSING:
             self._acknowledge()

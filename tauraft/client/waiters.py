@@ -51,8 +51,8 @@ class Submission:
         self.sequence = 0
         self.step = Step.UNSENT
         self.times_sent = 0
-        self.after = 0  # The serial number of the last cancellation that must be confirmed before this is sent.
-        self.is_overdue = False  # True if its timeout expired while those cancellations were unconfirmed.
+        self.after = 0  # The mark of the last cancellation or command that must be confirmed before this is sent.
+        self.is_overdue = False  # True if its timeout expired while it waited for those confirmations.
         self.is_queued = False  # True once the cluster has reported that the command is blocked.
         self.is_unwatched = False  # True if no caller waits for the answer.
         self.mark = 0  # Set if later queries wait for this command (``Requests.wait_for_command``).

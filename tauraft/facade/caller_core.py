@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from random import Random
 from typing import Any, Final, Protocol, Self, TypeAlias, TypeVar, cast
@@ -333,6 +333,42 @@ class CallerCore(OfThisProcess):
         if self.phase == _RUNNING:
             self.must_be_own()
             self.post_if_open(self._begin_soon, (encode_message(command), types_of(type(command), False)))
+
+    def send_ahead(
+        self, session: Session, command: Command[Any], what: str, overtaken_by: Collection[type[Any]]
+    ) -> SignalState:
+        """Submit a command that later commands wait for, and return a flag that is set at its outcome (SAFETY 80).
+
+        The session resends the command until it is answered. A new attempt after a failure could take effect behind
+        later commands, so a failure is only logged.
+        """
+        payload, types, engine_ = encode_message(command), types_of(type(command), False), self.engine
+        over = SignalState(engine_.completions)
+
+        def done(data: bytes | None, error: BaseException | None) -> None:
+            if error is not None:
+                logger.warning("%s: %s was not confirmed: %s", self.namespace, what, error)
+            over.set()
+
+        def begin(_: None) -> None:
+            engine_.expect_successor()
+            try:
+                session.submit(
+                    payload,
+                    waits=False,
+                    timeout_ns=NEVER // 2,
+                    plain_timeout_ns=0,
+                    done=done,
+                    is_unwatched=True,
+                    types=types,
+                    kind=type(command),
+                    overtaken_by=overtaken_by,
+                )
+            except errors.TauraftError as error:
+                done(None, error)
+
+        engine_.post(begin, None)
+        return over
 
     # ---- in the engine's loop ----
 
@@ -691,6 +727,7 @@ class CallerCore(OfThisProcess):
                 remind=remind,
                 declares=command.declares,
                 types=types,
+                kind=type(command),
             )
 
         return kind(way, ask, self._abandon, None if waits is False else self._taken)

@@ -443,9 +443,14 @@ class AsyncPrimitives(AsyncWith):
         )
         return tauraft.AsyncHoldDecorator("lock", name, make) if callable(name) else make(name)
 
-    def queue(self, name: str, *, max_attempts: int | None = None) -> tauraft.AsyncQueue:
-        """Return the work queue with this name. An item is dead-lettered after ``max_attempts`` failed claims."""
-        return tauraft.AsyncQueue(self, name, max_attempts=max_attempts)
+    def queue(self, name: str, *, max_attempts: int | None = None, background_ack: bool = False) -> tauraft.AsyncQueue:
+        """Return the work queue with this name.
+
+        - ``max_attempts``: An item is dead-lettered after this many failed claims.
+        - ``background_ack``: Let a claim's ``with`` block end before the cluster has confirmed the acknowledgement. This
+          is faster, but a crash just after the block repeats the item, and a refused acknowledgement is only logged.
+        """
+        return tauraft.AsyncQueue(self, name, max_attempts=max_attempts, background_ack=background_ack)
 
     @property
     def schedules(self) -> tauraft.AsyncSchedules:

@@ -8,7 +8,7 @@ taken away. Both run in the engine, so they work even while the caller's own thr
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from datetime import timedelta
 from typing import TYPE_CHECKING, TypeVar
 
@@ -127,6 +127,12 @@ class EngineTenure(SignalState):
             self._caller.post_if_open(self._await_no_more, None)
         if self._expected is not None:
             self._expect_no_more(self._expected)
+
+    def end_by(self, command: Command[Any], *, what: str, overtaken_by: Collection[type[Command[Any]]]) -> SignalState:
+        try:
+            return self._caller.send_ahead(self._session, command, what, overtaken_by)
+        finally:
+            self.end()
 
     def when_applied(self, command: Command[Any], applied: Callable[[], object]) -> None:
         if self._expected is not None:

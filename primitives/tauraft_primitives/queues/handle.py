@@ -11,6 +11,9 @@ The cluster decides whether a claim is still valid, by its token. An acknowledge
 this process has marked the claim as lost, as long as the claim has not ended in the cluster. Once the cluster has ended
 the claim, acknowledging raises ``StaleClaim``.
 
+With ``background_ack``, a claim's block does not wait for its acknowledgement, which can then share a log entry with the
+next claim. SAFETY 80 says how the order of a worker's commands is kept.
+
 The sync version, ``_blocking.py``, is generated from this file.
 """
 
@@ -21,8 +24,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from types import MappingProxyType, TracebackType
 from typing import Final, Self, TypeAlias
+from weakref import WeakKeyDictionary
 
 from tauraft import errors, tracing
 from tauraft.fsm import Command
@@ -87,6 +92,12 @@ NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 # Up to this many items, ``put_many`` sends a transaction, which works at every cluster level. For more items it first
 # tries a single ``Enqueue``, which needs level 3.
 FEW_ITEMS: Final = 50
+# The most background acknowledgements of one cluster object that may be unconfirmed. This bounds the finished items
+# that a crash repeats, and keeps the acknowledgements from using up the session's limit of unanswered commands.
+MAX_UNCONFIRMED: Final = 100
+
+# The tokens of each cluster object's unconfirmed background acknowledgements. All its queue handles share them.
+_unconfirmed: WeakKeyDictionary[object, set[int]] = WeakKeyDictionary()
 
 
 class AsyncClaim:
@@ -203,7 +214,8 @@ class AsyncClaim:
             self._in_hand.ended()
             return None  # the claim was ended inside the block
         if kind is None:
-            await self._ack_unless_done()
+            if not (self._queue._background_ack and self._ack_in_background()):
+                await self._ack_unless_done()
             return None
         try:
             # Cancellation and shutdown are not failures of the item, so they return it without a delay.
@@ -213,6 +225,22 @@ class AsyncClaim:
         except (errors.StaleClaim, errors.ForkedProcess):
             pass  # the block's own exception is more important
         return None
+
+    def _ack_in_background(self) -> bool:
+        """Send the acknowledgement without waiting. Return False, and send nothing, if the caller has to wait for it."""
+        unconfirmed = _unconfirmed.setdefault(self._queue._holder, set())
+        # The acknowledgement of a lost claim is likely to be refused, and the worker should get that error.
+        if self._tenure.is_lost or len(unconfirmed) >= MAX_UNCONFIRMED:
+            return False
+        what = f"the acknowledgement of item {self.id!r} in queue {self._queue.name!r}"
+        self._is_over = True
+        try:
+            over = self._tenure.end_by(Ack(self.token), what=what, overtaken_by=(TakeItems, Ack))
+            unconfirmed.add(self.token)
+            over.add_hook(partial(unconfirmed.discard, self.token))
+        finally:
+            self._in_hand.ended()  # only now, so that a concurrent ``close`` finds the acknowledgement
+        return True
 
     async def _ack_unless_done(self) -> None:
         try:
@@ -270,6 +298,11 @@ class AsyncQueue:
     to the queue, and is 20 by default. If you pass ``max_attempts``, this handle sets the queue's limit on first use,
     for all processes. It logs a warning if that overwrites a different value.
 
+    With ``background_ack``, the ``with`` block of a claim from this handle ends without waiting for the cluster to
+    confirm its acknowledgement. A busy worker then needs one commit for each item instead of two. In exchange, a crash
+    just after the block repeats the item, and a refused acknowledgement is logged instead of raised. An explicit
+    ``ack()`` always waits.
+
     Putting, claiming and acknowledging an item take O(log n) time. An empty queue takes no space, unless it is paused
     or has its own ``max_attempts``.
 
@@ -277,8 +310,13 @@ class AsyncQueue:
     cluster level 3, and raise ``InvalidCommand`` at a lower level.
     """
 
-    def __init__(self, holder: AsyncHolder, name: str, *, max_attempts: int | None = None) -> None:
+    def __init__(
+        self, holder: AsyncHolder, name: str, *, max_attempts: int | None = None, background_ack: bool = False
+    ) -> None:
         self.name = check_name(name)
+        if not isinstance(background_ack, bool):
+            raise TypeError(f"background_ack must be bool, not {type(background_ack).__name__}")
+        self._background_ack = background_ack
         self._holder = holder
         self._declaration: Declare | None = None
         if max_attempts is not None:
@@ -568,6 +606,24 @@ class AsyncQueue:
 
     async def _claim(self, command: TakeItems, wait_timeout: float | None) -> list[AsyncClaim]:
         await self._declare()
+        may_overtake = bool(_unconfirmed.get(self._holder))
+        try:
+            return await self._request_items(command, wait_timeout)
+        except errors.QueueEmpty:
+            if not may_overtake:
+                raise
+        return await self._claim_again(command, wait_timeout)
+
+    async def _claim_again(self, command: TakeItems, wait_timeout: float | None) -> list[AsyncClaim]:
+        """Repeat a claim that found nothing, but may have overtaken an acknowledgement that frees a group's next item.
+
+        A query is ordered after that acknowledgement, and so is a claim that follows the query (SAFETY 80).
+        """
+        if not await self._holder.query(Length(self.name), timeout=ELECTION_S if wait_timeout else None):
+            raise self._empty()
+        return await self._request_items(replace(command, wait=False), wait_timeout)
+
+    async def _request_items(self, command: TakeItems, wait_timeout: float | None) -> list[AsyncClaim]:
         holder = self._holder
         give_up = None if wait_timeout is None else holder.now() + wait_timeout
         while True:

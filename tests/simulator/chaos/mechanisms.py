@@ -8,6 +8,7 @@ from typing import Final
 from tauraft.administration.backups import Backups
 from tauraft.administration.membership import MembershipChanges
 from tauraft.administration.removal_watch import RemovalWatch
+from tauraft.client.session import Session
 from tauraft.core import StepKind
 from tauraft.core.log import RaftLog
 from tauraft.errors import Refused, StaleToken
@@ -34,6 +35,7 @@ from tauraft_plugins.locks.fsm import Locks
 from tauraft_plugins.queues import fsm as queues
 from tauraft_primitives.cron.callbacks import AsyncCallbacks
 from tauraft_primitives.cron.runs import AsyncRuns
+from tauraft_primitives.queues.handle import AsyncQueue
 from tests.simulator.chaos import tally
 from tests.simulator.chaos.migrations import ledger
 from tests.simulator.chaos.migrations.rollouts import Rollouts
@@ -97,6 +99,11 @@ def _postponed(what: str, function: str, when: Callable[[Call], object] = lambda
 
 def _is_of_removed_member(call: Call) -> bool:
     return bool(call.arguments[0]._replica.is_removed)
+
+
+def _waits_for_acknowledgement(call: Call) -> bool:
+    session, submission = call.arguments
+    return not call.result and submission.after in session._ahead
 
 
 def _raised_to(level: int) -> Mechanism:
@@ -180,6 +187,9 @@ MECHANISMS: Final = (
     Mechanism("diverged rows copied from the leader", Applying, "renew"),
     Mechanism("plugin suspended", Machine, "_suspend", changes=_revision),
     Mechanism("queue item returned with backoff", queues, "backoff_s"),
+    Mechanism("queue item acknowledged in the background", EngineTenure, "end_by"),
+    Mechanism("command held back for an acknowledgement", Session, "_may_send", _waits_for_acknowledgement),
+    Mechanism("claim repeated after an acknowledgement", AsyncQueue, "_claim_again"),
     Mechanism("current claim found for a batch", queues.Queues, "_find_in", _returned),
     Mechanism("stale claim passed over in a batch", queues.Queues, "_find_in", lambda call: call.result is None),
     Mechanism("cron run begun below level 4", AsyncRuns, "_confirm", lambda call: call.result and not call.result[1]),

@@ -54,6 +54,7 @@ class Plan:
         revokes_tokens: Whether an operator revokes API tokens (``revoked_tokens.py``).
         ends_delays: Whether an operator ends the delays of locks (``lock_delays.py``).
         fills_a_share: Whether a token name uses up its share of a lowered number of request ids (``name_shares.py``).
+        acks_in_background: Whether queue workers acknowledge without waiting (``queue_workers.py``).
     """
 
     replicas: int
@@ -80,6 +81,7 @@ class Plan:
     revokes_tokens: bool = False
     ends_delays: bool = False
     fills_a_share: bool = False
+    acks_in_background: bool = False
 
     @property
     def starts_anew(self) -> bool:
@@ -126,6 +128,8 @@ def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | No
     # A prime stride lets these runs coincide with each of the other kinds that the seed's number selects.
     if seed % 17 == 12 and seed > 20 and seed not in range(300, 320) and not is_narrow and hazards is None:
         plan = replace(plan, ends_delays=True, fills_a_share=True, first_release=len(RELEASES) - 2)
+    if seed % 13 == 8 and seed > 20 and seed not in range(300, 320) and not is_narrow and hazards is None:
+        plan = replace(plan, acks_in_background=True, idle_spell=None)
     if seed % 6 == 4 and not is_narrow and hazards is None:
         plan = replace(plan, is_orchestrated=True, other_namespaces=0, idle_spell=None, restores=False)
     if not is_narrow and hazards is None and plan.idle_spell is None:

@@ -38,6 +38,7 @@ from tests.simulator.chaos.orchestrator import Orchestrator
 from tests.simulator.chaos.plans import AWKWARD, Plan, draw_plan
 from tests.simulator.chaos.pods import assembling_pods
 from tests.simulator.chaos.programs import containing_background_work
+from tests.simulator.chaos.queue_workers import work_on_items
 from tests.simulator.chaos.reach import counting
 from tests.simulator.chaos.recoveries import LostMajority
 from tests.simulator.chaos.replay.awkward_client import awkward_job
@@ -219,6 +220,9 @@ def _start_clients(nursery: trio.Nursery, plan: Plan, workloads: Sequence[Worklo
         nursery.start_soon(workload.repeat, partial(end_a_delay, workload, Random(f"delays of {stream}")))
     if plan.fills_a_share:
         nursery.start_soon(workload.repeat, GreedyCaller(workload, Random(f"shares of {stream}")).use_one_session)
+    for number in range(2 if plan.acks_in_background else 0):
+        random = Random(f"worker {number} of {stream}")
+        nursery.start_soon(workload.employ_program, partial(work_on_items, workload), random)
     for other in others:
         nursery.start_soon(other.employ, other.use_registers, _fork(world))
 

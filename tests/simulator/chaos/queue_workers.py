@@ -1,0 +1,54 @@
+"""Provides a queue worker that acknowledges in the background, and checks the order of its own commands (SAFETY 80).
+
+Each round has its own queue, whose items form one group. The claims outlast any run, so only the end of the session can
+make the cluster refuse an acknowledgement. Within one session, the worker must therefore get each item once and in
+order, and must be able to reuse an item's id as soon as the item's block has ended.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from random import Random
+from typing import Final
+
+import trio
+
+from tauraft import errors
+from tauraft.facade.cluster import AsyncClient
+from tests.simulator.chaos.workload import Workload
+
+VISIBILITY_S: Final = 3_600
+ITEMS: Final = 4
+
+
+async def work_on_items(workload: Workload, cluster: AsyncClient, random: Random) -> None:
+    while not workload.is_over:
+        with suppress(errors.TauraftError), trio.move_on_after(15):
+            await _drain_one_queue(cluster, random)
+        await trio.sleep(random.uniform(0, 1))
+
+
+async def _drain_one_queue(cluster: AsyncClient, random: Random) -> None:
+    queue, life = cluster.queue(f"worker-{random.getrandbits(48)}", background_ack=True), cluster._caller.life
+    expected = deque(map(str, range(ITEMS)))
+
+    def require(is_so: bool, otherwise: str) -> None:
+        if not is_so and cluster._caller.life is life:
+            raise AssertionError(f"{otherwise}, in {queue.name} with the items {list(expected)} left")
+
+    for id in expected:
+        await queue.put(b"", id=id, group="all")
+    while expected:
+        try:
+            async with queue.claim(visibility=VISIBILITY_S, timeout=random.choice((0, 0, 0.2))) as job:
+                require(job.id == expected.popleft() and job.attempts == 1, "an item was repeated or out of order")
+                await trio.sleep(random.uniform(0, 0.5))
+        except errors.QueueEmpty:
+            require(False, "a claim overtook an acknowledgement, and missed the next item")
+            return
+        if random.random() < 0.4:
+            again = await queue.put(b"", id=job.id, group="all")
+            require(not again.duplicate, "a put overtook an acknowledgement")
+            expected.append(job.id)
+    require(await queue.len() == 0, "an acknowledgement had no effect")
