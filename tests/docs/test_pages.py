@@ -85,6 +85,13 @@ def test_the_releases_are_the_same_in_the_changelog_the_fixtures_and_the_package
     assert package > Version(releases[0][0])  # a release enters the table in the commit after it
 
 
+@pytest.mark.parametrize("name", ["install.md", "updating.md"])
+def test_the_manual_names_the_package_version(name: str) -> None:
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["version"]
+    text = (DOCS / name).read_text(encoding="utf-8")
+    assert re.findall(r"This manual describes tauraft ([\w.]*\w)", text) == [version]
+
+
 def test_the_readme_begins_with_how_to_install_it_and_a_short_start() -> None:
     readme = ROOT / "README.md"
     (install, *_) = fenced(readme, "console")

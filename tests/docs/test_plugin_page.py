@@ -62,7 +62,7 @@ def test_the_size_limits_are_right() -> None:
 
 @pytest.mark.middle
 def test_the_state_machine_with_holds_is_deterministic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (code,) = [snippet.text for snippet in snippets(PAGE, "python") if "class Devices(" in snippet.text]
+    (code,) = [one.text for one in snippets(DOCS / "custom-holds.md", "python") if "class Devices(" in one.text]
     (tmp_path / "acme_devices.py").write_text(code, encoding="utf-8")
     monkeypatch.syspath_prepend(tmp_path)
     try:

@@ -16,7 +16,8 @@ import pytest
 from tests.docs.pages import PAGES, ROOT, snippets
 
 MARKS = ("typed", "file")
-CHECKED_WHOLE = ("writing-a-plugin.md", "plugin-reference.md")  # A page's fences form one module, apart from files.
+# The fences of each of these pages form one module, apart from files.
+CHECKED_WHOLE = ("writing-a-plugin.md", "custom-holds.md", "plugin-reference.md")
 # Django has no type annotations, so the functions that its decorators return are untyped too.
 OTHERS_DECORATORS = {"django.md": "# mypy: allow-untyped-decorators\n"}
 PLUGIN = ROOT / "examples" / "acme_counter" / "v2" / "src"
