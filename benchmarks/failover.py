@@ -1,4 +1,4 @@
-"""Measures how long writes pause when the leader's process is killed.
+"""Measures how long writes pause when the leader's process is killed or hangs.
 
 Run it with ``python -m benchmarks.failover``. Three voters run in separate processes, each with its own data directory.
 Two writers put keys continuously: "remote" is a ``Client`` in the benchmark's process, and "follower" writes from a
@@ -6,6 +6,10 @@ follower's process.
 
 Each round kills the leader with SIGKILL, and records each writer's longest pause between two acknowledgements. The
 killed node then restarts and catches up.
+
+With ``--fault freeze``, each round stops the leader with SIGSTOP instead, and lets it continue once both writers have
+resumed. A stopped process keeps its connections open, as a host does that hangs or loses power, so the others notice
+only after a timeout. The pause therefore depends on ``--preset``.
 
 At the end, every acknowledged key must exist and have version 1. The exit code is 1 if a write was lost or applied
 twice.
@@ -31,8 +35,8 @@ NAMESPACE = "/raft/failover"
 
 
 class Run:
-    def __init__(self, processes: Processes, preset: str) -> None:
-        self.processes, self.preset = processes, preset
+    def __init__(self, processes: Processes, preset: str, freezes: bool) -> None:
+        self.processes, self.preset, self.freezes = processes, preset, freezes
         self.nodes: list[Worker] = processes.nodes(3, NAMESPACE, preset=preset)
         self.gaps: dict[str, list[float]] = {"remote": [], "follower": []}
         self.acknowledged: list[str] = []
@@ -60,12 +64,15 @@ class Run:
             remote = Writes(client, f"remote-{number}")
             follower.ask(f"kept.__setitem__('writes', Writes(cluster, 'follower-{number}'))")
             time.sleep(0.5)
-            killed_at = time.monotonic()
-            leader.kill()
+            failed_at = time.monotonic()
+            if self.freezes:
+                leader.stop()
+            else:
+                leader.kill()
 
             def go_on() -> bool:
                 last = follower.ask("kept['writes'].times[-1]")
-                return bool(min(last, remote.times[-1]) > killed_at + 0.05 and time.monotonic() > killed_at + 0.7)
+                return bool(min(last, remote.times[-1]) > failed_at + 0.05 and time.monotonic() > failed_at + 0.7)
 
             eventually(go_on, "writes flow again")
             time.sleep(0.3)
@@ -74,6 +81,10 @@ class Run:
             self.gaps[name].append(found["longest_gap_s"])
             self.acknowledged += found["keys"]
             self.errors += found["errors"]
+        if self.freezes:
+            leader.go_on()
+            eventually(lambda: not leader.ask("cluster.is_leader"), "the former leader steps down")
+            return
         self.nodes[place] = self.processes.node(
             NAMESPACE, data_dir=str(self.processes.directory / f"d{place}"), preset=self.preset
         )
@@ -103,12 +114,13 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--preset", default="local")
+    parser.add_argument("--fault", choices=["kill", "freeze"], default="kill", help="what happens to the leader")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="failover-") as directory:
         processes = Processes(Path(directory))
         os.environ["TAURAFT_STATE_DIR"] = str(processes.state)  # the client reads the members' cluster key from here
         try:
-            run = Run(processes, arguments.preset)
+            run = Run(processes, arguments.preset, arguments.fault == "freeze")
             for number in range(arguments.rounds):
                 run.round(number)
                 last = {name: round(1000 * gaps[-1]) for name, gaps in run.gaps.items()}
@@ -121,6 +133,7 @@ def main() -> int:
             {
                 "rounds": arguments.rounds,
                 "preset": arguments.preset,
+                "fault": arguments.fault,
                 **{name: summary(gaps) for name, gaps in run.gaps.items()},
                 "acknowledged": len(run.acknowledged),
                 "lost": lost,
