@@ -14,11 +14,11 @@ from typing import Any
 
 
 class Worker:
-    """A ``benchmarks.worker`` process, which is controlled through lines of JSON on its standard input and output."""
+    """A process that runs ``module``, and is controlled through lines of JSON on its standard input and output."""
 
-    def __init__(self, arguments: Sequence[str], state_dir: str) -> None:
+    def __init__(self, arguments: Sequence[str], state_dir: str, module: str = "benchmarks.worker") -> None:
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "benchmarks.worker", *arguments],
+            [sys.executable, "-m", module, *arguments],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
             env={**os.environ, "TAURAFT_STATE_DIR": state_dir},
         )  # fmt: skip
