@@ -3,14 +3,13 @@
 A ``Dialer`` creates links, and ``Connector`` keeps the session on one of them. After a failure it redials with
 exponential backoff, up to 2 s, and with jitter so that clients do not all return at once.
 
-A client that connects over the network moves to the leader as soon as its replica reports who the leader is. It dials
-the leader before it drops the old link, so the session is barely interrupted.
+A client that connects over the network also keeps a spare link to another replica (``spare.py``). The session moves to
+that link in these cases:
 
-The current replica may be cut off from a majority that the client can still reach. The client therefore also switches
-to another replica, if there is one, in two cases:
-
-- The current replica cannot attach the session in time.
-- The current replica has had no leader for a while, and the other replica knows a leader.
+- The current link closes, or its replica cannot attach the session in time.
+- The spare link leads to the leader.
+- The spare link's replica knows a leader and the current one does not, or it reports a new leader and the current one
+  does not. The current replica may hang, or be cut off from a majority that the client can still reach.
 
 Everything here runs in the engine's loop. The clock and the random numbers are parameters.
 """
@@ -19,22 +18,23 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
+from math import inf
 from random import Random
 from typing import Final, Protocol
 
 import trio
 
+from tauraft.client.attempt import Attempt
 from tauraft.client.session import Session, State
+from tauraft.client.spare import Spare
 from tauraft.errors import DataDirectoryError, PluginMissing, TauraftError
-from tauraft.logs import get_logger
 from tauraft.protocol import (
-    Failed,
     Hello,
     LeaderIs,
     Link,
     LinkUser,
     MalformedFrame,
-    Moved,
     ToClient,
     ToReplica,
     Welcome,
@@ -50,8 +50,6 @@ from tauraft.transport.transport import (
     protocol_of,
 )
 
-logger = get_logger("tauraft.client")
-
 FIRST_BACKOFF_S: Final = 0.05
 LONGEST_BACKOFF_S: Final = 2.0
 # Larger batches of frames are left to a task, so that they do not block the loop.
@@ -62,10 +60,8 @@ BACKOFF_HERE_S: Final = 0.2
 TRIES_HERE: Final = 25
 WELCOME_TIMEOUT_S: Final = 5.0
 ATTACH_TIMEOUT_S: Final = 5.0
-# How long a client stays with a replica that knows no leader. Most elections finish within this time. It is also short
-# enough that a client can notice a dead leader, move, and still renew a session with a TTL of 10 s.
-LEADERLESS_TIMEOUT_S: Final = 2.0
-MOVE_JITTER_S: Final = 0.2
+# How long the current replica has to report what the spare link's replica has reported, before the session moves.
+CONFIRM_S: Final = 0.2
 
 
 class LinkFailed(Exception):
@@ -79,7 +75,7 @@ class LinkFailed(Exception):
 class Dialer(Protocol):
     """Creates links, which are connections from a client to a replica.
 
-    Only one ``Connector`` uses a dialer, and it makes one call at a time.
+    Only one ``Connector`` uses a dialer.
     """
 
     @property
@@ -227,47 +223,6 @@ class LinkObserver:
         self._user.link_closed(reason)
 
 
-class _Attempt:
-    """The state of one link, from dialling until it closes."""
-
-    def __init__(self, connector: Connector) -> None:
-        self._connector = connector
-        self.link: Link | None = None
-        self.welcomed = trio.Event()
-        self.is_closed = False
-        self.is_current = False
-        self.was_settled = False  # True if the session was attached when the client left this link.
-        self.changed = trio.Event()  # This is set when the link closes or the leader changes.
-        self.move_to: LeaderIs | None = None
-        self.is_leaderless = False
-
-    def received(self, message: ToClient) -> None:
-        if isinstance(message, Welcome):
-            self.is_leaderless = not message.leader
-            self.welcomed.set()
-        elif isinstance(message, LeaderIs):
-            self._leader_is(message)
-        # A failure can arrive before any request, because a node that does not serve yet reports the reason.
-        if self.is_current or isinstance(message, Welcome | Moved | LeaderIs | Failed):
-            self._connector.session.received(message)
-
-    def _leader_is(self, leader: LeaderIs) -> None:
-        if self.is_leaderless != (not leader.peer_id):
-            self.is_leaderless = not leader.peer_id
-            self.changed.set()
-        link = self.link
-        if link is not None and not link.is_local and self._connector.dialer.has_choice:
-            self.move_to = leader if leader.peer_id and leader.peer_id != link.peer_id else None
-            if self.move_to is not None:
-                self.changed.set()
-
-    def link_closed(self, reason: str) -> None:
-        logger.debug("link closed: %s", reason)
-        self.is_closed = True
-        self.welcomed.set()
-        self.changed.set()
-
-
 class Connector:
     """Keeps ``session`` attached to a replica and runs the session's timers, for as long as ``run`` runs.
 
@@ -301,7 +256,8 @@ class Connector:
         self.last_failure = ""
         self._make_session = make_session
         self._has_lost_one = False
-        self._attempt: _Attempt | None = None  # The attempt whose link the session uses.
+        self._has_failed_over = False
+        self._attempt: Attempt | None = None  # The attempt whose link the session uses, or used last.
 
     def begin_next_session(self) -> None:
         """Replace the lost session with a new one, which gets a new link."""
@@ -319,15 +275,16 @@ class Connector:
 
     async def _stay_connected(self, nursery: trio.Nursery) -> None:
         failures = 0
-        attempt: _Attempt | None = None
+        attempt: Attempt | None = None
+        leader: LeaderIs | None = None
         while True:
             if attempt is None:
-                attempt = await self._connect(self.session.leader if failures == 0 else None, nursery)
+                attempt, leader = await self._connect(leader, nursery), None
             if attempt is not None:
-                self._use(attempt)
-                used, attempt = attempt, await self._until_next(attempt, nursery)
+                used, attempt = attempt, await self._use(attempt, nursery)
                 if used.was_settled or attempt is not None:
-                    failures = 0
+                    # A leader whose own link has closed may hang, and dialling it first would waste two seconds.
+                    failures, leader = 0, None if used.leader.peer_id == used.peer_id else self.session.leader
                     continue
             failures += 1
             is_starting = not self.dialer.has_choice and failures < TRIES_HERE
@@ -336,21 +293,12 @@ class Connector:
             )
             await trio.sleep(longest * (0.5 + self._random.random() / 2))
 
-    async def _connect(self, leader: LeaderIs | None, nursery: trio.Nursery) -> _Attempt | None:
-        attempt = _Attempt(self)
-        if leader is not None and not leader.peer_id:
-            leader = None
+    async def _connect(self, leader: LeaderIs | None, nursery: trio.Nursery) -> Attempt | None:
+        """Return a link for a session that has none, or None if no replica answers."""
         try:
-            with trio.fail_after(WELCOME_TIMEOUT_S):
-                attempt.link = await self.dialer.dial(attempt, leader, nursery)
-                if self._is_new() and isinstance(refusal := self._start_error(), TauraftError):
-                    raise LinkFailed(str(refusal), refusal)
-                attempt.link.send(replace(self._hello, version=attempt.link.protocol))
-                await attempt.welcomed.wait()
+            return await self._dial(Attempt(self._tell_session), leader, nursery)
         except (LinkFailed, trio.TooSlowError) as error:
             self.last_failure = str(error) or "the replica did not answer in time"
-            if attempt.link is not None:
-                attempt.link.close()
             fatal_error = error.fatal_error if isinstance(error, LinkFailed) else None
             is_waited_for = self._waits_for_plugins and isinstance(fatal_error, PluginMissing)
             if fatal_error is not None and not is_waited_for and self._is_new():
@@ -358,65 +306,67 @@ class Connector:
                 # another process may take over the node.
                 raise fatal_error from None
             return None
+
+    async def _connect_spare(self, member: LeaderIs | None, nursery: trio.Nursery) -> Attempt | None:
+        try:
+            return await self._dial(Attempt(self._tell_session, is_spare=True), member, nursery)
+        except (LinkFailed, trio.TooSlowError):
+            return None
+
+    async def _dial(self, attempt: Attempt, member: LeaderIs | None, nursery: trio.Nursery) -> Attempt | None:
+        try:
+            with trio.fail_after(WELCOME_TIMEOUT_S):
+                attempt.link = await self.dialer.dial(attempt, member if member and member.peer_id else None, nursery)
+                if self._is_new() and isinstance(refusal := self._start_error(), TauraftError):
+                    raise LinkFailed(str(refusal), refusal)
+                attempt.link.send(replace(self._hello, version=attempt.link.protocol))
+                await attempt.welcomed.wait()
+        except BaseException:
+            attempt.close()
+            raise
         return None if attempt.is_closed else attempt
+
+    def _tell_session(self, message: ToClient) -> None:
+        self.session.received(message)
 
     def _is_new(self) -> bool:
         return self.session.state is State.OPENING and not self._has_lost_one
 
-    def _use(self, attempt: _Attempt) -> None:
+    async def _use(self, attempt: Attempt, nursery: trio.Nursery) -> Attempt | None:
+        """Run the session on ``attempt`` until it must move, and return the spare link if there is one."""
         assert attempt.link is not None
-        attempt.is_current = True
-        self._attempt = attempt
+        left, self._attempt = self._attempt, attempt
+        self._has_failed_over |= left is not None and left.is_closed
+        connect = partial(self._connect_spare, nursery=nursery)
+        spare = Spare(attempt, left, connect, self._random, is_starting=not self._has_failed_over)
+        attempt.use()
         self.session.link_up(attempt.link)
-
-    def _leave(self, attempt: _Attempt) -> None:
-        attempt.is_current = False
+        if self.dialer.has_choice:
+            nursery.start_soon(spare.keep)
+        await self._until_move(attempt, spare)
         attempt.was_settled = self._is_settled()
         self.session.link_down()
-        if attempt.link is not None:
-            attempt.link.close()
+        attempt.close()
+        return spare.take()
 
-    async def _until_next(self, attempt: _Attempt, nursery: trio.Nursery) -> _Attempt | None:
-        """Wait until a link to a better replica is ready, and return it.
-
-        Return None if the current link closes first.
-        """
-        while True:
-            timeout_s = float("inf")
-            if self.dialer.has_choice and not self._is_settled():
-                timeout_s = ATTACH_TIMEOUT_S
-            elif self.dialer.has_choice and attempt.is_leaderless:
-                timeout_s = LEADERLESS_TIMEOUT_S * (0.75 + self._random.random() / 2)
-            with trio.move_on_after(timeout_s) as waited:
-                await attempt.changed.wait()
-            if attempt.is_closed or (waited.cancelled_caught and not self._is_settled()):
-                self._leave(attempt)
-                return None
-            if not attempt.changed.is_set():
-                if attempt.is_leaderless and (better := await self._with_leader(nursery)) is not None:
-                    self._leave(attempt)
-                    return better
-                continue
-            attempt.changed = trio.Event()
-            await trio.sleep(self._random.random() * MOVE_JITTER_S)
-            if attempt.move_to is not None and not attempt.is_closed:
-                better = await self._connect(attempt.move_to, nursery)
-                if better is not None:
-                    while self.session.needs_its_link and not attempt.is_closed:
-                        await trio.sleep(MOVE_JITTER_S)
-                    self._leave(attempt)
-                    return better
-            if attempt.is_closed:
-                attempt.changed.set()
-
-    async def _with_leader(self, nursery: trio.Nursery) -> _Attempt | None:
-        """Connect to another replica. Return the connection if that replica knows a leader, and None otherwise."""
-        other = await self._connect(None, nursery)
-        if other is not None and other.is_leaderless:
-            assert other.link is not None
-            other.link.close()
-            return None
-        return other
+    async def _until_move(self, attempt: Attempt, spare: Spare) -> None:
+        """Wait until the link ``attempt`` closes, fails to attach the session in time, or is worse than the spare."""
+        leader: str | None = None
+        attach_by_s = inf
+        while not attempt.is_closed:
+            if attempt.leader.peer_id != leader and self.dialer.has_choice:
+                leader, attach_by_s = attempt.leader.peer_id, trio.current_time() + ATTACH_TIMEOUT_S
+            spare.changed, was_better = trio.Event(), spare.is_better
+            if was_better:
+                deadline_s = trio.current_time() + CONFIRM_S * (0.5 + self._random.random() / 2)
+            else:
+                deadline_s = inf if self._is_settled() else attach_by_s
+            with trio.move_on_at(deadline_s):
+                await spare.changed.wait()
+            if was_better and spare.is_better and not self.session.needs_its_link:
+                return
+            if trio.current_time() >= attach_by_s and not self._is_settled():
+                return
 
     def _is_settled(self) -> bool:
         return self.session.is_attached or self.session.state in (State.LOST, State.CLOSED)

@@ -1,0 +1,260 @@
+"""Tests that a network client keeps a spare link, and when its session moves to that link."""
+
+from __future__ import annotations
+
+from collections import Counter
+from random import Random
+
+import pytest
+import trio
+import trio.testing
+
+from tauraft.client.connector import Connector, LinkFailed
+from tauraft.client.session import Session, State
+from tauraft.protocol import (
+    Alive,
+    Attach,
+    Attached,
+    Gone,
+    Hello,
+    KeepAlive,
+    LeaderIs,
+    MemberAddress,
+    Moved,
+    Open,
+    Opened,
+    Welcome,
+)
+
+S = 1_000_000_000
+
+
+class FakeLink:
+    is_local = is_of_host = False
+    protocol = 1
+
+    def __init__(self, cluster, peer_id, user):
+        self.cluster, self.peer_id, self.user = cluster, peer_id, user
+        self.is_closed = False
+
+    def send(self, message):
+        cluster, peer_id = self.cluster, self.peer_id
+        if isinstance(message, Hello):
+            members = tuple(MemberAddress(one, ()) for one in cluster.leaders)
+            self.tell(Welcome(1, peer_id, cluster.ids.get(peer_id, b"ours"), cluster.leaders[peer_id], members))
+            self.tell(LeaderIs(cluster.leaders[peer_id], ()))
+        elif isinstance(message, Open):
+            self.tell(Opened(message.nonce, 1, 1))
+        elif isinstance(message, Attach):
+            self.tell(Gone(1) if peer_id in cluster.ids else Attached(1, 1))
+        elif isinstance(message, KeepAlive) and cluster.leaders[peer_id]:
+            self.tell(Alive(1, message.serial))
+
+    send_later = send
+
+    def tell(self, message):
+        if not self.is_closed and self.peer_id not in self.cluster.frozen:
+            self.user.received(message)
+
+    def close(self):
+        self.is_closed = True
+
+
+class FakeCluster:
+    """A dialer for members that answer at once. ``leaders`` has the leader that each member knows."""
+
+    has_choice = True
+
+    def __init__(self, members="abc"):
+        self.leaders = dict.fromkeys(members, "a")
+        self.ids = {}  # the members that belong to another cluster
+        self.frozen, self.unreachable = set(), set()
+        self.links, self.dialled = [], []
+
+    async def dial(self, user, leader, nursery):
+        wanted = "" if leader is None else leader.peer_id
+        self.dialled.append((trio.current_time(), wanted))
+        if wanted in self.frozen:
+            await trio.sleep(2)
+        for peer_id in sorted(self.leaders.keys() - self.unreachable - self.frozen, key=lambda one: (one != wanted, one)):
+            self.links.append(FakeLink(self, peer_id, user))
+            return self.links[-1]
+        raise LinkFailed("no member answers")
+
+    def linked(self):
+        return sorted(link.peer_id for link in self.links if not link.is_closed)
+
+    def disconnect(self, peer_id):
+        for link in self.links:
+            if link.peer_id == peer_id and not link.is_closed:
+                link.close()
+                link.user.link_closed("the connection ended")
+
+    def report(self, leader, *members):
+        for member in members:
+            self.leaders[member] = leader
+        for link in list(self.links):
+            if link.peer_id in members:
+                link.tell(LeaderIs(leader, ()))
+
+
+def start(nursery, cluster, seed=1):
+    def clock():
+        return int(trio.current_time() * S) + 1
+
+    connector = Connector(
+        cluster,
+        make_session=lambda reschedule: Session(ttl_ns=10 * S, clock=clock, random_bytes=bytes, reschedule=reschedule),
+        clock=clock,
+        random=Random(seed),
+        hello=Hello(1, "test", "host", 1),
+    )
+    nursery.start_soon(connector.run)
+    return connector.session
+
+
+def simulated(test):
+    """Run an async test in simulated time, and pass it a nursery that is cancelled afterwards."""
+
+    async def run():
+        async with trio.open_nursery() as nursery:
+            await test(nursery)
+            nursery.cancel_scope.cancel()
+
+    return lambda: trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@simulated
+async def test_a_client_gets_one_spare_link_but_not_in_its_first_half_second(nursery):
+    cluster = FakeCluster()
+    start(nursery, cluster)
+    await trio.sleep(0.49)
+    assert cluster.linked() == ["a"]
+    await trio.sleep(100)
+    assert cluster.linked() in (["a", "b"], ["a", "c"])
+    assert len(cluster.dialled) == 2
+
+
+@simulated
+async def test_a_client_of_a_lone_member_dials_once(nursery):
+    cluster = FakeCluster("a")
+    start(nursery, cluster)
+    await trio.sleep(100)
+    assert len(cluster.dialled) == 1
+
+
+@simulated
+async def test_a_session_moves_without_a_dial_when_its_link_closes(nursery):
+    cluster = FakeCluster()
+    session = start(nursery, cluster)
+    await trio.sleep(2)
+    spare = cluster.linked()[1]
+    cluster.disconnect("a")
+    await trio.testing.wait_all_tasks_blocked()
+    assert (session.replica, session.is_attached, len(cluster.dialled)) == (spare, True, 2)
+
+
+@simulated
+async def test_a_session_leaves_a_frozen_leader_when_the_spare_link_reports_a_new_one(nursery):
+    cluster = FakeCluster()
+    session = start(nursery, cluster)
+    await trio.sleep(2)
+    cluster.frozen.add("a")
+    cluster.report("b", "b", "c")
+    await trio.sleep(0.21)
+    assert session.replica != "a" and session.is_attached
+    await trio.sleep(20)
+    assert (session.state, session.replica, cluster.linked()) == (State.OPEN, "b", ["b", "c"])
+
+
+@simulated
+async def test_a_client_without_a_spare_link_does_not_dial_the_silent_leader_first(nursery):
+    cluster = FakeCluster()
+    session = start(nursery, cluster)
+    await trio.sleep(0.1)
+    cluster.frozen.add("a")
+    cluster.disconnect("a")
+    await trio.sleep(0.1)
+    assert (session.replica, session.is_attached) == ("b", True)
+
+
+@simulated
+async def test_many_clients_spread_their_spare_links_and_their_dials_after_a_failover(nursery):
+    cluster = FakeCluster()
+    sessions = [start(nursery, cluster, seed) for seed in range(200)]
+    await trio.sleep(2)
+    assert all(70 < Counter(cluster.linked())[member] < 130 for member in "bc")
+    cluster.dialled.clear()
+    cluster.unreachable.add("a")
+    cluster.disconnect("a")
+    cluster.report("b", "b", "c")
+    await trio.sleep(20)
+    assert {session.replica for session in sessions} == {"b"}
+    assert max(Counter(int(at_s) for at_s, _ in cluster.dialled).values()) < 150
+    assert "a" not in {member for _, member in cluster.dialled}
+
+
+@simulated
+async def test_a_client_that_cannot_reach_the_leader_stays_attached_and_backs_off(nursery):
+    cluster = FakeCluster()
+    cluster.unreachable.add("a")
+    session = start(nursery, cluster)
+    await trio.sleep(120)
+    assert (session.state, session.replica) == (State.OPEN, "b")
+    assert not cluster.links[0].is_closed
+    assert len(cluster.dialled) < 20
+    cluster.unreachable.clear()
+    await trio.sleep(35)
+    assert session.replica == "a"
+
+
+@simulated
+async def test_a_spare_link_without_a_leader_is_replaced(nursery):
+    cluster = FakeCluster()
+    start(nursery, cluster)
+    await trio.sleep(2)
+    cut_off = cluster.linked()[1]
+    cluster.report("", cut_off)
+    await trio.sleep(10)
+    assert cluster.linked() == sorted(set("abc") - {cut_off})
+
+
+@simulated
+async def test_a_session_leaves_a_member_without_a_leader_for_a_spare_link_with_one(nursery):
+    cluster = FakeCluster()
+    cluster.unreachable.add("a")
+    session = start(nursery, cluster)
+    await trio.sleep(1)
+    cluster.report("", "b")
+    cluster.unreachable.add("b")
+    await trio.sleep(3)
+    assert (session.replica, session.is_attached) == ("c", True)
+
+
+@simulated
+async def test_a_spare_link_tells_the_session_nothing_until_it_is_used(nursery):
+    cluster = FakeCluster()
+    session = start(nursery, cluster)
+    await trio.sleep(2)
+    cluster.links[1].tell(LeaderIs("", ()))
+    cluster.links[1].tell(Moved(b"ours", had_data=True))
+    await trio.testing.wait_all_tasks_blocked()
+    assert (session.state, session.leader.peer_id) == (State.OPEN, "a")
+    cluster.disconnect("a")
+    await trio.testing.wait_all_tasks_blocked()
+    assert session.state is State.LOST
+
+
+@pytest.mark.parametrize("stranger", "bc")
+def test_a_member_of_another_cluster_never_gets_the_spare_link(stranger):
+    @simulated
+    async def story(nursery):
+        cluster = FakeCluster()
+        cluster.ids[stranger] = b"theirs"
+        session = start(nursery, cluster)
+        await trio.sleep(20)
+        cluster.disconnect("a")
+        await trio.sleep(0.1)
+        assert (session.state, session.is_attached) == (State.OPEN, True)
+
+    story()
