@@ -157,6 +157,9 @@ RAISED_BY: Final = 1 << 40
 # The most sessions in the whole cluster. Each takes 3 KB on every replica and is renewed three times per TTL. With a
 # TTL of 10 s, this many sessions cause about 3,300 renewals a second.
 MAX_SESSIONS: Final = 10_000
+# With this many clients that have their own network connections, a failover costs no session (docs/speed.md). `tauraft
+# doctor` warns above it.
+SAFE_NETWORK_CLIENTS: Final = 1_000
 # How long the cluster stores the answer to a request with an id (docs/internals/detached-sessions.md). That covers a
 # failover and several retries. Changing this or the next six limits needs a new cluster level.
 REQUEST_ID_NS: Final = 120 * SECOND_NS

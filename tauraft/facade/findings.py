@@ -15,6 +15,7 @@ from typing import Any, Final, TypeAlias
 from tauraft.addresses import plain
 from tauraft.facade.quorum_findings import FREE_SPACE, of_the_quorum
 from tauraft.facade.quota_findings import quota_findings
+from tauraft.limits import KEPT_DESCRIPTORS, MAX_UNAUTHENTICATED, SAFE_NETWORK_CLIENTS
 from tauraft.types import Examination, Finding, MemberHealth
 
 Facts: TypeAlias = Mapping[str, Any]
@@ -41,6 +42,7 @@ def examination(told: Sequence[Facts]) -> Examination:
         *of_the_quorum(told),
         *_of_connections(told),
         *_of_nodes(told),
+        *_of_clients(told),
         *_of_pods(told),
         *of_the_quota.values(),
         *_of_plugins(told),
@@ -172,6 +174,27 @@ def _of_nodes(told: Sequence[Facts]) -> Iterator[Finding]:
             f"the members run different releases: {which}",
             f"finish the upgrade or the rollback, {ONE_AT_A_TIME}",
         )
+
+
+def _of_clients(told: Sequence[Facts]) -> Iterator[Finding]:
+    """Report whether the cluster has more network clients than a failover, or the next leader, can cope with."""
+    clients = max((one["peers"] - len(one["connected"]) for one in told if "peers" in one), default=0)
+    if clients > SAFE_NETWORK_CLIENTS:
+        yield Finding(
+            False,
+            f"{clients:,} clients connect over the network, and above {SAFE_NETWORK_CLIENTS:,} a failover may end "
+            "healthy sessions",
+            "raise the clients' session_ttl, or run a node on each host and let that host's programs share it",
+        )
+    needed = clients + KEPT_DESCRIPTORS + MAX_UNAUTHENTICATED
+    for one in told:
+        if FEW_DESCRIPTORS <= one.get("descriptors", 0) < needed:
+            yield Finding(
+                False,
+                f"{one['name']} may open only {one['descriptors']} files and connections, but the leader has to serve "
+                f"{clients:,} clients",
+                f"raise `ulimit -n` to {2 * needed} or more, and restart {ONE_AT_A_TIME}",
+            )
 
 
 def _of_pods(told: Sequence[Facts]) -> Iterator[Finding]:

@@ -54,6 +54,7 @@ class NodeFacts:
             "recursion_limit": sys.getrecursionlimit(),
             "wall_ns": node.clock.wall_ns(),
             "descriptors": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+            "peers": node.count_peers(),
             "is_open": not node.keys and not all(map(is_loopback, node.addresses)),
             "out_of_reach": out_of_reach,
             "ends_with_pod": node.ends_with_pod,

@@ -76,7 +76,9 @@ class FakeCluster:
         self.dialled.append((trio.current_time(), wanted))
         if wanted in self.frozen:
             await trio.sleep(2)
-        for peer_id in sorted(self.leaders.keys() - self.unreachable - self.frozen, key=lambda one: (one != wanted, one)):
+        for peer_id in sorted(
+            self.leaders.keys() - self.unreachable - self.frozen, key=lambda one: (one != wanted, one)
+        ):
             self.links.append(FakeLink(self, peer_id, user))
             return self.links[-1]
         raise LinkFailed("no member answers")

@@ -52,6 +52,16 @@ def test_of_a_cluster_that_is_well_nothing_is_found() -> None:
         ([member("a"), member("b", sync_ms=40.0), member("c")], "the disk of b needs 40 ms to make a write durable", False),
         ([member("a"), member("b", free_bytes=5 << 20), member("c")], "the disk of b has 5 MiB left", True),
         ([member("a"), member("b", descriptors=256), member("c")], "b may open only 256 files and connections", False),
+        (
+            [member("a", peers=3_002), member("b", peers=1_500), member("c")],
+            "3,000 clients connect over the network, and above 1,000 a failover may end healthy sessions",
+            False,
+        ),
+        (
+            [member("a", peers=902), member("b", peers=450, descriptors=1_024), member("c")],
+            "b may open only 1024 files and connections, but the leader has to serve 900 clients",
+            False,
+        ),
         ([member("a"), member("b", stop_reserved_s=9.0), member("c")], "b is about to be stopped: it was reserved with `tauraft can-stop --reserve`", False),
         ([member("a", is_open=True), member("b"), member("c")], "a has no key, so anyone who can reach it may write and join the cluster", True),
         ([member("a", release="1.1"), member("b"), member("c")], "the members run different releases: 1.0 on b, c; 1.1 on a", False),

@@ -15,7 +15,7 @@ import trio
 from tauraft.addresses import split_address
 from tauraft.limits import KEPT_DESCRIPTORS, MAX_UNAUTHENTICATED
 from tauraft.testing.transport_suite import NAMESPACE, RecordingSink, echo, wait_until
-from tauraft.transport.libp2p import muxer
+from tauraft.transport.libp2p import carrier, muxer
 from tauraft.transport.libp2p.host import PeerHost
 from tauraft.transport.local_socket import connect_local
 from tauraft.transport.peer_log import LINES_A_MINUTE
@@ -68,6 +68,27 @@ def test_a_client_with_many_connections_leaves_places_for_members_and_for_other_
 
     trio.run(story)
     assert 0 < len([record for record in caplog.records if "too many connections" in record.message]) <= LINES_A_MINUTE
+
+
+def test_an_idle_connection_is_closed_before_a_newer_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(muxer, "MAX_CONNECTIONS", 2)
+    monkeypatch.setattr(muxer, "PING_INTERVAL_S", 0.02)
+    monkeypatch.setattr(carrier, "SILENCE_S", 1_000)
+
+    async def story() -> None:
+        harness = Libp2pHarness(encryption_keys=[KEY])
+        async with harness.start("node") as node, harness.start("busy") as busy, harness.start("new") as new:
+            node.serve(NAMESPACE, echo)
+            async with client_host() as spare:
+                await dial(spare, node)
+                await answers(busy, node)
+                await wait_until(lambda: all(one.is_idle for one in carriers_of(node)), "both connections are idle")
+                monkeypatch.setattr(muxer, "PING_INTERVAL_S", 1_000)
+                await answers(busy, node)
+                await answers(new, node)
+                assert set(node.connected_peers()) == {busy.peer_id, new.peer_id}
+
+    trio.run(story)
 
 
 def test_members_get_streams_where_clients_have_taken_them_all(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -69,6 +69,7 @@ class Muxer:
         is_member: Callable[[str], bool] = lambda peer_id: False,
     ) -> None:
         self._carriers: dict[str, list[Carrier]] = {}  # keyed by peer id, oldest first
+        self._count = 0  # the number of carriers
         self._unread_bytes = 0  # the total of all carriers
         self._taken = 0  # streams opened by non-members whose handlers have not finished
         self._ring = ring
@@ -142,8 +143,10 @@ class Muxer:
 
     def has_begun(self, carrier: Carrier) -> None:
         self._carriers.setdefault(carrier.peer_id, []).append(carrier)
+        self._count += 1
 
     def has_ended(self, carrier: Carrier) -> None:
+        self._count -= 1
         self._unread_bytes -= carrier.kept_bytes
         self._carriers[carrier.peer_id].remove(carrier)
         if not self._carriers[carrier.peer_id]:
@@ -154,15 +157,16 @@ class Muxer:
 
         Only incoming connections of non-members are closed. This method picks the machine with the most connections,
         then the peer on it with the most, and closes that peer's newest connection. An application that never closes
-        its clients therefore loses only its own new connections, and cannot lock out anyone else.
+        its clients therefore loses only its own new connections, and cannot lock out anyone else. Among equals, an idle
+        connection is closed first, so that spare links make way for sessions.
         """
-        count, raw = len(self.carriers()), newcomer.raw
+        count, raw = self._count, newcomer.raw
         if count <= MAX_CONNECTIONS and (raw is None or not is_among_the_last(raw.socket, spare=MAX_UNAUTHENTICATED)):
             return
         hosts = Counter(map(_host_of, self.carriers()))
         ranked = sorted(
             (carrier for carrier in self.carriers() if not carrier.is_initiator),
-            key=lambda one: (hosts[_host_of(one)], len(self._carriers[one.peer_id]), one.began_s),
+            key=lambda one: (hosts[_host_of(one)], len(self._carriers[one.peer_id]), one.is_idle, one.began_s),
             reverse=True,
         )
         greedy = next((carrier for carrier in ranked if not self._is_member(carrier.peer_id)), None)

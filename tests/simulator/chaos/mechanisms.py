@@ -9,6 +9,7 @@ from tauraft.administration.backups import Backups
 from tauraft.administration.membership import MembershipChanges
 from tauraft.administration.removal_watch import RemovalWatch
 from tauraft.client.session import Session
+from tauraft.client.spare import Spare
 from tauraft.core import StepKind
 from tauraft.core.log import RaftLog
 from tauraft.errors import Refused, StaleToken
@@ -106,6 +107,16 @@ def _waits_for_acknowledgement(call: Call) -> bool:
     return not call.result and submission.after in session._ahead
 
 
+def _follows_closed_link(call: Call) -> bool:
+    return call.result is not None and call.arguments[0]._current.is_closed
+
+
+def _leaves_outdated_member(call: Call) -> bool:
+    """Return whether a session leaves an open link because only the spare link's member has reported a new leader."""
+    current, spare = call.arguments[0]._current, call.result
+    return spare is not None and not current.is_closed and current.leader.peer_id not in ("", spare.leader.peer_id)
+
+
 def _raised_to(level: int) -> Mechanism:
     def is_upgrade(call: Call) -> bool:
         """A new cluster takes its first level before it has data, which is not a change of level under load."""
@@ -119,6 +130,8 @@ MECHANISMS: Final = (
     Mechanism("snapshot taken", SnapshotMover, "take"),
     Mechanism("snapshot loaded at a start", SnapshotMover, "restore_newest", _returned),
     Mechanism("snapshot installed from the leader", Applying, "install"),
+    Mechanism("spare link used after a link closed", Spare, "take", _follows_closed_link),
+    Mechanism("spare link used for its news of a leader", Spare, "take", _leaves_outdated_member),
     Mechanism("request relayed", RelayedLink, "send"),
     Mechanism("session of a dead process closed", DeadProcesses, "_look", _returned),
     Mechanism("large snapshot installed", SnapshotMover, "replace_state"),
