@@ -110,7 +110,7 @@ class Spare:
             return inf
         if self._is_starting and not self._dials:
             return FIRST_MOVE_S * share if self._must_dial_leader() else FIRST_SPARE_S * (1 + 2 * share) / 3
-        return min(LONGEST_SPREAD_S, SPREAD_S * 2 ** min(self._dials, 8)) * (1 + 9 * share) / 10
+        return min(LONGEST_SPREAD_S, SPREAD_S * (1 << min(self._dials, 8))) * (1 + 9 * share) / 10
 
     def _must_dial_leader(self) -> bool:
         return self._leader not in ("", *self._linked())
