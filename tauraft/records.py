@@ -8,9 +8,10 @@ code with its own names. ``__eq__`` and ``__hash__`` are created on first use.
 It suits classes that applications never inspect, such as messages and rows. For a class that users see, prefer the
 standard decorator, because tools such as ``pprint`` and ``typing.get_type_hints`` rely on details of its methods.
 
-The fast path covers the classes with ``frozen=True, slots=True``, no ``field(...)`` defaults, and no custom versions of
-the generated methods. Other classes are passed to the standard library. ``dataclasses.fields``, ``replace``, ``pickle``
-and ``match`` work either way. Plugins may use this module, but need not.
+The fast path covers the classes with ``frozen=True, slots=True`` and no custom versions of the generated methods. A
+``field(...)`` may set ``default``, ``default_factory`` and ``metadata``. Other classes are passed to the standard
+library. ``dataclasses.fields``, ``replace``, ``pickle`` and ``match`` work either way. Plugins may use this module, but
+need not.
 """
 
 from __future__ import annotations
@@ -75,10 +76,16 @@ def _record(cls: type[T], refuses_changes: bool = True) -> type[T]:
         return made if "__setstate__" in vars(cls) else loads_old_pickles(made)
     fields = {**getattr(cls, "__dataclass_fields__", {}), **own}
     names = tuple(fields)
-    defaults = tuple([field.default for field in fields.values() if field.default is not MISSING])
-    if defaults and any(fields[name].default is MISSING for name in names[-len(defaults) :]):
+    factories = {
+        place: field.default_factory
+        for place, field in enumerate(fields.values())
+        if field.default_factory is not MISSING
+    }
+    declared = [_USE_FACTORY if place in factories else field.default for place, field in enumerate(fields.values())]
+    defaults = tuple([default for default in declared if default is not MISSING])
+    if defaults and any(default is MISSING for default in declared[-len(defaults) :]):
         raise TypeError(f"{cls.__qualname__}: a field without a default must not follow a field with a default")
-    init = _method("__init__", names, cls, refuses_changes, hasattr(cls, "__post_init__"))
+    init = _method("__init__", names, cls, refuses_changes, hasattr(cls, "__post_init__"), factories)
     init.__defaults__ = defaults or None
     init.__annotations__ = {**{name: field.type for name, field in fields.items()}, "return": None}
     # Slots can only be set when a class is created, so the class is created again.
@@ -111,14 +118,19 @@ def _own_fields(cls: type) -> dict[str, dataclasses.Field[Any]] | None:
         if hint.startswith("ClassVar["):
             continue
         default = getattr(cls, name, MISSING)
-        kind = type(default)
         if name == "self" or name in getattr(cls, "__dataclass_fields__", ()) or "Var" in hint or "KW_ONLY" in hint:
             return None
-        if kind is dataclasses.Field or kind.__hash__ is None or hasattr(kind, "__get__"):
+        field: Any = default if isinstance(default, dataclasses.Field) else dataclasses.field(default=default)
+        kind = type(field.default)
+        if not (field.init and field.repr and field.compare) or field.hash is not None:
             return None
-        field: Any = dataclasses.field(default=default, kw_only=False)
-        field.name, field.type, field._field_type = name, hint, _ORDINARY
+        if field.kw_only not in (MISSING, False) or kind.__hash__ is None or hasattr(kind, "__get__"):
+            return None
         fields[name] = field
+    if any(type(value) is dataclasses.Field and name not in fields for name, value in body.items()):
+        return None  # the standard decorator reports a field without an annotation
+    for name, field in fields.items():
+        field.name, field.type, field._field_type, field.kw_only = name, body["__annotations__"][name], _ORDINARY, False
     return fields
 
 
@@ -139,29 +151,42 @@ class _AtFirstUse:
         return made.__get__(instance, owner)
 
 
-def _method(name: str, names: tuple[str, ...], cls: type, refuses_changes: bool = True, checks: bool = False) -> Any:
+def _method(
+    name: str,
+    names: tuple[str, ...],
+    cls: type,
+    refuses_changes: bool = True,
+    checks: bool = False,
+    factories: dict[int, Any] | None = None,
+) -> Any:
     own = {f"a{place}": field for place, field in enumerate(names)}
-    code = _template(name, len(names), refuses_changes, checks)
+    code = _template(name, len(names), refuses_changes, checks, tuple(factories or ()))
     code = code.replace(
         co_names=tuple(map(own.get, code.co_names, code.co_names)),
         co_varnames=tuple(map(own.get, code.co_varnames, code.co_varnames)),
         co_consts=tuple(map(own.get, code.co_consts, code.co_consts)),
         co_qualname=f"{cls.__qualname__}.{name}",
     )
-    made = FunctionType(code, _GLOBALS, name)
+    made = FunctionType(
+        code, {**_GLOBALS, "factories": factories, "use_factory": _USE_FACTORY} if factories else _GLOBALS, name
+    )
     made.__module__ = cls.__module__
     return made
 
 
 @cache
-def _template(name: str, count: int, refuses_changes: bool, checks: bool) -> CodeType:
-    """Compile the method ``name`` for a class with ``count`` fields that are named ``a0``, ``a1`` and so on."""
+def _template(name: str, count: int, refuses_changes: bool, checks: bool, with_factory: tuple[int, ...]) -> CodeType:
+    """Compile the method ``name`` for a class with ``count`` fields that are named ``a0``, ``a1`` and so on.
+
+    ``with_factory`` has the positions of the fields that have a ``default_factory``.
+    """
     names = [f"a{place}" for place in range(count)]
     mine, others = ("(" + "".join(f"{one}.{field}, " for field in names) + ")" for one in ("self", "other"))
     assignment = "    assign(self, {0!r}, {0})" if refuses_changes else "    self.{0} = {0}"
     lines = {
         "__init__": [
             f"def __init__({', '.join(['self', *names])}):",
+            *[f"    if a{place} is use_factory: a{place} = factories[{place}]()" for place in with_factory],
             *map(assignment.format, names),
             "    self.__post_init__()" if checks else "    return None",
         ],
@@ -224,9 +249,10 @@ class _Standard:
     This module copies the template's internal attributes into its own classes, so that ``dataclasses`` accepts them.
     """
 
-    field: int
+    field: int = dataclasses.field(default_factory=int)
 
 
+_USE_FACTORY = _Standard.__init__.__defaults__[0]  # type: ignore[index]  # what signatures show as ``<factory>``
 _ORDINARY = dataclasses.fields(_Standard)[0]._field_type  # type: ignore[attr-defined]
 _ALIKE = {
     **{name: value for name, value in vars(_Standard).items() if name in ("__dataclass_params__", "__replace__")},

@@ -14,6 +14,7 @@ import pytest
 from tauraft import records
 
 T = TypeVar("T")
+ABOVE = {"__annotations__": {"text": "str"}}
 
 
 @records.dataclass(frozen=True, slots=True)
@@ -57,6 +58,22 @@ def made_by(dataclass):
     class WithFactory:
         values: list[int] = field(default_factory=list)
 
+    class WithMetadata:
+        name: str = field(metadata={"level": 3})
+        count: int = field(default=2, metadata={"level": 4})
+        factories: tuple[int, ...] = field(default_factory=tuple)
+
+    class BelowFactory(
+        dataclass(frozen=True, slots=True)(type("Above", (), dict(ABOVE, text=field(default_factory=str))))
+    ):
+        count: int = 0
+
+    class NotCompared:
+        count: int = field(default=0, compare=False)
+
+    class NotShown:
+        count: int = field(default=0, repr=False)
+
     class WithInitVar:
         count: int
         start: InitVar[int] = 3
@@ -79,6 +96,10 @@ ARGUMENTS = {
     "Checked": [(0,), (1,)],
     "OwnEquality": [(0,), (1,)],
     "WithFactory": [(), ([1],)],
+    "WithMetadata": [("a",), ("a", 2, ()), ("a", 3, (1,))],
+    "BelowFactory": [(), ("", 0), ("a", 1)],
+    "NotCompared": [(1,), (2,)],
+    "NotShown": [(1,), (2,)],
     "WithInitVar": [(1,)],
     "WithSelf": [(1,)],
     "Below": [("a",), ("a", 1), ("b", 1)],
@@ -122,6 +143,24 @@ def test_what_is_frozen_stays_so():
     with pytest.raises(dataclasses.FrozenInstanceError, match="cannot delete field 'name'"):
         del made.name
     assert made == Row("a", 1)
+
+
+def test_default_factory_runs_for_each_instance_without_the_standard_decorator():
+    @records.dataclass(frozen=True, slots=True)
+    class Basket:
+        items: list[int] = field(default_factory=list, metadata={"level": 4})
+
+    assert Basket.__repr__ is Row.__repr__  # the standard decorator generates one for each class
+    assert Basket().items == []
+    assert Basket().items is not Basket().items
+
+
+def test_field_without_an_annotation_is_refused():
+    with pytest.raises(TypeError, match="'count' is a field but has no type annotation"):
+
+        @records.dataclass(frozen=True, slots=True)
+        class Wrong:
+            count = field(default=0)
 
 
 def test_a_field_without_a_default_cannot_follow_one_that_has_it():

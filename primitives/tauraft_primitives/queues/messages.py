@@ -80,7 +80,7 @@ class Enqueued:
     revision: Revision
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Item:
     """An item in a queue.
 
