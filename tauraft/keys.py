@@ -39,14 +39,14 @@ MAX_INVITATION_BYTES: Final = 2_000
 _MAX_FILE_BYTES: Final = 20_000
 _VARIABLE: Final = re.compile(r"(export\s+)?\w+\s*=\s*")  # the start of a line in a .env file
 HIDDEN: Final = "<hidden, because it looks like a secret>"
-_SECRET: Final = re.compile(
+# This pattern is compiled on first use, because only error messages need it.
+_SECRET: Final = (
     r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*-----|\Z)"  # a TLS key
     # A key with its rank, a join token or an API token, even if it is incomplete or broken over several lines.
     r"|(?:(?:member|operator|client|guest):|tauraft\.(?:operator|client)\.[\w.-]+\.)[0-9a-f]{16,}(?:(?:\s|\\[nr])+[0-9a-f]{8,})*"
     r"|[0-9a-f]{48,}+(?!/)"  # a member key or most of one, but not a directory in a path, such as a Docker volume
     r"|(?-i:(?<![A-Za-z0-9+])(?=[\w+/]*[A-Z])[A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=(?![\w=]))"  # 32 bytes in base64
-    r"|(?<=://)[^\s/:@]*:[^\s/]+(?=@)",  # the login in a URL
-    re.IGNORECASE | re.DOTALL,
+    r"|(?<=://)[^\s/:@]*:[^\s/]+(?=@)"  # the login in a URL
 )
 _FORM: Final = "a key must be 32 raw bytes, 64 hexadecimal digits, or a line that `tauraft key` wrote"
 
@@ -189,7 +189,7 @@ def hide_secrets(text: str) -> str:
 
     Messages quote the user's input, and a secret may have been pasted where a path, a name or an address belongs.
     """
-    return _SECRET.sub(HIDDEN, text)
+    return re.sub(_SECRET, HIDDEN, text, flags=re.IGNORECASE | re.DOTALL)
 
 
 def shown_key_path(path: str) -> str:

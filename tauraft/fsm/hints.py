@@ -12,6 +12,7 @@ from typing import Any, Final
 
 BUNDLED_MODULES: Final = ("tauraft.", "tauraft_primitives.", "tauraft_plugins.", "tauraft_integrations.")
 _HIDES_SIGNATURE: Final = frozenset({"__wrapped__", "__signature__", "_partialmethod", "__partialmethod__"})
+_INHERITED: Final = object()
 _WORD: Final = re.compile(r"\w+")
 # Caches evaluated annotations. The key is an annotation's text and the ids of the objects that it names. The value is
 # the evaluated annotation and those objects, which must stay alive so that their ids are not reused.
@@ -29,12 +30,16 @@ else:
     def own_annotations(kind: type) -> Mapping[str, Any]:
         """Return the annotations of this class, without inherited ones. Unresolved forward references are allowed."""
         found = vars(kind).get("__annotations__")
+        if found is None:
+            return {}
         return found if type(found) is dict else inspect.get_annotations(kind)
 
 
 def hint_of(kind: type, name: str) -> Any:
     """Return ``typing.get_type_hints(kind)[name]``, even if another annotation of the class cannot be resolved."""
-    owner, hint = next((one, found[name]) for one in kind.__mro__ if name in (found := own_annotations(one)))
+    owner, hint = kind, own_annotations(kind).get(name, _INHERITED)
+    if hint is _INHERITED:
+        owner, hint = next((one, found[name]) for one in kind.__mro__ if name in (found := own_annotations(one)))
     if type(hint) is not str or not owner.__module__.startswith(BUNDLED_MODULES):
         return _evaluate(owner, name, hint)
     # Use a cache, because the bundled classes have over a thousand fields but few distinct annotations. Annotations

@@ -22,6 +22,7 @@ from tauraft.fsm.frozen import FrozenMap
 from tauraft.fsm.hints import hint_of, is_alias, is_generated, parameters_of
 from tauraft.fsm.registrations import add_registration, note_module, registration_for, registrations_in
 from tauraft.fsm.schema import (
+    HAS_CUSTOM,
     HAS_MAPPING,
     MAY_ALTER,
     MUTABLE,
@@ -116,7 +117,9 @@ def schema_of(hint: Any, plugin: str = "") -> Schema:
     plugin = plugin or _PLUGIN.get()
     # Plugins share one schema, and so one codec, unless they have different registrations.
     shared = _resolve_for(hint, "")
-    if plugin and any(registration_for(cls, plugin) is not used for cls, used in registrations_in(shared).items()):
+    if not plugin or not shared.traits & HAS_CUSTOM:
+        return shared
+    if any(registration_for(cls, plugin) is not used for cls, used in registrations_in(shared).items()):
         return _resolve_for(hint, plugin)
     return shared
 

@@ -39,8 +39,9 @@ _DAY: Final = (
     r"(M(?:1[0-2]|0?[1-9])\.[1-5]\.[0-6]|J(?:[12]\d\d|3[0-5]\d|36[0-5]|[1-9]\d?)|[12]\d\d|3[0-5]\d|36[0-5]|\d\d?)"
 )
 _TIME: Final = r"(?:/([+-]?(?:16[0-7]|1[0-5]\d|\d?\d)(?::[0-5]\d){0,2}))?"
-# The footer is a POSIX TZ string, which gives the rule that applies after the last transition.
-FOOTER: Final = re.compile(rf"\n(?:{_NAME}{_OFFSET}(?:{_NAME}{_OFFSET}?,{_DAY}{_TIME},{_DAY}{_TIME})?)?\n")
+# The footer is a POSIX TZ string, which gives the rule that applies after the last transition. The pattern is
+# compiled on first use, because every node imports this module when it starts.
+FOOTER: Final = rf"\n(?:{_NAME}{_OFFSET}(?:{_NAME}{_OFFSET}?,{_DAY}{_TIME},{_DAY}{_TIME})?)?\n"
 
 
 class Zone(tzinfo):
@@ -62,7 +63,7 @@ class Zone(tzinfo):
             )
         place += HEADER.size
         end = place + _size(counts, 8)
-        footer = FOOTER.fullmatch(rules[end:].decode("ascii", "replace"))
+        footer = re.fullmatch(FOOTER, rules[end:].decode("ascii", "replace"))
         if footer is None:
             raise ValueError(
                 worded(
