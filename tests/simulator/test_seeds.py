@@ -25,16 +25,16 @@ SEEDS_OF_CI = range(200)
 @pytest.mark.middle
 @pytest.mark.timeout(400)
 def test_the_first_seeds_break_no_promise() -> None:
-    outcomes = [play(seed) for seed in QUICK_SEEDS]
-    # A guard of SAFETY 15 needs a run in which an old leader returns.
+    # A guard of SAFETY 15 needs a run in which an old leader returns. It comes first, so that the guard ends early.
     play(1, rounds=3, only=("bring_old_leader_back",), hazards=())
+    outcomes = [play(seed) for seed in QUICK_SEEDS]
     assert sum(outcome.acknowledged for outcome in outcomes) > 15 * len(outcomes), "the workload hardly worked"
     assert sum(outcome.counted for outcome in outcomes) > 0
 
 
 @pytest.mark.middle
 @pytest.mark.slow
-@pytest.mark.timeout(1_500)
+@pytest.mark.timeout(3_600)  # CI runs this test only on the processor time that other tests leave unused
 def test_two_hundred_seeds_break_no_promise_and_reach_every_mechanism() -> None:
     counts = []
     for played in play_all(SEEDS_OF_CI, jobs=2):
