@@ -4,6 +4,9 @@
 guards`` applies the edits in a copy of the tree, and ``make guards ARGS="-k SAFETY-4-"`` applies only those of one
 rule. The fast tests check that each edit still matches the source, and that the edited file is still valid Python. An
 edit that causes a ``SyntaxError`` or a ``NameError`` would fail its test whether or not the test checks the rule.
+
+A guard's test must also pass without the edit. ``.ci/run`` sets ``PASSED_TESTS`` to the JUnit report of ``make test``,
+and the tests that have passed there are not run unedited again.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
 
@@ -56,12 +60,37 @@ def exit_code(test: str, tree: Path) -> int:
 
     The code is 0 if the test passes, 1 if it fails, and something else if it cannot run.
     """
-    return subprocess.run([sys.executable, "-m", "pytest", "-qx", test], cwd=tree, env=environment_for(tree)).returncode
+    # pytest's own tracebacks parse the source of each frame, which takes longer than most of these tests.
+    command = [sys.executable, "-m", "pytest", "-qx", "--tb=native", test]
+    return subprocess.run(command, cwd=tree, env=environment_for(tree)).returncode
+
+
+@cache
+def results_in(report: str) -> dict[str, bool]:
+    """Return whether each test of a JUnit report has passed, by the test's node id."""
+    results: dict[str, bool] = {}
+    for case in ElementTree.parse(report).iter("testcase"):
+        test = f"{case.attrib['classname'].replace('.', '/')}.py::{case.attrib['name']}"
+        results[test] = results.get(test, True) and not any(
+            part.tag in ("error", "failure", "skipped") for part in case
+        )
+    return results
+
+
+def has_passed(test: str, results: Mapping[str, bool], source: str) -> bool:
+    """Return whether ``results`` show that ``test`` has passed, in all its cases. ``source`` is the test's file."""
+    if test in results:
+        return results[test]
+    cases = [passed for case, passed in results.items() if case.startswith(f"{test}[")]
+    # A report does not list the slow cases that were left out.
+    return bool(cases) and all(cases) and "mark.slow" not in source
 
 
 @cache  # several guards share a test
-def exit_code_before_edits(test: str, tree: Path) -> int:
-    return exit_code(test, tree)
+def passes_without_edits(test: str, tree: Path) -> bool:
+    results = results_in(report) if (report := os.environ.get("PASSED_TESTS")) else {}
+    source = (tree / test.partition("::")[0]).read_text(encoding="utf-8")
+    return has_passed(test, results, source) or exit_code(test, tree) == 0
 
 
 def static_errors(sources: Mapping[str, str], folder: Path) -> dict[str, str]:
@@ -119,6 +148,19 @@ def test_static_errors_reports_syntax_errors_and_undefined_names(tmp_path: Path)
     assert static_errors(sources, tmp_path).keys() == {"syntax", "name"}
 
 
+def test_only_a_test_whose_cases_have_all_passed_counts_as_passed(tmp_path: Path) -> None:
+    cases = {"good": "", "each[1]": "", "each[2]": "", "some[1]": "", "some[2]": "<skipped/>", "bad": "<failure/>"}
+    rows = [f'<testcase classname="tests.a" name="{name}">{result}</testcase>' for name, result in cases.items()]
+    (report := tmp_path / "report.xml").write_text(f"<testsuite>{''.join(rows)}</testsuite>", encoding="utf-8")
+
+    def passed(source: str) -> list[str]:
+        names = ["good", "goo", "each", "each[1]", "each[3]", "some", "bad"]
+        return [name for name in names if has_passed(f"tests/a.py::{name}", results_in(str(report)), source)]
+
+    assert passed("") == ["good", "each", "each[1]"]
+    assert passed("pytest.param(3, marks=pytest.mark.slow)") == ["good", "each[1]"]
+
+
 def test_the_packages_are_imported_from_the_tree_that_contains_the_tests(tmp_path: Path) -> None:
     """The ``tree`` fixture also runs this test in its copy, where ``ROOT`` is the copy."""
     packages = [path.parent for folder in SOURCE_FOLDERS for path in (ROOT / folder).glob("tauraft*/__init__.py")]
@@ -138,7 +180,7 @@ def test_the_packages_are_imported_from_the_tree_that_contains_the_tests(tmp_pat
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("guard", GUARDS.values(), ids=GUARDS)
 def test_without_its_rule_a_test_fails(guard: Guard, tree: Path) -> None:
-    assert exit_code_before_edits(guard.test, tree) == 0
+    assert passes_without_edits(guard.test, tree)
     file = tree / guard.edit[0]
     original, status = file.read_text(encoding="utf-8"), file.stat()
     file.write_text(guard.edited_source(tree), encoding="utf-8")

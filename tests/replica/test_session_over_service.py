@@ -618,8 +618,9 @@ def test_a_client_whose_session_cannot_be_opened_yet_is_told_why() -> None:
                 raise errors.InvalidCommand("not every member knows rank yet")
 
             here.replica.propose = refuse  # type: ignore[method-assign]
-            while not here.session.refusal:
-                await trio.sleep(0.01)
+            with trio.fail_after(60):
+                while not here.session.refusal:
+                    await trio.sleep(0.01)
             assert "not every member knows rank yet" in here.session.refusal
             here.replica.propose = propose  # type: ignore[method-assign]
             await attached(here)

@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from datetime import UTC, datetime
@@ -189,7 +190,9 @@ def desk() -> Iterator[Desk]:
 ENDLESS = "SELECT count(*) FROM range(10000000000) a, range(1000) b WHERE a.range + b.range = -1"
 
 
-def test_a_query_that_does_not_stop_in_time_ends_its_process_and_the_next_one_starts_another(desk: Desk) -> None:
+def test_a_query_that_does_not_stop_in_time_ends_its_process_and_the_next_one_starts_another(
+    desk: Desk, request: pytest.FixtureRequest
+) -> None:
     desk.replica.open().run(Put("a", b"1"))
 
     async def ask_too_much() -> None:
@@ -203,6 +206,10 @@ def test_a_query_that_does_not_stop_in_time_ends_its_process_and_the_next_one_st
             await trio.testing.wait_all_tasks_blocked(0.1)
             # The process stops responding, as in an uninterruptible call.
             os.kill(desk.processes[0].pid, signal.SIGSTOP)
+            # If the query is never given up, wake the process, so that the test fails and does not hang.
+            alarm = threading.Timer(30, os.kill, (desk.processes[0].pid, signal.SIGCONT))
+            alarm.start()
+            request.addfinalizer(alarm.cancel)
         assert await desk.ask("SELECT value FROM kv") == [(b"1",)]
         assert len(desk.processes) == 2
 

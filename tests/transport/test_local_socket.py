@@ -178,8 +178,13 @@ def test_a_node_whose_directory_was_removed_acknowledges_nothing_more(
 
 def test_a_directory_open_to_others_is_refused(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
+
+    async def serve() -> None:
+        with trio.fail_after(10):
+            await LocalSocketServer(str(tmp_path / "socket"), "own-peer-id").run()
+
     with pytest.raises(DataDirectoryError):
-        trio.run(LocalSocketServer(str(tmp_path / "socket"), "own-peer-id").run)
+        trio.run(serve)
 
 
 def test_a_file_of_that_name_is_left_alone(tmp_path: Path) -> None:
