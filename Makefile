@@ -31,12 +31,17 @@ setup: $(READY)
 # build uses the locked version of hatchling.
 # uv is seven times as fast as pip, but does not read pip's configuration. If only that configuration names a reachable
 # package index, uv fails and pip installs the packages instead.
+# Where py-libp2p cannot be built, it is left out together with fastecdsa. No other package needs a compiler.
 $(READY): requirements.lock pyproject.toml tools/prepare.sh
-	@python=$$(sh tools/prepare.sh) && { [ -x $(BIN)/python ] || "$$python" -m venv $(VENV); }
+	@if [ -x $(BIN)/python ]; then export PYTHON=$(BIN)/python; fi; found=$$(sh tools/prepare.sh) && \
+		printf '%s\n' "$$found" | { read -r libp2p && read -r python && \
+		{ [ -x $(BIN)/python ] || "$$python" -m venv $(VENV); } && \
+		if [ "$$libp2p" = with-libp2p ]; then cat; else sed -E '/^(libp2p|fastecdsa)==/,/[^\\]$$/d'; fi \
+		<requirements.lock >$(VENV)/requirements.txt; }
 	@sed -n '/^uv==/,/[^\\]$$/p' requirements.lock >$(VENV)/uv.txt
 	$(PIP) --require-hashes -r $(VENV)/uv.txt
-	$(BIN)/uv pip install --quiet --python $(BIN)/python --compile-bytecode --require-hashes -r requirements.lock \
-		|| $(PIP) --require-hashes -r requirements.lock
+	$(BIN)/uv pip install --quiet --python $(BIN)/python --compile-bytecode --require-hashes -r $(VENV)/requirements.txt \
+		|| $(PIP) --require-hashes -r $(VENV)/requirements.txt
 	$(PIP) --no-deps --no-build-isolation -e .
 	@touch $@
 
@@ -70,7 +75,7 @@ bench: $(READY)
 	$(BIN)/python -m benchmarks.run
 
 guards: $(READY)
-	$(BIN)/pytest -n 2 -m slow tests/project/test_guards.py $(ARGS)
+	$(BIN)/pytest -n 2 --dist worksteal -m slow tests/project/test_guards.py $(ARGS)
 
 # The lock file names no package index and no local path, so it works on any machine, with every supported Python.
 lock: $(READY)

@@ -9,6 +9,8 @@ import signal
 import sys
 import tempfile
 from collections.abc import Generator, Iterator
+from importlib.util import find_spec
+from pathlib import Path
 
 import hypothesis.strategies
 import pytest
@@ -25,6 +27,37 @@ os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # in a pod, every node would wa
 # Every property test draws the same examples in each run, and none depends on the machine's speed.
 hypothesis.settings.load_profile("ci")
 
+HAS_LIBP2P = find_spec("libp2p") is not None
+# These modules cannot be imported without py-libp2p. Single tests in other modules have the marker `libp2p`.
+MODULES_THAT_NEED_LIBP2P = (
+    "tests/mesh/test_*.py",
+    "tests/mesh/taubyte/test_*.py",
+    "tests/transport/test_stock_peers.py",
+)
+EXCEPT_MODULES = ("tests/mesh/test_options.py",)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "libp2p: needs py-libp2p, and is left out where that is not installed")
+    if os.environ.get("REQUIRE_LIBP2P") and not HAS_LIBP2P:
+        raise pytest.UsageError(
+            "REQUIRE_LIBP2P is set, but py-libp2p is not installed. Remove .venv and run `make setup`."
+        )
+
+
+def pytest_ignore_collect(collection_path: Path) -> bool | None:
+    if HAS_LIBP2P or any(map(collection_path.match, EXCEPT_MODULES)):
+        return None
+    return any(map(collection_path.match, MODULES_THAT_NEED_LIBP2P)) or None
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    if not HAS_LIBP2P:
+        terminalreporter.line(
+            "The tests that need py-libp2p are left out, because it is not installed (see CONTRIBUTING.md).",
+            yellow=True,
+        )
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
@@ -33,13 +66,26 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """In a parallel run, start the longest CPU-bound tests first.
+    """Leave out the tests that lack py-libp2p. In a parallel run, start the longest CPU-bound tests first.
 
     One worker then computes while another waits for subprocesses. Only short tests remain at the end, so no worker is
     idle for long.
     """
+    if not HAS_LIBP2P:
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("libp2p")])
+        items[:] = [item for item in items if not item.get_closest_marker("libp2p")]
     if hasattr(config, "workerinput"):
         items.sort(key=lambda item: item.path.name != "test_seeds.py")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Pause the garbage collector during collection, where it would take a quarter of the time and free little."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 def pytest_collection_finish() -> None:

@@ -1,9 +1,12 @@
 #!/bin/sh
-# Checks the system requirements of a development environment: Python 3.11 to 3.13 with venv, a C compiler, and the
-# headers of Python and GMP. The tests use py-libp2p, whose dependency fastecdsa is built from source.
+# Checks the system requirements of a development environment. Only Python 3.11 to 3.15 with venv is required.
 #
-# On success, the script prints only the path of the Python to use on stdout. When run as root on a system with apt-get,
-# it installs missing packages. Otherwise it prints what is missing and how to install it, and exits with 1.
+# Some tests also use py-libp2p. It needs Python 3.13 or earlier, and its dependency fastecdsa is built from source, with
+# a C compiler and the headers of Python and GMP. If REQUIRE_LIBP2P is set, these are required too.
+#
+# On success, the script prints two lines on stdout: "with-libp2p" or "without-libp2p", and the path of the Python to
+# use. When run as root on a system with apt-get, it installs the required packages that are missing. Otherwise it prints
+# what is missing and how to install it, and exits with 1.
 set -eu
 
 say() { printf '%s\n' "$*" >&2; }
@@ -27,43 +30,55 @@ compiles() { # compiler, include directory, header
         "$1" ${CPPFLAGS:-} ${CFLAGS:-} -I"$2" -fsyntax-only -x c - >/dev/null 2>&1
 }
 
-# Inspect the system, and set $python, $version, $missing (a description) and $packages (Debian package names).
-look() {
-    python='' version='' missing='' packages=''
-    # Prefer an older Python that has venv to a newer one that lacks it.
+# Add to $missing (a description) and to $packages (Debian package names).
+lacks() { missing="${missing:+$missing, }$1" packages="${packages:+$packages }$2"; }
+
+# Set $python and $version. The versions that py-libp2p supports come first.
+find_python() {
+    python='' version=''
+    # Prefer any Python that has venv to one that lacks it.
     for complete in yes no; do
-        for name in ${PYTHON:-python3.13 python3.12 python3.11 python3}; do
+        for name in ${PYTHON:-python3.13 python3.12 python3.11 python3 python3.14 python3.15}; do
             found=$(version_of "$name")
-            case $found in 3.11 | 3.12 | 3.13) ;; *) continue ;; esac
+            case $found in
+            3.11 | 3.12 | 3.13) ;;
+            3.14 | 3.15) [ -z "${REQUIRE_LIBP2P:-}" ] || continue ;;
+            *) continue ;;
+            esac
             if [ "$complete" = no ] || has_venv "$name"; then
                 python=$name version=$found
-                break 2
+                return
             fi
         done
     done
-    if [ -z "$python" ]; then
-        missing='Python 3.11, 3.12 or 3.13' packages='python3 python3-venv python3-dev'
-    elif ! has_venv "$python"; then
-        missing="the venv module of Python $version" packages="python$version-venv"
-    fi
+}
+
+find_build_tools() {
     cc=$(compiler)
     if [ -z "$cc" ] || ! compiles "$cc" . stdlib.h; then
         # The headers cannot be checked without a compiler. Installing them as well does no harm.
-        missing="${missing:+$missing, }a C compiler, the headers of Python and GMP"
-        packages="${packages:+$packages }gcc libc6-dev libgmp-dev ${version:+python$version-dev}"
+        lacks 'a C compiler, the headers of Python and GMP' "gcc libc6-dev libgmp-dev${version:+ python$version-dev}"
         return
     fi
     if [ -n "$python" ]; then
         include=$("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))')
-        if ! compiles "$cc" "$include" Python.h; then
-            missing="${missing:+$missing, }the headers of Python $version"
-            packages="${packages:+$packages }python$version-dev"
-        fi
+        compiles "$cc" "$include" Python.h || lacks "the headers of Python $version" "python$version-dev"
     fi
-    if ! compiles "$cc" . gmp.h; then
-        missing="${missing:+$missing, }the headers of GMP"
-        packages="${packages:+$packages }libgmp-dev"
+    compiles "$cc" . gmp.h || lacks 'the headers of GMP' libgmp-dev
+}
+
+# Inspect the system, and set $python, $missing and $packages.
+look() {
+    missing='' packages=''
+    find_python
+    if [ -z "$python" ] && [ -n "${REQUIRE_LIBP2P:-}" ]; then
+        lacks 'Python 3.11, 3.12 or 3.13' 'python3 python3-venv python3-dev'
+    elif [ -z "$python" ]; then
+        lacks 'Python 3.11 to 3.15' 'python3 python3-venv'
+    elif ! has_venv "$python"; then
+        lacks "the venv module of Python $version" "python$version-venv"
     fi
+    [ -z "${REQUIRE_LIBP2P:-}" ] || find_build_tools
 }
 
 look
@@ -77,13 +92,21 @@ if [ -n "$missing" ]; then
     if command -v apt-get >/dev/null 2>&1; then
         command="sudo apt-get install -y $packages"
     elif command -v dnf >/dev/null 2>&1; then
-        command='sudo dnf install -y python3.12 python3.12-devel gcc gmp-devel'
-    elif [ "$(uname)" = Darwin ]; then
+        command="sudo dnf install -y python3.12${REQUIRE_LIBP2P:+ python3.12-devel gcc gmp-devel}"
+    elif [ "$(uname)" = Darwin ] && [ -n "${REQUIRE_LIBP2P:-}" ]; then
         command='xcode-select --install; brew install python@3.13 gmp && export CPPFLAGS=-I$(brew --prefix)/include LDFLAGS=-L$(brew --prefix)/lib'
+    elif [ "$(uname)" = Darwin ]; then
+        command='brew install python@3.13'
     else
         command='install them with your package manager'
     fi
     say "Missing: $missing. To install: $command"
     exit 1
 fi
+
+case $version in
+3.14 | 3.15) missing='an earlier Python' ;;
+*) find_build_tools ;;
+esac
+if [ -z "$missing" ]; then echo with-libp2p; else echo without-libp2p; fi
 command -v "$python"

@@ -7,14 +7,13 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.harness import ROOT, Processes, WorkerError, eventually
-from tests.cluster.test_two_releases import ORDERS, of_tree, tree_of
+from tests.cluster.test_two_releases import ORDERS, of_tree, tree_of, with_release
 from tests.released.releases import RELEASES
 
 
 @pytest.mark.parametrize(
     "release",
-    [pytest.param("", marks=pytest.mark.middle)]
-    + [pytest.param(commit, marks=pytest.mark.slow) for commit in RELEASES[1:]],
+    [pytest.param("", marks=pytest.mark.middle)] + [with_release(commit, pytest.mark.slow) for commit in RELEASES[1:]],
 )
 def test_a_client_keeps_its_lock_when_its_node_restarts_without_a_plugin(
     processes: Processes, tmp_path: Path, release: str

@@ -34,9 +34,18 @@ ORDERS = "__import__('tests.released.acme_orders', fromlist=[''])"
 CONTENT = "__import__('tests.released.content', fromlist=[''])"
 
 
+def with_release(release: str, *marks: pytest.MarkDecorator) -> Any:
+    """Return ``release`` as a parameter. The releases before 0.4.0 use py-libp2p for every connection."""
+    needs_libp2p = RELEASES.index(release) < RELEASES.index("c158fea")
+    return pytest.param(release, marks=[*marks, *([pytest.mark.libp2p] if needs_libp2p else [])])
+
+
 def each_release(quick: str) -> pytest.MarkDecorator:
     """Run a test with each release that can join a cluster of this tree. All but ``quick`` are marked as slow."""
-    marked = [pytest.param(release, marks=() if release == quick else pytest.mark.slow) for release in RELEASES[1:]]
+    marked = [
+        with_release(release) if release == quick else with_release(release, pytest.mark.slow)
+        for release in RELEASES[1:]
+    ]
     return pytest.mark.parametrize("release", marked)
 
 
@@ -151,7 +160,7 @@ def test_members_of_this_tree_and_of_the_one_before_it_work_together(processes: 
         assert worker.ask("cluster.state") in ("leader", "follower")
 
 
-@pytest.mark.parametrize("release", ["c2bb2a7", pytest.param(RELEASES[-1], marks=pytest.mark.slow)])
+@pytest.mark.parametrize("release", [with_release("c2bb2a7"), with_release(RELEASES[-1], pytest.mark.slow)])
 def test_can_stop_guides_an_upgrade_while_an_earlier_release_leads(
     processes: Processes, tmp_path: Path, release: str
 ) -> None:
@@ -173,6 +182,7 @@ def test_can_stop_guides_an_upgrade_while_an_earlier_release_leads(
     assert new.ask("cluster.leader.peer_id") == old_id
 
 
+@pytest.mark.libp2p
 def test_the_first_release_this_one_and_a_later_one_work_together(processes: Processes, tmp_path: Path) -> None:
     first = of_tree(processes, tree_of(FIRST_RELEASE, tmp_path / "first"))
     later = of_tree(processes, tree_with((PROTOCOLS[0] + 1, *PROTOCOLS), tmp_path / "later"))

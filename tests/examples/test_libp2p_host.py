@@ -14,7 +14,7 @@ from tests.examples.conftest import EXAMPLES
 
 
 @pytest.mark.middle
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="py-libp2p cannot be installed on this Python")
+@pytest.mark.libp2p
 def test_a_client_on_one_host_writes_to_the_member_on_the_other(tmp_path: Path) -> None:
     finished = subprocess.run(
         [sys.executable, EXAMPLES / "libp2p_host.py"],

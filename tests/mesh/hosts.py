@@ -1,24 +1,18 @@
-"""Starts stock py-libp2p hosts on loopback. Importing this skips the test module where py-libp2p cannot be installed."""
+"""Starts stock py-libp2p hosts on loopback."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
 import anyio.from_thread
-import pytest
 import trio
-
-from tests.transport.harnesses import private_key
-
-if sys.version_info >= (3, 14):
-    pytest.skip("py-libp2p cannot be installed on this Python", allow_module_level=True)
-
 from libp2p import new_host
 from libp2p.crypto.ed25519 import create_new_key_pair
 from multiaddr import Multiaddr
+
+from tests.transport.harnesses import private_key
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 

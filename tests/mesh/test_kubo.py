@@ -11,12 +11,9 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import cbor2
 import pytest
 import trio
-
-pytest.importorskip("libp2p", reason="needs the extra tauraft[libp2p]")
-
-import cbor2
 
 import tauraft
 from tauraft.peer_ids import meant_peer_id

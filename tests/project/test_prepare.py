@@ -53,10 +53,11 @@ class Machine:
         log = self.directory / "log"
         return log.read_text(encoding="utf-8").splitlines() if log.exists() else []
 
-    def prepare(self) -> subprocess.CompletedProcess[str]:
+    def prepare(self, *, requires_libp2p: bool = False) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [shutil.which("sh") or "/bin/sh", SCRIPT],
-            env={"PATH": str(self.directory), "LOG": str(self.directory / "log")},
+            env={"PATH": str(self.directory), "LOG": str(self.directory / "log")}
+            | ({"REQUIRE_LIBP2P": "1"} if requires_libp2p else {}),
             capture_output=True,
             text=True,
             check=False,
@@ -79,24 +80,53 @@ def machine(tmp_path: Path) -> Machine:
 def test_a_machine_that_has_all_is_told_nothing(machine: Machine) -> None:
     finished = machine.prepare()
     assert (finished.returncode, finished.stderr) == (0, "")
-    assert finished.stdout == f"{machine.directory}/python3\n"
+    assert finished.stdout == f"with-libp2p\n{machine.directory}/python3\n"
 
 
 def test_a_shim_that_does_not_work_is_passed_over(machine: Machine) -> None:
     machine.put("python3.13", SHIM)
-    assert machine.prepare().stdout == f"{machine.directory}/python3\n"
+    assert machine.prepare().stdout == f"with-libp2p\n{machine.directory}/python3\n"
 
 
 def test_a_python_with_venv_is_better_than_a_newer_one_without(machine: Machine) -> None:
     machine.put_python("python3.13", version="3.13", has_venv=False)
     machine.put_python("python3.12", version="3.12")
-    assert machine.prepare().stdout == f"{machine.directory}/python3.12\n"
+    assert machine.prepare().stdout == f"with-libp2p\n{machine.directory}/python3.12\n"
+
+
+def test_a_python_that_py_libp2p_supports_is_preferred(machine: Machine) -> None:
+    machine.put_python("python3.14", version="3.14")
+    assert machine.prepare().stdout == f"with-libp2p\n{machine.directory}/python3\n"
+
+
+@pytest.mark.parametrize("version", ["3.14", "3.15"])
+def test_a_later_python_is_used_without_py_libp2p(machine: Machine, version: str) -> None:
+    (machine.directory / "python3").unlink()
+    machine.put_python(f"python{version}", version=version)
+    assert machine.prepare().stdout == f"without-libp2p\n{machine.directory}/python{version}\n"
+
+
+@pytest.mark.parametrize("header", ["stdlib.h", "Python.h", "gmp.h"])
+def test_without_build_tools_py_libp2p_is_left_out_and_nothing_is_installed(machine: Machine, header: str) -> None:
+    machine.put_user(0)
+    machine.put("cc", COMPILER.format(lacks=header))
+    finished = machine.prepare()
+    assert (finished.returncode, finished.stderr, machine.asked_of_apt) == (0, "", [])
+    assert finished.stdout == f"without-libp2p\n{machine.directory}/python3\n"
+
+
+@pytest.mark.parametrize("version", ["3.10", "3.16"])
+def test_an_unsupported_python_is_refused(machine: Machine, version: str) -> None:
+    machine.put_python("python3", version=version)
+    finished = machine.prepare()
+    assert finished.returncode == 1
+    assert finished.stderr == "Missing: Python 3.11 to 3.15. To install: sudo apt-get install -y python3 python3-venv\n"
 
 
 @pytest.mark.parametrize("version", ["3.10", "3.14"])
-def test_another_python_is_no_python(machine: Machine, version: str) -> None:
+def test_a_python_without_py_libp2p_is_refused_if_that_is_required(machine: Machine, version: str) -> None:
     machine.put_python("python3", version=version)
-    finished = machine.prepare()
+    finished = machine.prepare(requires_libp2p=True)
     assert finished.returncode == 1
     assert finished.stderr == (
         "Missing: Python 3.11, 3.12 or 3.13. To install: sudo apt-get install -y python3 python3-venv python3-dev\n"
@@ -105,7 +135,7 @@ def test_another_python_is_no_python(machine: Machine, version: str) -> None:
 
 def test_missing_headers_are_told_in_one_sentence_with_the_command(machine: Machine) -> None:
     machine.put("cc", COMPILER.format(lacks="gmp.h Python.h"))
-    finished = machine.prepare()
+    finished = machine.prepare(requires_libp2p=True)
     assert finished.returncode == 1
     assert finished.stdout == ""
     assert finished.stderr == (
@@ -116,7 +146,7 @@ def test_missing_headers_are_told_in_one_sentence_with_the_command(machine: Mach
 
 def test_without_a_compiler_all_that_it_compiles_is_asked_for_at_once(machine: Machine) -> None:
     (machine.directory / "cc").unlink()
-    assert machine.prepare().stderr == (
+    assert machine.prepare(requires_libp2p=True).stderr == (
         "Missing: a C compiler, the headers of Python and GMP. "
         "To install: sudo apt-get install -y gcc libc6-dev libgmp-dev python3.11-dev\n"
     )
@@ -130,7 +160,7 @@ def test_root_on_debian_gets_it_installed(machine: Machine) -> None:
         "apt-get",
         f'{APT}[ "$2" = -y ] && cat >"{machine.directory}/cc" <<"END"\n{COMPILER.format(lacks="none")}END\nexit 0\n',
     )
-    finished = machine.prepare()
+    finished = machine.prepare(requires_libp2p=True)
     assert finished.returncode == 0, finished.stderr
     assert machine.asked_of_apt == ["apt-get -qq update", "apt-get -qq -y install --no-install-recommends libgmp-dev"]
 
@@ -138,6 +168,6 @@ def test_root_on_debian_gets_it_installed(machine: Machine) -> None:
 def test_root_is_told_when_apt_could_not(machine: Machine) -> None:
     machine.put_user(0)
     machine.put("cc", COMPILER.format(lacks="gmp.h"))
-    finished = machine.prepare()
+    finished = machine.prepare(requires_libp2p=True)
     assert finished.returncode == 1
     assert finished.stderr.splitlines()[-1].startswith("Missing: the headers of GMP. To install: ")

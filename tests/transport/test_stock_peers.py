@@ -1,12 +1,18 @@
 """Checks our identities and handshake against py-libp2p, and what happens when a stock libp2p peer meets a node."""
 
 import logging
-import sys
 from contextlib import asynccontextmanager
 
 import pytest
 import trio
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from libp2p import new_host
+from libp2p.crypto import ed25519, secp256k1, x25519
+from libp2p.network.exceptions import SwarmException
+from libp2p.peer.id import ID
+from libp2p.security.noise.messages import NoiseExtensions, NoiseHandshakePayload, make_handshake_payload_sig
+from libp2p.security.noise.transport import PROTOCOL_ID, Transport
+from multiaddr import Multiaddr
 
 from tauraft.addresses import split_address
 from tauraft.testing.transport_suite import NAMESPACE, wait_until
@@ -17,17 +23,6 @@ from tauraft.transport.libp2p.negotiation import read_exactly
 from tauraft.transport.transport import PeerUnreachable
 from tests.transport.harnesses import Libp2pHarness
 from tests.transport.test_handshake import MUXERS, OTHER_SEED, SEED, both
-
-if sys.version_info >= (3, 14):
-    pytest.skip("py-libp2p cannot be installed on this Python", allow_module_level=True)
-
-from libp2p import new_host
-from libp2p.crypto import ed25519, secp256k1, x25519
-from libp2p.network.exceptions import SwarmException
-from libp2p.peer.id import ID
-from libp2p.security.noise.messages import NoiseExtensions, NoiseHandshakePayload, make_handshake_payload_sig
-from libp2p.security.noise.transport import PROTOCOL_ID, Transport
-from multiaddr import Multiaddr
 
 
 def stock_noise(keys):

@@ -10,8 +10,6 @@ from typing import Any
 
 import pytest
 
-pytest.importorskip("libp2p", reason="needs the extra tauraft[libp2p]")
-
 from tauraft.keys import Key, Rank
 from tests.cluster.harness import Processes
 from tests.mesh.taubyte.peer import NAMESPACE, TIMEOUT_S

@@ -12,9 +12,6 @@ from typing import Any
 
 import pytest
 import trio
-
-pytest.importorskip("libp2p", reason="needs the extra tauraft[libp2p]")
-
 from libp2p.custom_types import TProtocol
 from libp2p.security.insecure.transport import PLAINTEXT_PROTOCOL_ID, InsecureTransport
 

@@ -7,11 +7,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial, wraps
 from typing import Any
 
-import pytest
 import trio
 import trio.testing
-
-pytest.importorskip("libp2p", reason="needs the extra tauraft[libp2p]")
 
 from tauraft.keys import Key, Rank
 from tauraft.limits import MAX_UNAUTHENTICATED, MAX_VALUE_BYTES
