@@ -69,6 +69,7 @@ def test_clients_see_no_error_while_all_nodes_are_restarted_one_after_another(tm
 
 
 @pytest.mark.timeout(300)  # needs 20 s of CPU time, which takes much longer on a busy machine
+@pytest.mark.libp2p  # the releases before 0.4.0 need it
 @pytest.mark.parametrize("release", RELEASES[1:])
 def test_applications_work_while_their_members_are_updated_to_this_release_and_to_the_next(
     tmp_path: Path, release: str
