@@ -1,18 +1,13 @@
-"""Tests the console in Chromium: by keyboard, on a phone, in both colour schemes, with live updates and a failover.
-
-With ``PICTURES_IN=docs/pictures``, these tests also regenerate the screenshots of the documentation.
-"""
+"""Tests the console in Chromium: by keyboard, on a phone, in both colour schemes, with live updates and a failover."""
 
 from __future__ import annotations
 
-import os
 import secrets
 import shutil
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -112,13 +107,10 @@ def go(page: Page, address: str, name: str) -> None:
 
 
 @pytest.mark.timeout(300)  # loads every page in two sizes, which is slow on a busy machine
-def test_on_a_phone_and_at_a_desk_nothing_is_cut_off(
-    browser: Browser, address: str, cluster: tauraft.Cluster, tmp_path: Path
-) -> None:
+def test_on_a_phone_and_at_a_desk_nothing_is_cut_off(browser: Browser, address: str, cluster: tauraft.Cluster) -> None:
     wait_until("the job has run", lambda: bool(cluster.schedules.history("cleanup")))
-    documented = Path(os.environ.get("PICTURES_IN", tmp_path))
     shown = ("locks?name=invoice-1", "queues?name=mail")
-    for where, viewport in (("phone", PHONE), ("desk", DESK)):
+    for viewport in (PHONE, DESK):
         for scheme, pages in (("light", PAGES), ("dark", shown)):
             page = opened(browser, address, cluster, viewport=viewport, color_scheme=scheme)
             for name in pages:
@@ -127,11 +119,6 @@ def test_on_a_phone_and_at_a_desk_nothing_is_cut_off(
                     later.locator("table, figure, .empty, .note").first.wait_for()
                 width = page.evaluate("document.documentElement.scrollWidth")
                 assert width <= viewport["width"], f"{name} is {width} pixels wide"
-                if name in shown:
-                    page.screenshot(
-                        path=(documented if where == "desk" and "locks" in name else tmp_path)
-                        / f"console-{name.partition('?')[0]}-{where}-{scheme}.png"
-                    )
             page.context.close()
 
 
