@@ -1,8 +1,8 @@
 """The replica's side of watches: sends each client the changes to the keys it watches (docs/internals/watches.md).
 
 A watcher has no queue of its own, only a *position* in the replica's change log. A *live* watcher has been sent
-everything so far, and receives each entry's changes as soon as the entry is applied (``applied``). The live watchers of
-a change are found by its exact key, or by testing each watched range of the table.
+everything so far, and receives each entry's changes as soon as the entry is applied (``applied``). The watchers of a
+change are found in an index (``watch_index``), so a change costs nothing for the watchers of other keys.
 
 A watcher that is not live is *behind*: it is new, resumed or slow, or its connection was full. One background task
 reads the change log for these watchers in batches, as far as flow control allows. If a watcher's position is no longer
@@ -19,7 +19,7 @@ not depend on sessions.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, Protocol, TypeAlias
 
 import trio
@@ -45,15 +45,15 @@ from tauraft.protocol import (
 from tauraft.replica import ServedReplica
 from tauraft.service.client_ends import failure
 from tauraft.service.shares import FairLimit
+from tauraft.service.watch_index import KeyRange, WatchIndex
 
 MESSAGE_BYTES: Final = 64 << 10  # the approximate size of a message of events; a larger row is sent alone
 IN_FLIGHT_BYTES: Final = 4 << 20
-# At most this many watchers are notified before the next command is handled, which takes about 1 ms. If there are more,
-# the background task notifies them.
+# At most this many watchers are notified of a command before the next one is handled, which takes about 1 ms. If there
+# are more, the background task notifies them.
 TOLD_AT_ONCE: Final = 100
-# The background task also takes over if an entry needs more than this many tests of a changed key against a watched
-# range.
-TESTED_AT_ONCE: Final = 20_000
+# The background task also takes over once an entry has more than this many pairs of a change and one of its watchers.
+MATCHES_AT_ONCE: Final = 5_000
 FRAMES_A_SLICE: Final = 2_000
 SLICE_S: Final = 0.001
 BOOKMARK_BYTES: Final = 16 << 20  # after so many bytes of changes, idle watchers are told the current revision
@@ -80,13 +80,14 @@ class _Link:
         self.end = end
         self.in_flight = 0
         self.watchers: dict[int, _Watcher] = {}
-        self.blocked: list[_Watcher] = []
+        self.blocked: dict[_Watcher, None] = {}
 
 
 class _Watcher:
     __slots__ = (
-        "authorize", "codecs", "credit", "is_live", "is_over", "is_queued", "link", "message", "number", "outbox",
-        "outbox_bytes", "part", "position", "range", "received", "sent", "state_next", "state_revision", "told",
+        "authorize", "codecs", "credit", "index", "is_live", "is_over", "is_queued", "link", "message", "number",
+        "outbox", "outbox_bytes", "part", "position", "range", "received", "sent", "state_next", "state_revision",
+        "told",
     )  # fmt: skip
 
     def __init__(self, link: _Link, message: Watch, authorize: Authorize | None) -> None:
@@ -103,26 +104,19 @@ class _Watcher:
         self.state_revision: int | None = None
         self.state_next: Any = ABSENT
         self.told = 0  # the newest revision that was reported to the client
-        self.range: _Range | None = None  # None until the watch has started
+        self.range: KeyRange | None = None  # None until the watch has started
+        self.index: _TableIndex | None = None
         self.codecs: tuple[ValueCodec, ValueCodec] | None = None  # the key and row types that the client was told
         self.outbox: list[Record] = []
         self.outbox_bytes = 0
 
 
-class _Range:
-    """The decoded key, or range of keys, that one watcher follows."""
+class _TableIndex(WatchIndex[_Watcher]):
+    """The watchers of one table, whose keys were all decoded with ``key_codec``."""
 
-    __slots__ = ("high", "is_exact", "low")
-
-    def __init__(self, table: Table[Any, Any], low: bytes, high: bytes) -> None:
-        self.is_exact = bool(low) and low == high
-        self.low = table.key_codec.decode(low) if low else ABSENT
-        self.high = table.key_codec.decode(high) if high else ABSENT
-
-    def holds(self, key: Any) -> bool:
-        if self.is_exact:
-            return bool(key == self.low)
-        return (self.low is ABSENT or key >= self.low) and (self.high is ABSENT or key < self.high)
+    def __init__(self, key_codec: ValueCodec) -> None:
+        super().__init__()
+        self.key_codec = key_codec
 
 
 class WatchService:
@@ -132,10 +126,10 @@ class WatchService:
         self._replica = replica
         self._links: dict[End, _Link] = {}
         self._watches = FairLimit(MAX_WATCHES)
-        self._unconfirmed: list[_Watcher] = []
-        self._exact: dict[str, dict[Any, dict[_Watcher, None]]] = {}
-        self._ranges: dict[str, dict[_Watcher, _Range]] = {}
+        self._unconfirmed: dict[_Watcher, None] = {}
+        self._indexes: dict[str, _TableIndex] = {}  # by table; none of them is empty
         self._behind: deque[_Watcher] = deque()
+        self._to_bookmark: deque[_Watcher] = deque()
         self._wake = trio.Event()
         self._next_frame = self._log.end  # live watchers have been sent all frames before this one
         self._restarts = self._log.restarts
@@ -176,7 +170,7 @@ class WatchService:
         if message.start is WatchStart.CURSOR and self._log.table(message.table) is not None:
             self._begin(watcher)
         else:
-            self._unconfirmed.append(watcher)
+            self._unconfirmed[watcher] = None
 
     def credit(self, end: End, message: Credit) -> None:
         link = self._links.get(end)
@@ -189,10 +183,13 @@ class WatchService:
             watcher.received = received
         watcher.credit = max(watcher.credit, message.credit)
         self._queue(watcher)
-        if link.in_flight < IN_FLIGHT_BYTES:
-            blocked, link.blocked = link.blocked, []
-            for other in blocked:
-                self._queue(other)
+        self._unblock(link)
+
+    def _unblock(self, link: _Link) -> None:
+        if link.blocked and link.in_flight < IN_FLIGHT_BYTES:
+            blocked, link.blocked = link.blocked, {}
+            for watcher in blocked:
+                self._queue(watcher)
 
     def unwatch(self, end: End, message: Unwatch) -> None:
         link = self._links.get(end)
@@ -208,14 +205,14 @@ class WatchService:
 
     def confirm(self) -> None:
         """Request a single read index for all new watches. Called once in each turn of the event loop."""
-        if self._unconfirmed:
-            starting, self._unconfirmed = self._unconfirmed, []
+        if self._unconfirmed and self._replica.leader is not None:
+            starting, self._unconfirmed = list(self._unconfirmed), {}
             self._replica.read_index(lambda index: self._confirmed(starting, index))
 
     def _confirmed(self, starting: list[_Watcher], index: int | None) -> None:
         starting = [watcher for watcher in starting if not watcher.is_over]
         if index is None:
-            self._unconfirmed += starting
+            self._unconfirmed |= dict.fromkeys(starting)
         else:
             for watcher in starting:
                 self._begin(watcher)
@@ -256,6 +253,7 @@ class WatchService:
         Call this when a watch starts, and whenever an upgrade or a snapshot may have replaced its table. Return False
         if the watch has ended because its keys do not fit.
         """
+        self._rebind_if_replaced(table)
         message, before, codecs = watcher.message, watcher.codecs, (table.key_codec, table.row_codec)
         if watcher.is_over or (before is not None and before[0] is codecs[0] and before[1] is codecs[1]):
             return not watcher.is_over
@@ -265,7 +263,7 @@ class WatchService:
                 old, new = layout_of(before[0].schema), layout_of(table.key_codec.schema)
                 if found := difference(new, old, "the key"):
                     raise CodecError(found)
-            keys = _Range(table, message.low, message.high)
+            low, high = (table.key_codec.decode(bound) if bound else None for bound in (message.low, message.high))
         except CodecError as error:
             self._end(
                 watcher,
@@ -273,15 +271,24 @@ class WatchService:
             )
             return False
         self._unindex(watcher)
-        watcher.range, watcher.codecs = keys, codecs
-        if keys.is_exact:
-            self._exact.setdefault(message.table, {}).setdefault(keys.low, {})[watcher] = None
-        else:
-            self._ranges.setdefault(message.table, {})[watcher] = keys
+        watcher.range, watcher.codecs = KeyRange(low, high, bool(message.low) and message.low == message.high), codecs
+        watcher.index = self._indexes.get(message.table)
+        if watcher.index is None:
+            watcher.index = self._indexes[message.table] = _TableIndex(table.key_codec)
+        watcher.index.add(watcher, watcher.range)
         if not message.table.startswith(BUNDLED):
             layouts = pack_bytes([layout_of(codec.schema) for codec in codecs])
             watcher.link.end.deliver(Response(watcher.number, 0, layouts))
         return not watcher.is_over
+
+    def _rebind_if_replaced(self, table: Table[Any, Any]) -> None:
+        """Move all watchers of a table to a new index if its key type is new, because the two types may not compare."""
+        index = self._indexes.get(table.name)
+        if index is not None and index.key_codec is not table.key_codec:
+            del self._indexes[table.name]
+            for watcher in list(index):
+                self._bind(watcher, table)
+                self._queue(watcher)
 
     def _refuse(self, end: End, number: int, error: errors.TauraftError) -> None:
         end.deliver(failure(number, 0, 0, error=error))
@@ -300,17 +307,16 @@ class WatchService:
         del link.watchers[watcher.number]
         self._watches.release(link)
         self._unindex(watcher)
+        self._unconfirmed.pop(watcher, None)
+        link.blocked.pop(watcher, None)
+        self._unblock(link)  # the client will not acknowledge this watcher's events any more
 
     def _unindex(self, watcher: _Watcher) -> None:
-        table = watcher.message.table
-        self._ranges.get(table, {}).pop(watcher, None)
-        keys = self._exact.get(table)
-        if keys is not None and watcher.range is not None:
-            same = keys.get(watcher.range.low)
-            if same is not None:
-                same.pop(watcher, None)
-                if not same:
-                    del keys[watcher.range.low]
+        index, watcher.index = watcher.index, None
+        if index is not None:
+            index.remove(watcher)
+            if not index and self._indexes.get(watcher.message.table) is index:
+                del self._indexes[watcher.message.table]
 
     # ---- live watchers: after each entry ----
 
@@ -334,25 +340,19 @@ class WatchService:
                 # The watcher may have stopped because its table was missing while a snapshot loaded.
                 self._queue(watcher)
             return
-        if start == self._next_frame or not (self._exact or self._ranges):
+        if start == self._next_frame or not self._indexes:
             return
         frames = log.frames(start)
-        most_ranges = min(TOLD_AT_ONCE, TESTED_AT_ONCE // sum([len(frame.changes) for frame in frames]))
-        for ranges in self._ranges.values():
-            if len(ranges) > most_ranges:
-                for watcher in ranges:
-                    if watcher.is_live:
-                        self._fall_behind(watcher, max(watcher.position, seen))
         told: dict[_Watcher, None] = {}
-        for frame in frames:
-            found: dict[_Watcher, list[Change]] = {}
-            for change in frame.changes:
-                for watcher in self._concerned(change, most_ranges):
-                    found.setdefault(watcher, []).append(change)
+        matches = 0
+        for place, frame in enumerate(frames):
+            found = self._changes_by_watcher(frame, MATCHES_AT_ONCE - matches)
+            if found is None:
+                self._leave_to_task(frames[place:], seen)
+                break
             for watcher, changes in found.items():
-                if len(found) > TOLD_AT_ONCE and watcher.is_live:
-                    self._fall_behind(watcher, max(watcher.position, seen))
-                elif watcher.is_live and self._tell(watcher, frame, changes):
+                matches += len(changes)
+                if watcher.is_live and self._tell(watcher, frame, changes):
                     told[watcher] = None
         for watcher in told:
             self._flush(watcher)
@@ -360,18 +360,56 @@ class WatchService:
             self._bookmark_at = log.total_bytes + BOOKMARK_BYTES
             self.bookmark()
 
-    def _concerned(self, change: Change, most_ranges: int) -> list[_Watcher]:
-        name, key = change[0], change[1]
-        exact, ranges = self._exact.get(name), self._ranges.get(name)
-        found = [] if exact is None else list(exact.get(key, ()))
-        if ranges and len(ranges) <= most_ranges:
-            found += [watcher for watcher, keys in ranges.items() if keys.holds(key)]
-        return found
+    def _changes_by_watcher(self, frame: RevisionChanges, most: int) -> dict[_Watcher, list[Change]] | None:
+        """Return each watcher's changes in ``frame``, or None if that takes over ``most`` matches or too many watchers."""
+        found: dict[_Watcher, list[Change]] = {}
+        for change in frame.changes:
+            if change[0] in self._indexes:
+                watchers = self._watchers_of(change[0], (change[1],))
+                most -= len(watchers)
+                if most < 0 or len(watchers) > TOLD_AT_ONCE:
+                    return None
+                for watcher in watchers:
+                    found.setdefault(watcher, []).append(change)
+        return found if len(found) <= TOLD_AT_ONCE else None
+
+    def _leave_to_task(self, frames: Sequence[RevisionChanges], seen: int) -> None:
+        """Make the watchers of any change in ``frames`` fall behind, so that they read on from the change log.
+
+        ``seen`` is the revision before the entry. All other watchers stay live.
+        """
+        keys: dict[str, dict[Any, None]] = {}
+        for frame in frames:
+            for name, key, _, _ in frame.changes:
+                if name in self._indexes:
+                    keys.setdefault(name, {})[key] = None
+        for name, of_table in keys.items():
+            for watcher in self._watchers_of(name, of_table):
+                if watcher.is_live:
+                    self._fall_behind(watcher, max(watcher.position, seen))
+
+    def _watchers_of(self, name: str, keys: Collection[Any]) -> list[_Watcher]:
+        # The table may be new although nothing has restarted, if its plugin was retired and then activated again.
+        if (table := self._log.table(name)) is not None:
+            self._rebind_if_replaced(table)
+        index = self._indexes.get(name)
+        return [] if index is None else index.find(keys)
 
     def bookmark(self) -> None:
-        """Send the current revision to idle watchers, so that their cursors do not expire."""
+        """Send the current revision to idle watchers, so that their cursors do not expire.
+
+        One batch is sent at once, and the background task sends the others.
+        """
+        if not self._to_bookmark:
+            revision = self._log.revision
+            self._to_bookmark += [watcher for watcher in self._all() if watcher.is_live and watcher.told < revision]
+        self._bookmark_some()
+        if self._to_bookmark:
+            self._wake.set()
+
+    def _bookmark_some(self) -> None:
         revision = self._log.revision
-        for watcher in self._all():
+        for watcher in [self._to_bookmark.popleft() for _ in range(min(len(self._to_bookmark), TOLD_AT_ONCE))]:
             if watcher.is_live and watcher.told < revision:
                 watcher.position = max(watcher.position, revision)
                 self._flush(watcher, revision)
@@ -385,7 +423,8 @@ class WatchService:
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
-            while self._behind:
+            while self._behind or self._to_bookmark:
+                self._bookmark_some()
                 await self._rest_after(self._advance_some())
 
     def _advance_some(self) -> float:
@@ -467,7 +506,7 @@ class WatchService:
             rows = iter([] if row is None else [(keys.low, row)])
         else:
             low = keys.low if watcher.state_next is ABSENT else watcher.state_next
-            rows = past.range(None if low is ABSENT else low, None if keys.high is ABSENT else keys.high)
+            rows = past.range(low, keys.high)
         sent: list[Any] = []
         size = 0
         for key, row in rows:
@@ -529,7 +568,7 @@ class WatchService:
             return False
         link = watcher.link
         if link.in_flight >= IN_FLIGHT_BYTES:
-            link.blocked.append(watcher)
+            link.blocked[watcher] = None
             return False
         return True
 

@@ -27,7 +27,6 @@ from tauraft.machine.apply import Machine
 from tauraft.machine.registry import Registry
 from tauraft.protocol import Events, Response, ToClient, Watch, Watching, WatchStart, encode_records
 from tauraft.protocol.system import Activate
-from tauraft.service import watch_service
 from tauraft.service.watch_service import TOLD_AT_ONCE, WatchService, _Link, _Watcher
 from tests.replica.machine_replica import MachineHost, MachineReplica
 from tests.watch.board import BOARD, NOTES, AsyncBoard, Board, Clear, Note, Pin, PinMany
@@ -210,24 +209,6 @@ def test_many_watchers_of_the_same_are_each_told_all_of_it(cluster: Primitives) 
         revisions = [cluster.submit(Pin("a", str(number))) for number in range(5)]
         for watch in watches:
             assert [next(watch).revision for _ in revisions] == revisions
-
-
-def test_a_large_entry_is_not_tested_against_all_ranges_while_it_is_applied(
-    cluster: Primitives, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(watch_service, "TESTED_AT_ONCE", 100)
-    told_at_once, concerned = [], WatchService._concerned
-
-    def note_concerned(*arguments: Any) -> list[_Watcher]:
-        told_at_once.extend(found := concerned(*arguments))
-        return found
-
-    monkeypatch.setattr(WatchService, "_concerned", note_concerned)
-    with ExitStack() as stack:
-        watches = [stack.enter_context(cluster.watch(NOTES)) for _ in range(3)]
-        cluster.submit(PinMany("n", 50, ""))
-        assert [len(watch.next(5).changes) for watch in watches] == [50] * 3  # type: ignore[union-attr]
-    assert told_at_once == []
 
 
 def test_a_watcher_slower_than_the_log_is_told_the_state_and_goes_on(cluster: Primitives, host: MachineHost) -> None:
