@@ -199,7 +199,9 @@ class CommandService:
         ] = {}  # for each connection, the last session that ended while attached to it
         self._pending: dict[Key, _Pending] = {}
         self._tickets: dict[Key, _Pending] = {}
+        self._keys_of: dict[int, dict[Key, None]] = {}  # by session: its keys in ``_pending`` and ``_tickets``
         self._opens: dict[bytes, _Changing] = {}
+        self._nonces_of: dict[ClientConnection, dict[bytes, None]] = {}  # by connection: its keys in ``_opens``
         self._closes: dict[int, _Changing] = {}
         self._to_propose: list[Item] = []
         self._keepalives = KeepAlives(
@@ -364,10 +366,11 @@ class CommandService:
         alone = [session for session in end.sessions if self._by_session.get(session) is end]
         for session in alone:
             del self._by_session[session]
-        for table in (self._pending, self._tickets):
-            for key in [key for key, pending in table.items() if pending.end is end]:
-                self._drop(key)
-        for nonce in [nonce for nonce, opening in self._opens.items() if opening.end is end]:
+        for session in end.sessions:
+            for key in list(self._keys_of.get(session, ())):
+                if (self._pending.get(key) or self._tickets[key]).end is end:
+                    self._drop(key)
+        for nonce in list(self._nonces_of.get(end, ())):
             self._stop_opening(nonce)
         return alone
 
@@ -643,6 +646,7 @@ class CommandService:
             end.presence, end.rank,
         )  # fmt: skip
         opening = self._opens[message.nonce] = _Changing(end, _system_item(command), NEVER)
+        self._nonces_of.setdefault(end, {})[message.nonce] = None
         self._keepalives.session_opens(message.ttl_ns)
         if end.is_of_host:
             self._dead_processes.when_over(lambda: self._propose_open(message.nonce, opening))
@@ -658,6 +662,9 @@ class CommandService:
         if opening is None or opening.end is None:
             return None
         self._opening.release(opening.end)
+        del self._nonces_of[opening.end][nonce]
+        if not self._nonces_of[opening.end]:
+            del self._nonces_of[opening.end]
         return opening.end
 
     def _propose_open(self, nonce: bytes, opening: _Changing) -> None:
@@ -760,6 +767,7 @@ class CommandService:
             end.deliver(failure(0, *key, error=too_many(self._commands.of(end), "commands")))
             return
         self._pending[key] = pending
+        self._keys_of.setdefault(key[0], {})[key] = None
         if self._look(key, pending):
             pending.is_proposed = True
             self._to_propose.append(item)
@@ -800,6 +808,10 @@ class CommandService:
         pending = self._pending.pop(key, None) or self._tickets.pop(key, None)
         if pending is not None:
             self._commands.release(pending.end, len(pending.item.payload))
+            keys = self._keys_of[key[0]]
+            del keys[key]
+            if not keys:
+                del self._keys_of[key[0]]
         return pending
 
     def _keep_alive(self, end: ClientConnection, message: KeepAlive) -> None:
@@ -924,9 +936,8 @@ class CommandService:
                 closing = self._closes.pop(event.session, None)
                 self._dead_processes.session_ended(event.session)
             if end is not None:
-                for table in (self._pending, self._tickets):
-                    for key in [key for key in table if key[0] == event.session]:
-                        self._drop(key)
+                for key in list(self._keys_of.get(event.session, ())):
+                    self._drop(key)
                 del self._by_session[event.session]
                 end.sessions.discard(event.session)
                 self._last_ended[end] = event.session

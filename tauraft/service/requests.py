@@ -69,6 +69,7 @@ class Requests:
         self._replica, self._administer, self._authority, self._retry_soon = replica, administer, authority, retry_soon
         self._shares = FairLimit(MAX_PENDING, MAX_PENDING_BYTES)
         self._waiting: list[_Waiting] = []
+        self._unconfirmed: list[_Waiting] = []  # they got no read index, and wait for a leader or the next sweep
         self.asked: dict[int, int] = {}  # the value of ``_sweeps`` at each unanswered request for a read index
         self._asks = self._sweeps = 0
         self._lagging = LaggingReads[_Waiting](replica)
@@ -79,15 +80,11 @@ class Requests:
     @property
     def is_waiting(self) -> bool:
         """Whether any request is waiting for the cluster, so that ``sweep`` must be called."""
-        return bool(self.asked or self._waiting or self._lagging.reads or self._paused)
+        return bool(self.asked or self._waiting or self._unconfirmed or self._lagging.reads or self._paused)
 
     def forget(self, end: ClientConnection) -> None:
-        """Drop the requests of a connection that has closed."""
+        """Cancel the SQL queries of a connection that has closed. Its other requests are dropped at their next try."""
         self._sql_turns.forget(end)
-        for waiting in self._waiting:
-            if waiting.end is end:
-                self._shares.release(end, waiting.size)
-        self._waiting = [waiting for waiting in self._waiting if waiting.end is not end]
 
     # Queries.
 
@@ -131,11 +128,16 @@ class Requests:
 
     def confirm(self) -> None:
         """Request a single read index for all waiting requests."""
+        if self._unconfirmed and self._replica.leader is not None:
+            self._try_again()
         if self._waiting:
             asked, self._waiting = self._waiting, []
             self._asks += 1
             self.asked[self._asks] = self._sweeps
             self._replica.read_index(partial(self._confirmed, asked, self._asks))
+
+    def _try_again(self) -> None:
+        self._waiting, self._unconfirmed = self._unconfirmed + self._waiting, []
 
     def sweep(self) -> bool:
         """Return whether a read is overdue: the leader has not confirmed it for ``OVERDUE_AFTER_SWEEPS`` sweeps.
@@ -143,6 +145,7 @@ class Requests:
         Call this periodically. Each call counts as one sweep.
         """
         self._sweeps += 1
+        self._try_again()
         paused, self._paused = self._paused, []
         self._resume(paused)
         if self._lagging.reads:
@@ -154,7 +157,7 @@ class Requests:
         suspension = self._replica.suspension if index is None else None
         for waiting in asked:
             if index is None and not waiting.end.is_closed and (suspension is None or waiting.refuse is None):
-                self._waiting.append(waiting)
+                self._unconfirmed.append(waiting)
                 self._retry_soon()
                 continue
             self._end_wait(waiting, suspension)
