@@ -7,7 +7,7 @@ another task runs the resulting coroutine.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial, update_wrapper
 from types import MethodType
 from typing import Any, Final, Generic, TypeVar
@@ -39,6 +39,10 @@ class Acquisitions(Generic[T]):
 
     def __contains__(self, acquired: T) -> bool:
         return acquired in self._scopes
+
+    def __iter__(self) -> Iterator[T]:
+        """Iterate over a copy of the acquisitions, oldest first."""
+        return iter(list(self._scopes))
 
     @staticmethod
     def caller(scope: int) -> int:

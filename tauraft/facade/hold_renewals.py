@@ -57,9 +57,11 @@ class HoldRenewals:
         self._clock = clock
         self._session = session
         self._ended = ended
-        # A heap of (time of the next check, tie-breaker, hold). If a hold has several entries, only the one that
+        # A heap of (time of the next check, number of the entry). If a hold has several entries, only the one that
         # matches its ``looked_at_ns`` is valid.
-        self._looks: list[tuple[int, int, EngineTenure]] = []
+        self._looks: list[tuple[int, int]] = []
+        # The hold of each entry. It is kept apart, because the garbage collector ignores a tuple of plain numbers.
+        self._holds: dict[int, EngineTenure] = {}
         self._pushed = 0
         self._sweep_at = SWEEP_AT
         self._due: dict[type[Any], deque[EngineTenure]] = {}  # keyed by the class of the renewal command
@@ -77,7 +79,7 @@ class HoldRenewals:
             self._stirred = trio.Event()
             self._ended.add_hook(self._stir)
             self._engine.spawn(self._run, lambda result, error: None)
-        elif self._looks[0][2] is held:
+        elif self._holds[self._looks[0][1]] is held:
             self._stir()
 
     def _stir(self) -> None:
@@ -88,10 +90,22 @@ class HoldRenewals:
         held.looked_at_ns = held.next_look_ns
         self._pushed += 1
         if len(self._looks) >= self._sweep_at:
-            self._looks[:] = [look for look in self._looks if look[2].looked_at_ns == look[0] and not look[2].has_ended]
-            heapq.heapify(self._looks)
-            self._sweep_at = max(SWEEP_AT, 2 * len(self._looks))
-        heapq.heappush(self._looks, (held.looked_at_ns, self._pushed, held))
+            self._sweep()
+        self._holds[self._pushed] = held
+        heapq.heappush(self._looks, (held.looked_at_ns, self._pushed))
+
+    def _sweep(self) -> None:
+        """Drop the entries that are no longer valid."""
+        valid = []
+        for look in self._looks:
+            held = self._holds[look[1]]
+            if held.looked_at_ns == look[0] and not held.has_ended:
+                valid.append(look)
+            else:
+                del self._holds[look[1]]
+        heapq.heapify(valid)
+        self._looks[:] = valid
+        self._sweep_at = max(SWEEP_AT, 2 * len(valid))
 
     async def _run(self) -> None:
         while self._looks and not self._ended.is_set:
@@ -119,11 +133,13 @@ class HoldRenewals:
         looks = self._looks
         count = 0
         while looks and count < HOLDS_A_SLICE:
-            at_ns, _, held = looks[0]
+            at_ns, number = looks[0]
+            held = self._holds[number]
             may_come_early = bool(self._due) and held.is_due(now_ns + held.ttl_ns // EARLIER)
             if at_ns > now_ns and not may_come_early:
                 break
             heapq.heappop(looks)
+            del self._holds[number]
             count += 1
             if held.looked_at_ns != at_ns or held.lose_unless_kept(now_ns):
                 continue

@@ -41,6 +41,11 @@ class EngineTenure(SignalState):
     without two helper objects: the ``state`` property returns ``self``, and ``self`` is called when the session ends.
     """
 
+    __slots__ = (
+        "__weakref__", "_awaited", "_awaits", "_blocks", "_caller", "_deadline_ns", "_expected", "_life", "_renewal",
+        "_return_command", "_returned", "_session", "_ttl_ns", "has_ended", "looked_at_ns", "recall", "renew_at_ns",
+    )  # fmt: skip
+
     def __init__(
         self,
         caller: CallerCore,
@@ -61,14 +66,16 @@ class EngineTenure(SignalState):
         self._ttl_ns = ttl_ns
         self._deadline_ns = NEVER if ttl_ns is None else started_ns + ttl_ns - margin_ns(ttl_ns)
         self._renewal = renewal
+        never_collect(renewal)
         self.renew_at_ns = NEVER if ttl_ns is None else started_ns + ttl_ns // 3
         self.looked_at_ns = NEVER  # the time of the next check by ``HoldRenewals``
         self.has_ended = False  # the hold was released
-        # Keyed by the number of each block. The garbage collector does not track an empty dict, so it costs nothing.
+        # Keyed by the number of each block. A list would be one more object for the garbage collector to track.
         self._blocks: dict[int, Work] = {}
         self._awaits = False
         self._expected: Command[Any] | None = None  # the command of ``when_applied``
-        self._return_hook: Callable[[], object] | None = None
+        self._return_command: Callable[[], Command[Any]] | None = None  # this and the next are set by ``return_by``
+        self._returned: Callable[[Any, float], object] | None = None
         self._awaited: Submission | None = None  # the command of ``lose_when``: the hold is lost when it is answered
         life.holds_ended.add_hook(self)
         if ttl_ns is not None:
@@ -119,8 +126,8 @@ class EngineTenure(SignalState):
     def end(self) -> None:
         self.has_ended = True
         self._life.holds_ended.remove_hook(self)
-        if self._return_hook is not None:
-            self._life.lost.remove_hook(self._return_hook)
+        if self._return_command is not None:
+            self._life.lost.remove_hook(self._return_soon)
         if self.recall is not None:
             self._caller.recall_listener(self.recall).remove(self.recall)
         if self._awaits:
@@ -152,14 +159,18 @@ class EngineTenure(SignalState):
         self._caller.post_if_open(self._await, encode_message(command))
 
     def return_by(self, command: Callable[[], Command[A]], returned: Callable[[A, float], object]) -> None:
-        def submit(_: None) -> None:
-            if not self.has_ended:
-                self._caller.submit_in_background(command, returned)
+        self._return_command, self._returned = command, returned
+        self._life.lost.add_hook(self._return_soon)
 
-        # The hook runs in the engine when the session is lost. The engine opens the next session before it runs posted
-        # calls, so ``submit`` uses the new session.
-        self._return_hook = lambda: self._caller.post_if_open(submit, None)
-        self._life.lost.add_hook(self._return_hook)
+    def _return_soon(self) -> None:
+        # This runs in the engine when the session is lost. The engine opens the next session before it runs posted
+        # calls, so ``_return`` uses the new session.
+        self._caller.post_if_open(self._return, None)
+
+    def _return(self, _: None) -> None:
+        assert self._return_command is not None and self._returned is not None
+        if not self.has_ended:
+            self._caller.submit_in_background(self._return_command, self._returned)
 
     def leaving(self) -> Work:
         return self._caller.work.begin()

@@ -299,6 +299,12 @@ class Hold:
     - ``_lost`` builds the ``LockLost`` error.
     """
 
+    # Slots shorten each full garbage collection of a process with many holds. Other attributes can still be set.
+    __slots__ = (
+        "__dict__", "__weakref__", "_depth", "_ended", "_holder", "_holds", "_is_released", "_release", "_tenure",
+        "_what", "name", "token",
+    )  # fmt: skip
+
     def __init__(
         self,
         holder: Holder,

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import timedelta
+from functools import cached_property
 from types import TracebackType
 from typing import Self
 
@@ -45,10 +46,14 @@ class Lease:
         self.id = grant.id
         self.token = grant.token
         self.ttl = ttl
-        self.lost = Signal(tenure.state)
         self._holder = holder
         self._tenure = tenure
         self._is_over = False
+
+    @cached_property
+    def lost(self) -> Signal:
+        """A signal that is set when this process must consider the lease lost."""
+        return Signal(self._tenure.state)
 
     @classmethod
     def grant(cls, holder: Holder, ttl: float | timedelta, adopt: int | None = None) -> Self:

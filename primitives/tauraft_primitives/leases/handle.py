@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import timedelta
+from functools import cached_property
 from types import TracebackType
 from typing import Self
 
@@ -44,10 +45,14 @@ class AsyncLease:
         self.id = grant.id
         self.token = grant.token
         self.ttl = ttl
-        self.lost = AsyncSignal(tenure.state)
         self._holder = holder
         self._tenure = tenure
         self._is_over = False
+
+    @cached_property
+    def lost(self) -> AsyncSignal:
+        """A signal that is set when this process must consider the lease lost."""
+        return AsyncSignal(self._tenure.state)
 
     @classmethod
     async def grant(cls, holder: AsyncHolder, ttl: float | timedelta, adopt: int | None = None) -> Self:

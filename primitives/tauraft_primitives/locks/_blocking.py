@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from types import MappingProxyType
 from typing import Literal
 from weakref import WeakKeyDictionary
@@ -124,6 +125,7 @@ class Lock(Acquirable[Hold]):
         A reentrant lock may be released through any reentrant handle for its name. Raises ``NotHolder`` if the caller
         has no hold to release.
         """
+        self._forget_released()
         caller = self._held.caller(Here.scope())
         hold = self._held.own(caller) or self._shared_hold(caller) or self._held.orphan()
         if hold is not None:
@@ -179,13 +181,12 @@ class Lock(Acquirable[Hold]):
         attempt, caller = next_attempt(), self._held.caller(here)
         command = replace(self._command, who=self._holder.whoami(), patience=wait_timeout, party=here, attempt=attempt)
 
-        def ended(hold: Hold) -> None:
-            self._held.discard(hold)
-            if self._reentrant is not None and self._shared_hold(here) is hold:
-                _reentrant[self._holder].pop(self._key(here), None)
-
         def build(grant: Grant, started: float) -> Hold:
+            # The hold must not refer to this handle or to a closure. They would live as long as the lock is held, and
+            # each full garbage collection would visit them.
+            ended = _do_nothing if self._reentrant is None else partial(_stop_sharing, self._key(here))
             hold = _hold_of(self._holder, self.name, grant.token, command.ttl, started, command.renews, ended)
+            self._forget_released()
             self._held.add(hold, caller, here)
             if self._reentrant is not None:
                 _reentrant.setdefault(self._holder, {})[self._key(here)] = hold
@@ -202,6 +203,11 @@ class Lock(Acquirable[Hold]):
             ttl=command.ttl,
             renewals=lambda grant: [Renew(self.name, grant.token)],
         )
+
+    def _forget_released(self) -> None:
+        for hold in self._held:
+            if hold._is_released:
+                self._held.discard(hold)
 
     def _key(self, scope: int) -> tuple[str, str, object]:
         kind = self._reentrant or ""
@@ -286,6 +292,17 @@ class LockAll(HoldBlock[Mapping[str, Hold]]):
         return tuple(held.values())
 
 
+def _do_nothing(hold: Hold) -> None:
+    pass
+
+
+def _stop_sharing(key: tuple[str, str, object], hold: Hold) -> None:
+    """Remove a reentrant hold that has ended from ``_reentrant``, unless a newer hold has taken its place."""
+    shared = _reentrant.get(hold._holder, {})
+    if shared.get(key) is hold:
+        shared.pop(key, None)
+
+
 def _hold_of(
     holder: Holder,
     name: str,
@@ -293,7 +310,7 @@ def _hold_of(
     ttl: float | None,
     started: float,
     renews: bool,
-    ended: Callable[[Hold], object] = lambda hold: None,
+    ended: Callable[[Hold], object] = _do_nothing,
 ) -> Hold:
     release = Release(name, token)
     tenure = holder.tenure(

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from types import MappingProxyType
 from typing import Literal
 from weakref import WeakKeyDictionary
@@ -123,6 +124,7 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         A reentrant lock may be released through any reentrant handle for its name. Raises ``NotHolder`` if the caller
         has no hold to release.
         """
+        self._forget_released()
         caller = self._held.caller(AsyncHere.scope())
         hold = self._held.own(caller) or self._shared_hold(caller) or self._held.orphan()
         if hold is not None:
@@ -178,13 +180,12 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         attempt, caller = next_attempt(), self._held.caller(here)
         command = replace(self._command, who=self._holder.whoami(), patience=wait_timeout, party=here, attempt=attempt)
 
-        def ended(hold: AsyncHold) -> None:
-            self._held.discard(hold)
-            if self._reentrant is not None and self._shared_hold(here) is hold:
-                _reentrant[self._holder].pop(self._key(here), None)
-
         def build(grant: Grant, started: float) -> AsyncHold:
+            # The hold must not refer to this handle or to a closure. They would live as long as the lock is held, and
+            # each full garbage collection would visit them.
+            ended = _do_nothing if self._reentrant is None else partial(_stop_sharing, self._key(here))
             hold = _hold_of(self._holder, self.name, grant.token, command.ttl, started, command.renews, ended)
+            self._forget_released()
             self._held.add(hold, caller, here)
             if self._reentrant is not None:
                 _reentrant.setdefault(self._holder, {})[self._key(here)] = hold
@@ -201,6 +202,11 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
             ttl=command.ttl,
             renewals=lambda grant: [Renew(self.name, grant.token)],
         )
+
+    def _forget_released(self) -> None:
+        for hold in self._held:
+            if hold._is_released:
+                self._held.discard(hold)
 
     def _key(self, scope: int) -> tuple[str, str, object]:
         kind = self._reentrant or ""
@@ -285,6 +291,17 @@ class AsyncLockAll(AsyncHoldBlock[Mapping[str, AsyncHold]]):
         return tuple(held.values())
 
 
+def _do_nothing(hold: AsyncHold) -> None:
+    pass
+
+
+def _stop_sharing(key: tuple[str, str, object], hold: AsyncHold) -> None:
+    """Remove a reentrant hold that has ended from ``_reentrant``, unless a newer hold has taken its place."""
+    shared = _reentrant.get(hold._holder, {})
+    if shared.get(key) is hold:
+        shared.pop(key, None)
+
+
 def _hold_of(
     holder: AsyncHolder,
     name: str,
@@ -292,7 +309,7 @@ def _hold_of(
     ttl: float | None,
     started: float,
     renews: bool,
-    ended: Callable[[AsyncHold], object] = lambda hold: None,
+    ended: Callable[[AsyncHold], object] = _do_nothing,
 ) -> AsyncHold:
     release = Release(name, token)
     tenure = holder.tenure(

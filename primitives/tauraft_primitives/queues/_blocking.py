@@ -25,7 +25,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
+from functools import cached_property, partial
 from types import MappingProxyType, TracebackType
 from typing import Final, Self, TypeAlias
 from weakref import WeakKeyDictionary
@@ -118,11 +118,10 @@ class Claim:
     def __init__(self, queue: Queue, claimed: Claimed, tenure: Tenure, visibility: float) -> None:
         self.id = claimed.id
         self.body = claimed.body
-        self.headers: Mapping[str, str] = MappingProxyType(dict(claimed.headers))
+        self.headers: Mapping[str, str] = MappingProxyType(dict(claimed.headers)) if claimed.headers else NO_HEADERS
         self.group = claimed.group
         self.token = claimed.token
         self.attempts = claimed.attempts
-        self.lost = Signal(tenure.state)
         self._queue = queue
         self._tenure = tenure
         self._visibility = visibility
@@ -131,6 +130,11 @@ class Claim:
         self._is_in_block = False
         self._is_over = False
         self._work: tracing.Work | None = None
+
+    @cached_property
+    def lost(self) -> Signal:
+        """A signal that is set when this process must consider the claim lost."""
+        return Signal(self._tenure.state)
 
     def check(self) -> None:
         """Raise ``StaleClaim`` if the claim has ended or may have expired. This does not contact the cluster."""

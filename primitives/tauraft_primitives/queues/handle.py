@@ -24,7 +24,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
+from functools import cached_property, partial
 from types import MappingProxyType, TracebackType
 from typing import Final, Self, TypeAlias
 from weakref import WeakKeyDictionary
@@ -117,11 +117,10 @@ class AsyncClaim:
     def __init__(self, queue: AsyncQueue, claimed: Claimed, tenure: Tenure, visibility: float) -> None:
         self.id = claimed.id
         self.body = claimed.body
-        self.headers: Mapping[str, str] = MappingProxyType(dict(claimed.headers))
+        self.headers: Mapping[str, str] = MappingProxyType(dict(claimed.headers)) if claimed.headers else NO_HEADERS
         self.group = claimed.group
         self.token = claimed.token
         self.attempts = claimed.attempts
-        self.lost = AsyncSignal(tenure.state)
         self._queue = queue
         self._tenure = tenure
         self._visibility = visibility
@@ -130,6 +129,11 @@ class AsyncClaim:
         self._is_in_block = False
         self._is_over = False
         self._work: tracing.Work | None = None
+
+    @cached_property
+    def lost(self) -> AsyncSignal:
+        """A signal that is set when this process must consider the claim lost."""
+        return AsyncSignal(self._tenure.state)
 
     def check(self) -> None:
         """Raise ``StaleClaim`` if the claim has ended or may have expired. This does not contact the cluster."""
