@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from types import FrameType
+from typing import Any
 
 import tauraft
 
@@ -35,3 +36,20 @@ class Counter:
         if is_ours is None:
             is_ours = self._is_ours[path] = path.startswith(_OURS) and not path.startswith(_STAND_INS)
         self.calls += is_ours
+
+
+class LineCounter:
+    """Counts the executed lines of tauraft's functions, so that each round of a loop counts even if it makes no call.
+
+    Pass an instance to ``sys.settrace``.
+    """
+
+    def __init__(self) -> None:
+        self.lines = 0
+
+    def __call__(self, frame: FrameType, event: str, argument: object) -> Any:
+        return self._count if frame.f_code.co_filename.startswith(_OURS) else None
+
+    def _count(self, frame: FrameType, event: str, argument: object) -> Any:
+        self.lines += event == "line"
+        return self._count

@@ -171,9 +171,13 @@ class GivenInTurn(IssuesTokens, Generic[A, H]):
         self._advance(name, context)
 
     def _free_where(self, session: int, name: str, is_it: Callable[[H], bool], context: Context) -> None:
-        for (_, token), of in list(self.by_session.under(session)):
-            if of == name and is_it(self.holds[of, token]):
-                self._free(of, self.holds[of, token], context)
+        # A session may hold many other resources, and a resource may have many other holders. The wanted holds are in
+        # both lists, so the search takes turns between them and ends with the shorter one.
+        pairs = zip(self.by_session.under(session), self.holds.under(name), strict=False)
+        tokens = {key[1] for pair in pairs for key, _ in pair}
+        for token in sorted(tokens):
+            if self.by_session.get((session, token)) == name and is_it(self.holds[name, token]):
+                self._free(name, self.holds[name, token], context)
 
     def _advance(self, name: str, context: Context) -> None:
         """Grant requests from the head of the queue for as long as there is capacity."""

@@ -71,6 +71,7 @@ from tauraft.machine.tables import (
     WallStep,
 )
 from tauraft.machine.timers import MAX_FIRED_PER_ENTRY, TIMER_TABLES
+from tauraft.machine.tokens import Tokens
 from tauraft.machine.unknown import AWAITED, Unknown
 from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind, delegation
@@ -119,6 +120,7 @@ class Machine(DelegationRunner):
         super().__init__(registry)
         self.membership = Membership()
         self.applied_term = 0
+        self._tokens = Tokens(self.system)
         nothing: tuple[bytes | None, Batch] = (None, Batch(0, 0, "", ()))
         self._kept_batches = nothing, nothing
         self.generation = 0  # changes whenever a snapshot replaces the state
@@ -503,7 +505,7 @@ class Machine(DelegationRunner):
                 self.revision += 1
                 if message.expires_s == KEPT_FOR_GOOD_S and self.level >= levels.REVOKES_TOKENS:
                     self.user_commands += 1  # the revocation of an API token is data (SAFETY 9)
-                self._in_own_scope(lambda: self.system.note_token(message, self.wall_ns // 1_000_000_000))
+                self._in_own_scope(lambda: self._tokens.note(message, self.wall_ns // 1_000_000_000))
             case SetQuota():
                 self._set_quota(message.size_bytes, message.is_automatic)
             case AdaptQuota():
@@ -722,8 +724,8 @@ class Machine(DelegationRunner):
                 del system.missed_calls[place]
             if name == self.paused:
                 system.postponed_calls.clear()
-            for owner, key in [place for place in system.timer_places if place[0] == name]:
-                self.timers.cancel(owner, key)
+            for (_, key), _ in list(system.timer_places.under(name)):
+                self.timers.cancel(name, key)
 
         self._in_own_scope(forget)
 

@@ -336,7 +336,7 @@ class SessionRunner(Runner):
                     self._note_missed(MissedCall(name, session_id, sequence, payload, revision))
                 call = MissedCall(name, session_id)
                 if (fsm.session_ended_handlers() or isinstance(fsm, Unknown)) and not (
-                    _is_ending(session) and call in self.system.missed_calls.values()
+                    _is_ending(session) and self._has_missed(call)
                 ):
                     self._note_missed(call)
                 continue
@@ -368,6 +368,10 @@ class SessionRunner(Runner):
         self.sessions.add(session)
         self._go_on_later(session)
 
+    def _has_missed(self, call: MissedCall) -> bool:
+        # The search begins with the newest call, because the session's previous batch was only a moment ago.
+        return any(queued == call for _, queued in self.system.missed_calls.range(reverse=True))
+
     def _note_missed(self, call: MissedCall) -> None:
         last = self.system.missed_calls.last()
         place = 0 if last is None else last[0] + 1
@@ -387,8 +391,8 @@ class SessionRunner(Runner):
         self._in_own_scope(lambda: self._run_parked_timers(name))
 
     def _run_parked_timers(self, name: str) -> None:
-        for (owner, key), place in list(self.system.timer_places.items()):
-            if owner == name and place.deadline_ns == INT_MAX:
+        for (_, key), place in list(self.system.timer_places.under(name)):
+            if place.deadline_ns == INT_MAX:
                 payload = self.system.timers[place.deadline_ns, place.order].payload
                 self.timers.schedule(name, key, self.now_ns, payload, False)
 

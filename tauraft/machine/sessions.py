@@ -14,12 +14,12 @@ the snapshot has read it, the view encodes that session first.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right, insort
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import field
 from enum import IntEnum
 from hashlib import blake2b, sha256
-from heapq import nsmallest
 from hmac import compare_digest
 from typing import Any, Final, NamedTuple
 
@@ -284,6 +284,8 @@ class Sessions:
     def __init__(self) -> None:
         self._by_id: dict[int, Session] = {}
         self._by_nonce: dict[bytes, int] = {}
+        self._sorted_ids: list[int] = []
+        self._presences: dict[str, dict[int, str]] = {}  # by peer id and then by session id
         # Session counts by ("peer", peer id) and by ("host", host name).
         self._counts: Counter[tuple[str, str]] = Counter()
         self._views: list[FrozenSessions] = []
@@ -321,7 +323,7 @@ class Sessions:
 
         The peer uses the presence id to detect that the session's process has exited (``storage.presence``).
         """
-        return {one.id: one.presence for one in self if one.presence and one.peer_id == peer_id}
+        return dict(self._presences.get(peer_id, {}))
 
     def resting(self, now_ns: int) -> list[tuple[int, int]]:
         """List the resting sessions, whose keepalives a member answers without writing to the log.
@@ -332,7 +334,8 @@ class Sessions:
 
     def page(self, query: ListSessions, now_ns: int) -> SessionsPage:
         limit = min(max(1, query.limit), MAX_LISTED)
-        ids = nsmallest(limit + 1, (one for one in self._by_id if one > query.after))
+        start = bisect_right(self._sorted_ids, query.after)
+        ids = self._sorted_ids[start : start + limit + 1]
         listed = tuple(self._by_id[one].info(now_ns) for one in ids[:limit])
         return SessionsPage(listed, listed[-1].id if len(ids) > limit else None)
 
@@ -343,6 +346,9 @@ class Sessions:
     def add(self, session: Session) -> None:
         self._by_id[session.id] = session
         self._by_nonce[session.nonce] = session.id
+        insort(self._sorted_ids, session.id)
+        if session.presence:
+            self._presences.setdefault(session.peer_id, {})[session.id] = session.presence
         self._counts.update(_places(session.peer_id, session.host))
 
     def of_place(self, peer_id: str, host: str) -> int:
@@ -358,6 +364,11 @@ class Sessions:
         if session is not None:
             del self._by_id[session_id]
             del self._by_nonce[session.nonce]
+            del self._sorted_ids[bisect_left(self._sorted_ids, session_id)]
+            if session.presence:
+                del self._presences[session.peer_id][session_id]
+                if not self._presences[session.peer_id]:
+                    del self._presences[session.peer_id]
             for place in _places(session.peer_id, session.host):
                 self._counts[place] -= 1
                 if not self._counts[place]:
@@ -372,6 +383,8 @@ class Sessions:
         """Replace all sessions with ``sessions``."""
         self._by_id.clear()
         self._by_nonce.clear()
+        self._sorted_ids.clear()
+        self._presences.clear()
         self._counts.clear()
         for session in sessions:
             self.add(session)

@@ -14,11 +14,10 @@ from tauraft.errors import Refused
 from tauraft.fsm import FSM, Table
 from tauraft.machine import levels
 from tauraft.names import SYSTEM
-from tauraft.protocol.system import Announce, NoteAbsence, UseToken, VersionTried
+from tauraft.protocol.system import Announce, NoteAbsence, VersionTried
 from tauraft.records import dataclass
 
 MAX_WALL_STEPS: Final = 100  # how many backward steps of the wall clock are kept for operators to see
-TOKENS_KEPT_S: Final = 86_400  # how long after expiry a join token is kept, since leaders' clocks differ
 # The key in ``decisions`` under which the lowest id for id generators is stored. It has no table of its own, because
 # `restore` must be able to store it at any cluster level. Older tauraft versions tolerate an extra row, but would
 # refuse a snapshot with a new table.
@@ -321,20 +320,3 @@ class System(FSM, name=SYSTEM, version=1):
         """Raise ``Refused`` if the API token with this id has been revoked (SAFETY 75)."""
         if token_id and token_id in self.tokens.rows:
             raise Refused("not-authenticated", "the token has been revoked; `tauraft key token` prints a new one")
-
-    def note_token(self, command: UseToken, now_s: int) -> None:
-        """Record the use or revocation of a join token, and delete the records of tokens that expired long ago."""
-        tokens = self.tokens
-        for number in [number for number, row in tokens.items() if row.expires_s + TOKENS_KEPT_S < now_s]:
-            del tokens[number]
-        row = tokens.get(command.number) or TokenRow(command.expires_s)
-        if not command.peer_id:
-            row = replace(row, is_revoked=True)
-        elif command.peer_id not in row.peer_ids and not row.is_revoked and len(row.peer_ids) < command.uses:
-            row = replace(row, peer_ids=(*row.peer_ids, command.peer_id))
-        tokens[command.number] = row
-        if command.peer_id in row.peer_ids and not row.is_revoked:
-            if command.may_vote:
-                self.lasting_learners.pop(command.peer_id, None)
-            else:
-                self.lasting_learners[command.peer_id] = command.number

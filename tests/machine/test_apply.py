@@ -20,8 +20,9 @@ from tauraft.machine.batch import Item, encode_batch
 from tauraft.machine.registry import Registry
 from tauraft.machine.session_runner import MAX_WAITS_ENDED
 from tauraft.machine.sessions import Outcome
-from tauraft.machine.tables import MAX_WALL_STEPS, TOKENS_KEPT_S
+from tauraft.machine.tables import MAX_WALL_STEPS
 from tauraft.machine.timers import MAX_FIRED_PER_ENTRY
+from tauraft.machine.tokens import TOKENS_KEPT_S
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import Activate, Close, KeepAlive, Open, SetWall, Tick, Transaction, UseToken, Withdraw
 from tests.primitives.harness import SECOND_NS, Harness, Reply, SessionOf
@@ -675,6 +676,15 @@ def test_as_many_peers_use_a_join_token_as_may_however_close_together(desk: Harn
     desk.system(UseToken("three", end_s + 10**6, "a", 1))
     desk.system(UseToken("three", end_s + 10**6, "a", 1))
     assert [number for number, _ in tokens.items()] == ["three"]
+
+
+def test_a_token_that_came_with_a_snapshot_is_forgotten_like_any_other(desk: Harness) -> None:
+    now_s = desk.wall_ns // SECOND_NS
+    desk.system(UseToken("one", now_s, "a", 1))
+    desk.restore()
+    desk.wall_ns += (TOKENS_KEPT_S + 1) * SECOND_NS
+    desk.system(UseToken("two", now_s + 10**6, "a", 1))
+    assert list(desk.machine.system.tokens) == ["two"]
 
 
 def test_who_joins_with_a_token_for_learners_remains_one_until_another_lets_it_vote(desk: Harness) -> None:

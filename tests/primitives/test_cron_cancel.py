@@ -140,3 +140,15 @@ def test_the_grace_period_begins_when_the_jitter_ends(level, expected):
     assert states(replica) == [expected]
     replica.advance(3)
     assert states(replica) == ["SKIPPED misfire"]
+
+
+def test_cancelling_drops_the_part_of_a_process_that_no_longer_declares_the_job():
+    replica = Harness(Cron)
+    declare(replica, run_on="all")
+    busy = Runner(replica, "job")
+    busy.session.withdraw(busy.served)
+    replica.advance(10)
+    busy.register("other")
+    assert done(busy.session.run(Cancel("job"))) == 1
+    busy.wait()
+    assert (states(replica), busy.has_one) == (["SKIPPED cancelled"], False)

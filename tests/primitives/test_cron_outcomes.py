@@ -159,6 +159,18 @@ def test_a_run_without_a_process_is_reported():
     assert [(row.state, row.reason) for row in listener.report_all()] == [("FIRED", "no process")]
 
 
+def test_runs_without_a_process_are_reported_together_after_five_to_six_seconds():
+    """Covers: SAFETY 82."""
+    replica = Logging()
+    for job in "abc":
+        replica.advance(0.25)
+        put(replica, job, "@yearly", run_now=True)
+    replica.advance(5)
+    assert replica.lines == []
+    replica.advance(0.25)
+    assert len(replica.machine.log_lines) == 3
+
+
 def test_a_process_that_starts_in_time_is_not_told_that_there_was_no_process():
     replica = Logging()
     declare(replica)

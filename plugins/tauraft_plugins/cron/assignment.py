@@ -2,22 +2,25 @@
 
 A pending tick is assigned as soon as a suitable process is idle, because every command that adds a tick or frees a
 process also assigns the pending ticks (``_settle``). A job whose tick finds no process is *blocked*, and is listed in
-``stuck`` or ``backlog``. The backlog is grouped by function and ``run_on``, so that a process finds its next tick without
-looking at the ticks that it cannot run.
+``stuck`` or ``backlog``. The backlog is grouped by function and ``run_on``, and both tables are searched by the names of
+a process's functions, so that it finds its next tick without looking at the ticks that it cannot run (SAFETY 82).
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime
+from itertools import chain
 
 from tauraft.fsm import Context
-from tauraft_plugins.cron.crews import ANYWHERE
 from tauraft_plugins.cron.outcomes import Outcomes
 from tauraft_plugins.cron.rows import JobRow, Owed, Run, Runner
+from tauraft_plugins.cron.shared_names import among, first_parts_of, keys_of, shared_names
 from tauraft_plugins.cron.tables import (
     END,
     NAMES_FUNCTIONS,
+    Key,
     function_of,
     has_rows,
 )
@@ -66,11 +69,14 @@ class Assignment(Outcomes):
         if place is not None:
             del self.backlog[place]
 
-    def _queues(self) -> list[tuple[str, str]]:
-        """Return each (function, run_on) pair that has a backlog."""
+    def _queues(self, functions: Sequence[str]) -> list[tuple[str, str]]:
+        """Return each (function, run_on) pair of ``functions`` that has a backlog, in order."""
         found: list[tuple[str, str]] = []
-        while first := next(self.backlog.range((*found[-1], END) if found else None), None):
-            found.append(first[0][:2])
+        for function in shared_names(first_parts_of(self.backlog), among(sorted(functions))) if self.backlog else ():
+            low, high = (function, "", 0), (function + "\0", "", 0)
+            while first := next(self.backlog.range(low, high), None):
+                found.append(first[0][:2])
+                low = (*found[-1], END)
         return found
 
     def _settle_queue(self, queue: tuple[str, str], context: Context) -> None:
@@ -84,26 +90,22 @@ class Assignment(Outcomes):
         """Try again to assign the pending ticks of ``functions`` for which no runner was available earlier."""
         for job in [job for job in functions if job in self.stuck] if self.stuck else ():
             self._settle(job, context)
-        for queue in self._queues():
-            if queue[0] in functions:
-                self._settle_queue(queue, context)
+        for queue in self._queues(functions):
+            self._settle_queue(queue, context)
 
     def _settle_one(self, session: int, runner: Runner, context: Context) -> None:
         """Find work for a process that has just become idle, among the due jobs that no process has taken yet.
 
         The search starts at a different job each time, so that no job starves.
         """
-        queues = [queue for queue in self._queues() if self._runs_job(runner, queue[0])]
         jobs = self._jobs_of(runner)
-        first = jobs[context.revision % len(jobs)]
-        for low, high in ((first, None), (None, first)):
-            while session in self.waiting:
-                job = next((job for job, _ in self.stuck.range(low, high)), None)
-                if job is None:
+        queues = self._queues(jobs)
+        if self.stuck:
+            first, stuck, own = jobs[context.revision % len(jobs)], keys_of(self.stuck), among(sorted(jobs))
+            for job in chain(shared_names(stuck, own, first), shared_names(stuck, own, "", first)):
+                self._settle(job, context)
+                if session not in self.waiting:
                     break
-                if self._runs_job(runner, job):
-                    self._settle(job, context)
-                low = job + "\0"
         if len(queues) > 1:
             context.random.shuffle(queues)
         for queue in queues:
@@ -115,8 +117,7 @@ class Assignment(Outcomes):
 
         Return False if there is no such process, or if one of them can take no further run of the job.
         """
-        crews = [crew for (_, crew), _ in self.crews_of.under(job)]
-        sessions = [session for crew in crews for (_, _, session), _ in self.members.under(crew, ANYWHERE)]
+        sessions = self._runners_of(job)
         if not sessions or any(self._is_full(session, job) for session in sessions):
             return False
         del self.pending[job, order]
@@ -128,6 +129,22 @@ class Assignment(Outcomes):
         for session in sessions:
             self._pay(session, context)
         return True
+
+    def _may_be_owing(self, key: Key) -> list[int]:
+        """Return a sorted list that includes every session with a row in ``owed`` for a live tick.
+
+        Each of the tick's ``open_runs`` has been assigned, is owed, or waits for a retry. All of ``owed`` is searched
+        only if the first two do not add up among the job's runners: some process waits for a retry, or has dropped the
+        job since.
+        """
+        tick = self.ticks[key]
+        unassigned = tick.open_runs - self.runs_of.count((tick.order, 0), (tick.order, END))
+        if unassigned <= 0 or not self.owed:
+            return []
+        sessions = set(self._runners_of(key[0]))
+        if sum((session, tick.order) in self.owed for session in sessions) != unassigned:
+            sessions.update(session for session, order in self.owed if order == tick.order)
+        return sorted(sessions)
 
     def _pay(self, session: int, context: Context) -> None:
         """Give the process with this ``session`` its next entry from ``owed``, if the process is idle.

@@ -75,6 +75,11 @@ class Crews(Tables):
     def _runs_job(self, runner: Runner, job: str) -> bool:
         return any((job, crew) in self.crews_of for crew in runner.crews)
 
+    def _runners_of(self, function: str) -> list[int]:
+        """Return the sessions of the processes that have registered ``function``."""
+        crews = [crew for (_, crew), _ in self.crews_of.under(function)]
+        return [session for crew in crews for (_, _, session), _ in self.members.under(crew, ANYWHERE)]
+
     def _be_idle(self, session: int, ticket: Ticket[Assigned]) -> None:
         runner = self.runners[session]
         self.waiting[session] = ticket

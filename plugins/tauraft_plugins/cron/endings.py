@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, Final, Literal
 
@@ -163,7 +164,7 @@ class Endings(Assignment):
         reason = self._why_stopped(key[0], tick, context)
         if not reason or has_rows(self.runs_of, tick.order):
             return
-        if all(order != tick.order for _, order in self.owed):
+        if not any((session, tick.order) in self.owed for session in self._may_be_owing(key)):
             self._end(key, context, state="FAILED", failures=tick.failures + tick.open_runs, reason=reason)
             self._settle(key[0], context)
 
@@ -184,19 +185,20 @@ class Endings(Assignment):
         self.origins.pop(tick.order, None)  # the next attempt runs the job's current function
         self._settle(job, context)
 
-    def _end(self, key: Key, context: Context, **changes: Any) -> None:
-        """Store the final state of a tick (one scheduled occurrence of a job), and end all attempts to run it."""
+    def _end(self, key: Key, context: Context, owing: Iterable[int] = (), **changes: Any) -> None:
+        """Store the final state of a tick (one scheduled occurrence of a job), and end all attempts to run it.
+
+        If processes may still owe runs of the tick, pass their sessions as ``owing``.
+        """
         job, _ = key
         before = self.ticks[key]
         order = before.order
         self.pending.pop((job, order), None)
         if self.live.pop((job, order), None) is not None:
-            tokens = [token for (_, token), _ in self.runs_of.under(order)]
-            for token in tokens:
+            for token in [token for (_, token), _ in self.runs_of.under(order)]:
                 self._forget_run(token, context)
-            if before.open_runs > len(tokens):
-                for session in list(self.runners):
-                    self.owed.pop((session, order), None)
+            for session in owing:
+                self.owed.pop((session, order), None)
         context.cancel(f"grace/{order}")
         context.cancel(f"again/{order}/0")
         tick = replace(before, finished=wall_of(context), open_runs=0, **changes)
@@ -228,7 +230,7 @@ class Endings(Assignment):
         if not self.ticks[key].open_runs:  # it waits for a retry
             self._end(key, context, state="FAILED", reason=reason)
             return
-        for session in list(self.runners) if self.owed and context.level >= STOPS_RETRIES else ():
+        for session in self._may_be_owing(key) if context.level >= STOPS_RETRIES else ():
             owed = self.owed.pop((session, order), None)
             if owed is not None:
                 self._part_ended(key, self._unfinished(key[0], self.ticks[key], owed.failures, context), context)

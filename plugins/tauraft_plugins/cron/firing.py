@@ -144,7 +144,9 @@ class Firing(Runs):
         tick = self.ticks[job, at] = Tick("FIRED", order, reason=reason)
         self.pending[job, order] = at
         if not is_there and context.level >= TRACKS_OUTCOMES:
-            context.schedule(f"waits/{order}", context.now_ns + NO_PROCESS_NS, StillWaits(job, order))
+            # Rounding up to a whole second lets the reports of a service that is down share a few log entries.
+            reported_ns = -(-(context.now_ns + NO_PROCESS_NS) // SECOND_NS) * SECOND_NS
+            context.schedule(f"waits/{order}", reported_ns, StillWaits(job, order))
         elif not is_there:
             self._note_no_process((job, at), tick, row, context)
         may_be_late_us = grace_us(row)
@@ -184,4 +186,4 @@ class Firing(Runs):
                 # The job had another policy when this run was assigned, so its process would not notice the end.
                 self._cancel_tick((job, at), context)
             else:
-                self._end((job, at), context, state="LOST", reason="replaced")
+                self._end((job, at), context, self._may_be_owing((job, at)), state="LOST", reason="replaced")

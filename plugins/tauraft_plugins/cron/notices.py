@@ -15,6 +15,7 @@ from tauraft.errors import InvalidCommand
 from tauraft.fsm import Context, Ticket, applies, withdraws
 from tauraft_plugins.cron.crews import Crews
 from tauraft_plugins.cron.rows import Notice
+from tauraft_plugins.cron.shared_names import first_parts_of, shared_names
 from tauraft_plugins.cron.tables import (
     MAX_LOSSES,
     has_rows,
@@ -136,7 +137,14 @@ class Notices(Crews):
         """Give ``session`` the oldest notice that it can take, if it is waiting for one."""
         if not self.unreported or session not in self.failure_listeners:
             return
-        free = [function for (_, function), number in self.subscriptions.under(session) if not number]
+
+        def subscribed(low: str) -> str | None:
+            return next(
+                (function for (_, function), _ in self.subscriptions.range((session, low), (session + 1, ""))), None
+            )
+
+        functions = shared_names(first_parts_of(self.unreported), subscribed)
+        free = [function for function in functions if not self.subscriptions[session, function]]
         number = min(filter(None, map(self._first_notice, free)), default=0)
         if not number:
             return

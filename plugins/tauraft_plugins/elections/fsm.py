@@ -19,7 +19,7 @@ from typing import ClassVar
 
 from tauraft.errors import NoCandidate, NotHolder
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, answers, applies, session_ended, withdraws
-from tauraft.fsm.holds import Grant, IssuesTokens, QueuePosition, WouldWait, portion
+from tauraft.fsm.holds import MAX_PRIORITY, Grant, IssuesTokens, QueuePosition, WouldWait, portion
 from tauraft.fsm.wording import worded
 from tauraft.records import dataclass
 from tauraft.types import Owner, instant
@@ -196,9 +196,10 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
 
     @answers(CampaignStanding)
     def position(self, query: CampaignStanding) -> QueuePosition | None:
-        for ahead, (_, candidate) in enumerate(self.candidates.under(query.name)):
-            if (candidate.ticket.session, candidate.attempt) == (query.session, query.attempt):
-                term = self.terms.get(query.name)
+        for (name, _, priority, revision), _ in self.standing_by.under(query.name, query.session):
+            if self.candidates[name, priority, revision].attempt == query.attempt:
+                ahead = self.candidates.count((name, -MAX_PRIORITY, 0), (name, priority, revision))
+                term = self.terms.get(name)
                 if term is None:
                     return QueuePosition(None, None, None, ahead)
                 return QueuePosition(term.owner, None, instant(term.since_ns), ahead)

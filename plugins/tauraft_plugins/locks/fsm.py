@@ -31,7 +31,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from heapq import merge
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 from typing import ClassVar
 
 from tauraft.errors import Deadlock, NotHolder
@@ -72,6 +72,7 @@ from tauraft_primitives.locks.messages import (
 NANOSECONDS = 1_000_000_000
 # After a party (task or thread) is granted a lock, this many of its other waits are checked for deadlocks.
 MAX_OTHER_WAITS = 16
+SEARCHES_QUEUE = 4  # from this cluster level on, ``AskStanding`` also looks for a request in the lock's queue
 MAX_MEASURED = 256  # how many of the first requests are searched for the longest wait
 MAX_BREAKS = 1_000  # how many recent breaks are kept here; older ones are in the history
 
@@ -286,9 +287,9 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
 
     @answers(AskStanding)
     def position(self, query: AskStanding, context: QueryContext) -> QueuePosition | None:
-        for (_, _, revision), _ in self.waits.under(query.session):
+        for revision in self._search_order(query, context):
             request = self.requests[revision]
-            if request.attempt == query.attempt:
+            if (request.ticket.session, request.attempt) == (query.session, query.attempt):
                 hold = self.holds.get(query.name)
                 place = (query.name, -request.priority, revision)
                 ahead = self.queues.count((query.name, -MAX_PRIORITY, 0), place)
@@ -298,6 +299,18 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
                     return QueuePosition(None, reason, None, ahead)
                 return QueuePosition(hold.request.owner, hold.request.reason, instant(hold.since_ns), ahead)
         return None
+
+    def _search_order(self, query: AskStanding, context: QueryContext) -> Iterator[int]:
+        """Yield the ids of requests, taking turns between the session's waits and the lock's queue.
+
+        The wanted request is in both, so the search ends with the shorter one. A transaction may contain the query, so
+        below level 4 only the session's waits are searched: two of them could have the same attempt number.
+        """
+        waits = (revision for (_, _, revision), _ in self.waits.under(query.session))
+        if context.level < SEARCHES_QUEUE:
+            return waits
+        queued = (revision for (_, _, revision), _ in self.queues.under(query.name))
+        return chain.from_iterable(zip(waits, queued, strict=False))
 
     @answers(ExplainLock)
     def explain(self, query: ExplainLock, context: QueryContext) -> LockExplained:

@@ -320,6 +320,9 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
             context.answer(ticket, None)
 
     def _remove(self, name: str, gone: list[int], context: Context) -> None:
+        held: dict[int, list[int]] = {}
+        for (_, partition), row in self._partitions_of(name):
+            held.setdefault(row.holder, []).append(partition)
         for worker in gone:
             found = self.workers.pop((name, worker))
             del self.by_session[found.owner.session, name, worker]
@@ -329,9 +332,8 @@ class Partitions(IssuesTokens, FSM, name=PARTITIONS, version=1):
                     taker.ticket,
                     NotHolder(worded("the worker left {name!r} while it was waiting for a partition", name=name)),
                 )
-            for (_, partition), row in self._partitions_of(name):
-                if row.holder == worker:
-                    self.free[name, self._forget_hold(name, partition, context).target, partition] = None
+            for partition in held.get(worker, ()):
+                self.free[name, self._forget_hold(name, partition, context).target, partition] = None
         if self._workers_of(name):
             self._share(name, context)
             return

@@ -653,9 +653,15 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
                 heappush(waiting, place)
 
     def _serve_all(self, queue: str, context: Context) -> None:
+        """Serve the blocked requests in order of arrival, until the queue has no item left to claim."""
+        if self.queues.get(queue, NOTHING).is_paused:
+            return
         freed: list[Place] = []
-        for _, waiter in list(self.waiters.under(queue)):
+        low = queue, 0
+        while self._best(queue, None) is not None and (first := next(self.waiters.range(low, (queue, END)), None)):
+            (_, revision), waiter = first
             freed += self._serve(queue, waiter, context)
+            low = queue, revision + 1
         self._offer(queue, freed, context)
 
     def _serve(self, queue: str, waiter: Waiter, context: Context) -> list[Place]:

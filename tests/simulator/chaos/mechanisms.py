@@ -211,6 +211,9 @@ MECHANISMS: Final = (
     Mechanism("stored schedule deleted", Cron, "_delete_job", lambda call: call.arguments[2].plan.function),
     Mechanism("cron run cancelled", Cron, "_cancel_tick", changes=lambda cron: len(cron.cancelled)),
     Mechanism("cron run cut off", Cron, "_run_lost", lambda call: call.arguments[2].reason != "cancelled"),
+    Mechanism(
+        "cron run reported to have no process", Cron, "_note_no_process", lambda call: call.arguments[-1].level >= 4
+    ),
     Mechanism("cron run replaced", Cron, "_stop_all"),
     Mechanism("cron run handed back", Cron, "_give_back"),
     Mechanism("cron run outlived a pause or a delete", Cron, "_why_stopped", lambda call: call.result in _HALTED),
