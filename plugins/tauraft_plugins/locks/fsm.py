@@ -448,8 +448,8 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
 
     def _advance(self, name: str, to_do: deque[str | int], context: Context) -> None:
         """Grant the first request in the queue of the lock ``name``, if it can have all the locks that it wants."""
-        first = self._head(name)
-        if first is None or not self._are_free((name,)):
+        first = self._head(name) if self._are_free((name,)) else None
+        if first is None:
             return
         names = self.requests[first].names
         if self._are_free(names) and all(self._head(other) == first for other in names):
