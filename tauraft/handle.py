@@ -244,7 +244,7 @@ class Tenure(Protocol):
         """Call ``end()``, and submit ``command`` without waiting. The command must be one that never blocks.
 
         The cluster object sends no further command until ``command`` is answered, except renewals and commands of the
-        classes in ``overtaken_by``. Those can share its log entry, but may also take effect before it (SAFETY 80).
+        classes in ``overtaken_by``. Those can share its log entry, but may also take effect before it (SAFETY 78).
 
         The returned flag is set when the command is answered or the session ends. Unless the command has succeeded, a
         warning is logged, which calls it ``what``.

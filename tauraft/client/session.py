@@ -24,7 +24,7 @@ acknowledgement instead.
 A ``Withdraw`` can enter the log after a command that was sent later. Suppose that a caller cancels its wait at a
 barrier and at once waits there again. The barrier could then count that caller twice. So if a caller does not wait for
 its ``Withdraw`` to be confirmed, the session holds back later commands and queries until the confirmation arrives.
-It does the same for a fire-and-forget command that must keep its place in the order (SAFETY 80).
+It does the same for a fire-and-forget command that must keep its place in the order (SAFETY 78).
 
 A read-only session is unknown to the cluster: nothing is opened, renewed or held. It works as soon as any replica
 answers, even without a majority. It accepts no commands, and its queries are stale reads.

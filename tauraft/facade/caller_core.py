@@ -337,7 +337,7 @@ class CallerCore(OfThisProcess):
     def send_ahead(
         self, session: Session, command: Command[Any], what: str, overtaken_by: Collection[type[Any]]
     ) -> SignalState:
-        """Submit a command that later commands wait for, and return a flag that is set at its outcome (SAFETY 80).
+        """Submit a command that later commands wait for, and return a flag that is set at its outcome (SAFETY 78).
 
         The session resends the command until it is answered. A new attempt after a failure could take effect behind
         later commands, so a failure is only logged.

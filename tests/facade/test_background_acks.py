@@ -1,4 +1,4 @@
-"""Tests ``queue(background_ack=True)`` against a replica that can delay acknowledgements (SAFETY 80)."""
+"""Tests ``queue(background_ack=True)`` against a replica that can delay acknowledgements (SAFETY 78)."""
 
 from __future__ import annotations
 

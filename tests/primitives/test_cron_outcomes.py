@@ -160,7 +160,7 @@ def test_a_run_without_a_process_is_reported():
 
 
 def test_runs_without_a_process_are_reported_together_after_five_to_six_seconds():
-    """Covers: SAFETY 82."""
+    """Covers: SAFETY 79."""
     replica = Logging()
     for job in "abc":
         replica.advance(0.25)

@@ -3,7 +3,7 @@
 A pending tick is assigned as soon as a suitable process is idle, because every command that adds a tick or frees a
 process also assigns the pending ticks (``_settle``). A job whose tick finds no process is *blocked*, and is listed in
 ``stuck`` or ``backlog``. The backlog is grouped by function and ``run_on``, and both tables are searched by the names of
-a process's functions, so that it finds its next tick without looking at the ticks that it cannot run (SAFETY 82).
+a process's functions, so that it finds its next tick without looking at the ticks that it cannot run (SAFETY 79).
 """
 
 from __future__ import annotations

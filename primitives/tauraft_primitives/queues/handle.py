@@ -12,7 +12,7 @@ this process has marked the claim as lost, as long as the claim has not ended in
 the claim, acknowledging raises ``StaleClaim``.
 
 With ``background_ack``, a claim's block does not wait for its acknowledgement, which can then share a log entry with the
-next claim. SAFETY 80 says how the order of a worker's commands is kept.
+next claim. SAFETY 78 says how the order of a worker's commands is kept.
 
 The sync version, ``_blocking.py``, is generated from this file.
 """
@@ -621,7 +621,7 @@ class AsyncQueue:
     async def _claim_again(self, command: TakeItems, wait_timeout: float | None) -> list[AsyncClaim]:
         """Repeat a claim that found nothing, but may have overtaken an acknowledgement that frees a group's next item.
 
-        A query is ordered after that acknowledgement, and so is a claim that follows the query (SAFETY 80).
+        A query is ordered after that acknowledgement, and so is a claim that follows the query (SAFETY 78).
         """
         if not await self._holder.query(Length(self.name), timeout=ELECTION_S if wait_timeout else None):
             raise self._empty()

@@ -61,7 +61,7 @@ def many(few: Played) -> Played:
 
 
 def test_no_step_costs_more_beside_ten_times_as_many_bystanders(few: Played, many: Played) -> None:
-    """Covers: SAFETY 82."""
+    """Covers: SAFETY 79."""
     changed = [
         f"{story}, step {number}, {small.what}: {small.rows} rows and {small.lines} lines become {large.rows} and "
         f"{large.lines}"

@@ -1,4 +1,4 @@
-"""Provides a queue worker that acknowledges in the background, and checks the order of its own commands (SAFETY 80).
+"""Provides a queue worker that acknowledges in the background, and checks the order of its own commands (SAFETY 78).
 
 Each round has its own queue, whose items form one group. The claims outlast any run, so only the end of the session can
 make the cluster refuse an acknowledgement. Within one session, the worker must therefore get each item once and in
