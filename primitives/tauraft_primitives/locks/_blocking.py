@@ -94,6 +94,7 @@ class Lock(Acquirable[Hold]):
         never_collect(self._command)
         self._reentrant = reentrant
         self._held: Acquisitions[Hold] = Acquisitions()
+        self._was_acquired = False
 
     @Here.remembers_caller
     def acquire(self, timeout: float | timedelta | None = None, blocking: bool = True) -> Hold:
@@ -186,7 +187,9 @@ class Lock(Acquirable[Hold]):
             # each full garbage collection would visit them.
             ended = _do_nothing if self._reentrant is None else partial(_stop_sharing, self._key(here))
             hold = _hold_of(self._holder, self.name, grant.token, command.ttl, started, command.renews, ended)
-            self._forget_released()
+            if self._was_acquired:
+                self._forget_released()
+            self._was_acquired = True
             self._held.add(hold, caller, here)
             if self._reentrant is not None:
                 _reentrant.setdefault(self._holder, {})[self._key(here)] = hold
@@ -292,8 +295,8 @@ class LockAll(HoldBlock[Mapping[str, Hold]]):
         return tuple(held.values())
 
 
-def _do_nothing(hold: Hold) -> None:
-    pass
+# A built-in function without an effect costs less to call than one in Python.
+_do_nothing: Callable[[object], object] = id
 
 
 def _stop_sharing(key: tuple[str, str, object], hold: Hold) -> None:

@@ -93,6 +93,7 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         never_collect(self._command)
         self._reentrant = reentrant
         self._held: Acquisitions[AsyncHold] = Acquisitions()
+        self._was_acquired = False
 
     @AsyncHere.remembers_caller
     async def acquire(self, timeout: float | timedelta | None = None, blocking: bool = True) -> AsyncHold:
@@ -185,7 +186,9 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
             # each full garbage collection would visit them.
             ended = _do_nothing if self._reentrant is None else partial(_stop_sharing, self._key(here))
             hold = _hold_of(self._holder, self.name, grant.token, command.ttl, started, command.renews, ended)
-            self._forget_released()
+            if self._was_acquired:
+                self._forget_released()
+            self._was_acquired = True
             self._held.add(hold, caller, here)
             if self._reentrant is not None:
                 _reentrant.setdefault(self._holder, {})[self._key(here)] = hold
@@ -291,8 +294,8 @@ class AsyncLockAll(AsyncHoldBlock[Mapping[str, AsyncHold]]):
         return tuple(held.values())
 
 
-def _do_nothing(hold: AsyncHold) -> None:
-    pass
+# A built-in function without an effect costs less to call than one in Python.
+_do_nothing: Callable[[object], object] = id
 
 
 def _stop_sharing(key: tuple[str, str, object], hold: AsyncHold) -> None:

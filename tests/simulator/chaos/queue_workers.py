@@ -39,6 +39,7 @@ async def _drain_one_queue(cluster: AsyncClient, random: Random) -> None:
 
     for id in expected:
         await queue.put(b"", id=id, group="all")
+    job = None
     while expected:
         timeout = random.choice((0, 0, 0.2))
         try:
@@ -46,8 +47,9 @@ async def _drain_one_queue(cluster: AsyncClient, random: Random) -> None:
                 require(job.id == expected.popleft() and job.attempts == 1, "an item was repeated or out of order")
                 await trio.sleep(random.uniform(0, 0.5))
         except errors.QueueEmpty:
-            # A claim with a timeout also ends like this if the cluster is too slow to answer it.
-            require(timeout > 0, "a claim overtook an acknowledgement, and missed the next item")
+            # A claim with a timeout also ends like this if the cluster is too slow to answer it. The first claim
+            # has no acknowledgement to overtake.
+            require(timeout > 0 or job is None, "a claim overtook an acknowledgement, and missed the next item")
             return
         if random.random() < 0.4:
             again = await queue.put(b"", id=job.id, group="all")
