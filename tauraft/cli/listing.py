@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from dataclasses import field as field_of
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, TypeAlias, TypeVar
@@ -16,7 +17,6 @@ import click
 
 from tauraft.cli.output import print_notice
 from tauraft.cli.target import Target, pass_target
-from tauraft.records import dataclass
 
 if TYPE_CHECKING:
     from tauraft.facade._blocking.cluster import Client
