@@ -25,11 +25,11 @@ ITEMS: Final = 4
 async def work_on_items(workload: Workload, cluster: AsyncClient, random: Random) -> None:
     while not workload.is_over:
         with suppress(errors.TauraftError), trio.move_on_after(15):
-            await _drain_one_queue(cluster, random)
+            await _drain_one_queue(workload, cluster, random)
         await trio.sleep(random.uniform(0, 1))
 
 
-async def _drain_one_queue(cluster: AsyncClient, random: Random) -> None:
+async def _drain_one_queue(workload: Workload, cluster: AsyncClient, random: Random) -> None:
     queue, life = cluster.queue(f"worker-{random.getrandbits(48)}", background_ack=True), cluster._caller.life
     expected = deque(map(str, range(ITEMS)))
 
@@ -37,19 +37,21 @@ async def _drain_one_queue(cluster: AsyncClient, random: Random) -> None:
         if not is_so and cluster._caller.life is life:
             raise AssertionError(f"{otherwise}, in {queue.name} with the items {list(expected)} left")
 
+    def is_held_off() -> bool:
+        return any(node.replica and node.replica.machine.hold_off_ends_ns for node in workload.world.nodes)
+
     for id in expected:
         await queue.put(b"", id=id, group="all")
-    job = None
     while expected:
-        timeout = random.choice((0, 0, 0.2))
+        timeout, was_held_off = random.choice((0, 0, 0.2)), is_held_off()
         try:
             async with queue.claim(visibility=VISIBILITY_S, timeout=timeout) as job:
                 require(job.id == expected.popleft() and job.attempts == 1, "an item was repeated or out of order")
                 await trio.sleep(random.uniform(0, 0.5))
         except errors.QueueEmpty:
-            # A claim with a timeout also ends like this if the cluster is too slow to answer it. The first claim
-            # has no acknowledgement to overtake.
-            require(timeout > 0 or job is None, "a claim overtook an acknowledgement, and missed the next item")
+            # A claim also ends like this in a hold-off, and if the cluster is slower than its timeout.
+            is_excused = timeout > 0 or was_held_off or is_held_off()
+            require(is_excused, "a claim overtook an acknowledgement, and missed the next item")
             return
         if random.random() < 0.4:
             again = await queue.put(b"", id=job.id, group="all")
