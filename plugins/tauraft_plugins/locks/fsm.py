@@ -72,6 +72,7 @@ from tauraft_primitives.locks.messages import (
 NANOSECONDS = 1_000_000_000
 # After a party (task or thread) is granted a lock, this many of its other waits are checked for deadlocks.
 MAX_OTHER_WAITS = 16
+SETTLES_ON_ARRIVAL = 4  # from this cluster level on, a new request may take a free lock that another has reserved
 SEARCHES_QUEUE = 4  # from this cluster level on, ``AskStanding`` also looks for a request in the lock's queue
 MAX_MEASURED = 256  # how many of the first requests are searched for the longest wait
 MAX_BREAKS = 1_000  # how many recent breaks are kept here; older ones are in the history
@@ -372,7 +373,7 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
             self.queues[name, -request.priority, revision] = None
         self.waits[request.ticket.session, request.party, revision] = None
         # A request that goes to the front, by its priority or by a kept place, may find a lock that is only reserved.
-        self._settle(context, *(names if context.level >= 4 else ()), revision)
+        self._settle(context, *(names if context.level >= SETTLES_ON_ARRIVAL else ()), revision)
         return request.ticket
 
     def _grant(self, request: Request, context: Context, *, waited: bool = False) -> Grant:
