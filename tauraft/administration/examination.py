@@ -1,7 +1,7 @@
 """Collects the facts that `tauraft doctor` needs from each member.
 
 The client asks one member, which asks all the others over the members' own connections. This module only collects.
-``facade.findings`` decides what is a problem.
+``doctor.findings`` decides what is a problem.
 """
 
 from __future__ import annotations

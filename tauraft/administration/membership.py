@@ -3,7 +3,7 @@
 A change of the voters is refused if it would not leave a working quorum (``roll_call`` checks which members work). A
 request with ``force`` skips that check. A change is complete when the leader has applied it. A removal also waits until
 a majority of the remaining voters know that it is committed. A member that leaves on its own hands over
-its vote (``departures``). Automatic changes are decided in ``replica.membership_upkeep``.
+its vote (``departures``). Automatic changes are decided in ``replica.maintenance.membership``.
 """
 
 from __future__ import annotations

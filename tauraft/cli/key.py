@@ -192,7 +192,7 @@ def http_token(
     rotation, that is the new key.
     """
     from tauraft.config import client_options
-    from tauraft.facade.token_terms import split_token
+    from tauraft.facade.api_tokens.terms import split_token
     from tauraft.http import create_token
     from tauraft.storage.user_key import user_key
 
@@ -224,7 +224,7 @@ def revoke(client: Client, token: str) -> Output:
     All members refuse a revoked API token, and end its waits and streams. Nodes that have already joined with a join
     token remain members and keep the member key.
     """
-    from tauraft.facade.token_terms import api_token_in
+    from tauraft.facade.api_tokens.terms import api_token_in
 
     client.revoke_token(token)
     text = "the API token was revoked in this namespace" if api_token_in(token) else "the join token was revoked"

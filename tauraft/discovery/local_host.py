@@ -37,7 +37,7 @@ from tauraft.discovery.discovery import Found, Way
 from tauraft.engine.beat import next_beat
 from tauraft.logs import get_logger
 from tauraft.storage.data_dir import check_private, encode_namespace, make_state_directory
-from tauraft.storage.machine import boot_id
+from tauraft.storage.host_identity import boot_id
 from tauraft.storage.processes import name_of_space, process_start
 from tauraft.storage.volume import take_back
 

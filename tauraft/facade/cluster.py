@@ -20,10 +20,10 @@ from types import TracebackType
 from typing import Any, Final, Literal, Protocol, Self, TypeAlias, TypeVar, cast
 
 from tauraft import config, errors
+from tauraft.doctor.findings import examination
 from tauraft.engine.engine import Engine
 from tauraft.facade.caller import AsyncCaller, AsyncHostKeeper
 from tauraft.facade.caller_core import Host, HostManager, OpenHost
-from tauraft.facade.findings import examination
 from tauraft.facade.primitives import AsyncPrimitives, AsyncSession
 from tauraft.facade.sigterm import is_sigterm_unhandled
 from tauraft.facade.status import quota_of, stop_verdict_of
@@ -184,8 +184,8 @@ class AsyncAdministration(AsyncPrimitives):
 
         Raises ``InvalidArgument`` if none of this object's keys has signed the API token, as when it is mistyped.
         """
-        from tauraft.facade.served_keys import served_keys
-        from tauraft.facade.token_terms import api_token_in, id_to_revoke
+        from tauraft.facade.api_tokens.keys import served_keys
+        from tauraft.facade.api_tokens.terms import api_token_in, id_to_revoke
 
         if isinstance(token, str) and (api_token := api_token_in(token)):
             try:

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from tauraft import errors
 from tauraft.client.watch import Frame, State, Subscription, WatchRequest, watch_request
 from tauraft.engine.bridge import AsyncPending
+from tauraft.facade.api_tokens.limits import NO_LIMITS, Limits
 from tauraft.facade.caller_core import CallerCore, transaction_of
-from tauraft.facade.token_limits import NO_LIMITS, Limits
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_count, check_id, check_seconds, check_text
 from tauraft.fsm.codec import INT_MAX

@@ -23,8 +23,8 @@ from starlette.routing import compile_path
 from starlette.types import Receive, Scope, Send
 
 from tauraft.errors import CommandFailed, NoLeader, Refused, TauraftError, TooLarge
+from tauraft.facade.api_tokens.keys import served_keys
 from tauraft.facade.delegate import Delegate
-from tauraft.facade.served_keys import served_keys
 from tauraft.http import failures
 from tauraft.http.admission import RecentTokens, authorized_events, while_authorized
 from tauraft.http.calls import HttpCall

@@ -10,8 +10,8 @@ from datetime import timedelta
 from typing import Final, Literal
 
 from tauraft.errors import InvalidArgument
-from tauraft.facade.token_limits import Limits
-from tauraft.facade.token_terms import Bearer
+from tauraft.facade.api_tokens.limits import Limits
+from tauraft.facade.api_tokens.terms import Bearer
 from tauraft.fsm.checks import check_name, check_rate
 from tauraft.http.tokens import RANKS, make_token
 from tauraft.keys import parse_keys

@@ -1,6 +1,6 @@
 """Creates and verifies the bearer tokens of the JSON API, without any I/O.
 
-A token is its terms (``facade.token_terms``), a dot and a signature. The signature is an HMAC of the terms under a
+A token is its terms (``facade.api_tokens.terms``), a dot and a signature. The signature is an HMAC of the terms under a
 secret that is derived from the key of the token's rank. A token therefore reveals no key, its terms cannot be altered,
 and every member can verify it without storing anything. Removing a key revokes all tokens that were made from it.
 """
@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Final
 
 from tauraft.errors import Refused
-from tauraft.facade.token_terms import NEVER, Bearer as Bearer, signature_of, signing_secret, split_token, terms_of
+from tauraft.facade.api_tokens.terms import NEVER, Bearer as Bearer, signature_of, signing_secret, split_token, terms_of
 from tauraft.keys import Key, Rank
 
 RANKS: Final = (Rank.CLIENT, Rank.OPERATOR)  # no HTTP route needs a member's privileges

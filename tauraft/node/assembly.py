@@ -20,7 +20,7 @@ from tauraft.machine import HandlerMonitor, Machine
 from tauraft.node.flawed_plugins import check_flaws
 from tauraft.replica import Replica, ReplicaConfig, SnapshotMover, open_replica
 from tauraft.service.command_service import CommandService
-from tauraft.service.relay import Relay
+from tauraft.service.relay.relay import Relay
 from tauraft.storage.log_store import LogStore
 from tauraft.storage.member_record import MemberRecord
 from tauraft.transport.transport import CONNECT_TIMEOUT_S, Channel, FrameSink, Transport

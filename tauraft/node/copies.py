@@ -27,7 +27,7 @@ from tauraft.addresses import is_address, is_loopback, plain, split_address
 from tauraft.errors import DataDirectoryError
 from tauraft.logs import get_logger
 from tauraft.storage.file_system import RealFileSystem, read_whole, write_atomically
-from tauraft.storage.machine import boot_id
+from tauraft.storage.host_identity import boot_id
 
 if TYPE_CHECKING:
     from tauraft.transport.libp2p.transport import Libp2pTransport

@@ -47,7 +47,7 @@ from tauraft.node.host_dialer import ASKED_OPTIONS, BACKUP_OPTIONS
 from tauraft.node.namespace import Namespace
 from tauraft.node.redefined_plugins import noting_plugins
 from tauraft.replica import Clock, Coalescer, Timing
-from tauraft.storage import first_release, machine, pod_disk, presence
+from tauraft.storage import first_release, host_identity as machine, pod_disk, presence
 from tauraft.storage.data_dir import (
     DataDirectory,
     NamespacePaths,

@@ -54,12 +54,12 @@ from tauraft.node.cluster_detector import ClusterDetector
 from tauraft.node.facts import NodeFacts
 from tauraft.node.failures import only, shown_error
 from tauraft.node.fatal_entries import CrashMarker, naming_out_of_memory
+from tauraft.node.formation_records import Records, incarnation_of, leave_cluster, open_log
 from tauraft.node.hook_calls import samples
 from tauraft.node.host_dialer import HostDialer
 from tauraft.node.joins import Joins
 from tauraft.node.live_recovery import LiveRecovery
 from tauraft.node.plugin_reset import PluginReset, advice, is_bundled, with_advice
-from tauraft.node.records import Records, incarnation_of, leave_cluster, open_log
 from tauraft.node.replay_check import ReplayCheck
 from tauraft.protocol import LeaderIs, encode
 from tauraft.replica import (
@@ -71,8 +71,8 @@ from tauraft.replica import (
     Whereabouts,
     confirm_read,
 )
-from tauraft.service.client_ends import not_served
 from tauraft.service.command_service import CommandService
+from tauraft.service.connections import not_served
 from tauraft.storage.data_dir import ARCHIVE_FILE, NamespacePaths
 from tauraft.storage.file_system import FileSystem
 from tauraft.storage.member_record import MemberRecord, load_member, save_halted, save_member

@@ -47,8 +47,8 @@ from tauraft.machine import (
 )
 from tauraft.node import copies, directory_swap
 from tauraft.node.fatal_entries import OfflineReplay
+from tauraft.node.formation_records import Records, incarnation_of, open_log
 from tauraft.node.host import NodeHost
-from tauraft.node.records import Records, incarnation_of, open_log
 from tauraft.node.replay_audit import ReplayAudit, commands_in
 from tauraft.node.replay_check import SavedDigests, load_digests
 from tauraft.node.restored_size import size_warnings

@@ -31,7 +31,7 @@ from tauraft.fsm.payloads import encode_message
 from tauraft.logs import get_logger
 from tauraft.machine import Item, LenientRegistry, Machine, Registry, decode_batch, encode_batch, read_header
 from tauraft.names import SYSTEM
-from tauraft.node.records import open_log
+from tauraft.node.formation_records import open_log
 from tauraft.node.replay_audit import ReplayAudit
 from tauraft.node.replay_check import SavedDigests, load_digests
 from tauraft.protocol.system import Activate, Resume, Retire

@@ -27,7 +27,7 @@ class Access(Enum):
 
     CLIENT = auto()  # anybody with a client's, an operator's or a member's key
     OPERATOR = auto()  # anybody with an operator's or a member's key
-    RELAYING_MEMBER = auto()  # only another member; ``service.relay_calls`` checks and answers these calls
+    RELAYING_MEMBER = auto()  # only another member; ``service.relay.calls`` checks and answers these calls
 
 
 class RunsOn(Enum):

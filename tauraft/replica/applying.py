@@ -27,9 +27,9 @@ from tauraft.names import SYSTEM
 from tauraft.replica.clock import Clock
 from tauraft.replica.disk_trust import MOVE_AWAY
 from tauraft.replica.long_apply import LongApply
-from tauraft.replica.progress import Progress
-from tauraft.replica.proposer import NEVER_NS, Proposer
-from tauraft.replica.snapshots import SnapshotMover
+from tauraft.replica.proposing.proposer import NEVER_NS, Proposer
+from tauraft.replica.snapshots.mover import SnapshotMover
+from tauraft.replica.snapshots.progress import Progress
 from tauraft.replica.stored_log import StoredLog
 
 _log = get_logger("tauraft.node")

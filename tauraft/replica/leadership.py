@@ -17,11 +17,11 @@ from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine import Item, Jury, Machine, Verdict
 from tauraft.protocol.system import UNATTENDED, EndRest, KeepAlive, Rest, Suspend, Tick
-from tauraft.replica.admission import Admission
 from tauraft.replica.clock import ClusterClock, LogEnd
 from tauraft.replica.disk_trust import Finding, Watch
 from tauraft.replica.heartbeats import LeaderSays, MemberSays, Rounds
-from tauraft.replica.proposer import Proposer
+from tauraft.replica.proposing.admission import Admission
+from tauraft.replica.proposing.proposer import Proposer
 
 _log = get_logger("tauraft.node")
 # After a replica forwards a command, it is notified of commits immediately for this long.

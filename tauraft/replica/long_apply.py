@@ -18,7 +18,7 @@ from tauraft.core import Message, Raft
 from tauraft.limits import BATCH_NS, SECOND_NS
 from tauraft.machine import has_spare_stack
 from tauraft.replica.clock import Clock
-from tauraft.replica.proposer import NEVER_NS
+from tauraft.replica.proposing.proposer import NEVER_NS
 
 LONGEST_NS: Final = 30 * SECOND_NS  # no more heartbeats or replies are sent once an entry has taken this long
 

@@ -23,7 +23,7 @@ from tauraft.machine import Machine, PluginErrors
 from tauraft.replica.clock import ClusterClock
 from tauraft.replica.replica import Replica
 from tauraft.replica.replica_config import ReplicaConfig
-from tauraft.replica.snapshots import SnapshotMover
+from tauraft.replica.snapshots.mover import SnapshotMover
 from tauraft.replica.stored_log import StoredLog
 from tauraft.sql.history import HistoryFiles, seal_lines
 from tauraft.sql.recorder import MAX_MEMORY_BYTES, Recorder

@@ -12,7 +12,7 @@ import trio
 
 from tauraft.core import Index, Member, Raft
 from tauraft.replica.clock import Clock
-from tauraft.replica.served import ServedReplica
+from tauraft.replica.service_interface import ServedReplica
 
 Done: TypeAlias = Callable[[Index | None], object]  # called with None if there is no leader; the caller then retries
 

@@ -10,7 +10,7 @@ acknowledgements) are sent only after the local write. An entry is applied only 
 disk (SAFETY 12).
 
 Other modules handle ticks (``pacer``), new entries (``admission``, ``proposer``), committed entries (``applying``),
-snapshots (``compaction``, ``snapshots``), replaced disks (``disk_trust``) and periodic maintenance (``upkeep``). Client
+snapshots (``snapshots``), replaced disks (``disk_trust``) and periodic maintenance (``maintenance``). Client
 sessions are in ``tauraft.service``, and operator requests in ``tauraft.administration``.
 """
 
@@ -58,38 +58,38 @@ from tauraft.machine import (
     pack_item,
     unpack_items,
 )
-from tauraft.replica import heartbeats, leaderless, wire
-from tauraft.replica.absences import Absences
-from tauraft.replica.admission import Admission
+from tauraft.replica import heartbeats, no_leader_reason as leaderless, wire
 from tauraft.replica.applying import Applying
 from tauraft.replica.backup_report import BackupReport
 from tauraft.replica.clock import ClusterClock
-from tauraft.replica.coalescer import Coalescer
-from tauraft.replica.compaction import Compaction
-from tauraft.replica.disk_speed import SLOW_SYNC_NS, DiskSpeed
 from tauraft.replica.disk_trust import MOVE_AWAY, DiskTrust, Finding
-from tauraft.replica.handover import Handover
-from tauraft.replica.health_monitor import HealthMonitor
+from tauraft.replica.health.disk_speed import SLOW_SYNC_NS, DiskSpeed
+from tauraft.replica.health.monitor import HealthMonitor
+from tauraft.replica.health.slow_leader import Handover
 from tauraft.replica.heartbeats import LeaderSays, MemberSays
+from tauraft.replica.idle.coalescer import Coalescer
+from tauraft.replica.idle.quiescence import Quiescence
 from tauraft.replica.leadership import Leadership
 from tauraft.replica.lost_tail import LostTail
+from tauraft.replica.maintenance.absences import Absences
+from tauraft.replica.maintenance.membership import MembershipUpkeep
+from tauraft.replica.maintenance.old_versions import OldVersions
+from tauraft.replica.maintenance.periodic import Upkeep
+from tauraft.replica.maintenance.quota_keeper import QuotaKeeper
 from tauraft.replica.member_filter import MemberFilter
-from tauraft.replica.membership_upkeep import MembershipUpkeep
-from tauraft.replica.old_versions import OldVersions
 from tauraft.replica.pacer import Pacer
-from tauraft.replica.proposer import Proposer
-from tauraft.replica.quiescence import Quiescence
-from tauraft.replica.quota_keeper import QuotaKeeper
+from tauraft.replica.proposing.admission import Admission
+from tauraft.replica.proposing.deferred_sends import Withheld
+from tauraft.replica.proposing.proposer import Proposer
 from tauraft.replica.reads import Reads, confirm_read
-from tauraft.replica.refusals import Refusals
+from tauraft.replica.refused_peers import Refusals
 from tauraft.replica.replica_config import ReplicaConfig
-from tauraft.replica.rivals import Rivals
-from tauraft.replica.served import LeaderInfo, ReplicaListener, Suspension
-from tauraft.replica.snapshots import SnapshotMover
+from tauraft.replica.rival_clusters import Rivals
+from tauraft.replica.service_interface import LeaderInfo, ReplicaListener, Suspension
+from tauraft.replica.snapshots.compaction import Compaction
+from tauraft.replica.snapshots.mover import SnapshotMover
 from tauraft.replica.stored_log import StoredLog
 from tauraft.replica.turn_loop import TurnLoop
-from tauraft.replica.upkeep import Upkeep
-from tauraft.replica.withheld import Withheld
 from tauraft.sql.recorder import Recorder
 from tauraft.storage.log_store import StorageFull
 from tauraft.storage.member_record import halted
@@ -117,7 +117,7 @@ class Replica:
     """One replica of a namespace: it connects the Raft core to the log, the network and the state machine.
 
     ``run`` is its background task, and all other methods are called in the engine's event loop.
-    ``served.ServedReplica`` documents the methods that the client-facing services use.
+    ``service_interface.ServedReplica`` documents the methods that the client-facing services use.
     """
 
     def __init__(

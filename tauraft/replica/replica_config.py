@@ -12,9 +12,9 @@ from tauraft.machine import MemoryRow, Registry, RunInWorker
 from tauraft.records import dataclass
 from tauraft.replica.authority import Authority
 from tauraft.replica.clock import Clock
-from tauraft.replica.coalescer import Coalescer
+from tauraft.replica.idle.coalescer import Coalescer
+from tauraft.replica.maintenance.periodic import Whereabouts
 from tauraft.replica.pacer import Timing
-from tauraft.replica.upkeep import Whereabouts
 
 
 class EngineTurns(Protocol):

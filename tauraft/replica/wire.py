@@ -7,8 +7,8 @@
 - ``EXCLUDED`` tells a member that the leader has taken it out of service because its disk was restored or cloned.
 - ``MISMATCH`` reports that a message's sender or receiver had an unexpected incarnation.
 - ``WHO`` asks for the current member list, and ``MEMBERS`` is the reply (``member_filter.py``).
-- ``UNATTENDED`` reports that none of a follower's clients needs prompt updates (``withheld.py``).
-- ``REPORT`` carries a member's assessment of its own health (``health_frames.py``).
+- ``UNATTENDED`` reports that none of a follower's clients needs prompt updates (``proposing/deferred_sends.py``).
+- ``REPORT`` carries a member's assessment of its own health (``health/frames.py``).
 - ``VIEW`` carries the leader's assessment of every member's health.
 - ``HEARTBEATS`` carries the heartbeats of many idle namespaces, and ``REPLIES`` answers them (``coalescer.py``).
 

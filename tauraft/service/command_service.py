@@ -89,13 +89,13 @@ from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT, ACKNOWLEDGEMENT_ANSWE
 from tauraft.protocol.calls import COMPARE_TYPES, RELAY_CALLS, is_served_while_suspended
 from tauraft.protocol.delegation import split_watcher
 from tauraft.replica import Authority, LeaderInfo, ServedReplica, Suspension, refusal, watch_refusal
-from tauraft.service.client_ends import ClientConnection, LocalConnection, StreamConnection, failure
+from tauraft.service.connections import ClientConnection, LocalConnection, StreamConnection, failure
 from tauraft.service.dead_processes import DeadProcesses
+from tauraft.service.fair_limit import FairLimit, too_many
 from tauraft.service.keepalives import KeepAlives
-from tauraft.service.reason_teller import ReasonTeller
-from tauraft.service.relay import Relay
+from tauraft.service.no_leader_notices import ReasonTeller
+from tauraft.service.relay.relay import Relay
 from tauraft.service.requests import Administer, Requests, plain
-from tauraft.service.shares import FairLimit, too_many
 from tauraft.service.type_checks import compare_types, misfit
 from tauraft.service.watch_service import WatchService
 from tauraft.transport.peer_log import PeerLog

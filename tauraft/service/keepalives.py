@@ -13,7 +13,7 @@ from tauraft.fsm.payloads import encode_message
 from tauraft.limits import SECOND_NS
 from tauraft.machine import Item
 from tauraft.protocol import KeepAlive, RenewNow, system
-from tauraft.service.client_ends import ClientConnection
+from tauraft.service.connections import ClientConnection
 
 NEVER: Final = 1 << 62
 GATHER_NS: Final = SECOND_NS // 20  # keepalives within this time share one command

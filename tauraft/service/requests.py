@@ -30,10 +30,10 @@ from tauraft.protocol.calls import Access, CallRule, administration_rule
 from tauraft.protocol.delegation import AskFor, CheckToken, DelegatedQuery
 from tauraft.records import transient
 from tauraft.replica import Authority, ServedReplica, Suspension, refusal, refused_to, refused_to_delegate
-from tauraft.service.client_ends import ClientConnection, failure
+from tauraft.service.connections import ClientConnection, failure
+from tauraft.service.fair_limit import FairLimit, too_many
 from tauraft.service.lagging_reads import LaggingReads
-from tauraft.service.shares import FairLimit, too_many
-from tauraft.service.sql_turns import SqlTurns
+from tauraft.service.sql_limits import SqlTurns
 from tauraft.service.type_checks import misfit
 
 MAX_CALLS: Final = 64

@@ -15,7 +15,7 @@ from tauraft.fsm.packing import CodecError, limit_elements, names_of, pack_bytes
 from tauraft.limits import MAX_PART_DEPTH
 from tauraft.protocol import Call, Failed, Response
 from tauraft.replica import ServedReplica
-from tauraft.service.client_ends import ClientConnection, failure
+from tauraft.service.connections import ClientConnection, failure
 
 _ROW: Final = [str, str, bytes, bytes]
 

@@ -43,8 +43,8 @@ from tauraft.protocol import (
     encode_records,
 )
 from tauraft.replica import ServedReplica
-from tauraft.service.client_ends import failure
-from tauraft.service.shares import FairLimit
+from tauraft.service.connections import failure
+from tauraft.service.fair_limit import FairLimit
 from tauraft.service.watch_index import KeyRange, WatchIndex
 
 MESSAGE_BYTES: Final = 64 << 10  # the approximate size of a message of events; a larger row is sent alone

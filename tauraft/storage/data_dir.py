@@ -4,7 +4,7 @@
 
     <data dir>/  0700     format      "tauraft 1"; marks this as a tauraft data directory
                           identity    the node's identity and the id of the machine that created it; 0600
-                          machine     where the directory was last used (``storage.machine``)
+                          machine     where the directory was last used (``storage.host_identity``)
                           last-run    the node's latest addresses, where a copy finds the original (``node.copies``)
                           lock        locked with flock by the process that runs the node; contains its pid
                           socket      where other processes on the host connect to that process
@@ -41,7 +41,7 @@ from tauraft import forks
 from tauraft.errors import DataDirectoryError
 from tauraft.keys import hide_secrets
 from tauraft.records import dataclass
-from tauraft.storage import first_release, machine
+from tauraft.storage import first_release, host_identity as machine
 from tauraft.storage.file_system import RealFileSystem, is_transient, read_whole, write_atomically, write_checked
 from tauraft.storage.processes import is_stopped, locks
 from tauraft.storage.volume import take_back

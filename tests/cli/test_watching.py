@@ -24,7 +24,7 @@ from tests.facade.test_election_facade import end_session
 from tests.facade.test_facade import blocking, wait_until
 from tests.facade.test_holds import InThread
 from tests.facade.test_queue_facade import waiters
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 
 @pytest.fixture

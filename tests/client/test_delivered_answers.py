@@ -20,13 +20,13 @@ from tauraft.limits import MAX_OUTSTANDING
 from tauraft.machine.batch import Item
 from tauraft.protocol import system
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT, ACKNOWLEDGEMENT_ANSWER
-from tauraft.replica.served import Suspension
+from tauraft.replica.service_interface import Suspension
 from tauraft.service.command_service import CommandService
 from tauraft.testing import SimulatedCluster
 from tests.client.seats import GAVE_UP, SESSION_ENDED, Book, BookNow, Note, Outcomes, Seats, WaitForEver
-from tests.replica.machine_replica import MachineReplica
-from tests.replica.memory_replica import clock
-from tests.replica.test_session_over_service import Result, World, run
+from tests.service.machine_replica import MachineReplica
+from tests.service.memory_replica import clock
+from tests.service.test_session_over_service import Result, World, run
 
 WAITS = pytest.mark.parametrize("waits", [0, 1, FEW_OUTSTANDING + 1])
 

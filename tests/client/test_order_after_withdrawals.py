@@ -20,8 +20,8 @@ from tauraft.protocol import Ask
 from tauraft.service.command_service import RETRY_NS
 from tests.client.seats import GAVE_UP, Book, Outcomes, WaitForEver
 from tests.client.test_delivered_answers import Shop
-from tests.replica.memory_replica import S
-from tests.replica.test_session_over_service import Result, run
+from tests.service.memory_replica import S
+from tests.service.test_session_over_service import Result, run
 
 
 @asynccontextmanager

@@ -18,11 +18,11 @@ from tauraft.client.remote import AddressHost
 from tauraft.client.session import Session, State
 from tauraft.fsm.payloads import encode_message
 from tauraft.protocol import Hello, encode
-from tauraft.replica.served import LeaderInfo, Suspension
+from tauraft.replica.service_interface import LeaderInfo, Suspension
 from tauraft.service.command_service import CommandService
 from tauraft.transport.memory import MemoryNetwork
 from tauraft.transport.transport import MessageStream, PeerUnreachable, StreamClosed
-from tests.replica.memory_replica import Add, Count, MemoryReplica, S, Take, clock
+from tests.service.memory_replica import Add, Count, MemoryReplica, S, Take, clock
 
 NAMESPACE = "/raft/test"
 

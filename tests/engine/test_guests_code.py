@@ -24,7 +24,7 @@ from tauraft.facade._blocking.primitives import Primitives
 from tauraft.logs import get_logger, handled_apart
 from tauraft_plugins.fencing.fsm import HOLDERS
 from tests.facade.test_facade import blocking, wait_until
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 NAME = "tauraft.node"
 

@@ -26,7 +26,7 @@ from tauraft.config import SHUTDOWN_TIMEOUT_S, cluster_options
 from tauraft.facade.caller_core import CLOSE_TIMEOUT_S, STANDBYS_TIMEOUT_S
 from tauraft.limits import FINAL_BACKUP_S
 from tauraft.machine import MemoryRow
-from tauraft.replica.quota_keeper import capacity_bytes
+from tauraft.replica.maintenance.quota_keeper import capacity_bytes
 from tests.docs.test_what_is_named import why_wrong
 from tests.examples.conftest import EXAMPLES
 from tests.hosts.manifest import read_manifest

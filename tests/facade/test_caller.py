@@ -23,7 +23,7 @@ from tauraft.facade._blocking.caller import Caller
 from tauraft.facade.caller import AsyncCaller
 from tauraft.handle import AsyncLossGuard
 from tauraft.service.command_service import CommandService
-from tests.replica.memory_replica import Add, Count, Give, MemoryReplica, Take
+from tests.service.memory_replica import Add, Count, Give, MemoryReplica, Take
 
 
 class MemoryHost:
@@ -176,7 +176,7 @@ def test_what_a_replica_of_this_process_waits_for_is_logged_once(
     host: MemoryHost, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("tauraft.facade.caller_core.START_REMINDER_S", 0.5)
-    monkeypatch.setattr("tauraft.service.reason_teller.LOOK_EVERY_NS", 10_000_000)
+    monkeypatch.setattr("tauraft.service.no_leader_notices.LOOK_EVERY_NS", 10_000_000)
     monkeypatch.setattr(MemoryReplica, "unavailable_reason", "1 of 3 members are running")
     host.has_leader = False
     with pytest.raises(errors.NoLeader, match="1 of 3 members"):

@@ -26,7 +26,7 @@ from tauraft_plugins.barriers.doubles import DoubleBarriers
 from tauraft_plugins.fencing.fsm import HOLDERS
 from tauraft_primitives.partitions.handle import AsyncPartitioner
 from tests.facade.test_facade import awaited, blocking, wait_until
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 MAX_STEPS = 3_000
 

@@ -24,7 +24,7 @@ from tauraft_primitives.locks.messages import AwaitRecall
 from tests.client.seats import Note, Seats, WaitForEver
 from tests.facade.test_facade import awaited
 from tests.facade.waits import KINDS, Wait
-from tests.replica.machine_replica import MachineHost, MachineReplica
+from tests.service.machine_replica import MachineHost, MachineReplica
 
 BUNDLED: Final = [fsm for fsm in find_plugins(autoload=True).fsms if fsm.__module__.startswith("tauraft_plugins.")]
 ROUNDS: Final = 8

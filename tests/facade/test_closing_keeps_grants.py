@@ -8,7 +8,7 @@ import trio
 
 from tests.client.seats import GAVE_UP, Book, Outcomes, Seats
 from tests.facade.test_facade import awaited, blocking, wait_until
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 
 def seats_after_the_session(host: MachineHost) -> dict[int, str]:

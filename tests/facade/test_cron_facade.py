@@ -19,7 +19,7 @@ from tauraft.testing import MemoryCluster
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron.messages import Begin, Finish
 from tests.facade.test_facade import awaited, blocking, wait_until
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron import _blocking, _blocking_runs, runs
 from tests.facade.test_cron_facade import states
 from tests.facade.test_facade import blocking, wait_until
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 LATER = datetime(2100, 1, 3, 9, tzinfo=UTC)
 

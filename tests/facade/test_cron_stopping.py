@@ -22,7 +22,7 @@ from tests.cluster.harness import eventually
 from tests.facade.test_cron_facade import states
 from tests.facade.test_facade import blocking
 from tests.primitives.test_cron_child import is_alive
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 LONG_S = 600  # a test that waits this long has failed
 

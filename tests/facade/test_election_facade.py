@@ -14,12 +14,12 @@ import tauraft
 from tauraft import errors
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.protocol.system import Close
-from tauraft.replica.served import LeaderInfo
+from tauraft.replica.service_interface import LeaderInfo
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
 from tests.facade.test_facade import awaited, blocking, wait_until
 from tests.facade.test_holds import InThread
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 
 @pytest.fixture

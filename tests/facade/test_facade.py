@@ -25,7 +25,7 @@ from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.fencing.messages import CheckHold
 from tauraft_primitives.kv.messages import Put
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 NAMESPACE = "/raft/test"
 

@@ -25,7 +25,7 @@ from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.locks.messages import Acquire, Break, GiveBack, QueuePosition
 from tauraft_primitives.partitions.messages import AwaitCall
 from tests.facade.test_facade import awaited, blocking, wait_until
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 
 @pytest.fixture

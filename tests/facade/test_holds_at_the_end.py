@@ -24,7 +24,7 @@ from tauraft.facade._blocking.primitives import Primitives
 from tauraft.machine.sessions import SessionEvent
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_plugins.semaphores.fsm import Semaphores
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 
 class FailingHost(MachineHost):

@@ -18,7 +18,7 @@ from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.locks.messages import Release
 from tests.facade.test_facade import blocking, wait_until
 from tests.facade.test_holds import InThread
-from tests.replica.machine_replica import MachineHost, MachineReplica
+from tests.service.machine_replica import MachineHost, MachineReplica
 
 
 class SlowReplica(MachineReplica):

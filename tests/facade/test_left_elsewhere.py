@@ -16,7 +16,7 @@ import trio
 
 from tests.facade.test_cancellation import KINDS, host, is_free, take_and_give_back
 from tests.facade.test_facade import awaited, blocking
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 __all__ = ["host"]
 

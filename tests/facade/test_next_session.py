@@ -16,7 +16,7 @@ from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tests.facade.test_election_facade import end_session
 from tests.facade.test_facade import NAMESPACE, awaited, blocking, either_loop, wait_until
 from tests.facade.test_holds import InThread
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 
 @pytest.fixture

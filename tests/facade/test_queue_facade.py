@@ -29,7 +29,7 @@ from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.queues.messages import Claimed, GiveBack, Nack, TakeItems
 from tests.facade.test_facade import awaited, blocking, wait_until
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from tauraft.facade.caller import AsyncCaller
 from tauraft.facade.primitives import AsyncPrimitives
 from tests.facade.test_facade import NAMESPACE, either_loop
 from tests.facade.test_holds import InThread
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from tauraft_primitives.groups.messages import MemberRow
 from tests.facade.test_election_facade import all_of, end_session, on_both_loops
 from tests.facade.test_facade import awaited, blocking, wait_until
 from tests.facade.test_holds import InThread
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from tauraft_plugins.locks.fsm import Locks
 from tauraft_plugins.partitions.fsm import Partitions
 from tauraft_plugins.queues.fsm import Queues
 from tests.facade.test_facade import awaited, blocking, wait_until
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 
 @pytest.fixture

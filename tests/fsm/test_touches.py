@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tauraft.errors import Refused
-from tauraft.facade.token_limits import Limits
+from tauraft.facade.api_tokens.limits import Limits
 from tauraft.fsm import Command, Prefix
 from tauraft.fsm.touches import EVERYTHING, touched_by, touched_by_watch
 from tauraft_primitives.kv.handle import after_prefix

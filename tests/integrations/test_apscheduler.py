@@ -16,7 +16,7 @@ from tests.docs.pages import DOCS, snippets
 from tests.facade.test_election_facade import end_session
 from tests.facade.test_facade import blocking, wait_until
 from tests.facade.test_holds import InThread
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 
 def test_one_of_several_processes_schedules_and_another_goes_on_when_it_ends() -> None:

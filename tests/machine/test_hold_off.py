@@ -19,7 +19,7 @@ from tauraft.machine import Item
 from tauraft.machine.hold_off import MIN_DEFAULT_NS
 from tauraft.protocol.delegation import WAIT_TIMED_OUT
 from tauraft.protocol.system import Deferred, EvictHistory, Retire, RunDeferred, SetQuota, Transaction
-from tauraft.replica.admission import Admission
+from tauraft.replica.proposing.admission import Admission
 from tauraft.types import Owner
 from tauraft_plugins.barriers.gates import Gates
 from tauraft_plugins.console.fsm import Console

@@ -14,7 +14,7 @@ from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.machine import levels
 from tauraft.machine.timers import AT_ONCE, MAX_FIRED_PER_ENTRY
 from tauraft.protocol.system import Tick
-from tauraft.replica.proposer import CLOSES_AFTER_NS, MAX_BACKLOG_NS
+from tauraft.replica.proposing.proposer import CLOSES_AFTER_NS, MAX_BACKLOG_NS
 from tauraft.testing import MemoryCluster
 from tests.primitives.harness import SECOND_NS, Harness
 

@@ -9,7 +9,7 @@ import pytest
 import tauraft
 from tauraft.machine import Machine, load_plugins
 from tauraft.node.new_cluster import load_backup
-from tauraft.replica.old_versions import OldVersions
+from tauraft.replica.maintenance.old_versions import OldVersions
 from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.snapshot_store import SnapshotStore
 from tests.cluster.harness import eventually

@@ -6,7 +6,7 @@ import pytest
 
 from tauraft.engine import memory_limit
 from tauraft.limits import MIB
-from tauraft.replica import quota_keeper
+from tauraft.replica.maintenance import quota_keeper
 from tests.node.test_tokens_and_ids import Host
 
 pytestmark = pytest.mark.middle

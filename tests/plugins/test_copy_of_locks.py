@@ -29,7 +29,7 @@ from tests.facade.test_facade import awaited, blocking, wait_until
 from tests.facade.test_holds import InThread
 from tests.http.console.visitors import Visitor
 from tests.project.public_imports import private_imports
-from tests.replica.machine_replica import MachineHost
+from tests.service.machine_replica import MachineHost
 
 ROOT = Path(__file__).parent.parent.parent
 FOLDERS = {"acme_mutex": "primitives/tauraft_primitives/locks", "acme_mutex_plugin": "plugins/tauraft_plugins/locks"}

@@ -15,11 +15,11 @@ import trio
 
 from tauraft.core.messages import Member
 from tauraft.machine.registry import load_plugins
+from tauraft.replica.maintenance.periodic import Whereabouts
 from tauraft.replica.opening import ReplicaConfig, open_replica
 from tauraft.replica.pacer import Timing
 from tauraft.replica.replica import Replica
-from tauraft.replica.snapshots import SnapshotMover
-from tauraft.replica.upkeep import Whereabouts
+from tauraft.replica.snapshots.mover import SnapshotMover
 from tauraft.storage.file_system import MemoryFileSystem
 from tauraft.storage.member_record import MemberRecord, save_halted
 from tauraft.storage.segment_log import SegmentLog

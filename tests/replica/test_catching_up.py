@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from tauraft.core.messages import Entry, EntryKind
-from tauraft.replica import retention
-from tauraft.replica.retention import LogRetention
+from tauraft.replica.snapshots import retention
+from tauraft.replica.snapshots.retention import LogRetention
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Put
 from tests.replica.test_divergence import Write, biased

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from tauraft.core.messages import SnapshotMeta
-from tauraft.replica.snapshots import SnapshotMover
+from tauraft.replica.snapshots.mover import SnapshotMover
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Put, Write, WriteBatch
 
@@ -101,7 +101,7 @@ def test_each_life_lets_the_log_go_up_to_the_snapshot_that_it_started_from() -> 
 
 
 def test_a_large_state_is_written_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tauraft.replica.compaction.SMALL_SNAPSHOT_COST", 50)
+    monkeypatch.setattr("tauraft.replica.snapshots.compaction.SMALL_SNAPSHOT_COST", 50)
     taken: list[int] = []
     take = SnapshotMover.take
 
@@ -123,7 +123,7 @@ def test_a_large_state_is_written_less_often(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_small_commands_do_not_rewrite_a_few_large_rows_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tauraft.replica.compaction.FEW_COMMANDS", 50)
+    monkeypatch.setattr("tauraft.replica.snapshots.compaction.FEW_COMMANDS", 50)
 
     async def story(world: World) -> None:
         world.snapshot_commands = 10_000
@@ -162,8 +162,8 @@ def test_commands_that_change_many_rows_make_a_snapshot_due_by_their_rows() -> N
 
 
 def test_the_replay_of_a_large_state_is_kept_to_a_tenth_of_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tauraft.replica.compaction.QUICK_REPLAY", 10)
-    monkeypatch.setattr("tauraft.replica.compaction.SMALL_SNAPSHOT_COST", 0)
+    monkeypatch.setattr("tauraft.replica.snapshots.compaction.QUICK_REPLAY", 10)
+    monkeypatch.setattr("tauraft.replica.snapshots.compaction.SMALL_SNAPSHOT_COST", 0)
 
     async def story(world: World) -> None:
         world.snapshot_commands = 20

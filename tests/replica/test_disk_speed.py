@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tauraft.replica.disk_speed import RECENT_NS, DiskSpeed, is_much_slower
+from tauraft.replica.health.disk_speed import RECENT_NS, DiskSpeed, is_much_slower
 
 MS = 1_000_000
 

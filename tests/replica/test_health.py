@@ -17,10 +17,11 @@ from tauraft.fsm.payloads import encode_message
 from tauraft.http.answers import why_not_ready
 from tauraft.machine import Item
 from tauraft.protocol.system import Open
-from tauraft.replica import ObservedHealth, health, spare_voters, wire
-from tauraft.replica.health_frames import Report, View
-from tauraft.replica.lag import MAX_MARKS, Timeline
-from tauraft.replica.replacement import DEAD_AFTER_NS
+from tauraft.replica import ObservedHealth, spare_voters, wire
+from tauraft.replica.health import states as health
+from tauraft.replica.health.frames import Report, View
+from tauraft.replica.health.lag import MAX_MARKS, Timeline
+from tauraft.replica.maintenance.replacement import DEAD_AFTER_NS
 from tauraft_primitives.kv.messages import Put
 from tests.replica.cluster import CLUSTER_ID, Cluster, take_snapshot
 

@@ -29,7 +29,7 @@ from tests.watch.test_watching_in_the_world import caught_up, request
 
 @pytest.fixture(autouse=True)
 def every_snapshot_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tauraft.replica.snapshot_rows.LARGE_BYTES", 0)
+    monkeypatch.setattr("tauraft.replica.snapshots.rows.LARGE_BYTES", 0)
     monkeypatch.setattr("tauraft.storage.parquet.ROW_GROUP_ROWS", 10)
     monkeypatch.setattr("tauraft.core.log._CACHED_ENTRIES", 3)
 
@@ -176,7 +176,7 @@ def test_a_newer_snapshot_supersedes_the_one_being_loaded(monkeypatch: pytest.Mo
     async def story(world: World) -> None:
         async with scene(world) as it:
             await it.leave_behind()
-            monkeypatch.setattr("tauraft.replica.snapshot_rows.LARGE_BYTES", large_bytes)
+            monkeypatch.setattr("tauraft.replica.snapshots.rows.LARGE_BYTES", large_bytes)
             await it.leave_behind(b"newer")
             await it.finish()
             await trio.sleep(1)
@@ -194,7 +194,7 @@ def test_a_member_stays_stopped_if_a_small_snapshot_needs_a_missing_plugin_durin
     async def story(world: World) -> None:
         async with scene(world) as it:
             await it.leave_behind()
-            monkeypatch.setattr("tauraft.replica.snapshot_rows.LARGE_BYTES", 1 << 30)
+            monkeypatch.setattr("tauraft.replica.snapshots.rows.LARGE_BYTES", 1 << 30)
             monkeypatch.setattr(it.replica.snapshots, "restore", refuse)
             with trio.move_on_after(20):
                 await it.leave_behind(b"newer")
@@ -263,7 +263,7 @@ def test_rows_that_do_not_match_the_digest_are_noticed_before_the_old_ones_are_d
 ) -> None:
     async def story(world: World) -> None:
         async with scene(world) as it:
-            monkeypatch.setattr("tauraft.replica.snapshot_rows.hash_rows", len)
+            monkeypatch.setattr("tauraft.replica.snapshots.rows.hash_rows", len)
             it.replica.applying.renew("tauraft.kv")
             await world.wait_until(lambda: "do not match its digest" in caplog.text)
             assert value_at(it.node, "key-0") == b"old"

@@ -52,7 +52,7 @@ def test_work_without_a_namespace_is_not_logged(caplog: pytest.LogCaptureFixture
 def backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return a backup of the cluster in the sibling directory ``data``, and make even short work log its progress."""
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path / "state"))
-    monkeypatch.setattr("tauraft.replica.progress.QUIET_NS", 0)
+    monkeypatch.setattr("tauraft.replica.snapshots.progress.QUIET_NS", 0)
     monkeypatch.setattr("tauraft.storage.parquet.ROW_GROUP_ROWS", 5)
     monkeypatch.setattr("tauraft.storage.backup_file._COPY_BYTES", 500)
     monkeypatch.setattr("tauraft.machine.image.SNAPSHOT_WRITE_BYTES", 500)

@@ -10,7 +10,7 @@ from tauraft.errors import Overloaded
 from tauraft.limits import BATCH_NS, BYTE_NS, MIB, SHARED_NS
 from tauraft.machine.batch import Item
 from tauraft.protocol.system import Barrier, KeepAlive, Tick
-from tauraft.replica.proposals import ITEMS_A_TURN, MAX_BATCH_ITEMS, ProposalQueue
+from tauraft.replica.proposing.proposals import ITEMS_A_TURN, MAX_BATCH_ITEMS, ProposalQueue
 
 MILLISECOND_NS = 1_000_000
 

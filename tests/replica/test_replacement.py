@@ -6,10 +6,10 @@ import pytest
 
 from tauraft.core.membership import MembershipChange, Step, StepKind
 from tauraft.core.messages import Member
-from tauraft.replica.health_of_cluster import ELECTIONS_AFTER_RELAPSE
-from tauraft.replica.replacement import DEAD_AFTER_NS, Replacement, choose_demotions, choose_replacement
+from tauraft.replica.health.cluster import ELECTIONS_AFTER_RELAPSE
+from tauraft.replica.maintenance.periodic import Whereabouts
+from tauraft.replica.maintenance.replacement import DEAD_AFTER_NS, Replacement, choose_demotions, choose_replacement
 from tauraft.replica.replica import Replica
-from tauraft.replica.upkeep import Whereabouts
 from tests.replica.cluster import TIMING, Cluster
 
 A, B, C, D, E = (Member(letter, 1) for letter in "abcde")

@@ -26,8 +26,8 @@ from tauraft.machine.apply import Machine
 from tauraft.machine.image import SESSIONS, read_image
 from tauraft.machine.sessions import FrozenSessions, StoredAnswer
 from tauraft.protocol import AnswerKind
-from tauraft.replica import snapshot_transfer, snapshots
-from tauraft.replica.snapshots import SnapshotMover
+from tauraft.replica.snapshots import mover as snapshots, transfer as snapshot_transfer
+from tauraft.replica.snapshots.mover import SnapshotMover
 from tauraft.storage.file_system import MemoryFileSystem
 from tauraft.storage.log_store import StorageFull
 from tauraft.storage.parquet import TableWriter

@@ -17,8 +17,8 @@ import trio
 from tauraft.administration import report
 from tauraft.administration.measurements import measurements
 from tauraft.core import Member
+from tauraft.doctor.findings import _of_warnings
 from tauraft.errors import TauraftError
-from tauraft.facade.findings import _of_warnings
 from tauraft.formation import BackupVerdict
 from tauraft.limits import FINAL_BACKUP_S, SECOND_NS
 from tauraft.node.backups import catalog

@@ -100,7 +100,7 @@ def test_after_the_faults_each_member_runs_the_newest_release_that_any_has_insta
 def test_a_snapshot_installed_under_load_survives_kills_half_way(monkeypatch: pytest.MonkeyPatch) -> None:
     """A returning follower receives a snapshot under write load, and crashes or loses power during the transfer."""
     monkeypatch.setattr(
-        "tauraft.replica.retention.KEPT_LOG_BYTES", 0
+        "tauraft.replica.snapshots.retention.KEPT_LOG_BYTES", 0
     )  # the retained log is then limited to twice the snapshot's size
     # Shrink the leader's log cache too. Otherwise the follower would catch up from it without a snapshot.
     monkeypatch.setattr("tauraft.core.log._CACHED_ENTRIES", 3)

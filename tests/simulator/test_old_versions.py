@@ -13,9 +13,9 @@ from tauraft.fsm import Context
 from tauraft.machine import levels
 from tauraft.protocol.system import Activate, Retire
 from tauraft.replica import Replica, wire
-from tauraft.replica.health import HEALTHY
-from tauraft.replica.health_frames import Report, View
-from tauraft.replica.old_versions import OldVersions
+from tauraft.replica.health.frames import Report, View
+from tauraft.replica.health.states import HEALTHY
+from tauraft.replica.maintenance.old_versions import OldVersions
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft.storage.snapshot_store import Manifest, SnapshotStore
 from tests.simulator.helpers import make_full, make_room
@@ -223,7 +223,7 @@ def test_a_cluster_that_an_earlier_release_upgraded_is_cleared_at_its_next_start
         node.newest_level = levels.KEEPS_SCHEMAS
         with monkeypatch.context() as earlier_release:
             earlier_release.setattr(OldVersions, "_update", lambda self: None)
-            earlier_release.setattr("tauraft.replica.retention.LogRetention.compact_to", lambda *arguments: 0)
+            earlier_release.setattr("tauraft.replica.snapshots.retention.LogRetention.compact_to", lambda *arguments: 0)
             await start_with_a_row(world)
             await upgrade(world, [node])
             await world.wait_until(lambda: version_of(node) == 2)

@@ -11,8 +11,8 @@ import trio
 
 from tauraft.commands import Put
 from tauraft.replica import HealthState, Replica, wire
-from tauraft.replica.coalescer import BriefHeartbeat, Coalescer
-from tauraft.replica.quiescence import RECHECK_NS
+from tauraft.replica.idle.coalescer import BriefHeartbeat, Coalescer
+from tauraft.replica.idle.quiescence import RECHECK_NS
 from tauraft.simulator.world import TIMING, SimulatedClient, SimulatedNode, World, run_world
 from tauraft.transport.memory import MemoryChannel
 from tauraft_primitives.kv.messages import Get

@@ -12,10 +12,10 @@ import trio
 
 import tauraft
 from tauraft.core import Member, MembershipChange, Step, StepKind
-from tauraft.facade.quota_findings import quota_findings
+from tauraft.doctor.quota import quota_findings
 from tauraft.limits import KIB, MIB
 from tauraft.machine import MemoryRow
-from tauraft.replica.quota_keeper import PROCESS_BYTES, capacity_bytes
+from tauraft.replica.maintenance.quota_keeper import PROCESS_BYTES, capacity_bytes
 from tauraft.simulator.world import World, run_world
 from tauraft.testing import MemoryCluster, SimulatedCluster
 from tauraft.types import TableUsage

@@ -22,7 +22,7 @@ from tauraft.keys import Rank
 from tauraft.protocol import Call, Failed, Response
 from tauraft.protocol.calls import HOST_SESSIONS, SET_PRESENCE
 from tauraft.service import command_service
-from tauraft.service.relay_calls import answer_relay_call
+from tauraft.service.relay.calls import answer_relay_call
 from tauraft.simulator.host_socket import serve_socket
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tauraft.testing import SimulatedCluster

@@ -11,7 +11,7 @@ from itertools import count
 import pytest
 
 from tauraft.errors import Unavailable
-from tauraft.replica.withheld import UNATTENDED_NS, WITHHELD_NS
+from tauraft.replica.proposing.deferred_sends import UNATTENDED_NS, WITHHELD_NS
 from tauraft.testing import SimulatedCluster
 from tests.simulator.test_python_calls import ONE_WAY_S, getting, make_links_alike, putting
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 import trio.testing
 
-from tauraft.transport.libp2p.turns import TASKS_AT_ONCE, Turns
+from tauraft.transport.libp2p.stream_scheduler import TASKS_AT_ONCE, Turns
 
 
 def test_connections_take_turns_and_a_few_tasks_run_in_a_pass() -> None:

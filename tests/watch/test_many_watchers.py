@@ -20,7 +20,7 @@ from tauraft.protocol import Credit, Events, ToClient, Unwatch, Watch, WatchStar
 from tauraft.service import watch_service
 from tauraft.service.watch_service import TOLD_AT_ONCE, WatchService
 from tests.lines import lines_of
-from tests.replica.machine_replica import MachineReplica
+from tests.service.machine_replica import MachineReplica
 from tests.watch.board import BOARD, NOTES, Board, Clear, Pin, PinMany
 
 KEYS = compile_codec(str, BOARD)

@@ -28,7 +28,7 @@ from tauraft.machine.registry import Registry
 from tauraft.protocol import Events, Response, ToClient, Watch, Watching, WatchStart, encode_records
 from tauraft.protocol.system import Activate
 from tauraft.service.watch_service import TOLD_AT_ONCE, WatchService, _Link, _Watcher
-from tests.replica.machine_replica import MachineHost, MachineReplica
+from tests.service.machine_replica import MachineHost, MachineReplica
 from tests.watch.board import BOARD, NOTES, AsyncBoard, Board, Clear, Note, Pin, PinMany
 
 NAMESPACE = "/raft/test"

@@ -21,10 +21,10 @@ from types import TracebackType
 from typing import Any, Final, Literal, Protocol, Self, TypeAlias, TypeVar, cast
 
 from tauraft import config, errors
+from tauraft.doctor.findings import examination
 from tauraft.engine.engine import Engine
 from tauraft.facade._blocking.caller import Caller, HostKeeper
 from tauraft.facade.caller_core import Host, HostManager, OpenHost
-from tauraft.facade.findings import examination
 from tauraft.facade._blocking.primitives import Primitives, Session
 from tauraft.facade.sigterm import is_sigterm_unhandled
 from tauraft.facade.status import quota_of, stop_verdict_of
@@ -185,8 +185,8 @@ class Administration(Primitives):
 
         Raises ``InvalidArgument`` if none of this object's keys has signed the API token, as when it is mistyped.
         """
-        from tauraft.facade.served_keys import served_keys
-        from tauraft.facade.token_terms import api_token_in, id_to_revoke
+        from tauraft.facade.api_tokens.keys import served_keys
+        from tauraft.facade.api_tokens.terms import api_token_in, id_to_revoke
 
         if isinstance(token, str) and (api_token := api_token_in(token)):
             try:

@@ -41,7 +41,7 @@ from tauraft.transport.libp2p.carrier_stream import CarrierStream
 from tauraft.transport.libp2p.guarded_tcp import GuardedStream
 from tauraft.transport.libp2p.handshake import NoiseSession
 from tauraft.transport.libp2p.negotiation import answer, is_accepted, propose, read_proposal
-from tauraft.transport.libp2p.turns import Turns
+from tauraft.transport.libp2p.stream_scheduler import Turns
 from tauraft.transport.peer_log import PeerLog
 from tauraft.transport.secure_frames import KeyRing
 from tauraft.transport.sockets import is_among_the_last

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 import tauraft
 from tauraft.cli.main import root
 from tauraft.errors import Refused
-from tauraft.facade.token_limits import Limits
+from tauraft.facade.api_tokens.limits import Limits
 from tauraft.fsm import FSM, Command, Context, Table, TableName, applies
 from tauraft.handle import encode_part
 from tauraft.http import Call, Event, Route, create_token, expose, route

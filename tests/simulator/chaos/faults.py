@@ -35,7 +35,7 @@ from tauraft.errors import MemberExists, PluginMissing, TauraftError
 from tauraft.machine import levels
 from tauraft.node import failures
 from tauraft.protocol import Hello
-from tauraft.replica import replacement
+from tauraft.replica.maintenance import replacement
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft.storage.file_system import SECTOR_BYTES
 from tauraft_primitives.groups.messages import Join

@@ -22,15 +22,15 @@ from tauraft.node import new_cluster
 from tauraft.node.backups.restorer import Restorer
 from tauraft.node.backups.writer import BackupWriter
 from tauraft.replica.applying import Applying
-from tauraft.replica.coalescer import REFUSED
-from tauraft.replica.handover import SlowLeaderPolicy
-from tauraft.replica.membership_upkeep import MembershipUpkeep
-from tauraft.replica.quiescence import Quiescence
-from tauraft.replica.snapshots import SnapshotMover
-from tauraft.replica.upkeep import Upkeep
+from tauraft.replica.health.slow_leader import SlowLeaderPolicy
+from tauraft.replica.idle.coalescer import REFUSED
+from tauraft.replica.idle.quiescence import Quiescence
+from tauraft.replica.maintenance.membership import MembershipUpkeep
+from tauraft.replica.maintenance.periodic import Upkeep
+from tauraft.replica.snapshots.mover import SnapshotMover
 from tauraft.service.dead_processes import DeadProcesses
 from tauraft.service.lagging_reads import LaggingReads
-from tauraft.service.relayed_link import RelayedLink
+from tauraft.service.relay.link import RelayedLink
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_plugins.queues import fsm as queues

@@ -11,9 +11,9 @@ from random import Random
 import trio
 
 from tauraft import errors
+from tauraft.facade.api_tokens.terms import Bearer, split_token
 from tauraft.facade.cluster import AsyncClient
 from tauraft.facade.delegate import Delegate
-from tauraft.facade.token_terms import Bearer, split_token
 from tauraft.http.tokens import make_token
 from tauraft.keys import Key, Rank
 from tauraft_primitives.counters.messages import Add, Count

@@ -21,7 +21,10 @@ from tauraft.core import log
 from tauraft.engine import bridge
 from tauraft.limits import BATCH_NS, KEPT_LOG_BYTES, SECOND_NS
 from tauraft.machine import activation, apply, request_ledger, successor
-from tauraft.replica import applying, handover, quota_keeper, replacement, retention, snapshot_rows, snapshot_transfer
+from tauraft.replica import applying
+from tauraft.replica.health import slow_leader as handover
+from tauraft.replica.maintenance import quota_keeper, replacement
+from tauraft.replica.snapshots import retention, rows as snapshot_rows, transfer as snapshot_transfer
 
 MAX_OUTSTANDING: Final = 64
 FEW_REQUEST_IDS: Final = 160

@@ -15,8 +15,8 @@ import trio
 
 from tauraft.administration.forwarding import ask_member
 from tauraft.administration.measurements import measurements
+from tauraft.doctor import findings
 from tauraft.errors import NoLeader, NotLeader, Refused, TauraftError, Unavailable
-from tauraft.facade import findings
 from tauraft.http.answers import why_not_ready
 from tauraft.replica import LeaderInfo
 from tauraft.simulator.world import SimulatedNode

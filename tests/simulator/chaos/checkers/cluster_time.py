@@ -18,7 +18,7 @@ import trio
 
 from tauraft.core import Entry, EntryKind
 from tauraft.replica.applying import Applying
-from tauraft.replica.proposer import Proposer
+from tauraft.replica.proposing.proposer import Proposer
 from tauraft.simulator.world import CLOCK_RATES
 
 ROUNDING_NS = 1_000

@@ -1,0 +1,1 @@
+"""The rules of ``tauraft doctor``: pure functions that turn the members' facts into findings."""

@@ -1,0 +1,1 @@
+"""The terms and limits of API tokens, and the keys with which a gateway authenticates its callers."""

@@ -1,0 +1,1 @@
+"""Lets idle namespaces share one timer and one heartbeat message for each peer (docs/internals/idle.md)."""

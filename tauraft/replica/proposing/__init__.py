@@ -1,0 +1,1 @@
+"""Validates and queues commands, turns them into log entries, and decides when followers are sent them."""

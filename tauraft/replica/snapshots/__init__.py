@@ -1,0 +1,1 @@
+"""Takes, transfers and loads snapshots, and compacts the log after them."""

@@ -1,0 +1,349 @@
+"""Tests the limits on one client's use of a replica, with requests that a well-behaved client would not send."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from hashlib import sha256
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+
+from tauraft import errors
+from tauraft.fsm.payloads import encode_message
+from tauraft.keys import Rank
+from tauraft.limits import MAX_SQL_QUERIES, MESSAGES_A_SLICE
+from tauraft.machine import session_runner
+from tauraft.machine.sessions import Outcome, StoredState
+from tauraft.protocol import (
+    Ask,
+    Attach,
+    Call,
+    Failed,
+    Hello,
+    LeaderIs,
+    Open,
+    Opened,
+    Response,
+    Submit,
+    ToClient,
+    Welcome,
+    decode_to_client,
+    encode,
+    system as system,
+)
+from tauraft.service import command_service
+from tauraft.transport.transport import StreamClosed
+from tests.primitives.harness import SECOND_NS, Harness
+from tests.service.memory_replica import Add, Count, Give, Take
+from tests.service.test_session_over_service import attached, run, world
+
+
+class Heard:
+    """A connection's client side that records the messages it receives."""
+
+    def __init__(self) -> None:
+        self.messages: list[ToClient] = []
+        self.closed = ""
+
+    def received(self, message: ToClient) -> None:
+        if not isinstance(message, LeaderIs):
+            self.messages.append(message)
+
+    def link_closed(self, reason: str) -> None:
+        self.closed = reason
+
+
+@pytest.mark.parametrize("ttl_ns", [1, SECOND_NS - 1, 3_601 * SECOND_NS, 1 << 62])
+def test_a_session_that_would_last_too_long_or_too_short_is_refused_with_the_bound(ttl_ns: int) -> None:
+    async def story() -> None:
+        async with world() as here:
+            heard = Heard()
+            here.service.connect_local(heard).send(Open(b"nonce", b"hash", ttl_ns))
+            await trio.sleep(1)
+            (failed,) = heard.messages
+            assert isinstance(failed, Failed)
+            error = errors.decode(failed.error)
+            assert isinstance(error, errors.InvalidArgument) and "1 to 3600 s" in str(error)
+            assert not here.service._opens
+
+    run(story)
+
+
+def test_a_client_whose_session_is_refused_says_why_it_did_not_start() -> None:
+    async def story() -> None:
+        async with world(ttl_s=1e6) as here:
+            await trio.sleep(1)
+            assert "1 to 3600 s" in here.session.refusal
+
+    run(story)
+
+
+def test_one_peer_leaves_places_for_the_sessions_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session_runner, "MAX_SESSIONS", 10)
+    machine = (harness := Harness()).machine
+
+    def opened(peer_id: str, count: int) -> int:
+        before = len(machine.sessions)
+        for number in range(count):
+            harness.system(system.Open(f"{peer_id}{number}".encode(), b"", SECOND_NS, peer_id, peer_id, 1, None))
+        return len(machine.sessions) - before
+
+    assert opened("greedy", 20) == 5
+    assert opened("other", 2) == 2
+    harness.restore()
+    machine = harness.machine
+    assert opened("greedy", 20) == 0, "counted after a restart too"
+    harness.advance(2)
+    assert len(machine.sessions) == 0 and opened("greedy", 20) == 5, "those that have ended give their places back"
+
+
+def test_one_host_leaves_places_for_others_though_each_of_its_clients_is_another_peer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """This happens when a program creates a client for each request and never closes any."""
+    monkeypatch.setattr(session_runner, "MAX_SESSIONS", 10)
+    harness = Harness()
+    for number in range(20):
+        harness.system(system.Open(b"%d" % number, b"", SECOND_NS, f"client {number}", "leaky", 1, None))
+    assert len(harness.machine.sessions) == 5
+    harness.system(system.Open(b"other", b"", SECOND_NS, "other", "other", 1, None))
+    assert len(harness.machine.sessions) == 6
+
+
+def test_who_greets_again_and_again_is_cut_off() -> None:
+    async def story() -> None:
+        async with world() as here:
+            heard = Heard()
+            link = here.service.connect_local(heard)
+            for _ in range(100):
+                link.send(Hello(1, "x", "x", 1))
+            await trio.sleep(1)
+            assert len([message for message in heard.messages if isinstance(message, Welcome)]) <= 1
+            assert "Hello twice" in heard.closed
+
+    run(story)
+
+
+class Flood:
+    """A stream that delivers all its frames in one burst, and then closes."""
+
+    peer_id, rank, is_local, has_room, waiting_bytes = "flood", Rank.MEMBER, False, True, 0
+
+    def __init__(self, frames: Sequence[bytes]) -> None:
+        self._frames = frames
+        self.answers = 0
+
+    async def receive(self) -> Sequence[bytes]:
+        await trio.lowlevel.checkpoint()
+        if not self._frames:
+            raise StreamClosed("over")
+        frames, self._frames = self._frames, ()
+        return frames
+
+    def send(self, frame: bytes) -> None:
+        self.answers += 1
+
+    async def aclose(self) -> None: ...
+
+
+def test_others_are_answered_while_much_comes_from_one() -> None:
+    async def story() -> None:
+        async with world() as here, trio.open_nursery() as nursery:
+            count = 20 * MESSAGES_A_SLICE
+            asks = [Ask(number, "stale", encode_message(Count("a")), 0) for number in range(1, count + 1)]
+            flood = Flood([encode(ask) for ask in asks])
+            nursery.start_soon(here.service.serve_stream, flood)
+            while not flood.answers:
+                await trio.lowlevel.checkpoint()
+            heard = Heard()
+            here.service.connect_local(heard).send(asks[0])
+            while not heard.messages:
+                await trio.lowlevel.checkpoint()
+            assert isinstance(heard.messages[0], Response)
+            assert flood.answers < count // 2
+            while flood.answers < count:
+                await trio.lowlevel.checkpoint()
+
+    run(story)
+
+
+class Patient(Flood):
+    """A ``Flood`` that stays open after its burst, so that it receives all the answers."""
+
+    def __init__(self, frames: Sequence[bytes]) -> None:
+        super().__init__(frames)
+        self.is_answered = trio.Event()
+
+    def send(self, frame: bytes) -> None:
+        super().send(frame)
+        self.is_answered.set()
+
+    async def receive(self) -> Sequence[bytes]:
+        return await super().receive() if self._frames else await trio.sleep_forever()
+
+
+@pytest.mark.parametrize("reads_at_once", [True, False])
+def test_others_have_their_turn_while_one_is_given_large_answers(
+    reads_at_once: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a few clients that each request 200 MiB could block a leader until it loses its leadership."""
+    monkeypatch.setattr("tauraft.service.requests.encode_answer", lambda *arguments: bytes(1 << 20))
+
+    async def story() -> None:
+        async with world() as here, trio.open_nursery() as nursery:
+            count = MESSAGES_A_SLICE // 2
+            asks = [Ask(number, "stale", encode_message(Count("a")), 0) for number in range(1, count + 1)]
+            client = Patient([encode(ask) for ask in asks])
+            client.has_room = reads_at_once
+            nursery.start_soon(here.service.serve_stream, client)
+            if not reads_at_once:
+                await trio.testing.wait_all_tasks_blocked()
+                client.has_room = True
+            await client.is_answered.wait()
+            seen = set()
+            while client.answers < count:
+                await trio.lowlevel.checkpoint()
+                seen.add(client.answers)
+            assert len(seen) > count // 2
+            nursery.cancel_scope.cancel()
+
+    run(story)
+
+
+class Greedy(Flood):
+    """A client that submits commands endlessly, and counts how many of its frames the service has read."""
+
+    def __init__(self) -> None:
+        super().__init__(())
+        self.read = 0
+        self._session = 0
+
+    def send(self, frame: bytes) -> None:
+        told = decode_to_client(frame)
+        if isinstance(told, Opened):
+            self._session = told.session
+
+    async def receive(self) -> Sequence[bytes]:
+        await trio.lowlevel.checkpoint()
+        if not self._session:
+            await trio.sleep(0.1)
+            return [encode(Open(b"greedy", sha256(b"secret").digest(), 10 * SECOND_NS))]
+        self.read += 1
+        if self.read == 1:
+            return [encode(Attach(self._session, b"secret", 0))]
+        return [encode(Submit(self._session, self.read, 1, 0, encode_message(Take("lock"))))]
+
+
+@pytest.mark.parametrize("bound", ["MAX_UNANSWERED", "MAX_UNANSWERED_BYTES"])
+def test_of_who_has_much_unanswered_no_more_is_read(bound: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    most = 100 * (len(encode_message(Take("lock"))) if bound.endswith("BYTES") else 1)
+    monkeypatch.setattr(command_service, bound, most)
+
+    async def story() -> None:
+        async with world() as here, trio.open_nursery() as nursery:
+            await attached(here)
+            await here.do(Take("lock"))
+            greedy = Greedy()
+            nursery.start_soon(here.service.serve_stream, greedy)
+            await trio.sleep(5)
+            read = greedy.read
+            assert 100 < read < 110
+            assert await here.do(Add("a")) == 1, "others go on"
+            for _ in range(5):
+                await here.do(Give("lock"))
+            await trio.sleep(1)
+            assert read < greedy.read < read + 10, "about as many as were answered"
+            nursery.cancel_scope.cancel()
+
+    run(story)
+
+
+def test_endless_queries_of_one_client_keep_no_other_from_sql_and_end_with_its_link() -> None:
+    async def story() -> None:
+        async with world() as here:
+            running: list[str] = []
+
+            async def call(method: str, arguments: dict[str, Any]) -> Any:
+                if arguments["query"] == "short":
+                    return "told"
+                running.append(arguments["query"])
+                try:
+                    await trio.sleep_forever()
+                finally:
+                    running.remove(arguments["query"])
+
+            here.replica.call = call  # type: ignore[method-assign]
+            greedy, other = Heard(), Heard()
+            link = here.service.connect_local(greedy)
+            for number in range(1, 60):
+                link.send(Call(number, "sql", {"query": "endless", "timeout": 1e300 if number % 2 else 5.0}))
+            await trio.sleep(1)
+            assert len(running) == MAX_SQL_QUERIES // 2
+            here.service.connect_local(other).send(Call(1, "sql", {"query": "short"}))
+            await trio.sleep(1)
+            assert [type(message) for message in other.messages] == [Response]
+            await trio.sleep(10)
+            refused = [errors.decode(message.error) for message in greedy.messages if isinstance(message, Failed)]
+            assert refused and {type(error) for error in refused} == {errors.Overloaded}
+            link.close()
+            await trio.sleep(1)
+            assert not running
+
+    run(story)
+
+
+@pytest.mark.parametrize("what", ["call", "query"])
+def test_a_request_that_fails_again_and_again_is_in_the_log_once(
+    what: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Otherwise a client in a retry loop would fill the disk with tracebacks."""
+
+    async def story() -> None:
+        async with world() as here:
+
+            async def call(method: str, arguments: dict[str, Any]) -> Any:
+                return len(arguments["name"])
+
+            def answer(query: Any, now_ns: int) -> Any:
+                raise ValueError("this was not foreseen")
+
+            monkeypatch.setattr(here.replica, "call", call)
+            monkeypatch.setattr(here.replica, "answer", answer)
+            heard = Heard()
+            link = here.service.connect_local(heard)
+            for number in range(1, 50):
+                link.send(
+                    Call(number, "status", {"name": 5})
+                    if what == "call"
+                    else Ask(number, "stale", encode_message(Count("a")), 0)
+                )
+            await trio.sleep(1)
+            assert [type(message) for message in heard.messages] == [Failed] * 49
+
+    run(story)
+    assert len([record for record in caplog.records if record.exc_info]) == 1
+
+
+def test_thousands_of_unanswered_commands_are_looked_at_some_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(command_service, "SWEPT_AT_ONCE", 10)
+
+    async def story() -> None:
+        async with world() as here:
+            await attached(here)
+            here.replica.lose_proposals = 1
+            results = [here.begin(Add("a"), waits=False) for _ in range(55)]
+            await trio.sleep(0.01)
+            looked, stored = Counter[float](), here.replica.stored
+
+            def counted(session: int, sequence: int) -> Outcome | StoredState:
+                looked[trio.current_time()] += 1
+                return stored(session, sequence)
+
+            monkeypatch.setattr(here.replica, "stored", counted)
+            assert sorted([await result.value() for result in results]) == list(range(1, 56))
+            assert max(looked.values()) == 10
+
+    run(story)

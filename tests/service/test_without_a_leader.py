@@ -1,0 +1,178 @@
+"""Tests what a client is told by a replica that has no leader, and by a node that is not serving yet."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import msgpack
+import pytest
+import trio
+import trio.testing
+
+from tauraft import errors
+from tauraft.client.connector import Dialer, LinkFailed
+from tauraft.config import cluster_options
+from tauraft.fsm.payloads import encode_message
+from tauraft.keys import Rank
+from tauraft.node.failures import only
+from tauraft.node.namespace import Namespace
+from tauraft.protocol import Failed, Hello, LeaderIs, Link, LinkUser, Open, decode_to_client, encode
+from tauraft.replica.service_interface import LeaderInfo, Suspension
+from tests.service.memory_replica import Add, Count, S
+from tests.service.test_session_over_service import Result, World, attached, run, world
+
+WAITING = "waiting: 1 of 3 members running (host2, host3 not reachable)"
+
+
+def test_a_client_that_only_reads_is_served_without_a_leader_and_leaves_no_session() -> None:
+    async def story() -> None:
+        async with world(only_reads=True) as here:
+            here.replica.leader = None
+            await attached(here)
+            here.replica.counts["hits"] = 7
+            answer = Result()
+            here.session.ask(encode_message(Count("hits")), consistency="linearizable", timeout_ns=S, done=answer.done)
+            assert await answer.value() == 7
+            with pytest.raises(errors.InvalidArgument, match="read-only"):
+                here.begin(Add("hits"))
+            await trio.sleep(60)
+            assert here.session.is_attached and not here.replica.sessions
+            closed = trio.Event()
+            here.session.close(closed.set)
+            assert closed.is_set(), "there is nobody to ask"
+
+    run(story)
+
+
+def test_clients_and_the_log_are_told_why_there_is_no_leader_and_when_there_is_one_again(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def story() -> None:
+        async with world() as here:
+            await attached(here)
+            replica, service = here.replica, here.service
+            replica.leader, replica.unavailable_reason = None, WAITING
+            service.leader_changed(None)
+            query = Result()
+            here.session.ask(
+                encode_message(Count("hits")), consistency="linearizable", timeout_ns=3 * S, done=query.done
+            )
+            with pytest.raises(errors.NoLeader, match="1 of 3 members running"):
+                await query.value()
+            replica.unavailable_reason = WAITING.replace(
+                "1", "2"
+            )  # clients see each new reason, but not all are logged
+            await trio.sleep(5)
+            assert here.session.why_not_served[1] == replica.unavailable_reason
+            replica.leader, replica.unavailable_reason = LeaderInfo("A", ()), ""
+            service.leader_changed(replica.leader)
+            await trio.sleep(5)
+            assert here.session.why_not_served == ("", "")
+
+    run(story)
+    said = [record.getMessage() for record in caplog.records if record.name == "tauraft.command_service"]
+    assert [WAITING in said[0], "has a leader again" in said[1], len(said)] == [True, True, 2]
+
+
+def test_a_node_that_knows_no_leader_because_its_disk_is_full_does_not_say_that_there_is_none(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def story() -> None:
+        async with world() as here:
+            await attached(here)
+            here.replica.suspension = Suspension("the disk of this replica is full", True)
+            here.replica.unavailable_reason = here.replica.suspension.reason
+            here.replica.lose_leader()
+            await trio.sleep(30)
+            assert "disk of this replica is full" in here.session.why_not_served[1]
+
+    run(story)
+    assert not [record for record in caplog.records if "no leader" in record.getMessage()]
+
+
+class FromElsewhere:
+    """The stream of a client on another host that tries to open a session."""
+
+    peer_id, rank, is_local = "B", Rank.MEMBER, False
+
+    def __init__(self) -> None:
+        self.sent: list[bytes] = []
+
+    def send(self, frame: bytes) -> None:
+        self.sent.append(frame)
+
+    async def receive(self) -> list[bytes]:
+        await trio.lowlevel.checkpoint()
+        return [encode(Hello(1, "", "host", 1)), encode(Open(b"nonce", b"hash", 10 * S))]
+
+
+def test_a_client_from_elsewhere_is_told_that_the_disk_is_full_however_often_it_comes_and_the_log_is_not(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def story() -> None:
+        async with world() as here:
+            await attached(here)
+            here.replica.suspension = Suspension("the disk of this replica is full", True)
+            for _ in range(10):
+                stream = FromElsewhere()
+                with trio.fail_after(10):
+                    await here.service.serve_stream(cast(Any, stream))
+                (said,) = map(decode_to_client, stream.sent)
+                assert isinstance(said, Failed) and b"disk of this replica is full" in said.error
+
+    run(story)
+    assert not [record for record in caplog.records if record.levelname == "WARNING"]
+
+
+class Lacking:
+    """A dialer that fails with ``PluginMissing`` until ``is_installed`` is set."""
+
+    has_choice = False
+
+    def __init__(self, dialer: Dialer) -> None:
+        self.dialer, self.is_installed = dialer, False
+
+    async def dial(self, user: LinkUser, leader: LeaderIs | None, nursery: trio.Nursery) -> Link:
+        if self.is_installed:
+            return await self.dialer.dial(user, leader, nursery)
+        raise LinkFailed("lacks it", errors.PluginMissing("this cluster runs acme.turns version 2"))
+
+
+@pytest.mark.parametrize("waits", [True, False])
+def test_a_node_by_itself_outlasts_a_missing_plugin_and_an_application_is_told(waits: bool) -> None:
+    async def story() -> None:
+        made = World(None)
+        made.connector.dialer = lacking = Lacking(made.dialer)
+        made.connector._waits_for_plugins = waits
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(made.replica.run)
+            nursery.start_soon(made.service.run)
+            nursery.start_soon(made.connector.run)
+            await trio.sleep(60)
+            lacking.is_installed = True
+            await attached(made)
+            nursery.cancel_scope.cancel()
+
+    if waits:
+        run(story)
+    else:
+        with pytest.raises(BaseExceptionGroup) as told:
+            run(story)
+        assert isinstance(only(told.value), errors.PluginMissing)
+
+
+def test_a_client_that_comes_while_a_node_waits_to_form_hears_what_for_and_is_not_kept_for_ever() -> None:
+    sent: list[bytes] = []
+    node = SimpleNamespace(is_holder=True)
+    namespace = Namespace(cast(Any, node), cluster_options("/raft/test", {}), None)
+    namespace._waits_for("1 of 3 expected nodes are running")
+
+    async def story() -> None:
+        with trio.fail_after(60):  # the node ends the connection; a client that keeps waiting reconnects
+            await namespace.serve_local(cast(Any, SimpleNamespace(send=sent.append, peer_presence="")))
+
+    trio.run(story, clock=trio.testing.MockClock(autojump_threshold=0))
+    (said,) = map(decode_to_client, sent)
+    assert isinstance(said, Failed) and not said.session
+    assert "1 of 3 expected nodes are running" in msgpack.unpackb(said.error)[1]
