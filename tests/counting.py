@@ -15,7 +15,10 @@ _PACKAGE = Path(tauraft.__file__).parent
 _GENERATED = "<string>"  # the methods of dataclasses and named tuples
 _OURS = (_GENERATED, *(str(_PACKAGE.parent / folder) for folder in ("tauraft", "plugins", "primitives")))
 # These modules simulate sockets, disks and time in tests.
-_STAND_INS = tuple(str(_PACKAGE / name) for name in ("testing", "simulator", "transport/memory", "storage/file_system"))
+_STAND_INS = tuple(
+    str(_PACKAGE / name)
+    for name in ("testing", "simulator", "transport/memory", "storage/file_system", "storage/memory_file_system")
+)
 
 
 class Counter:

@@ -54,7 +54,8 @@ from tauraft.storage.data_dir import (
     default_data_directory,
     encode_namespace,
 )
-from tauraft.storage.file_system import FileSystem, MemoryFileSystem, RealFileSystem
+from tauraft.storage.file_system import FileSystem, RealFileSystem
+from tauraft.storage.memory_file_system import MemoryFileSystem
 from tauraft.storage.user_key import user_key
 from tauraft.transport.local_socket import LocalSocketServer, LocalStream
 from tauraft.transport.transport import Transport

@@ -53,8 +53,8 @@ from tauraft.simulator.agreement import Agreement, ElectionSafety
 from tauraft.simulator.clock import SimulatedClock, WorldTime
 from tauraft.simulator.engine import SimulatedEngine
 from tauraft.simulator.host_socket import SOCKET, serve_socket
-from tauraft.storage.file_system import MemoryFileSystem
 from tauraft.storage.member_record import MemberRecord, load_member, save_halted, save_member
+from tauraft.storage.memory_file_system import MemoryFileSystem
 from tauraft.storage.segment_log import SegmentLog
 from tauraft.storage.snapshot_store import SnapshotStore
 from tauraft.transport.memory import Alarm, MemoryNetwork

@@ -18,8 +18,9 @@ from typing import Protocol, TypeAlias
 
 from tauraft.core import Entry, EntryKind, HardState, Index, Member, Membership, SnapshotMeta, Term
 from tauraft.records import dataclass
-from tauraft.storage.file_system import FileSystem, MemoryFileSystem, PowerLost
+from tauraft.storage.file_system import FileSystem
 from tauraft.storage.log_store import Compacted, LogStore, Recovered
+from tauraft.storage.memory_file_system import MemoryFileSystem, PowerLost
 
 Home: TypeAlias = Callable[[], LogStore]
 Place: TypeAlias = Callable[[], Home]

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from tauraft.node import directory_swap
-from tauraft.storage.file_system import MemoryFileSystem, PowerLost, read_whole, write_atomically
+from tauraft.storage.file_system import read_whole, write_atomically
+from tauraft.storage.memory_file_system import MemoryFileSystem, PowerLost
 
 PATH = "/data/raft-app"
 

@@ -20,8 +20,8 @@ from tauraft.replica.opening import ReplicaConfig, open_replica
 from tauraft.replica.pacer import Timing
 from tauraft.replica.replica import Replica
 from tauraft.replica.snapshots.mover import SnapshotMover
-from tauraft.storage.file_system import MemoryFileSystem
 from tauraft.storage.member_record import MemberRecord, save_halted
+from tauraft.storage.memory_file_system import MemoryFileSystem
 from tauraft.storage.segment_log import SegmentLog
 from tauraft.storage.snapshot_store import SnapshotStore
 from tauraft.transport.transport import check_frame

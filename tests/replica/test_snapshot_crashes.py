@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from tauraft.storage.file_system import MemoryFileSystem, PowerLost
 from tauraft.storage.log_store import StorageFull
+from tauraft.storage.memory_file_system import MemoryFileSystem, PowerLost
 from tests.replica.cluster import Cluster, Node, take_snapshot
 
 

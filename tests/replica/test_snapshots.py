@@ -28,8 +28,8 @@ from tauraft.machine.sessions import FrozenSessions, StoredAnswer
 from tauraft.protocol import AnswerKind
 from tauraft.replica.snapshots import mover as snapshots, transfer as snapshot_transfer
 from tauraft.replica.snapshots.mover import SnapshotMover
-from tauraft.storage.file_system import MemoryFileSystem
 from tauraft.storage.log_store import StorageFull
+from tauraft.storage.memory_file_system import MemoryFileSystem
 from tauraft.storage.parquet import TableWriter
 from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotReceiver, SnapshotStore
 from tauraft_plugins.kv.fsm import KeyValue

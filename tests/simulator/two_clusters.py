@@ -34,7 +34,8 @@ from tauraft.replica.replica_config import NoEngine
 from tauraft.simulator.clock import SimulatedClock, WorldTime
 from tauraft.simulator.world import deterministic_scheduling
 from tauraft.storage.data_dir import ARCHIVE_FILE
-from tauraft.storage.file_system import MemoryFileSystem, PowerLost, read_whole
+from tauraft.storage.file_system import read_whole
+from tauraft.storage.memory_file_system import MemoryFileSystem, PowerLost
 from tauraft.transport.memory import MemoryNetwork
 from tauraft_primitives.kv.messages import Get, Keys, Put
 

@@ -10,7 +10,8 @@ import pytest
 
 from tauraft.limits import MIB
 from tauraft.sql.history import HistoryEnd, HistoryFiles, _finished_blocks, seal_lines
-from tauraft.storage.file_system import FileSystem, MemoryFileSystem, PowerLost, read_whole
+from tauraft.storage.file_system import FileSystem, read_whole
+from tauraft.storage.memory_file_system import MemoryFileSystem, PowerLost
 
 DIRECTORY = "/projection"
 

@@ -15,7 +15,7 @@ import pytest
 
 from tauraft.errors import InvalidArgument
 from tauraft.storage.backup_file import BackupFile, BackupSource
-from tauraft.storage.file_system import MemoryFileSystem
+from tauraft.storage.memory_file_system import MemoryFileSystem
 from tauraft.storage.snapshot_store import SnapshotStore
 from tauraft.testing.log_store_suite import make_meta
 

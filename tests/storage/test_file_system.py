@@ -12,10 +12,7 @@ import pytest
 from tauraft.storage.file_system import (
     SECTOR_BYTES,
     FileSystem,
-    MemoryFileSystem,
-    PowerLost,
     RealFileSystem,
-    Sector,
     preallocate,
     read_checked,
     read_whole,
@@ -24,6 +21,7 @@ from tauraft.storage.file_system import (
     write_atomically,
     write_checked,
 )
+from tauraft.storage.memory_file_system import MemoryFileSystem, PowerLost, Sector
 
 
 @pytest.fixture(params=["real", "memory"])

@@ -8,7 +8,8 @@ import pytest
 
 from tauraft.errors import DataDirectoryError
 from tauraft.storage import first_release
-from tauraft.storage.file_system import MemoryFileSystem, read_whole, write_atomically, write_checked
+from tauraft.storage.file_system import read_whole, write_atomically, write_checked
+from tauraft.storage.memory_file_system import MemoryFileSystem
 from tauraft.storage.state_codec import pack
 
 RECORD = pack([1, "0123456789abcdef" * 2, bytes(range(32))])

@@ -16,8 +16,8 @@ from random import Random
 import pytest
 
 from tauraft.core.messages import HardState
-from tauraft.storage.file_system import MemoryFileSystem, PowerLost
 from tauraft.storage.log_store import StorageFull
+from tauraft.storage.memory_file_system import MemoryFileSystem, PowerLost
 from tauraft.storage.segment_log import SegmentLog
 from tauraft.testing.log_store_suite import ALICE, BOB, Model, Step, make_entries, make_meta
 

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tauraft.storage.file_system import FileSystem, MemoryFileSystem
+from tauraft.storage.file_system import FileSystem
 from tauraft.storage.log_store import LogStore
+from tauraft.storage.memory_file_system import MemoryFileSystem
 from tauraft.storage.segment_log import SegmentLog
 from tauraft.testing.log_store_suite import CHECKS, Home, Place, check_log_store, check_power_cuts
 

@@ -14,7 +14,8 @@ from random import Random
 import pytest
 
 from tauraft.core.messages import Entry, EntryKind, HardState
-from tauraft.storage.file_system import SECTOR_BYTES, MemoryFileSystem, PowerLost
+from tauraft.storage.file_system import SECTOR_BYTES
+from tauraft.storage.memory_file_system import MemoryFileSystem, PowerLost
 from tauraft.storage.segment_log import SegmentLog
 from tauraft.testing.log_store_suite import ALICE, BOB, Model, Step, make_entries, make_meta
 

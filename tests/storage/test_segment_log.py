@@ -17,16 +17,9 @@ from random import Random
 import pytest
 
 from tauraft.core.messages import HardState
-from tauraft.storage.file_system import (
-    SECTOR_BYTES,
-    File,
-    FileSystem,
-    MemoryFileSystem,
-    PowerLost,
-    _MemoryInode,
-    read_whole,
-)
+from tauraft.storage.file_system import SECTOR_BYTES, File, FileSystem, read_whole
 from tauraft.storage.log_store import LogCorrupt, Recovered, StorageFailed, StorageFull
+from tauraft.storage.memory_file_system import MemoryFileSystem, PowerLost, _MemoryInode
 from tauraft.storage.segment_format import HEADER_BYTES, FrameKind, decode_frame, encode_frame
 from tauraft.storage.segment_log import SegmentLog
 from tauraft.testing.log_store_suite import ALICE, BOB, EVERYTHING, Model, Step, make_entries, make_meta

@@ -10,8 +10,9 @@ from random import Random
 
 import pytest
 
-from tauraft.storage.file_system import FileSystem, MemoryFileSystem, PowerLost, RealFileSystem, write_atomically
+from tauraft.storage.file_system import FileSystem, RealFileSystem, write_atomically
 from tauraft.storage.log_store import StorageFailed, StorageFull
+from tauraft.storage.memory_file_system import MemoryFileSystem, PowerLost
 from tauraft.storage.snapshot_store import (
     Manifest,
     SnapshotCorrupt,

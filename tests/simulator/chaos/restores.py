@@ -20,8 +20,8 @@ from tauraft.node import new_cluster
 from tauraft.replica import SnapshotMover, run_at_once
 from tauraft.simulator.world import World
 from tauraft.storage.backup_file import BackupFile
-from tauraft.storage.file_system import MemoryFileSystem
 from tauraft.storage.member_record import save_member
+from tauraft.storage.memory_file_system import MemoryFileSystem
 from tauraft.storage.segment_log import SegmentLog
 from tauraft.storage.snapshot_store import SnapshotStore
 from tests.simulator.chaos.programs import SESSION_TTLS_S, Program
