@@ -18,8 +18,8 @@ The cluster can undo a command until the client acknowledges its answer. The cli
 only after the caller has taken it. If a caller is cancelled just as it is granted a lock, the cluster can still release
 that lock (SAFETY 4 in docs/internals/safety.md).
 
-The next command carries the acknowledgement (``acknowledging.py``). A session that is idle or closing sends a separate
-acknowledgement instead.
+The next command carries the acknowledgement. A session that is idle or closing sends a separate acknowledgement
+instead. ``acknowledging.py`` decides what each one covers, and when a separate one is due.
 
 A ``Withdraw`` can enter the log after a command that was sent later. Suppose that a caller cancels its wait at a
 barrier and at once waits there again. The barrier could then count that caller twice. So if a caller does not wait for
@@ -48,7 +48,7 @@ from hashlib import sha256
 from typing import Any, Final
 
 from tauraft import errors
-from tauraft.client.acknowledging import Acknowledging
+from tauraft.client.acknowledging import Acknowledging, SeparateAcknowledgements
 from tauraft.client.declared import Declared, unanswered
 from tauraft.client.renewals import Renewals
 from tauraft.client.requests import Requests
@@ -98,24 +98,11 @@ from tauraft.protocol import (
     Welcome,
     Withdraw,
 )
-from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT
 from tauraft.protocol.calls import is_idempotent, is_linearizable_read
 from tauraft.protocol.probe import PROBE_ANSWER
 
 GRACE_NS: Final = SECOND_NS  # How long a caller whose wait has timed out waits for the withdrawal to be confirmed.
 RETRY_NS: Final = SECOND_NS // 4  # The delay before resending a command that an overloaded replica refused.
-# How long the client waits for another command that can carry an acknowledgement, before it sends the acknowledgement
-# separately.
-ACKNOWLEDGE_AFTER_NS: Final = SECOND_NS // 5
-# A separate acknowledgement covers only answers that were taken at least this long ago, because a caller that is
-# interrupted right after taking its answer must still be able to withdraw it.
-SETTLE_NS: Final = SECOND_NS // 20
-# How long ``close`` waits for callers to take or abandon the answers that have arrived, and how often it checks on
-# them.
-TAKE_WITHIN_NS: Final = SECOND_NS // 2
-TAKE_POLL_NS: Final = SECOND_NS // 200
-# How long ``close`` waits for the answers to fire-and-forget commands. This leaves time for an election.
-DELIVER_WITHIN_NS: Final = 2 * SECOND_NS
 
 
 class State(Enum):
@@ -172,13 +159,9 @@ class Session:
         self._attached = False
         self._next_sequence = 1
         self._acknowledged = Acknowledging()
-        self._acknowledge_at_ns = NEVER
-        self._acknowledgement: Submission | None = None  # The unanswered command that only acknowledges, if any.
-        self._finished_count = 0  # The number of finished commands that the last such command covered.
-        self._to_acknowledge: tuple[int, tuple[int, ...]] = (0, ())  # That command's ``acked_below`` and ``kept``.
-        # What the next separate acknowledgement will cover: all sequence numbers below a limit, except those in a set.
-        self._finished: tuple[int, frozenset[int]] | None = None
-        self._closing_since_ns = NEVER
+        self._separate_acks = SeparateAcknowledgements(
+            self._acknowledged, clock, reschedule=reschedule, send=self._send_first, done=self._acknowledgement_ended
+        )
         self._is_close_due = False  # Everything is acknowledged, so ``Close`` may be sent.
         self._post = post
         self._outstanding: dict[int, Submission] = {}
@@ -399,8 +382,8 @@ class Session:
         Callers that are still waiting get ``AlreadyClosed``, with an unknown outcome if their command was sent. The
         commands of callers that were cancelled or timed out are withdrawn before the session ends.
 
-        An answer that has arrived is acknowledged only if its caller takes it within ``TAKE_WITHIN_NS``. Otherwise the
-        cluster may undo the command.
+        An answer that has arrived is acknowledged only if its caller takes it within
+        ``acknowledging.TAKE_WITHIN_NS``. Otherwise the cluster may undo the command.
 
         ``done`` is called when the cluster has confirmed the end.
         """
@@ -410,7 +393,7 @@ class Session:
         self.state = State.CLOSING
         self._renewals.stop()
         self._close_done = done
-        self._closing_since_ns = self._clock()
+        self._separate_acks.begin_closing()
         for submission in self._unsent if self.id else ():
             # These commands report results and release holds, and nobody would learn that they were dropped.
             if submission.is_unwatched and submission.step is Step.UNSENT:
@@ -504,7 +487,7 @@ class Session:
         """Return when ``on_time`` must be called next. ``reschedule`` is called when that changes."""
         # An ended session keeps its deadline, because its holds compare against it, but it needs no wake-up.
         has_ended = self.state in (State.LOST, State.CLOSED)
-        own = NEVER if has_ended else min(self.deadline_ns, self._renewals.due_ns, self._acknowledge_at_ns)
+        own = NEVER if has_ended else min(self.deadline_ns, self._renewals.due_ns, self._separate_acks.due_ns)
         self._armed_ns = min(self._deadlines.next_ns(), own, self._watches.contact.due_ns)
         return self._armed_ns
 
@@ -516,8 +499,8 @@ class Session:
             self._renew(now)
         if now >= self._watches.contact.due_ns:
             self._watches.contact.on_time()
-        if now >= self._acknowledge_at_ns:
-            self._acknowledge_at_ns = NEVER
+        if now >= self._separate_acks.due_ns:
+            self._separate_acks.due_ns = NEVER
             if self._is_followed():
                 # Callers post ``taken`` without waking the engine, so let those calls run first.
                 self._post(lambda _: self._acknowledge(), None)
@@ -626,8 +609,8 @@ class Session:
             self._link.send(Withdraw(self.id, sequence, below))
         elif submission.step is Step.SENT:
             submission.times_sent += 1
-            if submission is self._acknowledgement:
-                below, kept = self._to_acknowledge
+            if submission is self._separate_acks.unanswered:
+                below, kept = self._separate_acks.covered
             else:
                 below, kept = self._acknowledged.with_command(sequence, self._outstanding, self._next_sequence)
             message = Submit(self.id, sequence, below, submission.wait_ns, submission.payload, kept)
@@ -705,8 +688,8 @@ class Session:
             unreadable = self._type_checks.unreadable(submission.types, submission.payload)
         if answer.kind is AnswerKind.VALUE:
             self._declared.note(submission)
-            if self._acknowledge_at_ns == NEVER:
-                self._acknowledge_in(ACKNOWLEDGE_AFTER_NS)
+            if self._separate_acks.due_ns == NEVER:
+                self._separate_acks.check_later()
             if submission.step is Step.SENT:
                 if submission.waits is False or unreadable:
                     self._done_with(submission)
@@ -807,69 +790,33 @@ class Session:
 
     # ---- acknowledgements ----
 
-    def _acknowledge_in(self, delay_ns: int) -> None:
-        self._acknowledge_at_ns = self._clock() + delay_ns
-        self._reschedule()
-
     def _acknowledge(self) -> None:
         """Tell the cluster which answers have reached their callers.
 
         If the session is closing, send ``Close`` once the cluster has confirmed the last acknowledgement. If ``Close``
         were sent sooner, it could enter the log before the acknowledgement, because the leader queues them separately.
         """
-        if self.state not in (State.OPEN, State.CLOSING) or self._acknowledgement is not None or self._is_close_due:
-            return
-        is_closing = self.state is State.CLOSING
-        has_untaken = any(submission.step is Step.ANSWERED for submission in self._outstanding.values())
-        has_news = self._next_sequence - 1 - len(self._outstanding) != self._finished_count
-        if not is_closing:
-            if self._finished is not None:
-                self._send_acknowledgement(*self._finished)
-            elif has_news:
-                self._finished = self._next_sequence, frozenset(self._outstanding)
-                self._acknowledge_in(SETTLE_NS)
-            elif has_untaken:
-                self._acknowledge_in(ACKNOWLEDGE_AFTER_NS)
-        elif self._must_delay_close(has_untaken):
-            self._acknowledge_in(TAKE_POLL_NS)
-        elif has_news:
-            self._send_acknowledgement(self._next_sequence, frozenset())
-        else:
-            self._is_close_due = True
-            for submission in self._outstanding.values():
-                if submission.step is Step.ANSWERED:
-                    submission.step = Step.DONE  # It is too late to withdraw it. Ending the session undoes any grant.
-            if self._attached and self._link is not None:
-                self._link.send(Close(self.id))
-
-    def _must_delay_close(self, has_untaken: bool) -> bool:
-        """Return whether ``close`` must wait longer before it ends the session.
-
-        It waits a limited time for callers to take their answers, and for fire-and-forget commands to be applied.
-        """
-        waited_ns = self._clock() - self._closing_since_ns
-        if has_untaken and waited_ns < TAKE_WITHIN_NS:
-            return True
-        return waited_ns < DELIVER_WITHIN_NS and any(
-            one.is_unwatched and not one.is_queued for one in self._outstanding.values()
-        )
-
-    def _send_acknowledgement(self, end: int, unfinished: frozenset[int]) -> None:
-        """Acknowledge the sequence numbers below ``end``, except those in ``unfinished`` or still outstanding."""
-        self._finished = None
-        self._to_acknowledge = _, kept = self._acknowledged.all_before(end, unfinished.union(self._outstanding))
-        self._finished_count = end - len(kept)  # This includes the new command, which needs no acknowledgement.
-        self._acknowledgement = Submission(ACKNOWLEDGEMENT, False, 0, NEVER, self._acknowledgement_ended)
-        self._acknowledgement.is_unwatched = True
-        self._send_first(self._acknowledgement)
+        if self.state is State.OPEN:
+            self._separate_acks.check(self._outstanding, self._next_sequence)
+        elif (
+            self.state is State.CLOSING
+            and not self._is_close_due
+            and self._separate_acks.finish(self._outstanding, self._next_sequence)
+        ):
+            self._send_close()
 
     def _acknowledgement_ended(self, data: bytes | None, error: BaseException | None) -> None:
-        self._acknowledgement = None
+        self._separate_acks.ended(must_repeat=error is not None and self.state is State.OPEN)
         if self.state is State.CLOSING:
             self._acknowledge()
-        elif error is not None and self.state is State.OPEN:
-            self._finished_count = 0
-            self._acknowledge_in(ACKNOWLEDGE_AFTER_NS)
+
+    def _send_close(self) -> None:
+        self._is_close_due = True
+        for submission in self._outstanding.values():
+            if submission.step is Step.ANSWERED:
+                submission.step = Step.DONE  # It is too late to withdraw it. Ending the session undoes any grant.
+        if self._attached and self._link is not None:
+            self._link.send(Close(self.id))
 
     # ---- queries and calls ----
 
@@ -1050,7 +997,9 @@ class Session:
         requests = self._requests.take_all()
         unsent, self._unsent, self._unsent_count = self._unsent, deque(), 0
         for submission in list(self._outstanding.values()):
-            if submission is self._acknowledgement or (submission.is_unwatched and self.state is State.CLOSING):
+            if submission is self._separate_acks.unanswered or (
+                submission.is_unwatched and self.state is State.CLOSING
+            ):
                 continue
             if submission.step is Step.SENT:
                 submission.step = Step.DONE
