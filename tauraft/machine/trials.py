@@ -9,8 +9,8 @@ Such a test run is called a *trial*. Heartbeats and commands continue while a re
   The two state machines share the row objects.
 - The replica proposes the result, a digest or an error, and repeats the proposal until it is committed.
 
-``judge`` combines the results of all voters. ``replica.maintenance.periodic`` decides when a version is tried or activated, and
-``machine.apply`` records trials in the replicated state.
+``judge`` combines the results of all voters. ``replica.maintenance.periodic`` decides when a version is tried or
+activated, and ``machine.apply`` records trials in the replicated state.
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ from tauraft.node.host_dialer import ASKED_OPTIONS, BACKUP_OPTIONS
 from tauraft.node.namespace import Namespace
 from tauraft.node.redefined_plugins import noting_plugins
 from tauraft.replica import Clock, Coalescer, Timing
-from tauraft.storage import first_release, host_identity as machine, pod_disk, presence
+from tauraft.storage import first_release, host_identity, pod_disk, presence
 from tauraft.storage.data_dir import (
     DataDirectory,
     NamespacePaths,
@@ -405,7 +405,7 @@ class NodeHost:
             return
         self._directory = DataDirectory.prepare(self.options.data_dir or default_data_directory(namespace))
         self._identity_of_host()  # a standby is checked too, because it may take over
-        self._machine_id = machine.whereabouts(self._directory.machine_id)
+        self._machine_id = host_identity.whereabouts(self._directory.machine_id)
         self._device = self._directory.device
         self.ends_with_pod = pod_disk.ends_with_pod(self._directory.path)
         self._presence = presence.Presence(self._directory.path, self.random)

@@ -58,7 +58,7 @@ from tauraft.machine import (
     pack_item,
     unpack_items,
 )
-from tauraft.replica import heartbeats, no_leader_reason as leaderless, wire
+from tauraft.replica import heartbeats, no_leader_reason, wire
 from tauraft.replica.applying import Applying
 from tauraft.replica.backup_report import BackupReport
 from tauraft.replica.clock import ClusterClock
@@ -287,7 +287,7 @@ class Replica:
 
     @property
     def unavailable_reason(self) -> str:
-        return leaderless.unavailable_reason(self)
+        return no_leader_reason.unavailable_reason(self)
 
     def clock_ns(self) -> int:
         return self.clock.monotonic_ns()

@@ -33,7 +33,7 @@ from tauraft.replica import Authority, ServedReplica, Suspension, refusal, refus
 from tauraft.service.connections import ClientConnection, failure
 from tauraft.service.fair_limit import FairLimit, too_many
 from tauraft.service.lagging_reads import LaggingReads
-from tauraft.service.sql_limits import SqlTurns
+from tauraft.service.sql_limits import SqlLimits
 from tauraft.service.type_checks import misfit
 
 MAX_CALLS: Final = 64
@@ -74,7 +74,7 @@ class Requests:
         self._asks = self._sweeps = 0
         self._lagging = LaggingReads[_Waiting](replica)
         self._paused: list[_Waiting] = []  # queries of a plugin that is being migrated; each sweep tries them again
-        self._sql_turns = SqlTurns()
+        self._sql_limits = SqlLimits()
         self._plugin_errors = PluginErrors()  # limits logging, since clients could trigger an error at will
 
     @property
@@ -84,7 +84,7 @@ class Requests:
 
     def forget(self, end: ClientConnection) -> None:
         """Cancel the SQL queries of a connection that has closed. Its other requests are dropped at their next try."""
-        self._sql_turns.forget(end)
+        self._sql_limits.forget(end)
 
     # Queries.
 
@@ -305,7 +305,7 @@ class Requests:
             return await self._administer(call.method, arguments)
 
         try:
-            told = await (self._sql_turns.run(end, call.arguments, ask) if rule.needs_sql_slot else ask())
+            told = await (self._sql_limits.run(end, call.arguments, ask) if rule.needs_sql_slot else ask())
             data = msgpack.packb(told, default=plain)
         except errors.TauraftError as error:
             self.fail(end, call.request, error)

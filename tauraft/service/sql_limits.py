@@ -17,7 +17,7 @@ from tauraft.limits import MAX_SQL_QUERIES, SQL_TIMEOUT_S
 from tauraft.service.fair_limit import FairLimit
 
 
-class SqlTurns:
+class SqlLimits:
     """Schedules the SQL queries of one replica. A ``client`` is any object that identifies a connection."""
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class SqlTurns:
             running = self._of_clients.setdefault(client, set())
             running.add(scope)
             try:
-                await self._wait_for_turn(client, arguments.get("timeout"))
+                await self._wait_for_slot(client, arguments.get("timeout"))
                 try:
                     return await ask()
                 finally:
@@ -50,7 +50,7 @@ class SqlTurns:
         for scope in self._of_clients.pop(client, ()):
             scope.cancel()
 
-    async def _wait_for_turn(self, client: object, timeout: object) -> None:
+    async def _wait_for_slot(self, client: object, timeout: object) -> None:
         timeout_s = timeout if isinstance(timeout, int | float) and timeout > 0 else SQL_TIMEOUT_S
         with trio.move_on_after(timeout_s):
             while not self._places.try_acquire(client):

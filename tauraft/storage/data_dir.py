@@ -41,7 +41,7 @@ from tauraft import forks
 from tauraft.errors import DataDirectoryError
 from tauraft.keys import hide_secrets
 from tauraft.records import dataclass
-from tauraft.storage import first_release, host_identity as machine
+from tauraft.storage import first_release, host_identity
 from tauraft.storage.file_system import RealFileSystem, is_transient, read_whole, write_atomically, write_checked
 from tauraft.storage.processes import is_stopped, locks
 from tauraft.storage.volume import take_back
@@ -368,7 +368,7 @@ class DataDirectory:
                 "node joins as a new member",
             ) from error
         self._bound_to = machine_id
-        if self._has_new_machine_id() and machine.has_stayed(self.path, machine_id):
+        if self._has_new_machine_id() and host_identity.has_stayed(self.path, machine_id):
             return identity
         if machine_id and self.machine_id and machine_id != self.machine_id:
             raise _refused(
@@ -390,7 +390,7 @@ class DataDirectory:
         """
         if self._bound_to is None or self._has_new_machine_id():
             self.write_identity(identity)
-        machine.remember(self.path, self._bound_to or "")
+        host_identity.remember(self.path, self._bound_to or "")
 
     def write_identity(self, identity: bytes) -> None:
         """Write the node's identity atomically and durably. The caller must hold the directory's lock."""

@@ -1,8 +1,8 @@
 """The file operations that storage uses, and their implementation on a real disk.
 
 All durable writes in tauraft go through these few operations, so that tests can simulate the disk. ``RealFileSystem``
-calls the operating system, and the module ``memory_file_system`` simulates which data a real disk would keep in a crash.
-Both give only these guarantees:
+calls the operating system, and the module ``memory_file_system`` simulates which data a real disk would keep in a
+crash. Both give only these guarantees:
 
 - Written bytes are durable only after ``File.sync_data`` has returned. Until then, a crash may lose any part of a
   write.

@@ -79,7 +79,7 @@ async def linked(
     async with trio.open_nursery() as nursery:
         for carrier in carriers:
             nursery.start_soon(carrier.run)
-            nursery.start_soon(carrier._muxer.turns.run)
+            nursery.start_soon(carrier._muxer.scheduler.run)
         try:
             yield Linked(*carriers, opened)
         finally:

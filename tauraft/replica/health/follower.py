@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from tauraft.core import Index
-from tauraft.replica.health import states as health
+from tauraft.replica.health import states
 from tauraft.replica.health.frames import Report
 from tauraft.replica.health.lag import HealthLimits, LagTracker, Phase, Timeline
 from tauraft.replica.health.states import HealthState, ObservedHealth
@@ -27,7 +27,7 @@ class FollowerHealth:
         self.stored = LagTracker(timeline, limits, now_ns)
         self.report: Report | None = None
         self.report_ns = now_ns  # when ``report`` arrived
-        self.condition = health.NOT_HEARD_YET  # the latest assessment, without lag or timing
+        self.condition = states.NOT_HEARD_YET  # the latest assessment, without lag or timing
         self.state_since_ns = self.heard_ns = now_ns
         self.ready_since_ns: int | None = None
         self.has_relapsed = False  # it was ready earlier in this term, and then stopped being ready
@@ -39,7 +39,7 @@ class FollowerHealth:
         self._timeline, self._limits = timeline, limits
         self._says: MemberSays | None = None
         self._newest_at_first = timeline.newest
-        self._reported = health.CATCHING_UP  # the condition in ``report``
+        self._reported = states.CATCHING_UP  # the condition in ``report``
         self._is_away = False  # it was unreachable or could not write, and has not answered a heartbeat since
         self._unanswered = 0  # heartbeats since the last sign of life
         self._unanswered_since_ns = now_ns
@@ -113,27 +113,27 @@ class FollowerHealth:
         if is_full or not is_connected or (self._unanswered >= FEWEST_UNANSWERED and self._is_silent(now_ns)):
             self._is_away = True
         if self._is_away:
-            return health.DISK_FULL if is_full and is_connected else health.UNREACHABLE
+            return states.DISK_FULL if is_full and is_connected else states.UNREACHABLE
         if says is None:
-            return health.NOT_HEARD_YET
+            return states.NOT_HEARD_YET
         has_report = self.report is not None and self.report.boot == says.boot
         if stored.phase is not Phase.KEEPING_UP:
-            if self.stored_index + 1 < first_index or (has_report and reported == health.RECEIVES_SNAPSHOT):
+            if self.stored_index + 1 < first_index or (has_report and reported == states.RECEIVES_SNAPSHOT):
                 is_stalled = has_report and not reported.is_progressing
-                return health.NOT_CATCHING_UP if is_stalled else health.RECEIVES_SNAPSHOT
+                return states.NOT_CATCHING_UP if is_stalled else states.RECEIVES_SNAPSHOT
             if stored.phase is Phase.BEHIND:
-                return health.STUCK if stored.is_stalled(now_ns) else health.FALLEN_BEHIND
-            return health.NOT_CATCHING_UP if stored.is_stalled(now_ns) else health.CATCHING_UP
+                return states.STUCK if stored.is_stalled(now_ns) else states.FALLEN_BEHIND
+            return states.NOT_CATCHING_UP if stored.is_stalled(now_ns) else states.CATCHING_UP
         if says.is_tail_suspect:
-            return health.CATCHING_UP
+            return states.CATCHING_UP
         if has_report:
             # The leader knows that the member has stored the entries. If the member still reports that it is behind, it
             # must be slow at applying them.
             is_behind = reported.state is HealthState.SLOW and not reported.counts_for_quorum
-            return health.APPLIES_SLOWLY if is_behind else reported
+            return states.APPLIES_SLOWLY if is_behind else reported
         if self.lacks_plugin:
-            return health.MISSING_PLUGIN
-        return health.CATCHING_UP if self.sends_reports else health.HEALTHY
+            return states.MISSING_PLUGIN
+        return states.CATCHING_UP if self.sends_reports else states.HEALTHY
 
     def _is_silent(self, now_ns: int) -> bool:
         # A member answers nothing while it waits for its disk, so one with a slow disk is given more time.

@@ -24,7 +24,8 @@ class Report:
 
     ``boot`` identifies the member's process, and ``sent_ns`` is a time on that process's clock. ``term`` and
     ``version`` identify the newest view that the member has. ``was_slow_leader`` says whether the member recently led
-    with a slow disk (see ``slow_leader``). ``cleared`` is its ``OldVersions.cleared``, which tauraft 0.4.0 does not send.
+    with a slow disk (see ``slow_leader``). ``cleared`` is its ``OldVersions.cleared``, which tauraft 0.4.0 does not
+    send.
     """
 
     incarnation: int

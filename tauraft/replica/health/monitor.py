@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 from tauraft.core import Index, Member, Term
 from tauraft.limits import SECOND_NS
 from tauraft.replica import wire
-from tauraft.replica.health import states as health
+from tauraft.replica.health import states
 from tauraft.replica.health.cluster import ClusterHealth, shares_health
 from tauraft.replica.health.disk_speed import RECENT_NS
 from tauraft.replica.health.frames import Report, View
@@ -47,7 +47,7 @@ class HealthMonitor:
         self._replica, self._raft, self._log, self._boot, self._channel = replica, replica.raft, log, boot, channel
         self._timeline = Timeline()
         self._applied = LagTracker(self._timeline, self.limits, now_ns)
-        self._condition = health.CATCHING_UP  # this replica's assessment of itself, without lag or timing
+        self._condition = states.CATCHING_UP  # this replica's assessment of itself, without lag or timing
         self._state_since_ns = now_ns
         self._is_disk_full = self._is_disk_slow = False
         self._cluster: ClusterHealth | None = None  # while this replica leads
@@ -97,12 +97,12 @@ class HealthMonitor:
             for member, found in self.members().items()
             if member == replica.me or replica.is_connected(member.peer_id)
         }
-        return max(0, health.spare_voters(self._raft.membership, usable))
+        return max(0, states.spare_voters(self._raft.membership, usable))
 
     @property
     def is_quiet(self) -> bool:
         """Whether all members are healthy and no health message awaits a reply, so that no timer is needed."""
-        if self._condition is not health.HEALTHY or self.is_due:
+        if self._condition is not states.HEALTHY or self.is_due:
             return False
         if self._cluster is not None:
             return self._cluster.is_quiet
@@ -151,18 +151,18 @@ class HealthMonitor:
         doubt = self._doubt(now_ns)
         seen = None if self._view is None else self._view.members.get(self._replica.me)
         if own.state is HealthState.MISSING_PLUGIN:
-            is_counted = doubt is health.ONLY_CONNECTED or (not doubt and seen is not None and seen.counts_for_quorum)
+            is_counted = doubt is states.ONLY_CONNECTED or (not doubt and seen is not None and seen.counts_for_quorum)
             return replace(own, counts_for_quorum=is_counted and self._applied.phase is Phase.KEEPING_UP)
-        if doubt is health.ONLY_CONNECTED:
+        if doubt is states.ONLY_CONNECTED:
             return own
-        if doubt is health.NO_LEADER or (doubt is health.STALE and own.is_ready):
+        if doubt is states.NO_LEADER or (doubt is states.STALE and own.is_ready):
             return self._doubted(doubt, own, now_ns)
         if own.is_ready and self._is_confirmed:
             return own
         # Only the leader knows how much of the log this replica has not received yet, so use the leader's view even if
         # it is old.
         if seen is None or seen.is_ready:
-            return replace(health.CATCHING_UP, sync_ns=own.sync_ns) if own.is_ready else own
+            return replace(states.CATCHING_UP, sync_ns=own.sync_ns) if own.is_ready else own
         seen = self._aged(seen, now_ns)
         return replace(seen, lag_bytes=max(seen.lag_bytes, own.lag_bytes), lag_s=max(seen.lag_s, own.lag_s))
 
@@ -182,7 +182,7 @@ class HealthMonitor:
         doubt = self._doubt(now_ns)
         if doubt is None and self._view is not None and member in self._view.members:
             return self._aged(self._view.members[member], now_ns)
-        return (doubt or health.NOT_HEARD_YET) if self._replica.is_connected(member.peer_id) else health.UNREACHABLE
+        return (doubt or states.NOT_HEARD_YET) if self._replica.is_connected(member.peer_id) else states.UNREACHABLE
 
     def _aged(self, seen: ObservedHealth, now_ns: int) -> ObservedHealth:
         age_s = (now_ns - self._view_ns) / SECOND_NS
@@ -196,11 +196,11 @@ class HealthMonitor:
         """Return why this follower lacks current health information from the leader, or None if it is current."""
         leader = self._raft.leader
         if leader is None:
-            return health.NO_LEADER
+            return states.NO_LEADER
         if self._is_disk_full or self._out_of_touch_ns(now_ns) > self.limits.silent_ns:
-            return health.STALE
+            return states.STALE
         if self._view is None:
-            return health.ONLY_CONNECTED if self._is_leader_old() else health.NOT_HEARD_YET
+            return states.ONLY_CONNECTED if self._is_leader_old() else states.NOT_HEARD_YET
         return None
 
     def _is_leader_old(self) -> bool:
@@ -288,7 +288,7 @@ class HealthMonitor:
         # forever.
         self._must_report |= self._view is None or view.version != self._view.version
         self._view, self._view_ns = view, now_ns
-        seen = view.members.get(self._replica.me, health.NOT_HEARD_YET)
+        seen = view.members.get(self._replica.me, states.NOT_HEARD_YET)
         if seen.is_ready:
             self._is_confirmed = True
         elif not seen.is_progressing or seen.lag_s * SECOND_NS > self.limits.behind_ns:
@@ -364,28 +364,28 @@ class HealthMonitor:
     def _own_condition(self, now_ns: int) -> ObservedHealth:
         replica, applied = self._replica, self._applied
         if self._is_disk_full:
-            return health.DISK_FULL
+            return states.DISK_FULL
         if replica.applying.missing_plugin is not None:
-            return health.MISSING_PLUGIN
+            return states.MISSING_PLUGIN
         if replica.applying.is_loading:
-            return health.RECEIVES_SNAPSHOT
+            return states.RECEIVES_SNAPSHOT
         if applied.phase is not Phase.KEEPING_UP or replica.applying.is_renewing or replica.trust.is_tail_suspect:
             if (condition := self._snapshot_condition(now_ns)) is not None:
                 return condition
             if applied.phase is not Phase.BEHIND or replica.applying.is_renewing:
-                return health.NOT_CATCHING_UP if applied.is_stalled(now_ns) else health.CATCHING_UP
+                return states.NOT_CATCHING_UP if applied.is_stalled(now_ns) else states.CATCHING_UP
             if self._raft.log.commit > applied.position:
-                return health.APPLIES_SLOWLY
+                return states.APPLIES_SLOWLY
             if self._raft.log.stable > applied.position:
-                return health.CANNOT_COMMIT
-            return health.STUCK if applied.is_stalled(now_ns) else health.FALLEN_BEHIND
+                return states.CANNOT_COMMIT
+            return states.STUCK if applied.is_stalled(now_ns) else states.FALLEN_BEHIND
         slow_ns = replica.disk_speed.last_slow_ns
         if slow_ns is None or now_ns - slow_ns > RECENT_NS:
             self._is_disk_slow = False
         else:
             limit_ns = self.limits.slow_sync_ns // (2 if self._is_disk_slow else 1)
             self._is_disk_slow = replica.disk_speed.sync_ns(now_ns) >= limit_ns
-        return health.SLOW_DISK if self._is_disk_slow else health.HEALTHY
+        return states.SLOW_DISK if self._is_disk_slow else states.HEALTHY
 
     def _snapshot_condition(self, now_ns: int) -> ObservedHealth | None:
         """Return this replica's health as determined by a snapshot download, or None if no download affects it.
@@ -394,11 +394,11 @@ class HealthMonitor:
         """
         snapshots, applied = self._replica.snapshots, self._applied
         if snapshots.full_ns is not None and now_ns - snapshots.full_ns <= self.limits.no_space_ns:
-            return health.DISK_FULL
+            return states.DISK_FULL
         if not snapshots.is_receiving:
             return None
         applied.advanced_ns = max(applied.advanced_ns, snapshots.advanced_ns or 0)
-        return health.NOT_CATCHING_UP if applied.is_stalled(now_ns) else health.RECEIVES_SNAPSHOT
+        return states.NOT_CATCHING_UP if applied.is_stalled(now_ns) else states.RECEIVES_SNAPSHOT
 
     def _report_to(self, leader: Member, now_ns: int) -> None:
         unanswered_ns = self._unanswered_ns
@@ -417,7 +417,7 @@ class HealthMonitor:
         """Return whether this member should send periodic health reports, because something is changing or pending."""
         if self._view is None or self._unanswered_ns or self._is_report_wanted:
             return True
-        if self._replica.applying.news_ns > self._reported_ns or self._condition is health.DISK_FULL:
+        if self._replica.applying.news_ns > self._reported_ns or self._condition is states.DISK_FULL:
             return True
         # The lag of a member that is catching up changes even without new writes.
         return any(seen.is_progressing and not seen.counts_for_quorum for seen in self._view.members.values())

@@ -41,7 +41,7 @@ from tauraft.transport.libp2p.carrier_stream import CarrierStream
 from tauraft.transport.libp2p.guarded_tcp import GuardedStream
 from tauraft.transport.libp2p.handshake import NoiseSession
 from tauraft.transport.libp2p.negotiation import answer, is_accepted, propose, read_proposal
-from tauraft.transport.libp2p.stream_scheduler import Turns
+from tauraft.transport.libp2p.stream_scheduler import StreamScheduler
 from tauraft.transport.peer_log import PeerLog
 from tauraft.transport.secure_frames import KeyRing
 from tauraft.transport.sockets import is_among_the_last
@@ -78,7 +78,7 @@ class Muxer:
         self._is_member = is_member
         self._told: dict[str, None] = {}  # peers whose refusal has been logged, oldest first
         self.peer_log = PeerLog(log)
-        self.turns = Turns()
+        self.scheduler = StreamScheduler()
 
     async def upgrade(self, session: NoiseSession, raw: object) -> Carrier:
         """Negotiate the muxer and the keys on a Noise ``session`` that runs over ``raw``, and return a ``Carrier``.
@@ -189,7 +189,7 @@ class Muxer:
     def take_stream(self, stream: CarrierStream) -> None:
         stream.takes_place = not self._is_member(stream.peer_id)
         self._taken += stream.takes_place
-        self.turns.add(stream.carrier, lambda: self._see_to(stream))
+        self.scheduler.add(stream.carrier, lambda: self._see_to(stream))
 
     def _see_to(self, stream: CarrierStream) -> None:
         if stream.carrier.end_reason is None:

@@ -16,7 +16,7 @@ import trio
 TASKS_AT_ONCE: Final = 32
 
 
-class Turns:
+class StreamScheduler:
     """Spreads the wakeups of a node's stream tasks over several loop iterations. ``run`` must be running."""
 
     def __init__(self) -> None:
