@@ -151,9 +151,6 @@ READ_LAG_S: Final = 0.1
 # How far the deadline of a *resting* session is extended beyond its TTL (docs/internals/idle.md). The logs of
 # tauraft 0.4.0 depend on this value.
 REST_NS: Final = 600 * SECOND_NS
-# When a new cluster starts from an old cluster's state, its revisions and fencing tokens start this far above the old
-# ones (SAFETY 1). The gap covers all the commands that the old cluster can have run after the state was saved.
-RAISED_BY: Final = 1 << 40
 # The most sessions in the whole cluster. Each takes 3 KB on every replica and is renewed three times per TTL. With a
 # TTL of 10 s, this many sessions cause about 3,300 renewals a second.
 MAX_SESSIONS: Final = 10_000

@@ -144,10 +144,9 @@ class Ask:
 class Wait:
     """Tells the node to neither found nor join a cluster yet, and to keep exchanging lists of known peers.
 
-    The node decides again when a message arrives, or when it has been running for ``until_age_s`` seconds.
+    The node decides again when a message arrives, or at its next round of messages.
     """
 
-    until_age_s: float | None
     reason: str
 
 
@@ -214,7 +213,6 @@ def decide(situation: Situation) -> Step:
     if situation.dissolved:
         into = situation.dissolved[-1].into
         return _cluster_to_join(situation) or Wait(
-            None,
             f"this node's cluster was dissolved into {into.hex()}, but no member of that cluster has answered yet; if "
             "it is gone permanently, stop this node and run `tauraft set-aside`",
         )
@@ -226,11 +224,10 @@ def decide(situation: Situation) -> Step:
     if cluster is not None:
         return cluster
     if options.must_join:
-        return Wait(None, "the cluster that issued the join token has not been found or has not admitted this node yet")
+        return Wait("the cluster that issued the join token has not been found or has not admitted this node yet")
     if differing := _differing_in_backups(situation):
         has, lacks = ("this node", differing) if situation.has_backup_url else (differing, "this node")
         return Wait(
-            None,
             f"backup_url is set on {has}, but not on {lacks}, so the new cluster might begin empty instead of being "
             "restored; start all nodes with the same backup_url",
         )
@@ -242,7 +239,7 @@ def decide(situation: Situation) -> Step:
 def with_backups(step: WriteGenesis | StartAlone | Propose, verdict: BackupVerdict, own: Voter) -> Step:
     """Adapt a step that founds a cluster to the state of the backup storage (SAFETY 56)."""
     if verdict.obstacle:
-        return Wait(None, verdict.obstacle)
+        return Wait(verdict.obstacle)
     if verdict.must_restore and isinstance(step, Propose):
         return replace(step, voters=(own,))  # other first voters would begin without the data, and could elect a leader
     return step
@@ -382,16 +379,15 @@ def _with_expect(situation: Situation, expect: int, own: Voter) -> Step:
     is_too_few, may_have_rival = len(acceptors) < expect, len(missing) >= smallest_group
     if others and (is_too_few or may_have_rival):
         differing = ", ".join(f"{report.peer_id} has expect={report.expect}" for report in others)
-        return Wait(None, f"this node has expect={expect}, but {differing}; start all nodes with the same value")
+        return Wait(f"this node has expect={expect}, but {differing}; start all nodes with the same value")
     if is_too_few:
         silent = sorted(peer.peer_id for peer in situation.peers if peer.peer_id not in acceptors)
         silent += [one.address for one in situation.silent_addresses]
         not_reachable = f" (no answer from {', '.join(silent)})" if silent else ""
         advice = f"; start the others, and note that {DNS_ADVICE}" if situation.uses_dns else ""
-        return Wait(None, f"{len(acceptors)} of {expect} expected nodes are running{not_reachable}{advice}")
+        return Wait(f"{len(acceptors)} of {expect} expected nodes are running{not_reachable}{advice}")
     if may_have_rival:
         return Wait(
-            None,
             f"the nodes {', '.join(missing)} were running but do not answer, and they may have formed a cluster. Start "
             "them, or repair the network. If they are gone for good, stop all waiting nodes, and then start them again",
         )
@@ -411,16 +407,16 @@ def _with_expect(situation: Situation, expect: int, own: Voter) -> Step:
 def _finish_search(situation: Situation, expect: int) -> Wait | None:
     """Return the step that waits for nodes which may still be found, or None if a proposer has searched enough."""
     if awaited := _awaited(situation):
-        return Wait(None, f"waiting for an answer from the discovered nodes {', '.join(awaited)}")
+        return Wait(f"waiting for an answer from the discovered nodes {', '.join(awaited)}")
     window_s = situation.options.bootstrap_timeout_s
     silent = [peer.peer_id for peer in situation.peers if peer.report is None]
     silent += [one.address for one in situation.silent_places]
     until_s = situation.began_s + window_s
     if len(silent) >= expect and situation.age_s < until_s:
-        return Wait(until_s, f"nobody has answered at {', '.join(silent)} yet")
+        return Wait(f"nobody has answered at {', '.join(silent)} yet")
     until_s = situation.began_s + min(max((one.minimum_s for one in situation.discoverers), default=0.0), window_s)
     if len(_known(situation)) > expect and situation.age_s < until_s:
-        return Wait(until_s, f"more than {expect} nodes are starting; waiting for discovery to find all of them")
+        return Wait(f"more than {expect} nodes are starting; waiting for discovery to find all of them")
     return None
 
 
@@ -453,21 +449,21 @@ def _without_expect(situation: Situation, own: Voter) -> Step:
     if age < until_s:
         slowest = max(situation.discoverers, key=lambda one: one.minimum_s, default=None)
         what = f"discovery by {slowest.name}" if slowest else "the bootstrap window"
-        return Wait(until_s, f"waiting for {what} to finish")
+        return Wait(f"waiting for {what} to finish")
     if unheard:
         names = tuple(sorted(peer.peer_id for peer in unheard))
         return Ask(names, f"waiting for a first answer from the discovered nodes {', '.join(names)}")
     unanswered = [one.address for one in situation.silent_addresses if one.is_awaited or age < window]
     if unanswered:
-        return Wait(max(window, age), f"nobody has answered at {', '.join(unanswered)} yet")
+        return Wait(f"nobody has answered at {', '.join(unanswered)} yet")
     # The peers must agree even after the bootstrap window. A live peer that has not agreed might found a cluster too,
     # which would result in two clusters.
     missing = [report.peer_id for report in reports if report.defers_to != situation.peer_id]
     if missing:
-        return Wait(None, f"waiting for {', '.join(missing)} to agree that this node founds the cluster")
+        return Wait(f"waiting for {', '.join(missing)} to agree that this node founds the cluster")
     views = {peer.peer_id: peer for peer in situation.peers}
     if age < window and any(views[report.peer_id].agreed_rounds < AGREED_ROUNDS for report in reports):
-        return Wait(window, "waiting until all founding nodes know the same peers")
+        return Wait("waiting until all founding nodes know the same peers")
     if not reports:
         return StartAlone(own)
     return WriteGenesis((own,), tuple(report.peer_id for report in reports))

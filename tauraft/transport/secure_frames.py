@@ -283,10 +283,6 @@ class RecordOpener:
         self._rest = b""
         self.has_more = False
 
-    @property
-    def is_between_records(self) -> bool:
-        return not self._rest
-
     def feed(self, data: bytes) -> bytes:
         """Add received bytes, and return the plaintext of the records that are now complete.
 

@@ -109,7 +109,7 @@ def test_records_open_in_order_in_any_pieces_and_across_key_changes() -> None:
     wire = b"".join(sealer.seal(b"%d," % number) for number in range(9))
     opened = b"".join(opener.feed(wire[at : at + 5]) for at in range(0, len(wire), 5))
     assert opened == b"0,1,2,3,4,5,6,7,8,"
-    assert opener.is_between_records
+    assert opener.feed(sealer.seal(b"next")) == b"next"  # no bytes were left over
 
 
 @pytest.mark.parametrize("harm", ["replay", "reorder", "leave out", "flip", "reflect", "plaintext", "long"])
