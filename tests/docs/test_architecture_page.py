@@ -59,6 +59,15 @@ def test_the_folders_are_those_of_the_import_contract_in_its_order() -> None:
         assert names == sorted(names, key=place.__getitem__)
 
 
+def test_the_table_of_sub_folders_lists_exactly_those_of_the_package() -> None:
+    listed = re.findall(r"^\| `(\w+(?:/\w+)+)/` \|", section(ARCHITECTURE, "Folders"), flags=re.MULTILINE)
+    package = ROOT / "tauraft"
+    # A folder that Git has emptied may still contain bytecode, so only folders with other files count.
+    folders = {path.parent for path in package.glob("*/*/**/*") if path.is_file()}
+    found = {folder.relative_to(package).as_posix() for folder in folders if folder.name != "__pycache__"}
+    assert sorted(listed) == sorted(found)
+
+
 def test_every_step_on_the_way_of_a_write_is_a_function_that_exists() -> None:
     (outline,) = re.findall(
         r"^```\{road\}\n(.*?)^```", ARCHITECTURE.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE
