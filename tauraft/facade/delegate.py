@@ -31,6 +31,7 @@ from tauraft.protocol.delegation import (
     SESSION_GONE,
     WAIT_TIMED_OUT,
     AskFor,
+    AuthorizeFor,
     CheckToken,
     CloseFor,
     DelegatedCommand,
@@ -160,6 +161,10 @@ class Delegate:
         data = await self._ask(AskFor(self.peer, self.rank, (encode_part(query),)), consistency, timeout)
         answer: R = decode_answer(query, data)
         return answer
+
+    async def authorize(self, action: str) -> None:
+        """Raise ``Refused`` unless ``tauraft_authorize`` lets the caller perform ``action``, such as "call:status"."""
+        await self._ask(AuthorizeFor(self.peer, self.rank, action), "stale", None)
 
     async def check_token(self, timeout: float | None = None, consistency: str = "stale") -> None:
         """Raise ``Refused`` if the caller's token is revoked, or if a hook refuses the caller."""

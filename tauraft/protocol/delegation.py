@@ -105,6 +105,22 @@ class AskFor(Query[bytes], fsm=SYSTEM, touches=()):
 
 
 @dataclass(frozen=True, slots=True)
+class AuthorizeFor(Query[None], fsm=SYSTEM):
+    """Checks that a gateway's caller may perform ``action``.
+
+    The query changes nothing. It fails with ``Refused`` if the caller lacks permission.
+
+    tauraft's own gateways do not send it. It must remain decodable, because a leader of tauraft 0.4.0 admits any part
+    of a command that it can decode, so a log may contain it.
+    """
+
+    peer_id: str
+    rank: Rank
+    action: str
+    token_id: str = field(default="", metadata=_REVOKES_TOKENS)
+
+
+@dataclass(frozen=True, slots=True)
 class CheckToken(Query[bool], fsm=SYSTEM):
     """Fails with ``Refused`` if the caller's API token is revoked, or if the caller may no longer send commands.
 
@@ -139,9 +155,9 @@ class Attempt(Command[None], fsm=SYSTEM):
 
 
 DelegatedCommand = RunFor | OpenFor | KeepAliveFor | CloseFor
-DelegatedQuery = AskFor | CheckToken
+DelegatedQuery = AskFor | AuthorizeFor | CheckToken
 Delegated = DelegatedCommand | DelegatedQuery
-MESSAGES: Final = (RunFor, OpenFor, KeepAliveFor, CloseFor, AskFor, CheckToken, Attempt)
+MESSAGES: Final = (RunFor, OpenFor, KeepAliveFor, CloseFor, AskFor, AuthorizeFor, CheckToken, Attempt)
 
 
 def actions_of(message: Delegated) -> tuple[str, ...]:
@@ -156,6 +172,8 @@ def actions_of(message: Delegated) -> tuple[str, ...]:
             return "commands", "call:keep_alive"
         case CloseFor():
             return "commands", "call:close_session"
+        case AuthorizeFor():
+            return "commands", message.action
     return ("commands",)
 
 

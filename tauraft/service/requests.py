@@ -27,7 +27,7 @@ from tauraft.machine import PluginErrors
 from tauraft.names import SYSTEM
 from tauraft.protocol import ASKED_BY, FORWARDED, Ask, Call, Failed, Response
 from tauraft.protocol.calls import Access, CallRule, administration_rule
-from tauraft.protocol.delegation import CheckToken, DelegatedQuery
+from tauraft.protocol.delegation import AskFor, CheckToken, DelegatedQuery
 from tauraft.records import transient
 from tauraft.replica import Authority, ServedReplica, Suspension, refusal, refused_to, refused_to_delegate
 from tauraft.service.connections import ClientConnection, failure
@@ -218,6 +218,9 @@ class Requests:
                 can_revoke = replica.check_token(query.token_id)
                 if isinstance(query, CheckToken):
                     end.deliver(Response(ask.request, index, encode_answer(query, can_revoke)))
+                    return
+                if not isinstance(query, AskFor):  # an ``AuthorizeFor``, which ``ask`` has already checked
+                    end.deliver(Response(ask.request, index, encode_answer(query, None)))
                     return
                 if len(query.queries) != 1:
                     raise errors.InvalidCommand(

@@ -72,12 +72,13 @@ def test_every_request_is_authorized_as_the_caller_and_never_as_the_member(deleg
         async with delegate.watch(KEYS, key="k") as watch:
             await delegate.submit(Put("k", b"w"))
             assert isinstance(await watch.next(), Frame)
+        await delegate.authorize("call:status")
         await delegate.close_session(session)
 
     policy.asked.clear()
     asyncio.run(story())
     actions = [
-        "commands", "call:open_session", "call:keep_alive", "call:close_session",
+        "commands", "call:open_session", "call:keep_alive", "call:close_session", "call:status",
         "submit:tauraft.kv/Put", "submit:tauraft.counters/Add", "query:tauraft.kv/Get", "watch:tauraft.kv/kv",
     ]  # fmt: skip
     assert set(policy.asked) == {("web", "client", action) for action in actions}
@@ -90,6 +91,7 @@ def test_what_the_hook_denies_is_refused(delegate: Delegate, policy: Policy, is_
         "query:tauraft.kv/Get": lambda: delegate.query(Get("k")),
         "watch:tauraft.kv/kv": lambda: first_frame(delegate),
         "call:open_session": delegate.open_session,
+        "call:status": lambda: delegate.authorize("call:status"),
     }
     for action, request in requests.items():
         policy.denied = {"commands" if is_all else action}

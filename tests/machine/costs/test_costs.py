@@ -30,7 +30,9 @@ UNMEASURED: Final[dict[type[Message], str]] = {
     system.Dissolve: "It ends the cluster.",
     system.RunDeferred: "It runs one of the measured commands later.",
     **dict.fromkeys((system.Deferred, delegation.Attempt), "It is only stored in a ticket."),
-    **dict.fromkeys((delegation.AskFor, delegation.CheckToken), "A service answers it, not the machine."),
+    **dict.fromkeys(
+        (delegation.AskFor, delegation.AuthorizeFor, delegation.CheckToken), "A service answers it, not the machine."
+    ),
 }
 
 
