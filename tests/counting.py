@@ -1,10 +1,12 @@
-"""Counts calls of tauraft's Python functions.
+"""Counts the calls and the executed lines of tauraft's Python functions.
 
 These calls account for most of the CPU time, and unlike a time, their number is the same on every machine.
 """
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -56,3 +58,15 @@ class LineCounter:
     def _count(self, frame: FrameType, event: str, argument: object) -> Any:
         self.lines += event == "line"
         return self._count
+
+
+def lines_of(*steps: Callable[[], object]) -> int:
+    """Call each of ``steps`` in this thread, and return how many lines of tauraft they executed."""
+    counter, tracer = LineCounter(), sys.gettrace()
+    sys.settrace(counter)
+    try:
+        for step in steps:
+            step()
+    finally:
+        sys.settrace(tracer)
+    return counter.lines

@@ -8,7 +8,7 @@ the child uses that tree.
 Where forking is not possible, an ordinary process is started. Examples are systems other than Linux, and commands with
 interpreter options.
 
-The fork server, called the *nest*, forks twice, and the intermediate process exits. The kernel then reparents the
+The fork server forks twice, and the intermediate process exits. The kernel then reparents the
 orphan to the nearest ancestor that is a subreaper (``PR_SET_CHILD_SUBREAPER``). The test process makes itself a
 subreaper for just that moment.
 """
@@ -43,8 +43,8 @@ PRELOADED = (
 )  # fmt: skip
 
 
-class _Nest:
-    """The fork server: a process that has imported tauraft, and forks a child for each job."""
+class _ForkServer:
+    """A process that has imported tauraft, and forks a child for each job."""
 
     def __init__(self, other_trees: str) -> None:
         self.lock = threading.Lock()
@@ -68,7 +68,7 @@ class _Nest:
             self._here.close()
             self._process.wait()
 
-    def hatch(self, job: dict[str, Any], streams: Sequence[int]) -> int:
+    def start_child(self, job: dict[str, Any], streams: Sequence[int]) -> int:
         """Start a child that runs ``job`` with ``streams`` as its standard streams, and return its pid."""
         prctl = ctypes.CDLL(None, use_errno=True).prctl
         with self.lock:
@@ -82,16 +82,17 @@ class _Nest:
                 prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
-_nests: dict[str, _Nest] = {}  # keyed by the PYTHONPATH of another source tree, or by "" for this tree
-_nest_lock = threading.Lock()
+# Keyed by the PYTHONPATH of another source tree, or by "" for this tree.
+_fork_servers: dict[str, _ForkServer] = {}
+_fork_servers_lock = threading.Lock()
 
 
-def _nest_with(other_trees: str) -> _Nest:
-    with _nest_lock:
-        nest = _nests.get(other_trees)
-        if nest is None or nest.owner != os.getpid():
-            nest = _nests[other_trees] = _Nest(other_trees)
-        return nest
+def _fork_server_for(other_trees: str) -> _ForkServer:
+    with _fork_servers_lock:
+        server = _fork_servers.get(other_trees)
+        if server is None or server.owner != os.getpid():
+            server = _fork_servers[other_trees] = _ForkServer(other_trees)
+        return server
 
 
 class QuickPython(subprocess.Popen[Any]):
@@ -112,7 +113,7 @@ class QuickPython(subprocess.Popen[Any]):
     ) -> None:  # fmt: skip
         arguments = [str(one) for one in args] if not isinstance(args, str | bytes) else []
         environment = dict(os.environ if env is None else env)
-        can_hatch = (
+        can_fork = (
             sys.platform == "linux"
             and arguments[:1] == [sys.executable]
             and (arguments[1:2] == ["-m"] or not arguments[1].startswith("-"))
@@ -123,7 +124,7 @@ class QuickPython(subprocess.Popen[Any]):
             "arguments": arguments[1:], "environment": environment, "directory": os.fspath(cwd or os.getcwd()),
             "is_leader": bool(rest[5]), "place": self._place,
         }  # fmt: skip
-        if not can_hatch:
+        if not can_fork:
             if self._place:
                 args = [arguments[0], "-m", "tools.quick_python", json.dumps(job | {"is_leader": False})]
             super()._execute_child(  # type: ignore[misc]
@@ -134,7 +135,7 @@ class QuickPython(subprocess.Popen[Any]):
         given = (p2cread, c2pwrite, errwrite)
         streams = [place if fd == -1 else fd for place, fd in enumerate(given)]
         path = environment.get("PYTHONPATH", "")
-        self.pid = _nest_with(path if _has_another_tree(path) else "").hatch(job, streams)
+        self.pid = _fork_server_for(path if _has_another_tree(path) else "").start_child(job, streams)
         self._child_created = True
         self._close_pipe_fds(p2cread, p2cwrite, c2pread, c2pwrite, errread, errwrite)  # type: ignore[attr-defined]
 
@@ -154,19 +155,19 @@ def run(arguments: Sequence[str], *, timeout: float, **options: Any) -> subproce
         return subprocess.CompletedProcess(arguments, process.returncode, out, errors)
 
 
-def _wait_for_jobs(way: socket.socket) -> dict[str, Any] | None:
-    """Fork a child for each job received. Return the job in the child, and None in the server once ``way`` closes."""
+def _wait_for_jobs(connection: socket.socket) -> dict[str, Any] | None:
+    """Fork a child for each job received. Return the job in the child, and None in the server at the end."""
     while True:
-        data, streams, _, _ = socket.recv_fds(way, 1 << 20, 3)
+        data, streams, _, _ = socket.recv_fds(connection, 1 << 20, 3)
         if not data:
             return None
         between = os.fork()
         if not between:
             pid = os.fork()
             if pid:
-                way.send(str(pid).encode())
+                connection.send(str(pid).encode())
                 os._exit(0)
-            way.close()
+            connection.close()
             for place, fd in enumerate(streams):
                 os.dup2(fd, place)
             for fd in set(streams) - {0, 1, 2}:
@@ -174,7 +175,7 @@ def _wait_for_jobs(way: socket.socket) -> dict[str, Any] | None:
             job: dict[str, Any] = json.loads(data)
             return job
         os.waitpid(between, 0)
-        way.send(b"orphaned")
+        connection.send(b"orphaned")
         for fd in streams:
             os.close(fd)
 
@@ -207,7 +208,7 @@ def main() -> None:
     if sys.argv[1].startswith("{"):
         _do(json.loads(sys.argv[1]))
         return
-    way = socket.socket(fileno=int(sys.argv[1]))
+    connection = socket.socket(fileno=int(sys.argv[1]))
     sys.path.remove(os.getcwd())
     for module in PRELOADED:
         with suppress(ModuleNotFoundError):  # another source tree may not have this module
@@ -216,8 +217,8 @@ def main() -> None:
         import_module("tauraft.plugin_finder").find_plugins()
     gc.collect()
     gc.freeze()
-    way.send(b"ready")
-    job = _wait_for_jobs(way)
+    connection.send(b"ready")
+    job = _wait_for_jobs(connection)
     if job is not None:
         _do(job)
 

@@ -13,7 +13,7 @@ from tauraft.fsm.payloads import encode_message
 from tauraft.machine.sessions import SessionEvent
 from tauraft.protocol import Ask, Attach, Open, Submit, ToClient, ToReplica
 from tauraft.service.command_service import CommandService
-from tests.lines import lines_of
+from tests.counting import lines_of
 from tests.service.memory_replica import Books, Count, MemoryReplica, S, Take, clock
 
 

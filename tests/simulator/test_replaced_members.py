@@ -11,47 +11,47 @@ import trio
 from tauraft.core import MembershipChange, Step, StepKind
 from tauraft.node.namespace import Namespace
 from tauraft.replica import Replica
-from tests.simulator.two_clusters import House, Town, play
+from tests.simulator.two_clusters import SimulatedHost, SimulatedHosts, play
 
 FIRST, LATER = ("n0", "n1", "n2"), ("n3", "n4")
 
 
-def namespace_of(house: House) -> Namespace:
-    assert house.namespace is not None
-    return house.namespace
+def namespace_of(host: SimulatedHost) -> Namespace:
+    assert host.namespace is not None
+    return host.namespace
 
 
-def replica_of(house: House) -> Replica:
-    replica = namespace_of(house).replica
+def replica_of(host: SimulatedHost) -> Replica:
+    replica = namespace_of(host).replica
     assert replica is not None
     return replica
 
 
-async def voters_are(town: Town, *names: str) -> None:
-    await town.until(lambda: all(len(town.houses[name].voters) == len(names) for name in names if name != "n2"), 300)
+async def voters_are(hosts: SimulatedHosts, *names: str) -> None:
+    await hosts.until(lambda: all(len(hosts.by_name[name].voters) == len(names) for name in names if name != "n2"), 300)
 
 
-async def form(town: Town) -> None:
+async def form(hosts: SimulatedHosts) -> None:
     for name in FIRST:
-        town.houses[name].start()
-    await town.until(lambda: all(len(town.houses[name].voters) == 3 for name in FIRST))
+        hosts.by_name[name].start()
+    await hosts.until(lambda: all(len(hosts.by_name[name].voters) == 3 for name in FIRST))
 
 
-async def replace_all_but(town: Town, away: House) -> None:
+async def replace_all_but(hosts: SimulatedHosts, away: SimulatedHost) -> None:
     """Add ``n3`` and ``n4``, and then remove ``n0`` and ``n1`` and switch them off."""
     for name in LATER:
-        town.houses[name].start()
-    await voters_are(town, *FIRST, *LATER)
-    namespace = namespace_of(town.houses["n3"])
+        hosts.by_name[name].start()
+    await voters_are(hosts, *FIRST, *LATER)
+    namespace = namespace_of(hosts.by_name["n3"])
     replica, administration = namespace.replica, namespace.administration
     assert replica is not None and administration is not None
     for name in ("n0", "n1"):
-        await town.until(lambda: replica.leader is not None)
+        await hosts.until(lambda: replica.leader is not None)
         await administration.call("remove_server", {"peer_id": name})
-        await town.houses[name].kill()
-    await voters_are(town, away.name, *LATER)
-    await town.houses["n3"].write("meanwhile")
-    assert "meanwhile" in town.houses["n3"].acknowledged
+        await hosts.by_name[name].kill()
+    await voters_are(hosts, away.name, *LATER)
+    await hosts.by_name["n3"].write("meanwhile")
+    assert "meanwhile" in hosts.by_name["n3"].acknowledged
 
 
 @pytest.mark.parametrize("says_who", [True, False])
@@ -59,40 +59,40 @@ async def replace_all_but(town: Town, away: House) -> None:
 def test_who_was_away_while_all_others_were_replaced_finds_those_who_came(runs: bool, says_who: bool) -> None:
     """If ``runs`` is true, the absent member is partitioned from the cluster. Otherwise it is switched off."""
 
-    async def story(town: Town) -> None:
-        town.says_who = says_who
-        await form(town)
-        away = town.houses["n2"]
+    async def story(hosts: SimulatedHosts) -> None:
+        hosts.says_who = says_who
+        await form(hosts)
+        away = hosts.by_name["n2"]
         if runs:
-            town.network.partition(["n2"], ["n0", "n1", *LATER])
+            hosts.network.partition(["n2"], ["n0", "n1", *LATER])
         else:
             await away.kill()
-        await replace_all_but(town, away)
+        await replace_all_but(hosts, away)
         if runs:
-            town.network.heal()
+            hosts.network.heal()
         else:
             away.start()
-        await town.until(lambda: away.cluster_id is not None and away.voters == town.houses["n3"].voters)
+        await hosts.until(lambda: away.cluster_id is not None and away.voters == hosts.by_name["n3"].voters)
         assert await away.has("meanwhile")
-        await town.houses["n4"].kill()
-        await town.houses["n3"].write("with it alone")
-        assert "with it alone" in town.houses["n3"].acknowledged, "it makes up a majority"
+        await hosts.by_name["n4"].kill()
+        await hosts.by_name["n3"].write("with it alone")
+        assert "with it alone" in hosts.by_name["n3"].acknowledged, "it makes up a majority"
 
     play(1, 5, story)
 
 
 def test_who_was_removed_meanwhile_finds_them_and_is_let_in_again() -> None:
-    async def story(town: Town) -> None:
-        town.says_who = False
-        await form(town)
-        away = town.houses["n2"]
+    async def story(hosts: SimulatedHosts) -> None:
+        hosts.says_who = False
+        await form(hosts)
+        away = hosts.by_name["n2"]
         await away.kill()
-        await replace_all_but(town, away)
-        administration = namespace_of(town.houses["n3"]).administration
+        await replace_all_but(hosts, away)
+        administration = namespace_of(hosts.by_name["n3"]).administration
         assert administration is not None
         await administration.call("remove_server", {"peer_id": "n2"})
         away.start()
-        await town.until(lambda: away.cluster_id is not None and len(away.voters) == 3)
+        await hosts.until(lambda: away.cluster_id is not None and len(away.voters) == 3)
         assert await away.has("meanwhile")
 
     play(1, 5, story)
@@ -103,25 +103,25 @@ def test_who_was_removed_meanwhile_finds_them_and_is_let_in_again() -> None:
 def test_a_removal_that_commits_only_after_a_restart_does_not_keep_the_member_out(was_sent: bool, seed: int) -> None:
     """All nodes stop while the removal is in some logs but not committed. The next leader commits it."""
 
-    async def story(town: Town) -> None:
-        await form(town)
+    async def story(hosts: SimulatedHosts) -> None:
+        await form(hosts)
         await trio.sleep(1)
-        houses = sorted(town.houses.values(), key=lambda house: not replica_of(house).is_leader)
-        leader, leaving, third = houses
-        town.network.partition([leader.name], [third.name] if was_sent else [leaving.name, third.name])
+        by_name = sorted(hosts.by_name.values(), key=lambda host: not replica_of(host).is_leader)
+        leader, leaving, third = by_name
+        hosts.network.partition([leader.name], [third.name] if was_sent else [leaving.name, third.name])
         removal = MembershipChange((Step(StepKind.REMOVE, replica_of(leaving).me),))
         index = replica_of(leader).propose_change(removal)
         while replica_of(leaving if was_sent else leader).raft.log.stable < index:
             await trio.sleep(0.0001)
         assert replica_of(leader).raft.commit < index
-        for house in houses:
-            await house.kill()
-        town.network.heal()
+        for host in by_name:
+            await host.kill()
+        hosts.network.heal()
         leader.start()
         leaving.start()
-        await town.until(lambda: len(leader.voters) == 2)
+        await hosts.until(lambda: len(leader.voters) == 2)
         third.start()
-        await town.until(lambda: all(len(house.voters) == 3 for house in houses))
+        await hosts.until(lambda: all(len(host.voters) == 3 for host in by_name))
         await leaving.write("back")
         assert "back" in leaving.acknowledged
 
@@ -129,9 +129,9 @@ def test_a_removal_that_commits_only_after_a_restart_does_not_keep_the_member_ou
 
 
 def test_a_member_that_is_removed_while_it_runs_stays_out() -> None:
-    async def story(town: Town) -> None:
-        await form(town)
-        leader, removed, _ = sorted(town.houses.values(), key=lambda house: not replica_of(house).is_leader)
+    async def story(hosts: SimulatedHosts) -> None:
+        await form(hosts)
+        leader, removed, _ = sorted(hosts.by_name.values(), key=lambda host: not replica_of(host).is_leader)
         administration = namespace_of(leader).administration
         assert administration is not None
         await administration.call("remove_server", {"peer_id": removed.name})

@@ -1,8 +1,8 @@
 """Runs complete nodes of one namespace, including formation and data directories, on an in-memory network and disks.
 
-A ``Town`` holds the nodes, and a ``House`` is one node. Each node has a disk that survives restarts, and a client that
-writes keys and records which writes were acknowledged. This module reuses parts of ``tauraft.simulator``, but not its
-``World``, which always starts with one cluster that is already formed.
+Each ``SimulatedHost`` runs one node. It has a disk that survives restarts, and a client that writes keys and records
+which writes were acknowledged. This module reuses parts of ``tauraft.simulator``, but not its ``World``, which always
+starts with one cluster that is already formed.
 """
 
 from __future__ import annotations
@@ -69,57 +69,57 @@ class Known:
 class OnNetwork:
     """The plugin that provides a node's transport and discoverer."""
 
-    def __init__(self, town: Town, name: str) -> None:
-        self._town, self._name = town, name
+    def __init__(self, hosts: SimulatedHosts, name: str) -> None:
+        self._hosts, self._name = hosts, name
 
     @hookimpl
     def tauraft_transport(self, config: Any) -> Any:
-        return self._town.network.transport(self._name)
+        return self._hosts.network.transport(self._name)
 
     @hookimpl
     def tauraft_discoverers(self, config: Any) -> Any:
-        return [Known(self._name, self._town.names, self._town.says_who)]
+        return [Known(self._name, self._hosts.names, self._hosts.says_who)]
 
 
 class _Engine(NoEngine):
     at_end_of_turn = None
 
 
-class House:
+class SimulatedHost:
     """One node. It has a disk and, while it runs, a process that contains a client."""
 
-    def __init__(self, town: Town, name: str) -> None:
-        self.town, self.name = town, name
+    def __init__(self, hosts: SimulatedHosts, name: str) -> None:
+        self.hosts, self.name = hosts, name
         self.disk = MemoryFileSystem()
         self.clock = SimulatedClock()
         self.acknowledged: set[str] = set()
         self.namespace: Namespace | None = None
         self.session: Session | None = None
-        self._plugin = OnNetwork(town, name)
+        self._plugin = OnNetwork(hosts, name)
         self._scope = trio.CancelScope()
         self._has_ended = trio.Event()
         self._has_ended.set()
 
     def start(self) -> None:
         self._scope, self._has_ended = trio.CancelScope(), trio.Event()
-        self.town.nursery.start_soon(self._live)
+        self.hosts.nursery.start_soon(self._live)
 
     async def kill(self) -> None:
         """Kill the process as ``kill -9`` would. If the disk has already lost power, clean up the remaining tasks."""
-        self.town.network.stop(self.name)
+        self.hosts.network.stop(self.name)
         self._scope.cancel()
         await self._has_ended.wait()
         self.disk.restart_process()
 
     async def cut_power(self) -> None:
         await self.kill()
-        self.disk.reboot(self.town.random)
+        self.disk.reboot(self.hosts.random)
 
     async def _live(self) -> None:
-        random = Random(self.town.random.getrandbits(64))
+        random = Random(self.hosts.random.getrandbits(64))
         given = {"storage": "memory", "discovery": ["test.known"], "bootstrap_timeout": 2.0, "preset": "local"}
         options = cluster_options(NAMESPACE, given)
-        node: Any = NodeHost(options.node(), self.town.registry(self._plugin), self.clock, random, _Engine())  # type: ignore[arg-type]
+        node: Any = NodeHost(options.node(), self.hosts.registry(self._plugin), self.clock, random, _Engine())  # type: ignore[arg-type]
         node._memory_files = self.disk
         try:
             with self._scope:
@@ -263,13 +263,13 @@ class House:
         return decode_answer(message, data)
 
 
-class Town:
+class SimulatedHosts:
     def __init__(self, seed: int, count: int, nursery: trio.Nursery) -> None:
         self.random, self.nursery = Random(seed), nursery
         self.network = MemoryNetwork(Random(self.random.getrandbits(64)), delay_s=(0.0005, 0.02))
         self.names = [f"n{number}" for number in range(count)]
         self.says_who = True  # see ``Known``
-        self.houses = {name: House(self, name) for name in self.names}
+        self.by_name = {name: SimulatedHost(self, name) for name in self.names}
         self._registries: dict[OnNetwork, Any] = {}
 
     def registry(self, plugin: OnNetwork) -> Any:
@@ -278,7 +278,7 @@ class Town:
         return self._registries[plugin]
 
     def clusters(self) -> set[bytes | None]:
-        return {house.cluster_id for house in self.houses.values()}
+        return {host.cluster_id for host in self.by_name.values()}
 
     async def until(self, holds: Callable[[], bool], seconds: float = 120) -> None:
         with self.told_when_late(seconds):
@@ -290,78 +290,78 @@ class Town:
         with trio.move_on_after(seconds) as patience:
             yield
         if patience.cancelled_caught:
-            raise AssertionError("not in time: " + "; ".join(str(house) for house in self.houses.values()))
+            raise AssertionError("not in time: " + "; ".join(str(host) for host in self.by_name.values()))
 
     async def formed_apart(self, *groups: Sequence[str]) -> None:
         """Partition the network into ``groups``, and wait until each group has formed its own cluster."""
         self.network.partition(*groups)
         for group in groups:
             for name in group:
-                self.houses[name].start()
+                self.by_name[name].start()
         await self.until(
             lambda: (
                 None not in self.clusters()
-                and all(len({self.houses[name].cluster_id for name in group}) == 1 for group in groups)
+                and all(len({self.by_name[name].cluster_id for name in group}) == 1 for group in groups)
             )
         )
 
 
-async def met(town: Town) -> None:
+async def met(hosts: SimulatedHosts) -> None:
     """Let two clusters meet while messages are lost, nodes crash or lose power, and clients write at random times.
 
     In the end there must be either one cluster, or two that both have data. No acknowledged write may be lost.
     """
-    random = town.random
-    names = list(town.names)
+    random = hosts.random
+    names = list(hosts.names)
     cut = random.randrange(1, len(names))
-    await town.formed_apart(names[:cut], names[cut:])
+    await hosts.formed_apart(names[:cut], names[cut:])
     for number, name in enumerate(names):
         for other in names[number + 1 :]:
-            town.network.set_faults(name, other, loss=random.choice((0.0, 0.02, 0.2)), duplication=0.05)
+            hosts.network.set_faults(name, other, loss=random.choice((0.0, 0.02, 0.2)), duplication=0.05)
     writers = random.sample(names, random.choice((0, 0, 1, 1, 2)))
 
-    async def writes(house: House) -> None:
+    async def writes(host: SimulatedHost) -> None:
         await trio.sleep(random.uniform(0, 6))
         for number in range(random.randint(1, 5)):
-            await house.write(f"{house.name}/{number}")
+            await host.write(f"{host.name}/{number}")
 
     async with trio.open_nursery() as nursery:
         for name in writers:
-            nursery.start_soon(writes, town.houses[name])
+            nursery.start_soon(writes, hosts.by_name[name])
         await trio.sleep(random.uniform(0, 2))
-        town.network.heal()
+        hosts.network.heal()
         for _ in range(random.randint(0, 6)):
             await trio.sleep(random.choice((0.01, 0.3, 1.0, 3.0)))
-            house = town.houses[random.choice(names)]
+            host = hosts.by_name[random.choice(names)]
             if random.random() < 0.5:
-                house.disk.lose_power_after(random.randint(0, 60))
+                host.disk.lose_power_after(random.randint(0, 60))
                 await trio.sleep(random.uniform(0, 2))
-            await random.choice((house.kill, house.cut_power))()
+            await random.choice((host.kill, host.cut_power))()
             await trio.sleep(random.choice((0.0, 0.5, 5.0)))
-            house.start()
+            host.start()
     for number, name in enumerate(names):
         for other in names[number + 1 :]:
-            town.network.set_faults(name, other, loss=0.0, duplication=0.0)
-    written = {key for house in town.houses.values() for key in house.acknowledged}
+            hosts.network.set_faults(name, other, loss=0.0, duplication=0.0)
+    written = {key for host in hosts.by_name.values() for key in host.acknowledged}
 
     async def all_is_there() -> bool:
-        if None in town.clusters() or len(town.clusters()) > 2:
+        if None in hosts.clusters() or len(hosts.clusters()) > 2:
             return False
-        of_clusters = {house.cluster_id: house for house in town.houses.values()}
-        found = [await house.keys() for house in of_clusters.values()]
-        has_data = all(house.has_data for house in of_clusters.values())
+        of_clusters = {host.cluster_id: host for host in hosts.by_name.values()}
+        found = [await host.keys() for host in of_clusters.values()]
+        has_data = all(host.has_data for host in of_clusters.values())
         return set().union(*found) >= written and (len(of_clusters) == 1 or has_data)
 
-    with town.told_when_late(600):
+    with hosts.told_when_late(600):
         while not await all_is_there():
             await trio.sleep(1)
 
 
-def play(seed: int, count: int, story: Callable[[Town], Awaitable[None]], *, limit_s: float = 3_600) -> None:
+def play(seed: int, count: int, story: Callable[[SimulatedHosts], Awaitable[None]], *, limit_s: float = 3_600) -> None:
     async def main() -> None:
         with trio.fail_after(limit_s):
             async with trio.open_nursery() as nursery:
-                await story(Town(seed, count, nursery))
+                await story(SimulatedHosts(seed, count, nursery))
                 nursery.cancel_scope.cancel()
 
     with deterministic_scheduling(seed):

@@ -19,7 +19,7 @@ from tauraft.machine.batch import Item
 from tauraft.protocol import Credit, Events, ToClient, Unwatch, Watch, WatchStart, decode_records, system
 from tauraft.service import watch_service
 from tauraft.service.watch_service import TOLD_AT_ONCE, WatchService
-from tests.lines import lines_of
+from tests.counting import lines_of
 from tests.service.machine_replica import MachineReplica
 from tests.watch.board import BOARD, NOTES, Board, Clear, Pin, PinMany
 
