@@ -18,8 +18,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.cluster.harness import Worker, eventually
+from tests.cluster.harness import Worker
 from tests.hosts.network import Host, Hosts
+from tests.polling import wait_until
 
 KEY = "5c" * 32
 ADDRESSES = ["host1:4001", "host2:4001", "host3:4001"]
@@ -93,7 +94,7 @@ def snapshot(hosts: Hosts, size_mb: int, preset: str, delay_s: float) -> None:
     late = begin(hosts[2], preset, 2)
     late.answer(300)
     commit = leader.ask("cluster.status().commit_index")
-    eventually(lambda: late.ask("cluster.status().applied_index") >= commit, "it has caught up", 300)
+    wait_until(lambda: late.ask("cluster.status().applied_index") >= commit, "it has caught up", timeout_s=300)
     took_s = time.monotonic() - began_s
     beside: list[float] = leader.ask("(kept['writes'].end(), [1000 * one for one in kept['writes'].took_s])[1]")
     print(f"{size_mb} MB in {took_s:.1f} s, {size_mb / took_s:.0f} MB/s with the start of the process")

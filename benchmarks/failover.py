@@ -28,8 +28,9 @@ from pathlib import Path
 from typing import Any
 
 import tauraft
-from tests.cluster.harness import Processes, Worker, eventually
+from tests.cluster.harness import Processes, Worker
 from tests.cluster.worker import Writes
+from tests.polling import wait_until
 
 NAMESPACE = "/raft/failover"
 
@@ -43,7 +44,7 @@ class Run:
         self.errors: list[str] = []
 
     def settle(self) -> None:
-        eventually(
+        wait_until(
             lambda: all(
                 node.ask("[m.role for m in cluster.members()]") == ["voter"] * 3 and node.ask("cluster.leader")
                 for node in self.nodes
@@ -52,7 +53,7 @@ class Run:
         )
         # Wait for all nodes to catch up. Otherwise the pause would include the time that a follower needs to do so.
         indexes = lambda: [node.ask("cluster.status().applied_index") for node in self.nodes]  # noqa: E731
-        eventually(lambda: max(found := indexes()) - min(found) < 20, "all are caught up")
+        wait_until(lambda: max(found := indexes()) - min(found) < 20, "all are caught up")
 
     def round(self, number: int) -> None:
         self.settle()
@@ -74,7 +75,7 @@ class Run:
                 last = follower.ask("kept['writes'].times[-1]")
                 return bool(min(last, remote.times[-1]) > failed_at + 0.05 and time.monotonic() > failed_at + 0.7)
 
-            eventually(go_on, "writes flow again")
+            wait_until(go_on, "writes flow again")
             time.sleep(0.3)
             told: dict[str, Any] = {"remote": remote.end(), "follower": follower.ask("kept['writes'].end()")}
         for name, found in told.items():
@@ -83,7 +84,7 @@ class Run:
             self.errors += found["errors"]
         if self.freezes:
             leader.go_on()
-            eventually(lambda: not leader.ask("cluster.is_leader"), "the former leader steps down")
+            wait_until(lambda: not leader.ask("cluster.is_leader"), "the former leader steps down")
             return
         self.nodes[place] = self.processes.node(
             NAMESPACE, data_dir=str(self.processes.directory / f"d{place}"), preset=self.preset

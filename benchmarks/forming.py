@@ -18,8 +18,8 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.harness import eventually
 from tests.hosts.network import Hosts
+from tests.polling import wait_until
 
 KEY = "5c" * 32
 LATE_S = 8.0
@@ -54,7 +54,7 @@ def form(directory: Path, count: int, discovery: str, gap_s: float, *, has_late:
             hosts.plug_in(order[0])
         for worker in workers:
             worker.answer(120)
-        eventually(lambda: len(workers[0].ask("cluster.members()")) == count, "all are members", 120)
+        wait_until(lambda: len(workers[0].ask("cluster.members()")) == count, "all are members", timeout_s=120)
         took_s = time.monotonic() - began_s
         clusters = {worker.ask("cluster.status().cluster_id") for worker in workers}
         assert len(clusters) == 1, clusters

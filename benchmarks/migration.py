@@ -32,8 +32,9 @@ from typing import Any
 
 import tauraft
 from benchmarks.migration_member import NAME, Add, Fill, Twins
-from tests.cluster.harness import Processes, Worker, eventually
+from tests.cluster.harness import Processes, Worker
 from tests.cluster.worker import Writes
+from tests.polling import wait_until
 
 NAMESPACE = "/raft/migration"
 MODULE = "benchmarks.migration_member"
@@ -81,13 +82,13 @@ class Run:
             node.ask(f"kept.update(probe={IN_MEMBER}.Probe(cluster))")
 
     def kill_leader(self, writes: Writes) -> None:
-        leader = eventually(lambda: next((one for one in self.nodes if one.ask("cluster.is_leader")), None), "a leader")
+        leader = wait_until(lambda: next((one for one in self.nodes if one.ask("cluster.is_leader")), None), "a leader")
         self.reports.append(leader.ask("kept['probe'].report()"))
         self.enter("election")
         leader.kill()
         # The first acknowledgement may have been on its way already.
         count = len(writes.times)
-        eventually(lambda: len(writes.times) > count + 1, "writes flow again")
+        wait_until(lambda: len(writes.times) > count + 1, "writes flow again")
         self.enter("migration, second half")
         place = self.nodes.index(leader)
         self.restarted = self.nodes[place] = self.begin(place, "Jobs", "Jobs2")
@@ -127,7 +128,7 @@ class Run:
         node, launched_s = self.restarted, self.phases["migration, second half"]
         assert node is not None
         node.answer(), node.answer()
-        eventually(lambda: node.ask("len(kept['writes'].times)"), "the restarted member writes")
+        wait_until(lambda: node.ask("len(kept['writes'].times)"), "the restarted member writes")
         written, report = node.ask("kept['writes'].end()"), node.ask("kept['probe'].report()")
         return {
             "started_after_s": round(node.ask("kept['began_s']") - launched_s, 1),
@@ -143,7 +144,7 @@ class Run:
         hold, writes = client.lock("unrelated").acquire(), Writes(client, "client")
         self.install()
         self.follow(writes)
-        eventually(lambda: writes.times[-1] > self.phases["end"], "a write after the end")
+        wait_until(lambda: writes.times[-1] > self.phases["end"], "a write after the end")
         errors, is_lock_kept = writes.end()["errors"], not hold.lost.is_set()
         restarted = self.restarted_figures()
         self.reports += [node.ask("kept['probe'].report()") for node in self.nodes if node is not self.restarted]

@@ -30,6 +30,7 @@ RELEASED: Final = ROOT / "tests" / "released"
 PROGRAMS: Final = (
     "README.md", "pyproject.toml", "docs/", "examples/",
     "tests/docs/pages.py", "tests/docs/test_snippets.py", "tests/examples/", "tests/cluster/harness.py",
+    "tests/polling.py",
 )  # fmt: skip
 LEFT_OUT: Final = (
     "docs/_ext/", "docs/conf.py", "docs/decisions/", "docs/internals/", "docs/pictures/", "examples/deploy/",

@@ -19,7 +19,7 @@ from tauraft import Client
 from tauraft.cli.main import main
 from tauraft.client import one_call
 from tauraft.facade.status import status_of
-from tests.cluster.harness import eventually
+from tests.polling import wait_until
 from tools.quick_python import QuickPython, run
 
 NAMESPACE = "/raft/commands"
@@ -563,13 +563,13 @@ def test_the_status_of_a_node_that_has_not_joined_says_what_it_waits_for(tmp_pat
     with subprocess.Popen([sys.executable, "-m", "tauraft", *up], env=shell.environment, cwd=tmp_path) as node:
         try:
             ask = partial(one_call.ask_node, str(shell.data_dir), NAMESPACE, "status", "test", 1, reasons.append)
-            eventually(lambda: ask() or reasons, "the node says what it waits for")
+            wait_until(lambda: ask() or reasons, "the node says what it waits for")
 
             def status_that_explains() -> subprocess.CompletedProcess[str] | None:
                 done = shell.run("--timeout", "0.5", "status")  # A busy host may miss this timeout.
                 return done if done.stderr.count("does not serve a cluster yet (waiting: ") == 2 else None
 
-            done = eventually(status_that_explains, "the reason is printed at once, and again in the error")
+            done = wait_until(status_that_explains, "the reason is printed at once, and again in the error")
         finally:
             node.kill()
     assert (done.returncode, done.stdout) == (3, "")

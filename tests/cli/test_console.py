@@ -11,7 +11,8 @@ import tauraft.http
 from tauraft.cli.main import main
 from tauraft_primitives.console.messages import Serve, WhereServed
 from tests.http.console.visitors import Visitor
-from tests.http.nodes import free_address, wait_until
+from tests.http.nodes import free_address
+from tests.polling import wait_until
 
 NAMESPACE = "/raft/console"
 
@@ -31,7 +32,7 @@ def test_it_opens_a_console_that_answers_from_here(tmp_path: Path, capsys: pytes
             tauraft.Client(NAMESPACE, data_dir=tmp_path) as client,
             tauraft.http.serve(client, "127.0.0.1:0") as server,
         ):
-            wait_until("it is known", lambda: len(cluster.query(WhereServed())) == 2)
+            wait_until(lambda: len(cluster.query(WhereServed())) == 2, "it is known", timeout_s=60)
             told = printed()
             assert told.startswith(f"http://{server.address}/console/enter") and "ssh" not in told
             assert Visitor.by_link(server.address, told.strip()).cookie

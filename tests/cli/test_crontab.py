@@ -18,7 +18,7 @@ from tauraft_plugins.cron.crontab import parse
 from tauraft_plugins.cron.crontab_names import job_names
 from tauraft_primitives.cron.messages import TickRow
 from tests.cli.test_commands import NAMESPACE, Shell, shell as shell
-from tests.cluster.harness import eventually
+from tests.polling import wait_until
 from tests.primitives.test_cron_child import is_alive
 from tools.quick_python import QuickPython
 
@@ -97,7 +97,7 @@ class Runner:
         def finished() -> TickRow | None:
             return next((row for row in self.client.schedules.history(job, 1) if row.finished), None)
 
-        row: TickRow = eventually(finished, "the run ends", 60)
+        row: TickRow = wait_until(finished, "the run ends", timeout_s=60)
         return row
 
 
@@ -113,7 +113,9 @@ def start(shell: Shell, tmp_path: Path) -> Iterator[Start]:
         file.parent.mkdir()
         file.write_text(text)
         runners.append(runner := Runner(shell, client, file, *options))
-        eventually(lambda: "running" in runner.stderr.read_text() or runner.process.poll(), "it has started", 60)
+        wait_until(
+            lambda: "running" in runner.stderr.read_text() or runner.process.poll(), "it has started", timeout_s=60
+        )
         assert runner.process.poll() is None, runner.stderr.read_text()
         return runner
 
@@ -171,7 +173,7 @@ def test_a_timeout_ends_the_command_and_its_children(start: Start) -> None:
 def test_sigterm_lets_a_running_command_finish(start: Start, tmp_path: Path) -> None:
     runner = start(f"@yearly echo begun; until [ -e {tmp_path}/go ]; do sleep 0.05; done\n@yearly true\n")
     runner.client.schedules.trigger(runner.jobs[0])
-    eventually(runner.stdout.read_text, "the output arrives while the command runs", 60)
+    wait_until(runner.stdout.read_text, "the output arrives while the command runs", timeout_s=60)
     runner.process.terminate()
     idle = start("", name="empty")  # this takes long enough for the signal to arrive
     (tmp_path / "go").touch()
@@ -191,7 +193,9 @@ def test_a_removed_line_is_deleted_when_the_last_old_host_stops(start: Start) ->
     def jobs() -> dict[str, str]:
         return {job.name: job.spec for job in new.client.schedules.list("crontab/rollout")}
 
-    eventually(lambda: jobs() == {new.jobs[0]: "@monthly", other.jobs[0]: "@yearly"}, "only that line is deleted", 60)
+    wait_until(
+        lambda: jobs() == {new.jobs[0]: "@monthly", other.jobs[0]: "@yearly"}, "only that line is deleted", timeout_s=60
+    )
 
 
 @pytest.mark.middle

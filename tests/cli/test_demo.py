@@ -12,9 +12,10 @@ import psutil
 import pytest
 
 from tauraft.cli.demo import Verdict, story
-from tests.cli.test_lock import is_alive, wait_until
+from tests.cli.test_lock import is_alive
 from tests.docs.outputs import ANY_NUMBER, matches, shown_outputs
 from tests.docs.pages import ROOT
+from tests.polling import wait_until
 
 
 @pytest.mark.middle
@@ -48,13 +49,13 @@ def test_a_demo_that_is_killed_leaves_no_node_running(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tauraft", "demo"]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, env={**os.environ, "TMPDIR": str(tmp_path)}) as demo:
         try:
-            wait_until("the nodes run", lambda: len(list(tmp_path.glob("*/node-*/socket"))) == 3, 60)
+            wait_until(lambda: len(list(tmp_path.glob("*/node-*/socket"))) == 3, "the nodes run", timeout_s=60)
             nodes = psutil.Process(demo.pid).children()
         finally:
             demo.kill()
     assert len(nodes) == 3
     try:
-        wait_until("they have ended", lambda: not any(is_alive(node.pid) for node in nodes), 30)
+        wait_until(lambda: not any(is_alive(node.pid) for node in nodes), "they have ended", timeout_s=30)
     finally:
         for node in nodes:
             if is_alive(node.pid):

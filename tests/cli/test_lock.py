@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -15,18 +14,12 @@ import psutil
 import pytest
 
 from tests.cli.test_commands import Shell, shell as shell
+from tests.polling import wait_until
 from tools.quick_python import QuickPython
 
 pytestmark = pytest.mark.middle
 
 SAY_AND_SLEEP = "import os, time; print(os.getpid(), flush=True); time.sleep(60)"
-
-
-def wait_until(reason: str, is_so: Callable[[], bool], within: float = 20.0) -> None:
-    give_up = time.monotonic() + within
-    while not is_so():
-        assert time.monotonic() < give_up, f"still waiting until {reason}"
-        time.sleep(0.02)
 
 
 def is_alive(pid: int) -> bool:
@@ -171,7 +164,7 @@ def test_a_child_that_outlives_its_parent_is_ended_too(shell: Shell, start: Call
     command = start("orphans", script, "--grace", "0.3")
     shell.json("lock", "break", "orphans", "--reason", "it hangs")
     assert command.ended()[0] == 125
-    wait_until("the child is gone", lambda: not is_alive(command.pids[1]), within=2)
+    wait_until(lambda: not is_alive(command.pids[1]), "the child is gone", timeout_s=2)
 
 
 def test_the_lock_is_held_while_anything_that_the_command_started_works(
@@ -201,7 +194,7 @@ CommandUnderLock(["sh", "-c", f"echo $$; kill -KILL {os.getpid()}; exec sleep 60
 def test_a_command_does_not_outlive_a_holder_that_is_killed_just_after_starting_it() -> None:
     holder = subprocess.run([sys.executable, "-c", KILLED_AT_ONCE], capture_output=True, text=True, timeout=60)
     assert holder.returncode == -signal.SIGKILL, holder.stderr
-    wait_until("the command is gone", lambda: not is_alive(int(holder.stdout)))
+    wait_until(lambda: not is_alive(int(holder.stdout)), "the command is gone", timeout_s=20)
 
 
 def test_when_the_one_that_holds_the_lock_is_killed_its_command_goes_too(
@@ -209,8 +202,8 @@ def test_when_the_one_that_holds_the_lock_is_killed_its_command_goes_too(
 ) -> None:
     command = start("killed")
     command.process.kill()
-    wait_until("the command is gone", lambda: not is_alive(command.pids[0]))
-    wait_until("the lock is free", lambda: shell.json("lock", "info", "killed")["holder"] is None)
+    wait_until(lambda: not is_alive(command.pids[0]), "the command is gone", timeout_s=20)
+    wait_until(lambda: shell.json("lock", "info", "killed")["holder"] is None, "the lock is free", timeout_s=20)
 
 
 def test_a_command_that_cannot_be_started_gives_the_lock_back(shell: Shell, tmp_path: Path) -> None:
@@ -227,7 +220,7 @@ def test_info_list_break_and_explanation_are_on_record(shell: Shell, start: Call
         shell.command("lock", "run", "record", "--", "true"), env=shell.environment, stderr=subprocess.DEVNULL
     )
     try:
-        wait_until("it waits", lambda: bool(shell.json("lock", "info", "record")["waiters"]))
+        wait_until(lambda: bool(shell.json("lock", "info", "record")["waiters"]), "it waits", timeout_s=20)
         assert "held by tauraft cli@" in shell.run("lock", "list").stdout
         locks = shell.json("lock", "list")["locks"]
         assert isinstance(locks, list)

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.cli.test_commands import NAMESPACE, Shell, shell as shell
-from tests.cli.test_lock import wait_until
+from tests.polling import wait_until
 from tools.quick_python import QuickPython
 
 pytestmark = pytest.mark.middle
@@ -38,7 +38,7 @@ def test_a_command_runs_while_it_leads_and_all_can_see_who_does(shell: Shell) ->
     try:
         token = int(leads.stdout.readline())
         stands = started(shell, "election", "run", "boss", "--", "true")
-        wait_until("it stands", lambda: bool(shell.json("election", "info", "boss")["candidates"]))
+        wait_until(lambda: bool(shell.json("election", "info", "boss")["candidates"]), "it stands", timeout_s=20)
         found = shell.json("election", "info", "boss")["leader"]
         assert isinstance(found, dict)
         assert (found["value"], found["value_base64"], found["token"]) == ("one", "b25l", token)
@@ -77,7 +77,7 @@ def test_a_timeout_of_zero_is_refused_by_a_command_that_does_not_wait_its_turn(s
 
 def test_gates_and_latches_are_worked_from_the_command_line(shell: Shell) -> None:
     waits = started(shell, "barrier", "wait", "g")
-    wait_until("it waits", lambda: bool(shell.json("barrier", "info", "g")["gate"]["waiters"]))  # type: ignore[index, call-overload]
+    wait_until(lambda: bool(shell.json("barrier", "info", "g")["gate"]["waiters"]), "it waits", timeout_s=20)  # type: ignore[index, call-overload]
     assert "1 waiting: tauraft cli@" in shell.run("barrier", "info", "g").stdout
     assert shell.run("--timeout", "1.5", "barrier", "wait", "g").returncode == 124
     assert shell.run("barrier", "wait", "g", "--timeout", "0").returncode == 124
@@ -119,7 +119,7 @@ def test_a_cyclic_barrier_is_seen_aborted_and_made_new(shell: Shell) -> None:
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=shell.environment,
     )  # fmt: skip
     try:
-        wait_until("it waits", lambda: bool(shell.json("barrier", "info", "c")["cyclic"]))
+        wait_until(lambda: bool(shell.json("barrier", "info", "c")["cyclic"]), "it waits", timeout_s=20)
         assert "cyclic barrier c has 1 of 2 parties" in shell.run("barrier", "info", "c").stdout
         assert shell.json("barrier", "abort", "c") == {"name": "c", "aborted": True}
         assert party.stdout is not None and party.stdout.readline() == "None\n"

@@ -14,7 +14,7 @@ from tauraft.cli.files import written
 from tauraft.cli.main import root
 from tauraft.node.backups.storage import FsspecStorage
 from tauraft.storage.file_system import RealFileSystem
-from tests.cluster.harness import eventually
+from tests.polling import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -75,7 +75,7 @@ def test_a_node_and_the_commands_leave_no_readable_file():
         for words in (["snapshot"], ["backup", "app.tar"], ["debug"], ["key", "new", "app.key"]):
             done = CliRunner().invoke(root, ["-n", "/raft/app", "--data-dir", "node", *words], catch_exceptions=False)
             assert done.exit_code == 0, done.output
-        eventually(
+        wait_until(
             lambda: any(Path("node").glob("*/projection/*.parquet")) and any(Path("backups").rglob("*.tar")),
             "history and a backup are written",
         )

@@ -21,9 +21,10 @@ from tauraft_plugins.queues.cli import ItemLines
 from tauraft_primitives.groups.messages import MEMBERS, Join, LeaveGroup, members_of
 from tauraft_primitives.queues.messages import ITEMS, Enqueue, Pop, items_of
 from tests.facade.test_election_facade import end_session
-from tests.facade.test_facade import blocking, wait_until
+from tests.facade.test_facade import blocking
 from tests.facade.test_holds import InThread
 from tests.facade.test_queue_facade import waiters
+from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
 
@@ -82,10 +83,10 @@ def test_what_becomes_of_an_item_is_told_and_gone_on_with_after_any_revision(clu
     queue.redrive()
     queue.pop()
     queue.put(b"two", id="2", delay=0.01)
-    wait_until("it is due", lambda: queue.stats().ready == 1)
+    wait_until(lambda: queue.stats().ready == 1, "it is due", timeout_s=5)
     queue.purge()
     queue.put(b"one", id="1", ttl=0.01)
-    wait_until("it is gone", lambda: queue.stats().ready == 0)
+    wait_until(lambda: queue.stats().ready == 0, "it is gone", timeout_s=5)
     last = queue.put(b"", id="3").revision
 
     found = watched(cluster, ItemLines("x"), first - 1, last)
@@ -131,11 +132,11 @@ def test_what_one_command_does_to_an_item_is_told_at_once(host: MachineHost, clu
     with blocking(host) as other:
         first, _ = cluster.transaction(Enqueue("x", b"", id="1"), Pop("x"))
         waits = InThread(lambda: queue.claim(timeout=10))
-        wait_until("it waits", lambda: waiters(host) == 1)
+        wait_until(lambda: waiters(host) == 1, "it waits", timeout_s=5)
         other.queue("x").put(b"", id="2")
         lost = waits.value()
         waits = InThread(lambda: other.queue("x").claim(timeout=10))
-        wait_until("it waits", lambda: waiters(host) == 1)
+        wait_until(lambda: waiters(host) == 1, "it waits", timeout_s=5)
         lost.nack(reason="busy")
         job = waits.value()
         last = other.queue("x").put(b"", id="3").revision

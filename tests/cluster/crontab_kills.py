@@ -31,7 +31,7 @@ import psutil
 
 import tauraft
 from tauraft_primitives.cron.messages import TickRow
-from tests.cluster.harness import eventually
+from tests.polling import wait_until
 
 NAMESPACE = "/raft/crontab"
 DELIVERIES = ("at_most_once", "at_least_once")
@@ -90,7 +90,9 @@ def play(directory: Path, kills: int, seed: int) -> Counter[str]:
     with ExitStack() as stack:
         hosts = [_start_host(directory, address, addresses, stack) for address in addresses]
         everything = [process for host in hosts for process in host]
-        eventually(lambda: all(process.is_ready() for process in everything), "all hosts have started", TIMEOUT_S)
+        wait_until(
+            lambda: all(process.is_ready() for process in everything), "all hosts have started", timeout_s=TIMEOUT_S
+        )
         client = stack.enter_context(tauraft.Client(NAMESPACE, addresses, key_file=str(key), timeout=60))
         jobs = {job.name: job.name.split("/")[1] for job in client.schedules.list()}
         assert len(jobs) == 4, jobs
@@ -98,14 +100,18 @@ def play(directory: Path, kills: int, seed: int) -> Counter[str]:
         first_term = client.status().term
         for step in range(kills):
             _wait_for_successes(client, jobs)
-            busy = eventually(lambda: [one for one in everything if one.descendants()], "a command runs", TIMEOUT_S)
+            busy = wait_until(
+                lambda: [one for one in everything if one.descendants()], "a command runs", timeout_s=TIMEOUT_S
+            )
             victims = ([random.choice(busy)], random.choice(hosts), [random.choice(everything)])[step % 3]
             counts["descendants of killed processes"] += sum(len(victim.descendants()) for victim in victims)
             _kill(victims)
             counts["killed processes"] += len(victims)
             for victim in victims:
                 victim.start()
-            eventually(lambda: all(process.is_ready() for process in everything), "all have restarted", TIMEOUT_S)
+            wait_until(
+                lambda: all(process.is_ready() for process in everything), "all have restarted", timeout_s=TIMEOUT_S
+            )
         _wait_for_successes(client, jobs)
         counts["Raft terms"] = client.status().term - first_term
         ended = datetime.now(UTC) - 2 * SECOND
@@ -113,7 +119,9 @@ def play(directory: Path, kills: int, seed: int) -> Counter[str]:
             client.schedules.pause(job)
         for job, delivery in jobs.items():
             if _is_short(job):
-                eventually(lambda job=job: all(row.finished for row in _history(client, job)), "runs end", TIMEOUT_S)
+                wait_until(
+                    lambda job=job: all(row.finished for row in _history(client, job)), "runs end", timeout_s=TIMEOUT_S
+                )
                 tokens = [int(word) for word in (directory / f"{delivery}.log").read_text().split()]
                 _check_runs(_history(client, job), tokens, delivery)
             rows = _history(client, job)
@@ -146,7 +154,7 @@ def _free_addresses(count: int) -> list[str]:
 def _kill(victims: Sequence[Process]) -> None:
     for victim in victims:
         victim.kill()
-    eventually(lambda: not any(victim.descendants() for victim in victims), "no child is left behind", 20)
+    wait_until(lambda: not any(victim.descendants() for victim in victims), "no child is left behind", timeout_s=20)
 
 
 def _is_short(job: str) -> bool:
@@ -163,7 +171,7 @@ def _wait_for_successes(client: tauraft.Client, jobs: dict[str, str]) -> None:
     def has_succeeded(job: str) -> bool:
         return any(row.state == "OK" and row.finished > now for row in client.schedules.history(job, 10))
 
-    eventually(lambda: all(map(has_succeeded, filter(_is_short, jobs))), "both crontabs run", TIMEOUT_S)
+    wait_until(lambda: all(map(has_succeeded, filter(_is_short, jobs))), "both crontabs run", timeout_s=TIMEOUT_S)
 
 
 def _check_ticks(rows: Sequence[TickRow], began: datetime, ended: datetime) -> int:

@@ -19,8 +19,7 @@ import signal
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -205,14 +204,3 @@ class Processes:
     def end(self) -> None:
         for worker in self.workers:
             worker.discard()
-
-
-def eventually(holds: Callable[[], Any], why: str, patience_s: float = PATIENCE_S) -> Any:
-    """Poll ``holds`` and return its first truthy result. On timeout, raise ``AssertionError`` with ``why``."""
-    give_up = time.monotonic() + patience_s
-    while True:
-        found = holds()
-        if found:
-            return found
-        assert time.monotonic() < give_up, f"not within {patience_s:g} s: {why}"
-        time.sleep(0.02)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import tauraft
-from tests.cluster.harness import eventually
+from tests.polling import wait_until
 
 T = TypeVar("T")
 NAMESPACE = "/raft/test"
@@ -50,9 +50,9 @@ class Nodes:
     def voters(self, *names: str, **options: Any) -> list[tauraft.Cluster]:
         """Start members, wait until all of them are voters, and return them with the leader first."""
         made = self.start(*names, **options)
-        eventually(lambda: roles(made[0]) == ["voter"] * len(made), "all are voters")
-        eventually(lambda: len({c.leader and c.leader.peer_id for c in made} - {None}) == 1, "all name one leader")
-        eventually(lambda: "learner" not in {c.state for c in made}, "each has heard that it votes")
+        wait_until(lambda: roles(made[0]) == ["voter"] * len(made), "all are voters")
+        wait_until(lambda: len({c.leader and c.leader.peer_id for c in made} - {None}) == 1, "all name one leader")
+        wait_until(lambda: "learner" not in {c.state for c in made}, "each has heard that it votes")
         return sorted(made, key=lambda cluster: not cluster.is_leader)
 
     def again(self, closed: tauraft.Cluster) -> tauraft.Cluster:

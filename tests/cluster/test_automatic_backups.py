@@ -20,8 +20,8 @@ from tauraft.node import namespace
 from tauraft.node.backups import restorer
 from tauraft.node.joins import Joins
 from tauraft.storage.segment_log import SegmentLog
-from tests.cluster.harness import eventually
 from tests.cluster.nodes import NAMESPACE, Nodes
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 
@@ -62,7 +62,7 @@ def test_new_nodes_restore_everything_after_all_members_have_left(
     assert len({cluster.status().cluster_id for cluster in new} - {before.cluster_id}) == 1
     assert new[0].status().revision > before.revision
     assert caplog.text.count("restored the backup") == 1 and "stopped gracefully" in caplog.text
-    eventually(lambda: any(one.status().backup_age_s is not None for one in new), "the new cluster has a backup")
+    wait_until(lambda: any(one.status().backup_age_s is not None for one in new), "the new cluster has a backup")
 
 
 def test_a_node_that_met_the_last_member_restores_once_that_member_has_stopped(
@@ -79,7 +79,7 @@ def test_a_node_that_met_the_last_member_restores_once_that_member_has_stopped(
     old.kv.put("key", b"last")
     with ThreadPoolExecutor(1) as threads:
         starting = threads.submit(nodes.start, "new", backup_url=url, patience_s=28)
-        eventually(lambda: requests, "the new node has met the old one")
+        wait_until(lambda: requests, "the new node has met the old one")
         old.close()
         assert [value(cluster) for cluster in starting.result()] == [b"last"]
 

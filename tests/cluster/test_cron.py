@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.harness import Processes, Worker, eventually
+from tests.cluster.harness import Processes, Worker
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 
@@ -32,9 +33,9 @@ def test_of_eight_identical_processes_one_runs_a_tick_and_another_does_when_it_i
     workers[0].ask('cluster.schedules.put("led", "@every 52w", run_on="leader") and None')
     for worker in workers:
         worker.ask(JOIN.strip())
-    eventually(lambda: len(ledger(workers[0])) >= 5, "five ticks have run")
+    wait_until(lambda: len(ledger(workers[0])) >= 5, "five ticks have run")
     workers[0].ask('cluster.schedules.pause("job")')
-    eventually(lambda: all(row["finished"] for row in ledger(workers[0])), "the last one is over")
+    wait_until(lambda: all(row["finished"] for row in ledger(workers[0])), "the last one is over")
 
     rows = ledger(workers[0])
     assert [row["state"] for row in rows] == ["OK"] * len(rows)
@@ -47,7 +48,7 @@ def test_of_eight_identical_processes_one_runs_a_tick_and_another_does_when_it_i
 
     for _ in range(2):
         workers[1].ask('cluster.schedules.trigger("led") and None')
-        eventually(lambda: all(row["finished"] for row in ledger(workers[0], "led")), "it has run")
+        wait_until(lambda: all(row["finished"] for row in ledger(workers[0], "led")), "it has run")
     led = {worker.pid: worker.ask('kept.get("led", [])') for worker in workers}
     assert led[workers[0].ask("cluster.status().holder_pid")] == [1, 1], (
         "the process that holds the leader's replica ran it"
@@ -58,10 +59,10 @@ def test_of_eight_identical_processes_one_runs_a_tick_and_another_does_when_it_i
     def who_hangs() -> Worker | None:
         return next((worker for worker in workers if worker.ask('bool(kept.get("hung"))')), None)
 
-    victim = eventually(who_hangs, "one of them began")
+    victim = wait_until(who_hangs, "one of them began")
     victim.kill()
     left = [worker for worker in workers if worker is not victim]
-    (row,) = eventually(
+    (row,) = wait_until(
         lambda: [row for row in ledger(left[0], "hangs") if row["state"] == "OK"], "another ran it to its end"
     )
     assert row["attempts"] == 2

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.harness import Processes, eventually
+from tests.cluster.harness import Processes
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 
@@ -41,4 +42,4 @@ def test_members_are_asked_how_they_are_whether_they_answer_or_not(processes: Pr
         assert code == 1
         return str(found["findings"][0]["text"])
 
-    eventually(lambda: first().startswith("there is no leader"), "who led notices that he is alone")
+    wait_until(lambda: first().startswith("there is no leader"), "who led notices that he is alone")

@@ -6,9 +6,10 @@ import time
 
 import pytest
 
-from tests.cluster.harness import Processes, Worker, WorkerError, eventually
+from tests.cluster.harness import Processes, Worker, WorkerError
 from tests.cluster.test_killed_nodes import voters
 from tests.cluster.test_two_releases import lead
+from tests.polling import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -55,7 +56,9 @@ def check_under_each_leader(members: list[Worker], holder: Worker, expires_s: fl
         assert caught.value.kind == "WaitTimeout"
         assert holder.ask("kept['hold'].check()") is None
         assert member.ask("cluster.get('key')") == "value"
-    eventually(lambda: holder.ask("cluster.get('key')") is None, "the key expires", expires_s - time.monotonic() + 90)
+    wait_until(
+        lambda: holder.ask("cluster.get('key')") is None, "the key expires", timeout_s=expires_s - time.monotonic() + 90
+    )
     late_s = time.monotonic() - expires_s
     print(f"the key expired {late_s:.1f} s after the earliest time allowed")
     assert late_s >= 0

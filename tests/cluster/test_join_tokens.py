@@ -12,8 +12,8 @@ from click.testing import CliRunner
 import tauraft
 from tauraft.cli.main import root
 from tauraft.keys import Invitation, Key, Rank
-from tests.cluster.harness import eventually
 from tests.cluster.nodes import Nodes
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 
@@ -85,7 +85,7 @@ def test_a_join_token_may_say_that_its_node_never_votes(nodes: Nodes, tmp_path: 
     def voters() -> set[str]:
         return {one.peer_id for one in first.members() if one.role == "voter"}
 
-    eventually(lambda: len(voters()) >= 3, "the others vote")
+    wait_until(lambda: len(voters()) >= 3, "the others vote")
     assert voters() == {one.peer_id for one in (first, *others)}
     first.set("k", "v")
     assert learner.get("k") == b"v"

@@ -21,8 +21,8 @@ from tauraft.transport.libp2p.streams import Purpose
 from tauraft.transport.libp2p.transport import Libp2pTransport
 from tauraft.transport.transport import NotAdmitted
 from tauraft_primitives.locks.messages import Break
-from tests.cluster.harness import eventually
 from tests.cluster.nodes import NAMESPACE, Nodes
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 
@@ -170,7 +170,7 @@ def test_plugins_are_told_who_asks_and_with_which_rank_by_the_leader_too(nodes: 
     made = [nodes.make(name, encryption_key=KEY, plugins=[gate]) for name, gate in gates.items()]
     with ThreadPoolExecutor(3) as threads:
         list(threads.map(lambda cluster: cluster.start(timeout=40), made))
-    eventually(lambda: [member.role for member in made[0].members()] == ["voter"] * 3, "all are voters")
+    wait_until(lambda: [member.role for member in made[0].members()] == ["voter"] * 3, "all are voters")
     follower = next(cluster for cluster in made if not cluster.is_leader)
     leader = next(cluster for cluster in made if cluster.is_leader)
     follower_asked, leader_asked = (gates[str(one.options.label)].asked for one in (follower, leader))
@@ -190,7 +190,7 @@ def test_plugins_are_told_who_asks_and_with_which_rank_by_the_leader_too(nodes: 
         ("submit:tauraft.kv/Put", Rank.CLIENT, lambda client: client.set("k", "v")),
         ("call:remove_server", Rank.OPERATOR, lambda client: client.remove_server("nobody")),
     ):
-        found = eventually(partial(asks_the_follower, action, rank, use), "one of them is served by the follower")
+        found = wait_until(partial(asks_the_follower, action, rank, use), "one of them is served by the follower")
         assert found <= leader_asked and found.isdisjoint({(follower.peer_id, action, rank.word)})
 
 

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.harness import ROOT, Processes, Worker, WorkerError, eventually
+from tests.cluster.harness import ROOT, Processes, Worker, WorkerError
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 
@@ -32,7 +33,7 @@ with tauraft.Cluster("/raft/test", data_dir=sys.argv[2], preset="local") as clus
 def voters(processes: Processes, count: int = 3, **options: Any) -> list[Worker]:
     """Start ``count`` members, wait until all of them are voters, and return them with the leader first."""
     started = processes.nodes(count, **options)
-    eventually(lambda: started[0].ask(ROLES) == ["voter"] * count, "all founders become voters")
+    wait_until(lambda: started[0].ask(ROLES) == ["voter"] * count, "all founders become voters")
     return sorted(started, key=lambda node: not node.ask("cluster.is_leader"))
 
 
@@ -41,7 +42,7 @@ def test_after_a_kill_of_the_leader_another_leads_nothing_is_lost_and_it_comes_b
 ) -> None:
     leader, follower, third = voters(processes)
     follower.ask("kept.setdefault('writes', Writes(cluster, 'w')) and None")
-    eventually(lambda: len(follower.ask("cluster.keys('w/')")) > 20, "some writes are made")
+    wait_until(lambda: len(follower.ask("cluster.keys('w/')")) > 20, "some writes are made")
     peer_id = leader.ask("cluster.peer_id")
     leader.kill()
     follower.ask("cluster.set('after', 'the kill')")
@@ -95,6 +96,6 @@ def test_a_worker_of_the_example_goes_on_when_the_leaders_host_is_gone(processes
     assert pool.line() == "works"
     leader.stop()
     follower.ask("cluster.queue('jobs').put('late', id='late').id")
-    eventually(lambda: follower.ask("cluster.get('results/late')") == "LATE", "the worker does what came afterwards")
+    wait_until(lambda: follower.ask("cluster.get('results/late')") == "LATE", "the worker does what came afterwards")
     assert pool.end() == 0
     assert pool.errors == ""

@@ -10,8 +10,8 @@ import pytest
 import trio
 
 import tauraft
-from tests.cluster.harness import eventually
 from tests.cluster.nodes import NAMESPACE, Nodes, roles
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 
@@ -23,7 +23,7 @@ def test_a_member_finishes_leaving_in_a_cancelled_scope(nodes: Nodes) -> None:
         leaving = tauraft.AsyncCluster(NAMESPACE, data_dir=nodes.directory / "c", preset="local", on_close="leave")
         with trio.CancelScope() as scope:
             async with leaving:
-                eventually(lambda: roles(staying) == ["voter"] * 3, "all are voters")
+                wait_until(lambda: roles(staying) == ["voter"] * 3, "all are voters")
                 down.close()  # the leader must now wait for an election timeout before it demotes this member
                 scope.cancel()
 

@@ -17,8 +17,8 @@ from tauraft.errors import DataDirectoryError, Refused
 from tauraft.node import new_cluster
 from tauraft.node.backups import catalog, writer
 from tauraft.protocol.calls import CALLS
-from tests.cluster.harness import eventually
 from tests.cluster.nodes import NAMESPACE, Nodes, roles
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 
@@ -33,14 +33,14 @@ def start_three(nodes: Nodes) -> list[tauraft.Cluster]:
     members = [nodes.start(name, max_voters=1)[0] for name in "abc"]
     members[0].kv.put("kept", b"1")
     written = members[0].status().applied_index  # the only voter does not wait for the learners
-    eventually(lambda: all(one.status().applied_index >= written for one in members), "the learners have the write")
+    wait_until(lambda: all(one.status().applied_index >= written for one in members), "the learners have the write")
     return members
 
 
 def stop(voter: tauraft.Cluster, survivors: list[tauraft.Cluster]) -> list[tauraft.Cluster]:
     """Stop the only voter. Return the survivors once they have noticed, with the longest log first."""
     voter.close()
-    eventually(lambda: all(node.leader is None for node in survivors), "the survivors have no leader")
+    wait_until(lambda: all(node.leader is None for node in survivors), "the survivors have no leader")
     return sorted(survivors, key=lambda node: -node._caller.host.replica.raft.last_index)
 
 
@@ -55,7 +55,7 @@ def test_running_members_and_a_waiting_node_join_the_recovered_survivor(nodes: N
         done = run_recover(survivor, "--yes", "--hold-off", "0.5")
         assert Path(done["old_data"]).is_dir() and done["hold_off_s"] == 0.5
         new = starting.result()
-    eventually(lambda: other.status().cluster_id == done["cluster_id"], "the other survivor has joined")
+    wait_until(lambda: other.status().cluster_id == done["cluster_id"], "the other survivor has joined")
     assert all(hold.lost.wait(5) for hold in holds)
     for node in (survivor, other, new):
         assert node.kv.get("kept").value == b"1"
@@ -69,9 +69,9 @@ def test_a_majority_that_returns_keeps_its_data_and_reports_a_split_brain(nodes:
     old_id = voter.status().cluster_id
     survivor, other = stop(voter, survivors)
     new_id = run_recover(survivor, "--yes")["cluster_id"]
-    eventually(lambda: other.status().cluster_id == new_id, "the other survivor has joined")
+    wait_until(lambda: other.status().cluster_id == new_id, "the other survivor has joined")
     voter = nodes.make("a", max_voters=1).start(30)
-    eventually(lambda: old_id[:8] in " ".join(other.status().warnings), "the new cluster reports the old one")
+    wait_until(lambda: old_id[:8] in " ".join(other.status().warnings), "the new cluster reports the old one")
     voter.kv.put("later", b"1")
     assert voter.status().cluster_id == old_id
 
@@ -88,7 +88,7 @@ def test_a_recovery_that_fails_reports_the_cause_and_can_be_repeated(
         patch.setattr(new_cluster, "write_first_state", fill_disk)
         run_recover(survivor, "--yes")
     new_id = run_recover(survivor, "--yes")["cluster_id"]
-    eventually(lambda: other.status().cluster_id == new_id, "the other survivor has joined")
+    wait_until(lambda: other.status().cluster_id == new_id, "the other survivor has joined")
     assert other.kv.get("kept").value == b"1"
 
 
@@ -98,7 +98,7 @@ def begin_long_recovery(nodes: Nodes, threads: ThreadPoolExecutor, url: Path) ->
     survivor.kv.put("kept", b"1")
     stop(voter, [survivor])
     threads.submit(survivor._caller.call, "recover", {"successor": bytes(range(16)), "hold_off_s": 40}, 60)
-    eventually(lambda: "beginning a new cluster" in survivor._caller.host.unavailable_reason, "the recovery has begun")
+    wait_until(lambda: "beginning a new cluster" in survivor._caller.host.unavailable_reason, "the recovery has begun")
     return survivor
 
 
@@ -109,7 +109,7 @@ def test_closing_interrupts_a_recovery_and_writes_the_final_backup(nodes: Nodes,
         shutil.rmtree(next(url.iterdir()))
         host = survivor._caller.host
         survivor.close(1)
-        eventually(host.has_ended.is_set, "the namespace has ended")
+        wait_until(host.has_ended.is_set, "the namespace has ended")
     assert [path.name for path in Path(survivor.options.data_dir).glob("raft-*")] == ["raft-test"]
     assert list(url.rglob("*.tar"))
 
@@ -123,7 +123,7 @@ def test_the_backup_storage_shows_life_during_a_recovery(
     with ThreadPoolExecutor(1) as threads:
         survivor = begin_long_recovery(nodes, threads, url)
         (sign := next(url.rglob(catalog.SIGN_FILE))).unlink()
-        eventually(sign.exists, "the survivor has written a sign of life")
+        wait_until(sign.exists, "the survivor has written a sign of life")
         assert survivor._caller.host.replica is None
         survivor.close(1)
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 import tauraft
-from tests.cluster.harness import eventually
 from tests.cluster.nodes import Nodes
+from tests.polling import wait_until
 
 # Twenty nodes need 190 connections, whose handshakes keep a processor busy for half a minute.
 COUNTS = [5, 10, pytest.param(20, marks=[pytest.mark.slow, pytest.mark.timeout(600)])]
@@ -35,13 +35,13 @@ def in_phases(nodes: Nodes, names: list[str]) -> list[tauraft.Cluster]:
 def end_as_one_cluster(nodes: Nodes, count: int, how: Callable[[Nodes, list[str]], list[tauraft.Cluster]]) -> None:
     started = how(nodes, [f"n{number:02}" for number in range(count)])
     assert len({node.status().cluster_id for node in started}) == 1
-    eventually(lambda: len(started[0].members()) == count, "all are members", 120)
-    eventually(lambda: [m.role for m in started[0].members()].count("voter") == 5, "five of them vote", 60)
+    wait_until(lambda: len(started[0].members()) == count, "all are members", timeout_s=120)
+    wait_until(lambda: [m.role for m in started[0].members()].count("voter") == 5, "five of them vote", timeout_s=60)
     for number, node in enumerate(started):
         node.set(f"k{number}", str(number))
     expected = sorted(f"k{number}" for number in range(count))
     assert [node.keys() for node in started] == [expected] * count
-    eventually(lambda: len({node.leader and node.leader.peer_id for node in started} - {None}) == 1, "one leader")
+    wait_until(lambda: len({node.leader and node.leader.peer_id for node in started} - {None}) == 1, "one leader")
 
 
 @pytest.mark.parametrize("count", COUNTS)

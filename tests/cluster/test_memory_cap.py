@@ -13,8 +13,9 @@ import pytest
 
 import tauraft
 from tests.cluster.acme_notes import AddNotes, DropNotes, Note
-from tests.cluster.harness import Processes, Worker, eventually
+from tests.cluster.harness import Processes, Worker
 from tests.cluster.nodes import free_port
+from tests.polling import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_800)]
 
@@ -96,10 +97,10 @@ class Voters:
         for number in range(3):
             reader = tauraft.Client(NAMESPACE, data_dir=self._directory(number), stale=True, timeout=60)
             with closing(reader.start(PATIENCE_S)):
-                eventually(
-                    lambda reader=reader: self._are_alive() and reader.status().revision >= revision,  # type: ignore[misc]
+                wait_until(
+                    lambda reader=reader: self._are_alive() and reader.status().revision >= revision,
                     f"voter {number} catches up",
-                    PATIENCE_S,
+                    timeout_s=PATIENCE_S,
                 )
 
     def _are_alive(self) -> bool:

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 import tauraft
-from tests.cluster.harness import Processes, WorkerError, eventually
+from tests.cluster.harness import Processes, WorkerError
 from tests.cluster.nodes import Nodes, roles
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 
@@ -63,7 +64,7 @@ def test_namespaces_over_several_nodes_are_clusters_of_their_own(nodes: Nodes, t
     opened = [nodes.keep(tauraft.Node(data_dir=tmp_path / name, preset="local")).start() for name in "abc"]
     clusters = {name: [node.cluster(f"/raft/{name}").start(timeout=30) for node in opened] for name in "xyz"}
     for name, members in clusters.items():
-        eventually(lambda members=members: roles(members[0]) == ["voter"] * 3, "three voters in each namespace")
+        wait_until(lambda members=members: roles(members[0]) == ["voter"] * 3, "three voters in each namespace")
         members[0].set("k", name)
     assert [one.get("k") for one in clusters["x"]] == [b"x"] * 3
     clusters["x"][1].delete("k")
@@ -72,7 +73,7 @@ def test_namespaces_over_several_nodes_are_clusters_of_their_own(nodes: Nodes, t
 
     for number, members in enumerate(clusters.values()):
         members[0].transfer_leadership(opened[number].peer_id)
-        eventually(lambda number=number, members=members: members[number].is_leader, "each node leads one of them")
+        wait_until(lambda number=number, members=members: members[number].is_leader, "each node leads one of them")
     for number, members in enumerate(clusters.values()):
         assert [one.is_leader for one in members] == [place == number for place in range(3)]
         members[number - 1].set("k", str(number))
@@ -82,7 +83,7 @@ def test_namespaces_over_several_nodes_are_clusters_of_their_own(nodes: Nodes, t
 def test_a_node_can_be_stopped_only_if_all_of_its_namespaces_can_spare_it(nodes: Nodes, tmp_path: Path) -> None:
     opened = [nodes.keep(tauraft.Node(data_dir=tmp_path / name, preset="local")).start() for name in "abc"]
     shared = [node.cluster("/raft/shared").start(timeout=30) for node in opened]
-    eventually(lambda: roles(shared[0]) == ["voter"] * 3, "three voters")
+    wait_until(lambda: roles(shared[0]) == ["voter"] * 3, "three voters")
     with opened[0].cluster("/raft/single"):
         refusal = shared[1].can_stop(opened[0].peer_id[-6:], wait=None, reserve=True)
         assert not refusal and refusal.is_final and refusal.reason.startswith("in /raft/single, it is the only voter")
@@ -123,7 +124,7 @@ def test_a_namespace_that_the_holder_lacks_is_opened_there_for_a_standby(process
     assert holder.ask("cluster.keys()") == []
     holder.kill()
     assert standby.ask("cluster.get('k')") == "v"
-    assert eventually(lambda: standby.ask("cluster.state") == "leader", "it takes over")
+    assert wait_until(lambda: standby.ask("cluster.state") == "leader", "it takes over")
 
 
 def test_what_a_standby_expects_of_a_new_cluster_binds_the_holder(processes: Processes) -> None:

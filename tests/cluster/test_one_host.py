@@ -9,7 +9,8 @@ import time
 
 import pytest
 
-from tests.cluster.harness import Processes, WorkerError, eventually
+from tests.cluster.harness import Processes, WorkerError
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 
@@ -74,11 +75,11 @@ def test_members_of_one_host_are_told_apart_by_the_labels_of_their_programs(proc
     ]
     for worker in begun:
         worker.answer()
-    eventually(
+    wait_until(
         lambda: begun[0].ask("sorted(m.label for m in cluster.members())") == ["api", "jobs"], "each has said its own"
     )
     begun[1].kill()
-    eventually(
+    wait_until(
         lambda: begun[0].ask("[w for w in cluster.status().warnings if '(jobs)' in w]"), "it is named by its label"
     )
 
@@ -96,7 +97,7 @@ def test_a_standby_without_a_plugin_of_the_node_leaves_it_to_processes_that_have
 
 def test_three_data_directories_are_three_voters_that_keep_their_data(processes: Processes) -> None:
     nodes = processes.nodes(3)
-    eventually(
+    wait_until(
         lambda: nodes[0].ask("[m.role for m in cluster.members()]") == ["voter"] * 3, "three founders become voters"
     )
     nodes[0].ask("cluster.kv.put('k', b'v')")
@@ -115,7 +116,7 @@ def test_a_lock_of_a_killed_local_client_goes_to_the_next_at_once(processes: Pro
     assert holder.ask("cluster.state") == "leader"
     victim.ask("kept.setdefault('hold', cluster.lock('l').acquire()).token")
     waiter.send("(cluster.lock('l').acquire(timeout=25).token, time.monotonic())")
-    eventually(lambda: holder.ask("len(cluster.lock('l').info().waiters)") == 1, "the second asks for the lock")
+    wait_until(lambda: holder.ask("len(cluster.lock('l').info().waiters)") == 1, "the second asks for the lock")
     killed_at = time.monotonic()
     victim.kill()
     _, granted_at = waiter.answer()
@@ -132,7 +133,7 @@ def test_who_takes_a_killed_holders_node_over_gets_its_locks_and_keeps_his_watch
     holder.ask("[kept.setdefault('hold', cluster.lock('l').acquire()).token, cluster.kv.put('config', b'1')]")
     assert heir.ask("kept['watch'].next(10).entry.value") == "1"
     heir.send("(cluster.lock('l').acquire(timeout=60).token, time.monotonic())")
-    eventually(lambda: holder.ask("len(cluster.lock('l').info().waiters)") == 1, "the other asks for the lock")
+    wait_until(lambda: holder.ask("len(cluster.lock('l').info().waiters)") == 1, "the other asks for the lock")
     killed_at = time.monotonic()
     holder.kill()
     _, granted_at = heir.answer(60)
@@ -200,9 +201,9 @@ def test_a_holder_that_closes_hands_over(processes: Processes) -> None:
     holder = processes.node()
     standby = processes.node()
     standby.ask("kept.setdefault('writes', Writes(cluster, 'w')) and None")
-    eventually(lambda: len(standby.ask("cluster.keys('w/')")) > 20, "some writes are made")
+    wait_until(lambda: len(standby.ask("cluster.keys('w/')")) > 20, "some writes are made")
     assert holder.end() == 0
-    eventually(lambda: standby.ask("cluster.state") == "leader", "the standby takes the directory over")
+    wait_until(lambda: standby.ask("cluster.state") == "leader", "the standby takes the directory over")
     told = standby.ask("kept['writes'].end()")
     assert told["errors"] == []
     assert set(told["keys"]) <= set(standby.ask("cluster.keys('w/')"))

@@ -8,7 +8,8 @@ import pytest
 
 import tauraft
 from tauraft.limits import MIB
-from tests.cluster.harness import Processes, eventually
+from tests.cluster.harness import Processes
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 
@@ -29,7 +30,7 @@ def test_the_first_write_has_a_quota_and_a_second_namespace_halves_it(tmp_path: 
         assert first.quota().quota_bytes == 100 * MIB
         second = node.cluster("/raft/second", force_bootstrap=True).start()
         assert second.quota().quota_bytes == 50 * MIB
-        eventually(lambda: first.quota().quota_bytes == 50 * MIB, "the first namespace gives up half")
+        wait_until(lambda: first.quota().quota_bytes == 50 * MIB, "the first namespace gives up half")
 
 
 def test_a_restored_cluster_adapts_its_quota_to_the_new_member(processes: Processes, memory: list[int]) -> None:
@@ -43,4 +44,4 @@ def test_a_restored_cluster_adapts_its_quota_to_the_new_member(processes: Proces
     assert restored.returncode == 0, restored.stderr
     memory[0] = 800 * MIB
     with tauraft.Cluster("/raft/test", data_dir=processes.directory / "new", preset="local") as new:
-        eventually(lambda: new.quota().quota_bytes == 200 * MIB, "the old member's memory no longer counts")
+        wait_until(lambda: new.quota().quota_bytes == 200 * MIB, "the old member's memory no longer counts")

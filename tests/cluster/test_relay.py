@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import ROOT, Processes, WorkerError, eventually
+from tests.cluster.harness import ROOT, Processes, WorkerError
 from tests.cluster.test_two_releases import ORDERS, of_tree, tree_of, with_release
+from tests.polling import wait_until
 from tests.released.releases import RELEASES
 
 
@@ -44,4 +45,6 @@ def test_a_client_keeps_its_lock_when_its_node_restarts_without_a_plugin(
     if not release:
         assert today.tauraft("d0", "kv", "get", "key").returncode == 0
         client.kill()
-        eventually(lambda: members[1].ask("cluster.lock('job').info().token") != token, "the lock is released", 10)
+        wait_until(
+            lambda: members[1].ask("cluster.lock('job').info().token") != token, "the lock is released", timeout_s=10
+        )

@@ -13,8 +13,8 @@ from click.testing import CliRunner, Result
 import tauraft
 from tauraft.cli.main import root
 from tauraft.keys import Key, Rank, read_key_file
-from tests.cluster.harness import eventually
 from tests.cluster.nodes import NAMESPACE, Nodes
+from tests.polling import wait_until
 
 pytestmark = [pytest.mark.middle, pytest.mark.slow]
 
@@ -52,7 +52,7 @@ def writing(*users: tauraft.Client | tauraft.Cluster) -> Iterator[None]:
     try:
         yield
         before = dict(counted)
-        eventually(lambda: failed or all(counted[number] > before[number] for number in counted), "all still write")
+        wait_until(lambda: failed or all(counted[number] > before[number] for number in counted), "all still write")
     finally:
         stop.set()
         for thread in threads:
@@ -73,7 +73,7 @@ def test_a_key_is_changed_in_the_key_files_while_all_go_on(nodes: Nodes, tmp_pat
         thread.start()
     for thread in starting:
         thread.join()
-    eventually(lambda: [member.role for member in members[0].members()] == ["voter"] * 3, "all are voters")
+    wait_until(lambda: [member.role for member in members[0].members()] == ["voter"] * 3, "all are voters")
     addresses = [address for member in members for address in member.addresses]
     client = nodes.keep(tauraft.Client(NAMESPACE, addresses, key_file=clients_file)).start(timeout=10)
     left = nodes.keep(tauraft.Client(NAMESPACE, addresses, encryption_key=OLD.derive(Rank.CLIENT).encode(), timeout=2))
@@ -87,23 +87,23 @@ def test_a_key_is_changed_in_the_key_files_while_all_go_on(nodes: Nodes, tmp_pat
         assert rotate().exit_code == 0
         _, new = read_key_file(str(of_a))
         files["b"].write_bytes(of_a.read_bytes())
-        eventually(
+        wait_until(
             lambda: new.name in members[0].member_keys()[0].keys + members[0].member_keys()[1].keys, "some accept it"
         )
         refused = rotate()
         assert refused.exit_code == 1 and "the old key was not removed" in refused.stderr
         files["c"].write_bytes(of_a.read_bytes())
-        eventually(lambda: accept(members, OLD, new), "all accept the new key")
+        wait_until(lambda: accept(members, OLD, new), "all accept the new key")
         assert left.counter("left").add() == 1
         write(clients_file, OLD.derive(Rank.CLIENT), new.derive(Rank.CLIENT))
         assert rotate().exit_code == 0
         assert read_key_file(str(of_a)) == (new,)
         for name in "bc":
             files[name].write_bytes(of_a.read_bytes())
-        eventually(lambda: accept(members, new), "all have the new key alone")
+        wait_until(lambda: accept(members, new), "all have the new key alone")
         # A client that has only the old key is no longer served, even though it was already connected.
         with pytest.raises((tauraft.WrongKey, tauraft.Unavailable)):
-            eventually(lambda: left.counter("left").add() < 0, "it is cut off")
+            wait_until(lambda: left.counter("left").add() < 0, "it is cut off")
     with nodes.keep(tauraft.Client(NAMESPACE, addresses, encryption_key=new.derive(Rank.CLIENT).encode())) as late:
         assert late.counter("left").get() >= 1
 
@@ -117,7 +117,7 @@ def test_a_key_file_that_became_unreadable_changes_nothing(
     for text in (b"", OLD.derive(Rank.CLIENT).encode()):
         caplog.clear()
         file.write_bytes(text)
-        eventually(lambda: "the previous keys stay in use" in caplog.text, "it is told")
+        wait_until(lambda: "the previous keys stay in use" in caplog.text, "it is told")
         assert accept([running], OLD)
     assert OLD.derive(Rank.CLIENT).secret.hex() not in caplog.text
 
@@ -134,7 +134,7 @@ def test_a_key_is_changed_by_restarting_the_nodes_one_after_another_twice(nodes:
             members[number] = nodes.make(
                 str(member.options.label), encryption_key=[key.encode() for key in keys], **options
             ).start(timeout=40)
-            eventually(
+            wait_until(
                 lambda: not [text for text in members[0].status().warnings if "reachable" in text],
                 "all are there again before the next one goes",
             )
@@ -160,6 +160,6 @@ def test_a_member_that_was_away_is_told_that_its_key_was_changed_and_comes_back_
         thread.join()
     with pytest.raises(tauraft.TauraftError, match="no encryption key in common"):
         nodes.make(str(away.options.label), encryption_key=OLD.encode()).start(timeout=8)
-    eventually(lambda: any("no encryption key" in text for text in back[0].status().warnings), "the others say it too")
+    wait_until(lambda: any("no encryption key" in text for text in back[0].status().warnings), "the others say it too")
     again = nodes.make(str(away.options.label), encryption_key=NEW.encode()).start(timeout=30)
     assert again.get("k") == b"v" and len(again.members()) == 3

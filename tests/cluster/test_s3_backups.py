@@ -19,8 +19,9 @@ from pathlib import Path
 import pytest
 
 from tauraft.node.backups import catalog
-from tests.cluster.harness import Processes, Worker, eventually
+from tests.cluster.harness import Processes, Worker
 from tests.cluster.nodes import free_port
+from tests.polling import wait_until
 
 pytestmark = [
     pytest.mark.slow,
@@ -58,7 +59,7 @@ class Server:
             with socket.socket() as probe:
                 return probe.connect_ex(("127.0.0.1", self._own_port)) == 0
 
-        eventually(answers, "the S3 server listens")
+        wait_until(answers, "the S3 server listens")
 
     def kill(self) -> None:
         if self._process is not None:
@@ -153,7 +154,11 @@ def destroy(processes: Processes, workers: list[Worker]) -> None:
 def put_and_back_up(server: Server, worker: Worker, value: str) -> None:
     worker.ask(f"cluster.kv.put('key', b'{value}') and None")
     revision = worker.ask("cluster.kv.get('key').revision")
-    eventually(lambda: any(one.revision >= revision for one in server.backups()), "the write is backed up", PATIENCE_S)
+    wait_until(
+        lambda: any(one.revision >= revision for one in server.backups()),
+        "the write is backed up",
+        timeout_s=PATIENCE_S,
+    )
 
 
 def values(workers: list[Worker]) -> set[str]:
@@ -208,8 +213,10 @@ def test_a_full_bucket_is_reported_and_loses_nothing_more(processes: Processes, 
     put_and_back_up(server, old[0], "saved")
     server.start(largest_file_bytes=4_096)
     old[0].ask("cluster.kv.put('key', b'lost') and None")
-    eventually(lambda: any("could not write to" in worker.errors for worker in old), "a write fails", PATIENCE_S)
-    eventually(lambda: is_failing(processes), "doctor reports the failure", PATIENCE_S)
+    wait_until(
+        lambda: any("could not write to" in worker.errors for worker in old), "a write fails", timeout_s=PATIENCE_S
+    )
+    wait_until(lambda: is_failing(processes), "doctor reports the failure", timeout_s=PATIENCE_S)
     destroy(processes, old)
     assert values(started(begin(processes))) == {"saved"}
 
@@ -219,14 +226,18 @@ def test_an_outage_is_reported_and_new_nodes_wait_for_its_end(processes: Process
     put_and_back_up(server, old[0], "early")
     server.kill()
     old[0].ask("cluster.kv.put('key', b'during') and None")
-    eventually(lambda: is_failing(processes), "doctor reports the failure", PATIENCE_S)
+    wait_until(lambda: is_failing(processes), "doctor reports the failure", timeout_s=PATIENCE_S)
     server.start()
     put_and_back_up(server, old[0], "saved")
     server.kill()
     destroy(processes, old)
 
     new = begin(processes)
-    eventually(lambda: any("forms no cluster until" in worker.errors for worker in new), "a node says why", PATIENCE_S)
+    wait_until(
+        lambda: any("forms no cluster until" in worker.errors for worker in new),
+        "a node says why",
+        timeout_s=PATIENCE_S,
+    )
     assert not list(processes.directory.glob("d*/raft-test/genesis"))
     server.start()
     assert values(started(new)) == {"saved"}
@@ -247,7 +258,7 @@ cluster.kv.put("key", b"last")
     # The option makes this an ordinary process, which exits as usual.
     program = processes.start(["-X", "utf8", "-c", source])
     program.line(PATIENCE_S)
-    eventually((server.folder / catalog.SIGN_FILE).exists, "the cluster has used the storage")
+    wait_until((server.folder / catalog.SIGN_FILE).exists, "the cluster has used the storage")
     time.sleep(12)  # aiohttp caches a lookup for 10 s
     server.start()  # closes the open connections
     assert (program.end(PATIENCE_S), program.errors) == (0, "")

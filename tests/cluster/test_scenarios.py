@@ -15,8 +15,8 @@ import pytest
 import tauraft
 from tauraft.fsm import Command
 from tauraft_primitives.kv.messages import Put
-from tests.cluster.harness import eventually
 from tests.cluster.nodes import NAMESPACE, Nodes, free_port, roles
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 
@@ -86,7 +86,7 @@ def test_a_node_alone_forms_a_cluster_that_later_ones_join(nodes: Nodes) -> None
     assert second.get("k") == b"v"
     (third,) = nodes.start("c")
     assert third.get("k") == b"v"
-    eventually(lambda: roles(first) == ["voter"] * 3, "three members are three voters")
+    wait_until(lambda: roles(first) == ["voter"] * 3, "three members are three voters")
     assert {node.wait_for_leader(5).peer_id for node in (first, second, third)} == {first.peer_id}
 
 
@@ -94,7 +94,7 @@ def test_a_node_alone_forms_a_cluster_that_later_ones_join(nodes: Nodes) -> None
 def test_nodes_started_at_the_same_instant_are_one_cluster(nodes: Nodes, count: int) -> None:
     started = nodes.start(*"abc"[:count])
     assert len({node.status().cluster_id for node in started}) == 1
-    eventually(lambda: len(started[0].members()) == count, "all are members")
+    wait_until(lambda: len(started[0].members()) == count, "all are members")
     started[0].set("k", "v")
     assert [node.get("k") for node in started] == [b"v"] * count
 
@@ -102,14 +102,14 @@ def test_nodes_started_at_the_same_instant_are_one_cluster(nodes: Nodes, count: 
 def test_three_nodes_staggered_by_some_hundred_milliseconds_are_one_cluster(nodes: Nodes) -> None:
     started = nodes.start("a", "b", "c", delays_s=(0, 0.2, 0.5))
     assert len({node.status().cluster_id for node in started}) == 1
-    eventually(lambda: roles(started[2]) == ["voter"] * 3, "all are voters")
+    wait_until(lambda: roles(started[2]) == ["voter"] * 3, "all are voters")
 
 
 def test_a_node_learns_of_a_third_from_a_second(nodes: Nodes) -> None:
     (first,) = nodes.start("a", discovery=())
     second = nodes.make("b", discovery=(), peers=first.addresses).start(timeout=30)
     third = nodes.make("c", discovery=(), peers=second.addresses).start(timeout=30)
-    eventually(lambda: len(third.members()) == 3, "the third was told of the first")
+    wait_until(lambda: len(third.members()) == 3, "the third was told of the first")
     assert third.wait_for_leader(5).peer_id == first.peer_id
     assert len({node.status().cluster_id for node in (first, second, third)}) == 1
 
@@ -129,7 +129,7 @@ def test_with_the_majority_lost_the_last_member_tells_its_status_and_gives_what_
     leader, *others = nodes.voters("a", "b", "c")
     for number in range(20):
         leader.kv.put(f"k{number}", b"v")
-    eventually(lambda: others[0].status().applied_index >= leader.status().applied_index, "it has all")
+    wait_until(lambda: others[0].status().applied_index >= leader.status().applied_index, "it has all")
     survivor = others[0]
     leader.close()
     others[1].close()
@@ -144,8 +144,8 @@ def test_with_the_majority_lost_the_last_member_tells_its_status_and_gives_what_
             restarted = nodes.make(str(survivor.options.label))
             threading.Thread(target=begin, args=(restarted,), daemon=True).start()
         client = nodes.keep(tauraft.Client(NAMESPACE, data_dir=survivor.options.data_dir, stale=True)).start(timeout=20)
-        eventually(lambda client=client: client.status().leader is None, "whoever led last has stepped down")
-        eventually(
+        wait_until(lambda client=client: client.status().leader is None, "whoever led last has stepped down")
+        wait_until(
             lambda client=client: "1 of 3 members running" in client.status().warnings[0],
             "it says why nothing is written",
         )
@@ -195,11 +195,11 @@ def test_barriers_and_timeouts_out_of_bounds_are_refused_before_anything_is_sent
 def test_leadership_is_transferred_from_any_member_and_the_new_leader_serves(nodes: Nodes) -> None:
     leader, follower, other = nodes.voters("a", "b", "c")
     follower.transfer_leadership(follower.peer_id)
-    eventually(lambda: follower.is_leader, "the follower was given the lead")
+    wait_until(lambda: follower.is_leader, "the follower was given the lead")
     follower.set("k", "v")
     assert [node.get("k") for node in (leader, other)] == [b"v", b"v"]
     follower.transfer_leadership()
-    eventually(lambda: not follower.is_leader and follower.leader, "another leads")
+    wait_until(lambda: not follower.is_leader and follower.leader, "another leads")
     follower.set("k", "w")
 
 
@@ -207,17 +207,17 @@ def test_members_are_removed_and_added_from_a_node_that_does_not_lead(nodes: Nod
     leader, follower, third = nodes.voters("a", "b", "c")
     leader.set("k", "v")
     follower.remove_server(third.peer_id)
-    eventually(lambda: len(leader.members()) == 2, "the third is out")
+    wait_until(lambda: len(leader.members()) == 2, "the third is out")
     follower.remove_server(third.peer_id)  # the removal is idempotent
     third.close()
     back = nodes.again(third)
     assert back.get("k") == b"v"
-    eventually(lambda: roles(leader) == ["voter"] * 3, "who starts again asks for its place, and is promoted")
+    wait_until(lambda: roles(leader) == ["voter"] * 3, "who starts again asks for its place, and is promoted")
 
 
 def test_voters_are_made_by_the_leader_and_by_a_node_that_does_not_lead(nodes: Nodes) -> None:
     started = nodes.start("a", "b", "c", max_voters=1)
-    eventually(lambda: roles(started[0]) == ["voter", "learner", "learner"], "one votes, as was asked for")
+    wait_until(lambda: roles(started[0]) == ["voter", "learner", "learner"], "one votes, as was asked for")
     leader, second, third = sorted(started, key=lambda node: not node.is_leader)
     assert third.state == "learner"
     leader.add_voter(second.peer_id)
@@ -243,7 +243,7 @@ def test_a_node_that_left_and_closed_rejoins_with_its_identity(nodes: Nodes) -> 
 def test_the_leader_removes_itself_cleanly(nodes: Nodes) -> None:
     leader, *others = nodes.voters("a", "b", "c")
     leader.remove_server(leader.peer_id)
-    eventually(lambda: any(node.is_leader for node in others), "another leads")
+    wait_until(lambda: any(node.is_leader for node in others), "another leads")
     others[0].set("k", "v")
     assert len(others[0].members()) == 2
 
@@ -253,7 +253,7 @@ def test_a_node_that_leaves_on_close_is_no_member_any_more(nodes: Nodes) -> None
     third.close()
     assert len(leader.members()) == 2
     leader.close()
-    eventually(lambda: len(follower.members()) == 1, "the leader left too")
+    wait_until(lambda: len(follower.members()) == 1, "the leader left too")
     follower.set("k", "v")
 
 
@@ -261,7 +261,7 @@ def test_a_node_that_leaves_while_another_is_down_demotes_that_one(nodes: Nodes)
     down, leaving, staying = nodes.make("a", expect=3), *(nodes.make(n, expect=3, on_close="leave") for n in "bc")
     with ThreadPoolExecutor(3) as threads:
         list(threads.map(lambda node: node.start(40), (down, leaving, staying)))
-    eventually(lambda: roles(staying) == ["voter"] * 3, "all are voters")
+    wait_until(lambda: roles(staying) == ["voter"] * 3, "all are voters")
     down.close()
     leaving.close()
     staying.set("k", "v")
@@ -324,7 +324,7 @@ def test_a_rollout_replaces_every_node_by_one_with_an_empty_disk_and_loses_nothi
         assert serving[1].counter("n").add() == count
         serving.pop(0).close()
         serving.append(new)
-        eventually(lambda: roles(new) == ["voter"] * 3, "the new one has the place of the old one")  # noqa: B023
+        wait_until(lambda: roles(new) == ["voter"] * 3, "the new one has the place of the old one")  # noqa: B023
     assert {member.peer_id for member in new.members()} == {node.peer_id for node in serving}
     assert new.counter("n").get() == 3
 
@@ -335,7 +335,7 @@ def test_a_node_that_looks_for_a_cluster_is_called_in_by_its_address(nodes: Node
     lone = nodes.make("b", discovery=(), expect=2, listen=[f"/ip4/127.0.0.1/tcp/{port}"])
     with ThreadPoolExecutor(1) as threads:
         starting = threads.submit(lone.start, 30)
-        peer_id = eventually(lambda: _peer_id(lone), "it listens, and has found nobody")
+        peer_id = wait_until(lambda: _peer_id(lone), "it listens, and has found nobody")
         leader.add_voter(peer_id, f"/ip4/127.0.0.1/tcp/{port}")
         starting.result()
     assert roles(leader) == ["voter", "voter"]
@@ -441,7 +441,7 @@ def test_without_a_quorum_waiting_ends_cleanly_and_says_who_is_missing(nodes: No
     leader.set("k", "v")
     follower.close()
     third.close()
-    eventually(lambda: leader.state != "leader", "it steps down when it hears no quorum")
+    wait_until(lambda: leader.state != "leader", "it steps down when it hears no quorum")
     with pytest.raises(tauraft.NoLeader):
         leader.wait_for_leader(0.5)
     time.sleep(3)

@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.harness import Processes, Worker, WorkerError, eventually
+from tests.cluster.harness import Processes, Worker, WorkerError
 from tests.cluster.test_ways_back import NAMESPACE, tauraft
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 
@@ -34,7 +35,7 @@ def test_a_node_that_nobody_has_written_to_joins_the_others_under_a_running_prog
     one, other = apart(processes)
     one.ask("cluster.kv.put('greeting', b'hello') and None")
     stays = cluster_of(one)
-    eventually(lambda: cluster_of(other) == stays, "the empty cluster dissolves")
+    wait_until(lambda: cluster_of(other) == stays, "the empty cluster dissolves")
     assert other.ask("cluster.kv.get('greeting').value.decode()") == "hello"
     assert other.ask("cluster.lock('nightly').acquire(timeout=5).token")
     assert one.ask("len(cluster.members())") == 2
@@ -50,7 +51,7 @@ def split(processes: Processes) -> tuple[Worker, Worker, str, str]:
     alone.end()
     other = processes.node(data_dir=str(processes.directory / "d1"))
     for node in (one, other):
-        eventually(partial(reports, node), "both report it")
+        wait_until(partial(reports, node), "both report it")
     return one, other, cluster_of(one), cluster_of(other)
 
 
@@ -83,7 +84,7 @@ def test_two_with_data_are_reported_once_and_one_of_them_is_kept_by_command(proc
     assert one.ask("{e.key: e.value.decode() for e in cluster.kv.items()}") == {"one": "1", "other": "1", "both": "one"}
     assert one.ask("cluster.lock('nightly').acquire(timeout=5).token") > token
     assert one.ask("cluster.ids('orders').next()") > issued
-    eventually(lambda: other.ask("kept['hold'].lost.is_set()"), "its holder is told")
+    wait_until(lambda: other.ask("kept['hold'].lost.is_set()"), "its holder is told")
     assert other.ask("cluster.kv.get('both').value.decode()") == "one", "its program goes on, in the kept cluster"
     assert not reports(one)
 
@@ -120,7 +121,7 @@ def test_healing_that_is_killed_is_finished_by_doing_it_again(processes: Process
     other.kill()
     healing.kill()
     processes.again(other)
-    eventually(lambda: has_healed(one, keep), "its node joins")
+    wait_until(lambda: has_healed(one, keep), "its node joins")
     told = tauraft(processes, "heal", "--import-missing-keys", directory="d1")
     assert told["imported"] == 301
     assert len(list(processes.directory.glob("d1/*.old-*"))) == 1

@@ -21,7 +21,8 @@ import pytest
 
 from tauraft.machine.levels import NEWEST
 from tauraft.protocol import PROTOCOLS
-from tests.cluster.harness import ROOT, Processes, Worker, WorkerError, eventually
+from tests.cluster.harness import ROOT, Processes, Worker, WorkerError
+from tests.polling import wait_until
 from tests.released.releases import LEVELS, RELEASES
 from tools.release import declare
 
@@ -127,7 +128,7 @@ def lead(member: Worker, others: list[Worker]) -> None:
                     raise
         return False
 
-    eventually(leads, "it leads")
+    wait_until(leads, "it leads")
 
 
 def test_members_of_this_tree_and_of_the_one_before_it_work_together(processes: Processes, tmp_path: Path) -> None:
@@ -231,7 +232,7 @@ def test_a_rolling_upgrade_keeps_a_third_party_plugin_running(
     def level() -> int:
         return int(members[0].ask("getattr(cluster.status(), 'level', 1)"))
 
-    eventually(lambda: level() == (NEWEST if tree == ROOT else LEVELS[release]), "the release reaches its level")
+    wait_until(lambda: level() == (NEWEST if tree == ROOT else LEVELS[release]), "the release reaches its level")
     old_client.ask(f"{CONTENT}.place_orders(cluster, 'before')")
     members[0].ask("cluster.snapshot()")
     # Members of the old release accept the acknowledgements of this tree's client, at the old cluster level.
@@ -247,7 +248,7 @@ def test_a_rolling_upgrade_keeps_a_third_party_plugin_running(
         written.append(f"after {number}")
         upgraded.ask(f"{CONTENT}.place_orders(cluster, {written[-1]!r})")
         assert members[2].ask(f"{CONTENT}.wrong_orders(cluster, {written[-1]!r})") == []
-    eventually(lambda: level() == NEWEST, "the upgraded cluster reaches the newest level")
+    wait_until(lambda: level() == NEWEST, "the upgraded cluster reaches the newest level")
     for worker in (*members, old_client):
         assert worker.ask(f"[{CONTENT}.wrong_orders(cluster, prefix) for prefix in {written}]") == [[]] * len(written)
         assert "differ" not in worker.errors
@@ -261,10 +262,10 @@ def test_a_stored_schedule_waits_for_a_process_whose_release_can_run_it(processe
     declare_it = "cluster.cron(None, name='remind')(lambda tick: None) and None"
     old.ask(declare_it)
     member.ask("cluster.schedules.put('remind/7', '@yearly', function='remind', run_now=True) and None")
-    eventually(lambda: tree == ROOT or "KeyError" in old.errors, "the old process has tried to run it")
+    wait_until(lambda: tree == ROOT or "KeyError" in old.errors, "the old process has tried to run it")
     member.ask(declare_it)
     history = "[[row.state, row.attempts] for row in cluster.schedules.history('remind/7')]"
-    eventually(lambda: old.ask(history)[0][0] in ("OK", "FAILED"), "the run has ended")
+    wait_until(lambda: old.ask(history)[0][0] in ("OK", "FAILED"), "the run has ended")
     assert old.ask(history) == [["OK", 1]]
 
 

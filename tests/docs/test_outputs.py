@@ -19,11 +19,12 @@ from pathlib import Path
 import pytest
 
 from tauraft.errors import Shutdown, TauraftError
-from tests.cluster.harness import Processes, Worker, eventually
+from tests.cluster.harness import Processes, Worker
 from tests.docs import pages
 from tests.docs.outputs import ShownOutput, matches, shown_outputs
 from tests.docs.pages import DOCS, PAGES, ROOT, named, snippets
 from tests.node import halls
+from tests.polling import wait_until
 from tools.quick_python import run
 
 NAMESPACE = "/raft/app"
@@ -52,7 +53,7 @@ def output_of(processes: Processes, command: str) -> str:
         print(done.stderr, end="")  # pytest shows this if the test fails
         return None if done.returncode else done
 
-    succeeded: subprocess.CompletedProcess[str] = eventually(attempt, f"`{command}` succeeds", TIMEOUT_S)
+    succeeded: subprocess.CompletedProcess[str] = wait_until(attempt, f"`{command}` succeeds", timeout_s=TIMEOUT_S)
     return succeeded.stdout
 
 
@@ -112,7 +113,7 @@ def a_node_that_serves_http(processes: Processes, command: str) -> list[str]:
     def answer() -> str:
         return subprocess.run(arguments, capture_output=True, text=True, timeout=TIMEOUT_S, check=False).stdout
 
-    return [eventually(answer, "the node is ready", TIMEOUT_S)]
+    return [wait_until(answer, "the node is ready", timeout_s=TIMEOUT_S)]
 
 
 def a_stopped_node(processes: Processes, command: str) -> list[str]:

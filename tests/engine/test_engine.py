@@ -18,7 +18,7 @@ import tauraft
 from tauraft.engine import engine
 from tauraft.engine.bridge import Waiter
 from tauraft.engine.engine import LONE_TURNS, Engine, SystemClock
-from tests.facade.test_facade import wait_until
+from tests.polling import wait_until
 
 
 class SetClock(SystemClock):
@@ -86,7 +86,7 @@ def test_who_asks_again_at_once_is_waited_for(caller: Caller, monkeypatch: pytes
     assert caller.next_is("first") < 1  # the engine does not know yet that this caller is prompt
     caller.asks("second")
     # The engine does not linger if a post is already waiting.
-    wait_until("the engine lingers", lambda: caller.engine._lingers)
+    wait_until(lambda: caller.engine._lingers, "the engine lingers", timeout_s=5)
     caller.notes("third")
     caller.next_is("third")  # handled while the engine lingers after the second answer
     assert caller.next_is("second") < 4
@@ -160,7 +160,7 @@ def test_a_signal_handler_gets_its_answer_wherever_it_interrupts_a_post(caller: 
     before = sys.gettrace()
     while lines >= at:
         at, lines = at + 1, 0
-        wait_until("the engine has nothing to do", lambda: not caller.engine._is_woken)
+        wait_until(lambda: not caller.engine._is_woken, "the engine has nothing to do", timeout_s=5)
         sys.settrace(interrupt)
         try:
             waiter = ask()

@@ -23,7 +23,8 @@ from tauraft.engine.bridge import SignalState
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.logs import get_logger, handled_apart
 from tauraft_plugins.fencing.fsm import HOLDERS
-from tests.facade.test_facade import blocking, wait_until
+from tests.facade.test_facade import blocking
+from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
 NAME = "tauraft.node"
@@ -105,7 +106,7 @@ def test_a_log_handler_that_raises_or_blocks_does_not_stop_the_engine(
         assert came == ["the next line"]
     may_go_on.set()
     assert has_failed.wait(10)
-    wait_until("the handler's error is shown", lambda: "the log server is away" in capsys.readouterr().err)
+    wait_until(lambda: "the log server is away" in capsys.readouterr().err, "the handler's error is shown", timeout_s=5)
 
 
 def test_too_many_messages_for_a_slow_handler_are_dropped_and_counted(
@@ -123,7 +124,9 @@ def test_too_many_messages_for_a_slow_handler_are_dropped_and_counted(
         for number in range(100):
             get_logger(NAME).warning("%d", number)
         may_go_on.set()
-        wait_until("it says how many are missing", lambda: any("dropped" in message for message in handled), 30)
+        wait_until(
+            lambda: any("dropped" in message for message in handled), "it says how many are missing", timeout_s=30
+        )
     assert {"0", "49"} <= set(handled) and "99" not in handled
 
 
@@ -163,7 +166,7 @@ def test_a_finalizer_on_the_engines_thread_closes_a_cluster_object(host: Machine
     Job(other.close)
     in_engine(cluster, gc.collect)
     cluster.lock("x").acquire(timeout=10).release()
-    wait_until("it is closed", lambda: other._caller.has_ended)
+    wait_until(lambda: other._caller.has_ended, "it is closed", timeout_s=5)
 
 
 def test_whoever_would_wait_on_the_engines_thread_is_told(cluster: Primitives) -> None:
@@ -234,7 +237,9 @@ def test_a_callback_that_raises_or_blocks_keeps_no_other_from_running(caplog: py
     signal.set()
     assert ran.get(timeout=10) == "the last"
     may_end.set()
-    wait_until("the errors are logged", lambda: "ZeroDivisionError" in caplog.text and "SystemExit" in caplog.text)
+    wait_until(
+        lambda: "ZeroDivisionError" in caplog.text and "SystemExit" in caplog.text, "the errors are logged", timeout_s=5
+    )
 
 
 # ---- other threads during close() ----

@@ -42,6 +42,7 @@ from typing import Any
 import psutil
 
 import tauraft
+from tests.polling import wait_until
 
 SHOPS = Path(__file__).parent / "shops"
 BIN = Path(sys.executable).parent
@@ -363,13 +364,6 @@ class Server:
         self.process.wait()
 
 
-def wait_until(reason: str, is_so: Callable[[], bool], patience_s: float = START_S) -> None:
-    give_up = time.monotonic() + patience_s
-    while not is_so():
-        assert time.monotonic() < give_up, f"still waiting until {reason}"
-        time.sleep(0.1)
-
-
 def play(name: str, directory: Path, *, seconds: float, seed: int) -> tuple[list[str], dict[str, object]]:
     """Run one server with disturbances, and return the faults that were found and some statistics."""
     place, dice, storm = PLACES[name], random.Random(f"{name}/{seed}"), Storm()
@@ -393,14 +387,14 @@ def play(name: str, directory: Path, *, seconds: float, seed: int) -> tuple[list
             answers.append(server.ask(f"{client}.{number}"))
 
     def rest(label: str) -> None:
-        wait_until("all workers serve", has_all_workers)
+        wait_until(has_all_workers, "all workers serve", timeout_s=START_S, every_s=0.1)
         with ThreadPoolExecutor(CLIENTS) as visitors:
             first = list(visitors.map(server.ask, [f"{label}.{number}" for number in range(20)]))
         answers.extend(first)
 
     try:
         began_s = time.monotonic()
-        wait_until("it answers", lambda: server.ask("0").token is not None)
+        wait_until(lambda: server.ask("0").token is not None, "it answers", timeout_s=START_S, every_s=0.1)
         start_s = time.monotonic() - began_s
         rest("before")
         time.sleep(1)
@@ -415,8 +409,8 @@ def play(name: str, directory: Path, *, seconds: float, seed: int) -> tuple[list
                         time.sleep(dice.uniform(1, 5))
                         server.disturb(what, storm, dice)
                         if place.waits or dice.random() < 0.7:
-                            wait_until("all workers serve", has_all_workers)
-                wait_until("all workers serve", has_all_workers)
+                            wait_until(has_all_workers, "all workers serve", timeout_s=START_S, every_s=0.1)
+                wait_until(has_all_workers, "all workers serve", timeout_s=START_S, every_s=0.1)
             finally:
                 is_over.set()
             for one in visiting:

@@ -9,24 +9,17 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
 from tests.examples.programs import environment, running
+from tests.polling import wait_until
 
 pytestmark = [pytest.mark.middle, pytest.mark.slow, pytest.mark.timeout(600)]
 PATIENCE_S = 250.0
 BIN = Path(sys.executable).parent
-
-
-def wait_until(reason: str, is_so: Callable[[], object]) -> None:
-    give_up = time.monotonic() + PATIENCE_S
-    while not is_so():
-        assert time.monotonic() < give_up, f"still waiting until {reason}"
-        time.sleep(0.05)
 
 
 def lines(file: Path) -> list[str]:
@@ -65,7 +58,7 @@ def test_a_cluster_that_gunicorn_preloads_started_is_started_again_by_each_worke
             connection.close()
 
     with running(tmp_path, BIN / "gunicorn", "shop:application", "--preload", "--workers", 2, "--bind", address):
-        wait_until("a worker serves", lambda: visit() == b"1")
+        wait_until(lambda: visit() == b"1", "a worker serves", timeout_s=PATIENCE_S, every_s=0.05)
         assert [visit(), visit()] == [b"2", b"3"]
 
 
@@ -139,7 +132,12 @@ def test_a_process_of_celerys_pool_that_has_had_its_tasks_finishes_what_else_it_
     call = [BIN / "celery", "-A", "shop", "call", "shop.work"]
     with running(tmp_path, *worker) as process:
         subprocess.run(call, cwd=tmp_path, env=environment(tmp_path), check=True, capture_output=True)
-        wait_until("the next process has begun", lambda: sum(line.startswith("begun") for line in lines(done)) > 1)
+        wait_until(
+            lambda: sum(line.startswith("begun") for line in lines(done)) > 1,
+            "the next process has begun",
+            timeout_s=PATIENCE_S,
+            every_s=0.05,
+        )
         process.send_signal(signal.SIGTERM)
         process.wait(PATIENCE_S)
     ticks = [line.split() for line in lines(done) if line != "task"]
@@ -280,7 +278,7 @@ def test_the_first_process_of_a_container_ends_when_docker_stops_it(tmp_path: Pa
     """Linux delivers a signal to process 1 only if it has a handler. Without one, Docker would kill it after 10 s."""
     (tmp_path / "program.py").write_text(PROGRAM)
     with running(tmp_path, *AS_PROCESS_1, *command) as unshare:
-        wait_until("it works", lambda: lines(tmp_path / "log"))
+        wait_until(lambda: lines(tmp_path / "log"), "it works", timeout_s=PATIENCE_S, every_s=0.05)
         (child,) = Path(f"/proc/{unshare.pid}/task/{unshare.pid}/children").read_text().split()
         os.kill(int(child), signal.SIGTERM)
         assert unshare.wait(PATIENCE_S) == 0

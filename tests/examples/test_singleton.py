@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 import tauraft
-from tests.cluster.harness import Processes, Worker, eventually
+from tests.cluster.harness import Processes, Worker
 from tests.examples.conftest import EXAMPLES
+from tests.polling import wait_until
 
 
 @pytest.fixture
@@ -40,10 +41,10 @@ def test_one_serves_and_the_next_goes_on_where_it_was_when_it_is_killed(
             return [tuple(map(int, entry.value.split())) for entry in client.kv.items("steps/", limit=10_000)]  # type: ignore[misc]
 
         election = client.election("service")
-        eventually(lambda: len(election.info().candidates) == 2 and len(steps()) >= 3, "one serves, and two stand")
+        wait_until(lambda: len(election.info().candidates) == 2 and len(steps()) >= 3, "one serves, and two stand")
         assert {pid for _, pid in steps()} == {first.pid}
         first.kill()
-        (second,) = {pid for _, pid in eventually(lambda: [s for s in steps() if s[1] != first.pid], "another serves")}
+        (second,) = {pid for _, pid in wait_until(lambda: [s for s in steps() if s[1] != first.pid], "another serves")}
         assert second in {other.pid for other in others}
         leader = election.leader()
         assert leader is not None

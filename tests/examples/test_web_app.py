@@ -8,7 +8,6 @@ import os
 import signal
 import socket
 import sys
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +19,7 @@ import pytest
 
 from tests.examples.conftest import EXAMPLES
 from tests.examples.programs import running
+from tests.polling import wait_until
 
 pytestmark = [pytest.mark.middle, pytest.mark.slow]
 STOCK, BUYERS = 30, 40
@@ -56,16 +56,14 @@ class Site:
         assert status == 200, told
         return [(tick, int(pid)) for tick, pid in told]
 
-    def wait_until(self, reason: str, is_so: Callable[[], bool]) -> None:
-        give_up = time.monotonic() + PATIENCE_S
-        while True:
+    def wait_until(self, condition: Callable[[], bool], reason: str) -> None:
+        def is_met() -> bool:
             try:
-                if is_so():
-                    return
+                return condition()
             except OSError:  # the server is not up yet, or the worker that got the request has just exited
-                pass
-            assert time.monotonic() < give_up, f"still waiting until {reason}"
-            time.sleep(0.1)
+                return False
+
+        wait_until(is_met, reason, timeout_s=PATIENCE_S, every_s=0.1)
 
 
 @contextmanager
@@ -80,7 +78,7 @@ def serving(server: str, directory: Path) -> Iterator[Site]:
     }
     with running(directory, sys.executable, *SERVERS[server](port), **variables) as process:
         site = Site(port)
-        site.wait_until("it serves and its job runs", lambda: bool(site.reports()))
+        site.wait_until(lambda: bool(site.reports()), "it serves and its job runs")
         yield site
         process.send_signal(signal.SIGTERM)
         assert process.wait(PATIENCE_S) in (0, -signal.SIGTERM)
@@ -93,7 +91,7 @@ def test_four_workers_sell_no_piece_twice_and_one_of_them_does_each_job(server: 
         assert Counter(status for status, _ in sales) == {200: STOCK, 409: BUYERS - STOCK}
         assert sorted(sale["left"] for status, sale in sales if status == 200) == list(range(STOCK))
         assert len({sale["worker"] for _, sale in sales}) > 1
-        site.wait_until("there are more reports", lambda: len(site.reports()) >= 4)
+        site.wait_until(lambda: len(site.reports()) >= 4, "there are more reports")
         done = site.reports()
         assert len({tick for tick, _ in done}) == len(done), "a tick was run by two workers"
         if server == "uvicorn":
@@ -104,6 +102,6 @@ def test_four_workers_sell_no_piece_twice_and_one_of_them_does_each_job(server: 
         last, reporter = done[-1]
         os.kill(reporter, signal.SIGKILL)
         site.wait_until(
-            "others do the job", lambda: any(tick > last and pid != reporter for tick, pid in site.reports())
+            lambda: any(tick > last and pid != reporter for tick, pid in site.reports()), "others do the job"
         )
         assert site.ask("POST", "/buy")[0] == 409

@@ -18,8 +18,9 @@ from tauraft.types import Owner
 from tauraft_plugins.barriers import tauraft_fsms
 from tauraft_plugins.rates.fsm import Rates
 from tests.facade.test_election_facade import all_of, end_session, on_both_loops
-from tests.facade.test_facade import awaited, blocking, wait_until
+from tests.facade.test_facade import awaited, blocking
 from tests.facade.test_holds import InThread
+from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
 
@@ -49,7 +50,7 @@ def test_a_gate_is_made_closed_and_opens_for_all(cluster: Primitives, other: Pri
         gate.wait(timeout=0.05)
     assert gate.info().waiters == ()
     waits = [InThread(other.gate("g").wait) for _ in range(3)]
-    wait_until("they wait", lambda: len(gate.info().waiters) == 3)
+    wait_until(lambda: len(gate.info().waiters) == 3, "they wait", timeout_s=5)
     assert gate.info().waiters[0].session == other.session.id
     gate.open()
     assert [wait.value() for wait in waits] == [None] * 3
@@ -62,7 +63,7 @@ def test_a_latch_opens_when_it_is_counted_down(cluster: Primitives, other: Primi
     latch = cluster.latch("l", 3)
     assert latch.info().left == 3
     waits = InThread(other.latch("l", 3).wait)
-    wait_until("it waits", lambda: bool(latch.info().waiters))
+    wait_until(lambda: bool(latch.info().waiters), "it waits", timeout_s=5)
     assert latch.count_down() == 2
     with pytest.raises(errors.WaitTimeout):
         latch.wait(0)
@@ -73,7 +74,7 @@ def test_a_latch_opens_when_it_is_counted_down(cluster: Primitives, other: Primi
         other.latch("l", 4).wait()
     assert latch.reset() and not latch.reset()
     waits = InThread(other.latch("l", 1).wait)
-    wait_until("it waits", lambda: bool(latch.info().waiters))
+    wait_until(lambda: bool(latch.info().waiters), "it waits", timeout_s=5)
     latch.reset()
     with pytest.raises(errors.BrokenBarrier) as error:
         waits.value()
@@ -92,7 +93,7 @@ def test_a_double_barrier_is_entered_and_left_together(cluster: Primitives, othe
             story.append("leaves")
 
     works = InThread(work)
-    wait_until("it waits", lambda: cluster.double_barrier("d", 2).info().arrived == 1)
+    wait_until(lambda: cluster.double_barrier("d", 2).info().arrived == 1, "it waits", timeout_s=5)
     assert not story
     barrier = cluster.double_barrier("d", 2)
     barrier.enter()
@@ -114,7 +115,7 @@ def test_a_body_that_raises_leaves_without_waiting_for_the_others(cluster: Primi
     with pytest.raises(ZeroDivisionError), cluster.double_barrier("d", 2):
         raise ZeroDivisionError
     enters.value()
-    wait_until("it has left", lambda: other.double_barrier("d", 2).info().arrived == 1)
+    wait_until(lambda: other.double_barrier("d", 2).info().arrived == 1, "it has left", timeout_s=5)
 
 
 def test_a_lost_party_is_named_to_who_waits(host: MachineHost, cluster: Primitives) -> None:
@@ -124,7 +125,7 @@ def test_a_lost_party_is_named_to_who_waits(host: MachineHost, cluster: Primitiv
     lost = InThread(lambda: doomed.double_barrier("d", 3).enter())
     also_lost = InThread(lambda: doomed.cyclic_barrier("c", 3).wait())
     for info in (cluster.double_barrier("d", 3).info, cluster.cyclic_barrier("c", 3).info):
-        wait_until("both wait", lambda info=info: info().arrived == 2)  # type: ignore[misc]
+        wait_until(lambda info=info: info().arrived == 2, "both wait", timeout_s=5)  # type: ignore[misc]
     session = doomed.session.id
     end_session(host, doomed)
     for told in (waits, rounds):
@@ -164,7 +165,7 @@ def test_a_cyclic_barrier_runs_its_action_once_a_round_before_anyone_goes_on(
 
 def test_an_action_that_raises_breaks_it_and_is_raised_where_it_ran(cluster: Primitives, other: Primitives) -> None:
     waits = InThread(other.cyclic_barrier("c", 2).wait)
-    wait_until("it waits", lambda: cluster.cyclic_barrier("c", 2).info().arrived == 1)
+    wait_until(lambda: cluster.cyclic_barrier("c", 2).info().arrived == 1, "it waits", timeout_s=5)
     barrier = cluster.cyclic_barrier("c", 2, lambda: 1 // 0)
     with pytest.raises(ZeroDivisionError):
         barrier.wait()
@@ -180,7 +181,7 @@ def test_an_action_that_raises_breaks_it_and_is_raised_where_it_ran(cluster: Pri
 def test_a_time_out_breaks_it_for_all_but_not_one_that_does_not_wait(cluster: Primitives, other: Primitives) -> None:
     barrier = cluster.cyclic_barrier("c", 3)
     waits = InThread(other.cyclic_barrier("c", 3).wait)
-    wait_until("it waits", lambda: barrier.info().arrived == 1)
+    wait_until(lambda: barrier.info().arrived == 1, "it waits", timeout_s=5)
     with pytest.raises(errors.WaitTimeout):
         barrier.wait(timeout=0)
     assert barrier.info().arrived == 1
@@ -191,7 +192,7 @@ def test_a_time_out_breaks_it_for_all_but_not_one_that_does_not_wait(cluster: Pr
     assert error.value.who.session == cluster.session.id
     barrier.reset()
     waits = InThread(other.cyclic_barrier("c", 3).wait)
-    wait_until("it waits", lambda: barrier.info().arrived == 1)
+    wait_until(lambda: barrier.info().arrived == 1, "it waits", timeout_s=5)
     barrier.abort()
     with pytest.raises(errors.BrokenBarrier) as error:
         waits.value()
@@ -312,14 +313,14 @@ def test_a_wait_cancelled_by_either_loop_or_interrupted_is_withdrawn(host: Machi
             keeps.cyclic_barrier("w", 2).reset()
 
         def interrupt() -> None:
-            wait_until("it waits", lambda: tickets(host) > 0)
+            wait_until(lambda: tickets(host) > 0, "it waits", timeout_s=5)
             os.kill(os.getpid(), signal.SIGINT)
 
         interrupts = InThread(interrupt)
         with pytest.raises(KeyboardInterrupt):
             wait(keeps)
         interrupts.value()
-        wait_until("it is withdrawn", lambda: not tickets(host), within=1)
+        wait_until(lambda: not tickets(host), "it is withdrawn", timeout_s=1)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,6 @@ import asyncio
 import os
 import signal
 import threading
-import time
 import traceback
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
@@ -23,6 +22,7 @@ from tauraft.facade._blocking.caller import Caller
 from tauraft.facade.caller import AsyncCaller
 from tauraft.handle import AsyncLossGuard
 from tauraft.service.command_service import CommandService
+from tests.polling import wait_until
 from tests.service.memory_replica import Add, Count, Give, MemoryReplica, Take
 
 
@@ -72,14 +72,6 @@ def here(host: MemoryHost) -> Iterator[Caller]:
     caller.start(5)
     yield caller
     caller.close()
-
-
-def wait_until(reason: str, is_so: Callable[[], bool], within: float = 5.0) -> None:
-    give_up = time.monotonic() + within
-    pause = threading.Event()
-    while not is_so():
-        assert time.monotonic() < give_up, f"still waiting until {reason}"
-        pause.wait(0.005)
 
 
 def test_a_thread_submits_and_asks(here: Caller) -> None:
@@ -257,7 +249,7 @@ def test_ctrl_c_in_a_blocking_wait_leaves_nothing_held(here: Caller, host: Memor
     here.submit(Take("lock"), None)
 
     def interrupt() -> None:
-        wait_until("the main thread waits", lambda: bool(host.replica.queue))
+        wait_until(lambda: bool(host.replica.queue), "the main thread waits", timeout_s=5)
         os.kill(os.getpid(), signal.SIGINT)
 
     interrupter = threading.Thread(target=interrupt)
@@ -265,7 +257,7 @@ def test_ctrl_c_in_a_blocking_wait_leaves_nothing_held(here: Caller, host: Memor
     with pytest.raises(KeyboardInterrupt):
         here.submit(Take("lock"), None)
     interrupter.join()
-    wait_until("the wait is withdrawn", lambda: not host.replica.queue, within=1.0)
+    wait_until(lambda: not host.replica.queue, "the wait is withdrawn", timeout_s=1.0)
 
 
 def interrupt_after_the_post(monkeypatch: pytest.MonkeyPatch, method: str, has_arrived: Callable[[], bool]) -> None:
@@ -276,7 +268,7 @@ def interrupt_after_the_post(monkeypatch: pytest.MonkeyPatch, method: str, has_a
         monkeypatch.undo()
         post(self, *arguments)
         self.post(lambda _: None, None)  # a post from an event loop defers its wakeup
-        wait_until("the engine has acted on the post", has_arrived)
+        wait_until(has_arrived, "the engine has acted on the post", timeout_s=5)
         raise KeyboardInterrupt
 
     monkeypatch.setattr(Engine, method, interrupted)
@@ -289,7 +281,7 @@ def test_ctrl_c_before_a_blocking_call_begins_to_wait_withdraws_it(
     interrupt_after_the_post(monkeypatch, "post", lambda: bool(host.replica.queue))
     with pytest.raises(KeyboardInterrupt):
         here.submit(Take("lock"), None)
-    wait_until("the wait is withdrawn", lambda: not host.replica.queue)
+    wait_until(lambda: not host.replica.queue, "the wait is withdrawn", timeout_s=5)
 
 
 def test_ctrl_c_before_an_async_call_begins_to_wait_withdraws_it(
@@ -303,7 +295,7 @@ def test_ctrl_c_before_an_async_call_begins_to_wait_withdraws_it(
             interrupt_after_the_post(monkeypatch, "post_from_loop", lambda: bool(host.replica.queue))
             with pytest.raises(KeyboardInterrupt):
                 await caller.submit(Take("lock"), None)
-            wait_until("the wait is withdrawn", lambda: not host.replica.queue)
+            wait_until(lambda: not host.replica.queue, "the wait is withdrawn", timeout_s=5)
         finally:
             await caller.close()
 
@@ -405,7 +397,7 @@ def test_a_tenure_is_renewed_until_it_ends_and_lost_when_refused(host: MemoryHos
     caller.start(5)
     tenure = caller.tenure(ttl=0.6, started=caller.now(), renewal=Add("renewed"))
     first = tenure.deadline
-    wait_until("it was renewed", lambda: tenure.deadline > first)
+    wait_until(lambda: tenure.deadline > first, "it was renewed", timeout_s=5)
     tenure.end()
     assert not tenure.state.is_set
     short = caller.tenure(ttl=0.3, started=caller.now(), renewal=None)
@@ -446,7 +438,7 @@ def test_when_the_engine_dies_nobody_waits_for_ever(host: MemoryHost, caplog: py
 
     waiting = threading.Thread(target=wait)
     waiting.start()
-    wait_until("it waits", lambda: bool(host.replica.queue))
+    wait_until(lambda: bool(host.replica.queue), "it waits", timeout_s=5)
 
     async def crash() -> None:
         raise SystemError("a bug in a task nobody guards")
@@ -456,7 +448,7 @@ def test_when_the_engine_dies_nobody_waits_for_ever(host: MemoryHost, caplog: py
     assert not waiting.is_alive()
     assert isinstance(told[0], errors.TauraftError)
     assert told[0].outcome == "unknown"
-    wait_until("it is known to have ended", lambda: caller.has_ended)
+    wait_until(lambda: caller.has_ended, "it is known to have ended", timeout_s=5)
     with pytest.raises(errors.Shutdown):
         caller.submit(Add("a"), None)
     caller.close()

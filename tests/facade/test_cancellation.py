@@ -25,7 +25,8 @@ from tauraft.facade.primitives import AsyncPrimitives
 from tauraft_plugins.barriers.doubles import DoubleBarriers
 from tauraft_plugins.fencing.fsm import HOLDERS
 from tauraft_primitives.partitions.handle import AsyncPartitioner
-from tests.facade.test_facade import awaited, blocking, wait_until
+from tests.facade.test_facade import awaited, blocking
+from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
 MAX_STEPS = 3_000
@@ -194,7 +195,7 @@ class Sharing:
         return self._taken() if isinstance(self._mine, AsyncPartitioner) else self._taken_blocking()
 
     def _taken_blocking(self) -> Any:
-        wait_until("nobody works", lambda: not self._mine.info().workers, 5)
+        wait_until(lambda: not self._mine.info().workers, "nobody works", timeout_s=5)
         return Steps(lambda timeout: None)
 
     async def _taken(self) -> Any:
@@ -207,7 +208,7 @@ class Sharing:
 
 
 def without_member(cluster: Any) -> Any:
-    wait_until("nobody stays in", lambda: not cluster.group("g").members(), 5)
+    wait_until(lambda: not cluster.group("g").members(), "nobody stays in", timeout_s=5)
     return Steps(lambda timeout: None)
 
 

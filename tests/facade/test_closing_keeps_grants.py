@@ -7,7 +7,8 @@ import asyncio
 import trio
 
 from tests.client.seats import GAVE_UP, Book, Outcomes, Seats
-from tests.facade.test_facade import awaited, blocking, wait_until
+from tests.facade.test_facade import awaited, blocking
+from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
 
@@ -46,7 +47,7 @@ def test_a_task_that_is_cancelled_after_its_answer_reached_the_engine_loses_only
             task = asyncio.create_task(cluster.submit(Book(2)))
             await asyncio.sleep(0)
             cluster._caller.engine.post(lambda _: None, None)  # Wake the engine before this loop blocks.
-            wait_until("the seat is booked", lambda: len(host.replica.answer(Outcomes(), 0)) == 2)
+            wait_until(lambda: len(host.replica.answer(Outcomes(), 0)) == 2, "the seat is booked", timeout_s=5)
             task.cancel()
 
     asyncio.run(main())
@@ -58,4 +59,4 @@ def test_an_idle_thread_acknowledges_its_last_grant() -> None:
     with blocking(host, session_ttl=600) as cluster:
         cluster.submit(Book(1))
         session = cluster._caller.session.id
-        wait_until("the grant is acknowledged", lambda: not host.replica.has_grants(session, 2, ()))
+        wait_until(lambda: not host.replica.has_grants(session, 2, ()), "the grant is acknowledged", timeout_s=5)

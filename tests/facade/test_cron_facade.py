@@ -18,7 +18,8 @@ from tauraft import errors
 from tauraft.testing import MemoryCluster
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron.messages import Begin, Finish
-from tests.facade.test_facade import awaited, blocking, wait_until
+from tests.facade.test_facade import awaited, blocking
+from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
 
@@ -59,8 +60,8 @@ def test_a_function_runs_once_a_tick_on_a_thread_of_its_own(memory: MemoryCluste
     (due,) = memory.schedules.next("job")
     for count in range(1, 4):
         memory.advance(10)
-        wait_until("it ran", lambda count=count: len(ticks) == count)  # type: ignore[misc]
-        wait_until("it was reported", lambda count=count: states(memory) == ["OK"] * count)  # type: ignore[misc]
+        wait_until(lambda count=count: len(ticks) == count, "it ran", timeout_s=5)  # type: ignore[misc]
+        wait_until(lambda count=count: states(memory) == ["OK"] * count, "it was reported", timeout_s=5)  # type: ignore[misc]
     assert [tick.scheduled_at for tick, _ in ticks] == [due + timedelta(seconds=10 * place) for place in range(3)]
     assert {(tick.job, tick.attempt) for tick, _ in ticks} == {("job", 1)}
     tokens = [tick.token for tick, _ in ticks]
@@ -84,7 +85,7 @@ def test_an_exception_is_failed_with_its_text_and_so_is_an_exit(memory: MemoryCl
             ("exits", "RuntimeError: the function tried to exit by raising SystemExit: gone"),
         ):
             memory.schedules.trigger(name)
-            wait_until("it was reported", lambda name=name: states(memory, name) == ["FAILED"])  # type: ignore[misc]
+            wait_until(lambda name=name: states(memory, name) == ["FAILED"], "it was reported", timeout_s=5)  # type: ignore[misc]
             assert memory.schedules.history(name)[0].error == error
 
 
@@ -251,7 +252,7 @@ def test_a_function_that_stops_because_its_time_out_is_over_has_failed(memory: M
         memory.schedules.trigger("job")
         assert began.wait(5)
         memory.advance(4.95)  # the run has timed out locally, but not yet in the cluster
-        wait_until("it is reported", lambda: states(memory) == ["FAILED"])
+        wait_until(lambda: states(memory) == ["FAILED"], "it is reported", timeout_s=5)
         assert memory.schedules.history("job")[0].error == "TimeoutError: it ran longer than 5 s"
 
 
@@ -291,7 +292,7 @@ def test_a_run_whose_start_is_unconfirmed_is_not_executed_and_is_handed_back(hos
         replica.propose = hold_first_start  # type: ignore[method-assign]
         cluster.cron("@every 1d", name="job", delivery="at_most_once")(lambda tick: ran.append(tick.attempt))
         cluster.schedules.trigger("job")
-        wait_until("it has run once, the second time it was given", lambda: states(cluster) == ["OK"])
+        wait_until(lambda: states(cluster) == ["OK"], "it has run once, the second time it was given", timeout_s=5)
         assert held
         cluster._caller.engine.post(lambda _: propose(held), None)  # the delayed Begin command finally arrives
         assert cluster.schedules.history("job")[0].attempts == 1
@@ -316,7 +317,7 @@ def test_how_a_run_ended_is_said_until_it_is_heard(host: MachineHost) -> None:
         replica.propose = lose_the_first  # type: ignore[method-assign]
         cluster.cron("@every 1d", name="job")(lambda tick: None)
         cluster.schedules.trigger("job")
-        wait_until("it was heard", lambda: states(cluster) == ["OK"])
+        wait_until(lambda: states(cluster) == ["OK"], "it was heard", timeout_s=5)
         assert silence.is_set()
 
 

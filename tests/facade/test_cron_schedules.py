@@ -18,7 +18,8 @@ from tauraft_plugins.cron import firing
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron import _blocking, _blocking_runs, runs
 from tests.facade.test_cron_facade import states
-from tests.facade.test_facade import blocking, wait_until
+from tests.facade.test_facade import blocking
+from tests.polling import until, wait_until
 from tests.service.machine_replica import MachineHost
 
 LATER = datetime(2100, 1, 3, 9, tzinfo=UTC)
@@ -35,7 +36,7 @@ def test_one_function_runs_each_schedule_with_its_arguments(cluster):
     cluster.cron(None, name="remind")(lambda tick: ran.update({tick.job: tick.args}))
     cluster.schedules.put("remind/1", "@daily", function="remind", args={"to": ("é", 2**70, 0.5, None)}, run_now=True)
     cluster.schedules.put("remind/2", "@daily", function="remind", run_now=True)
-    wait_until("both have run", lambda: len(ran) == 2)
+    wait_until(lambda: len(ran) == 2, "both have run", timeout_s=5)
     assert ran == {"remind/1": {"to": ["é", 2**70, 0.5, None]}, "remind/2": {}}
 
 
@@ -139,7 +140,7 @@ def test_running_a_notebook_cell_again_replaces_the_job(cluster):
         cell = f"@cluster.cron('@every {version}d', name='job')\ndef job(tick):\n    ran.append({version})"
         exec(cell, {"cluster": cluster, "ran": ran, "__name__": "__main__"})
     cluster.schedules.trigger("job")
-    wait_until("it has run", lambda: ran)
+    wait_until(lambda: ran, "it has run", timeout_s=5)
     assert (ran, cluster.schedules.get("job").spec) == ([2], "@every 2d")
 
 
@@ -152,7 +153,7 @@ def test_a_name_is_refused_for_a_second_function_until_its_job_is_deleted(cluste
             cluster.cron("@daily", name="job")(other)
     cluster.schedules.delete("job")
     cluster.cron("@daily", name="job", run_now=True)(second)
-    wait_until("the second function has run", lambda: ran == [2])
+    wait_until(lambda: ran == [2], "the second function has run", timeout_s=5)
 
 
 def test_a_cancelled_function_is_told_to_stop_and_the_callback_hears_of_it(cluster):
@@ -167,7 +168,7 @@ def test_a_cancelled_function_is_told_to_stop_and_the_callback_hears_of_it(clust
     assert began.wait(10)
     assert cluster.schedules.cancel("job") == 1
     assert told.wait(10)
-    wait_until("the callback was called", lambda: heard)
+    wait_until(lambda: heard, "the callback was called", timeout_s=5)
     assert [(row.state, row.reason) for row in heard] == [("LOST", "cancelled")]
 
 
@@ -181,7 +182,7 @@ def test_a_callback_that_raises_is_logged_and_gets_the_next_outcome(cluster, cap
     cluster.cron("@yearly", name="job", on_failure=alert)(lambda tick: 1 / 0)
     for count in (1, 2):
         cluster.schedules.trigger("job")
-        wait_until("the callback was called", lambda count=count: len(heard) == count)
+        wait_until(lambda count=count: len(heard) == count, "the callback was called", timeout_s=5)
     assert heard == ["ZeroDivisionError: division by zero"] * 2
     assert "the on_failure callback of 'job' failed" in caplog.text
 
@@ -190,7 +191,7 @@ def test_the_leader_logs_a_run_that_has_no_process(cluster, caplog):
     with caplog.at_level(logging.WARNING, "tauraft.cron"):
         cluster.schedules.put("job", "@yearly", function="missing", run_now=True)
         cluster.advance(5)
-        wait_until("it is logged", lambda: "no process declares 'missing'" in caplog.text)
+        wait_until(lambda: "no process declares 'missing'" in caplog.text, "it is logged", timeout_s=5)
 
 
 def test_a_run_that_a_close_cuts_off_is_logged(caplog):
@@ -215,12 +216,16 @@ def test_threads_that_cannot_be_stopped_count_only_against_their_own_job(cluster
     try:
         for count in (1, 2):
             cluster.schedules.trigger("job")
-            wait_until("it hangs", lambda count=count: len(hung) == count)
+            wait_until(lambda count=count: len(hung) == count, "it hangs", timeout_s=5)
             cluster.schedules.cancel("job")
-            wait_until("it is given up", lambda count=count: states(cluster) == ["LOST"] * count)
+            wait_until(lambda count=count: states(cluster) == ["LOST"] * count, "it is given up", timeout_s=5)
         for name in ("job", "healthy"):
             cluster.schedules.trigger(name)
-        wait_until("both have ended", lambda: (states(cluster)[0], states(cluster, "healthy")) == ("FAILED", ["OK"]))
+        wait_until(
+            lambda: (states(cluster)[0], states(cluster, "healthy")) == ("FAILED", ["OK"]),
+            "both have ended",
+            timeout_s=5,
+        )
         assert "2 earlier runs of this job" in cluster.schedules.history("job")[0].error
     finally:
         server_answers.set()
@@ -233,13 +238,6 @@ def test_an_async_cluster_counts_the_threads_that_it_has_abandoned(library, monk
 
     async def alert(row):
         heard.append(row)
-
-    async def until(condition):
-        for _ in range(2_000):
-            if condition():
-                return
-            await library.sleep(0.01)
-        raise AssertionError
 
     async def story():
         async with AsyncMemoryCluster() as cluster:
@@ -262,7 +260,7 @@ def test_below_level_4_the_new_options_are_refused_and_the_rest_works(monkeypatc
     with MemoryCluster() as cluster:
         cluster.cron("@yearly", name="job", on_failure=print)(lambda tick: None)
         cluster.schedules.trigger("job")
-        wait_until("it has run", lambda: states(cluster) == ["OK"])
+        wait_until(lambda: states(cluster) == ["OK"], "it has run", timeout_s=5)
         assert cluster.schedules.get("job").last_success is not None
         for call in (
             lambda: cluster.schedules.put("other", "@daily", function="job"),
@@ -280,7 +278,9 @@ def test_a_process_that_restarts_is_not_told_that_its_own_runs_had_no_process(mo
     monkeypatch.setattr(firing, "NO_PROCESS_NS", 0)
 
     def late(self, names):
-        wait_until("the runs were reported", lambda: len(host.replica.machine._fsms[Cron.fsm_name].notices) == 3)
+        wait_until(
+            lambda: len(host.replica.machine._fsms[Cron.fsm_name].notices) == 3, "the runs were reported", timeout_s=5
+        )
         for _ in range(20):  # a listener that had started too early would get its notice meanwhile
             other.barrier()
         register(self, names)
@@ -297,5 +297,5 @@ def test_a_process_that_restarts_is_not_told_that_its_own_runs_had_no_process(mo
             other.schedules.put(job, "@yearly", function="f", run_now=True)
         monkeypatch.setattr(_blocking.Cron, "_register", late)
         with application():
-            wait_until("all have run", lambda: len(ran) == 3)
+            wait_until(lambda: len(ran) == 3, "all have run", timeout_s=5)
     assert heard == []

@@ -18,9 +18,9 @@ from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron import _blocking_callbacks, _blocking_runner, _blocking_runs, child
 from tauraft_primitives.cron.messages import Begin, Subscribe, Supervise
-from tests.cluster.harness import eventually
 from tests.facade.test_cron_facade import states
 from tests.facade.test_facade import blocking
+from tests.polling import wait_until
 from tests.primitives.test_cron_child import is_alive
 from tests.service.machine_replica import MachineHost
 
@@ -66,14 +66,14 @@ def test_the_next_run_begins_only_after_a_stopped_child_process_has_ended(stop, 
         timeout = 10 if stop == "timeout" else None
         job = stubborn_at_first(tmp_path / "pid")
         cluster.cron("@yearly", name="job", process=True, overlap="queue_one", timeout=timeout, run_now=True)(job)
-        eventually((tmp_path / "pid").exists, "the child runs")
+        wait_until((tmp_path / "pid").exists, "the child runs")
         if stop == "cancel":
             cluster.schedules.cancel("job")
         cluster.schedules.trigger("job")
         if stop == "timeout":
             monkeypatch.setattr("tauraft.testing.running_code.WORK_S", 0.0)
             cluster.advance(11)
-        eventually(lambda: states(cluster)[0] in ("OK", "FAILED"), "both runs have ended")
+        wait_until(lambda: states(cluster)[0] in ("OK", "FAILED"), "both runs have ended")
         assert states(cluster) == ["OK", state]
 
 
@@ -86,7 +86,7 @@ def test_a_cancellation_at_any_step_of_the_start_ends_the_run(step, cluster, mon
     else:
         before_submit(cluster, monkeypatch, lambda command: type(command) is step and cluster.schedules.cancel("job"))
     cluster.cron("@yearly", name="job", process=True, retries=3, run_now=True)(lambda tick: time.sleep(LONG_S))
-    eventually(lambda: states(cluster) == ["SKIPPED" if step is Begin else "LOST"], "it has ended")
+    wait_until(lambda: states(cluster) == ["SKIPPED" if step is Begin else "LOST"], "it has ended")
 
 
 @pytest.mark.middle
@@ -94,7 +94,7 @@ def test_a_replaced_child_process_is_not_logged_as_a_rejected_result(cluster, tm
     cluster.cron("@yearly", name="job", process=True, overlap="replace", run_now=True)(
         stubborn_at_first(tmp_path / "pid")
     )
-    eventually((tmp_path / "pid").exists, "the child runs")
+    wait_until((tmp_path / "pid").exists, "the child runs")
     cluster.schedules.trigger("job")
     cluster.close(30)
     assert "was cancelled or replaced" in caplog.text
@@ -155,7 +155,7 @@ def test_jobs_and_callbacks_go_on_after_a_shortage_of_threads(thread, cluster, m
 
     monkeypatch.setattr(threading.Thread, "start", refuse)
     cluster.cron("@yearly", name="job", run_now=True, on_failure=heard.append)(lambda tick: 1 / 0)
-    eventually(lambda: heard, "the callback was called")
+    wait_until(lambda: heard, "the callback was called")
     assert (len(refused), heard[0].attempts) == (2, 1)
 
 
@@ -186,7 +186,7 @@ def test_a_run_that_loses_its_session_is_not_logged_as_timed_out(caplog):
         )
         assert began.wait(30)
         host.replica.propose = lambda items: None
-        eventually(lambda: "has stopped" in caplog.text, "it has stopped")
+        wait_until(lambda: "has stopped" in caplog.text, "it has stopped")
         del host.replica.propose
     assert "timed out" not in caplog.text
 
@@ -203,11 +203,11 @@ def test_a_callback_that_a_close_cuts_off_is_called_again_after_a_restart(tmp_pa
             lambda tick: 1 / 0
         )
         cluster.schedules.trigger("job")
-        eventually(lambda: heard, "the callback was called")
+        wait_until(lambda: heard, "the callback was called")
         cluster.close(0)
         cluster.start()
         try:
-            eventually(lambda: len(heard) == 2, "it was called again")
+            wait_until(lambda: len(heard) == 2, "it was called again")
         finally:
             server_answers.set()
 
@@ -226,4 +226,4 @@ def test_the_first_run_after_a_raise_to_level_4_reaches_its_callback(cluster, mo
     cluster.cron("@yearly", name="job", on_failure=heard.append)(lambda tick: 1 / 0)
     is_raised.set()
     cluster.schedules.trigger("job")
-    eventually(lambda: heard, "the callback was called")
+    wait_until(lambda: heard, "the callback was called")

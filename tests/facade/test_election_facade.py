@@ -17,8 +17,9 @@ from tauraft.protocol.system import Close
 from tauraft.replica.service_interface import LeaderInfo
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
-from tests.facade.test_facade import awaited, blocking, wait_until
+from tests.facade.test_facade import awaited, blocking
 from tests.facade.test_holds import InThread
+from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
 
@@ -78,7 +79,7 @@ def test_one_leads_the_next_waits_and_each_token_is_greater(cluster: Primitives,
     with pytest.raises(errors.WaitTimeout):
         other.election("x").campaign(timeout=0.05)
     waits = InThread(lambda: other.election("x").campaign())
-    wait_until("it stands", is_waiting(cluster))
+    wait_until(is_waiting(cluster), "it stands", timeout_s=5)
     term.check()
     term.verify()
     election.resign()
@@ -133,7 +134,7 @@ def test_callbacks_hear_of_election_and_loss(host: MachineHost) -> None:
 def test_a_callback_that_raises_leaves_nobody_elected(cluster: Primitives) -> None:
     with pytest.raises(ZeroDivisionError):
         cluster.election("x", on_elected=lambda term: 1 / 0).campaign()
-    wait_until("it is given back", lambda: cluster.election("x").leader() is None)
+    wait_until(lambda: cluster.election("x").leader() is None, "it is given back", timeout_s=5)
 
 
 def test_run_calls_main_while_it_leads_and_returns_what_it_returned(cluster: Primitives, other: Primitives) -> None:
@@ -161,7 +162,7 @@ def test_transfer_hands_leadership_to_the_session_named(cluster: Primitives, oth
         election.transfer(other.session.id)
     term.check()
     waits = InThread(lambda: other.election("x").campaign())
-    wait_until("it stands", is_waiting(cluster))
+    wait_until(is_waiting(cluster), "it stands", timeout_s=5)
     election.transfer(other.session.id)
     assert waits.value().token > term.token
     with pytest.raises(errors.LeadershipLost):
@@ -173,7 +174,7 @@ def test_observe_gives_the_present_leader_and_each_one_after_it(cluster: Primiti
     with other.election("x").observe() as leaders:
         assert leaders.next(5).token == first.token  # type: ignore[union-attr]
         waits = InThread(lambda: other.election("x").campaign("2"))
-        wait_until("it stands", is_waiting(cluster))
+        wait_until(is_waiting(cluster), "it stands", timeout_s=5)
         first.resign()
         second = waits.value()
         seen = leaders.next(5)
@@ -204,9 +205,9 @@ def test_resigning_from_another_thread_lets_the_body_end_before_the_next_starts(
         story.append("has ended")
 
     runs = InThread(lambda: election.run(main))
-    wait_until("it leads", lambda: story == ["leads"])
+    wait_until(lambda: story == ["leads"], "it leads", timeout_s=5)
     waits = InThread(lambda: (other.election("x").campaign(), story.append("the next")))
-    wait_until("another stands", is_waiting(cluster))
+    wait_until(is_waiting(cluster), "another stands", timeout_s=5)
     election.resign()
     waits.value()
     with pytest.raises(errors.LeadershipLost):
@@ -237,11 +238,11 @@ def test_what_was_asked_from_another_thread_counts_though_the_body_ends_by_itsel
     with blocking(host) as third:
 
         def main(term: tauraft.Term) -> None:
-            wait_until("both stand", is_waiting(cluster, count=2))
+            wait_until(is_waiting(cluster, count=2), "both stand", timeout_s=5)
             InThread(lambda: election.transfer(third.session.id)).value()
 
         runs = InThread(lambda: election.run(main))
-        wait_until("it leads", lambda: election.leader() is not None)
+        wait_until(lambda: election.leader() is not None, "it leads", timeout_s=5)
         ahead = InThread(lambda: other.election("x").campaign(priority=9))
         named = InThread(lambda: third.election("x").campaign())
         try:
@@ -356,9 +357,9 @@ def test_raft_leadership_is_of_who_uses_the_raft_leaders_replica(host: MachineHo
         raft_leader_is(host, cluster, "B")
         assert term.lost.wait(5), "another replica leads Raft"
         assert leadership.leader().token == term.token, "nobody else until the body has ended"  # type: ignore[union-attr]
-    wait_until("it is given up", lambda: leadership.leader() is None)
+    wait_until(lambda: leadership.leader() is None, "it is given up", timeout_s=5)
     waits = InThread(lambda: leadership.run(lambda term: term.token))
-    wait_until("it has seen that it does not lead", lambda: not cluster.raft_standing().leads)
+    wait_until(lambda: not cluster.raft_standing().leads, "it has seen that it does not lead", timeout_s=5)
     assert leadership.info().candidates == ()
     raft_leader_is(host, cluster, "A")
     assert waits.value() > term.token
@@ -373,11 +374,11 @@ def test_who_does_not_lead_raft_when_elected_makes_way(
     first = cluster.election("tauraft.raft").campaign()
     began: list[int] = []
     waits = InThread(lambda: other.raft_leadership().run(lambda term: began.append(term.token)))
-    wait_until("it stands", is_waiting(cluster, "tauraft.raft"))
+    wait_until(is_waiting(cluster, "tauraft.raft"), "it stands", timeout_s=5)
     raft_leader_is(host, cluster, "B")
-    wait_until("both know", lambda: not cluster.raft_standing().leads and not other.raft_standing().leads)
+    wait_until(lambda: not cluster.raft_standing().leads and not other.raft_standing().leads, "both know", timeout_s=5)
     first.resign()
-    wait_until("it made way", lambda: cluster.election("tauraft.raft").leader() is None)
+    wait_until(lambda: cluster.election("tauraft.raft").leader() is None, "it made way", timeout_s=5)
     assert not began
     raft_leader_is(host, cluster, "A")
     waits.value()

@@ -25,6 +25,7 @@ from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.fencing.messages import CheckHold
 from tauraft_primitives.kv.messages import Put
+from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
 NAMESPACE = "/raft/test"
@@ -63,14 +64,6 @@ def either_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     run.__name__ = test.__name__
     run.__doc__ = test.__doc__
     return run
-
-
-def wait_until(reason: str, is_so: Callable[[], bool], within: float = 5.0) -> None:
-    give_up = time.monotonic() + within
-    pause = threading.Event()
-    while not is_so():
-        assert time.monotonic() < give_up, f"still waiting until {reason}"
-        pause.wait(0.005)
 
 
 # ---- KV ----
@@ -268,7 +261,7 @@ def test_a_waiter_gets_the_lock_when_it_is_released(cluster: Primitives, host: M
         got: list[int] = []
         waiter = threading.Thread(target=lambda: got.append(other.lock("x").acquire(timeout=5).token))
         waiter.start()
-        wait_until("it waits", lambda: bool(cluster.lock("x").info().waiters))
+        wait_until(lambda: bool(cluster.lock("x").info().waiters), "it waits", timeout_s=5)
         hold.release()
         waiter.join()
         assert got[0] > hold.token
@@ -353,7 +346,7 @@ def test_ctrl_c_while_acquiring_leaves_no_ghost(cluster: Primitives, host: Machi
         hold = other.lock("x").acquire()
 
         def interrupt() -> None:
-            wait_until("it waits", lambda: bool(other.lock("x").info().waiters))
+            wait_until(lambda: bool(other.lock("x").info().waiters), "it waits", timeout_s=5)
             os.kill(os.getpid(), signal.SIGINT)
 
         interrupter = threading.Thread(target=interrupt)
@@ -361,7 +354,7 @@ def test_ctrl_c_while_acquiring_leaves_no_ghost(cluster: Primitives, host: Machi
         with pytest.raises(KeyboardInterrupt):
             cluster.lock("x").acquire()
         interrupter.join()
-        wait_until("the wait is withdrawn", lambda: not other.lock("x").info().waiters, within=1)
+        wait_until(lambda: not other.lock("x").info().waiters, "the wait is withdrawn", timeout_s=1)
         hold.release()
         assert not other.lock("x").locked()
 

@@ -25,7 +25,7 @@ from tauraft.cli.main import main
 from tauraft.node.hook_calls import HookCalls
 from tauraft.plugin_finder import find_plugins
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
-from tests.facade.test_facade import wait_until
+from tests.polling import wait_until
 
 
 def plainly(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -107,7 +107,7 @@ def test_a_blocking_cluster_refuses_what_its_call_does_not_run(kind: str) -> Non
     with MemoryCluster() as cluster:
         cluster.cron("@every 1d", name="job")(function)
         cluster.schedules.trigger("job")
-        wait_until("it ended", lambda: cluster.schedules.history("job")[0].finished is not None)
+        wait_until(lambda: cluster.schedules.history("job")[0].finished is not None, "it ended", timeout_s=5)
         (row,) = cluster.schedules.history("job")
         assert row.state == "FAILED"
         assert "returned a" in (row.error or "")
@@ -197,9 +197,9 @@ def test_work_that_a_function_passes_on_to_an_executor_is_waited_for() -> None:
     with ThreadPoolExecutor() as executor, MemoryCluster() as cluster:
         cluster.cron("@every 1d", name="job")(lambda tick: executor.submit(work))
         cluster.schedules.trigger("job")
-        wait_until("it runs", lambda: cluster.schedules.history("job")[0].state == "RUNNING")
+        wait_until(lambda: cluster.schedules.history("job")[0].state == "RUNNING", "it runs", timeout_s=5)
         may_end.set()
-        wait_until("it ended", lambda: cluster.schedules.history("job")[0].state == "OK")
+        wait_until(lambda: cluster.schedules.history("job")[0].state == "OK", "it ended", timeout_s=5)
         assert ended.is_set()
 
 
@@ -233,7 +233,7 @@ def test_whatever_the_text_of_an_exception_is_what_raised_it_has_failed(
     with MemoryCluster() as cluster:
         cluster.cron("@every 1h", name="job")(fail)
         cluster.schedules.trigger("job")
-        wait_until("the run has failed", lambda: cluster.schedules.history("job")[0].state == "FAILED")
+        wait_until(lambda: cluster.schedules.history("job")[0].state == "FAILED", "the run has failed", timeout_s=5)
         assert (cluster.schedules.history("job")[0].error or "").startswith(text)
 
         queue = cluster.queue("q", max_attempts=1)
@@ -257,7 +257,7 @@ def test_a_callback_that_returns_a_coroutine_is_an_error(caplog: pytest.LogCaptu
             lock = cluster.lock("l").acquire()
             lock.lost.add_callback(callback)
             lock._tenure.lose()
-            wait_until("it is said", lambda: "returned a coroutine" in caplog.text)
+            wait_until(lambda: "returned a coroutine" in caplog.text, "it is said", timeout_s=5)
 
 
 def test_a_plugin_whose_answer_is_a_coroutine_permits_nothing() -> None:
@@ -293,4 +293,4 @@ def test_measurements_that_go_nowhere_are_an_error_of_the_plugin(kind: str, capl
     Plugin.tauraft_metrics = staticmethod(tauraft.hookimpl(wraps(hook)(lambda: hook())))  # type: ignore[attr-defined]
     with caplog.at_level(logging.ERROR), MemoryCluster(plugins=[Plugin()]) as cluster:
         cluster.kv.put("the node", b"goes on")
-        wait_until("it is said", lambda: "tauraft_metrics of a plugin failed" in caplog.text)
+        wait_until(lambda: "tauraft_metrics of a plugin failed" in caplog.text, "it is said", timeout_s=5)

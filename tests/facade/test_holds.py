@@ -24,7 +24,8 @@ from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.locks.messages import Acquire, Break, GiveBack, QueuePosition
 from tauraft_primitives.partitions.messages import AwaitCall
-from tests.facade.test_facade import awaited, blocking, wait_until
+from tests.facade.test_facade import awaited, blocking
+from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
 
@@ -84,7 +85,7 @@ def test_lock_all_gives_a_hold_for_each_name_and_takes_them_back_together(
         assert other.lock("a").try_acquire() is None
         held["a"].release()
         assert not other.lock("a").locked()
-    wait_until("b is free too", lambda: not other.lock("b").locked())
+    wait_until(lambda: not other.lock("b").locked(), "b is free too", timeout_s=5)
 
 
 def test_lock_all_waits_for_all_and_gives_up_with_none(cluster: Primitives, other: Primitives) -> None:
@@ -95,7 +96,7 @@ def test_lock_all_waits_for_all_and_gives_up_with_none(cluster: Primitives, othe
             cluster.lock_all(["a", "b"]).acquire(timeout=0)
         assert not cluster.lock("a").locked()
         waits = InThread(lambda: cluster.lock_all(["a", "b"]).acquire(timeout=10))
-        wait_until("it waits", lambda: bool(other.lock("b").info().waiters))
+        wait_until(lambda: bool(other.lock("b").info().waiters), "it waits", timeout_s=5)
     assert set(waits.value()) == {"a", "b"}
 
 
@@ -104,7 +105,7 @@ def test_the_holder_of_a_broken_lock_is_notified_before_the_next_waiter_gets_it(
 ) -> None:
     hold, untouched = cluster.lock("x").acquire(), cluster.lock("y").acquire()
     waits = InThread(lambda: (other.lock("x").acquire(), hold.lost.is_set()))
-    wait_until("it waits", lambda: bool(other.lock("x").info().waiters))
+    wait_until(lambda: bool(other.lock("x").info().waiters), "it waits", timeout_s=5)
     assert other.lock("x").break_("it hangs")
     assert hold.lost.is_set()
     with pytest.raises(errors.LockLost):
@@ -137,7 +138,7 @@ def test_what_was_given_back_while_there_was_no_room_is_so_once_there_is(
             crowded.setattr(apply, "MAX_SESSION_BYTES", 0)
         with pytest.raises(errors.Overloaded):
             give_back()
-    wait_until("it is given back", lambda: not (other.lock("x").locked() or other.queue("q").len()))
+    wait_until(lambda: not (other.lock("x").locked() or other.queue("q").len()), "it is given back", timeout_s=5)
 
 
 def test_who_could_not_ask_to_be_told_that_another_is_to_have_it_asks_again(
@@ -154,10 +155,10 @@ def test_who_could_not_ask_to_be_told_that_another_is_to_have_it_asks_again(
     monkeypatch.setattr(Session, "submit", refuse_first)
     with cluster.partitioner("p", 2) as mine:
         held = [mine.next(5), mine.next(5)]
-        wait_until("both have asked", lambda: len(refused) == 2)
+        wait_until(lambda: len(refused) == 2, "both have asked", timeout_s=5)
         assert not any(partition.lost.is_set() for partition in held)
         with other.partitioner("p", 2):
-            wait_until("one is called for", lambda: any(partition.lost.is_set() for partition in held))
+            wait_until(lambda: any(partition.lost.is_set() for partition in held), "one is called for", timeout_s=5)
 
 
 def test_one_that_is_broken_before_its_holder_has_it_is_taken_again_at_once(
@@ -173,7 +174,7 @@ def test_one_that_is_broken_before_its_holder_has_it_is_taken_again_at_once(
 
     first = other.lock("x").acquire()
     waiting = InThread(cluster.lock("x", ttl=600, timeout=5).acquire)
-    wait_until("it waits", lambda: bool(other.lock("x").info().waiters))
+    wait_until(lambda: bool(other.lock("x").info().waiters), "it waits", timeout_s=5)
     monkeypatch.setattr(Primitives, "transaction", break_first)
     first.release()
     assert waiting.value().token > broken[0]
@@ -187,16 +188,16 @@ def test_a_broken_one_of_lock_all_comes_out_as_lost_and_the_others_are_given_bac
         with pytest.raises(errors.LockLost):
             held["a"].verify()
         held["b"].verify()
-    wait_until("b is free", lambda: not other.lock("b").locked())
+    wait_until(lambda: not other.lock("b").locked(), "b is free", timeout_s=5)
 
 
 def test_lock_all_with_a_ttl_is_renewed(cluster: Primitives, other: Primitives) -> None:
     with other.lock("b"):
         waits = InThread(lambda: cluster.lock_all(["a", "b"], ttl=0.6).acquire())
-        wait_until("it waits", lambda: bool(other.lock("b").info().waiters))
+        wait_until(lambda: bool(other.lock("b").info().waiters), "it waits", timeout_s=5)
     held = waits.value()
     first = {name: hold.deadline for name, hold in held.items()}
-    wait_until("both are renewed", lambda: all(hold.deadline > first[name] for name, hold in held.items()))
+    wait_until(lambda: all(hold.deadline > first[name] for name, hold in held.items()), "both are renewed", timeout_s=5)
     for hold in held.values():
         hold.release()
 
@@ -353,9 +354,9 @@ def test_a_wait_that_lasts_says_who_keeps_it(
     monkeypatch.setattr("tauraft.holds.blocking.REMIND_AFTER_S", 0.05)
     with caplog.at_level(logging.WARNING, "tauraft.locks"), other.lock("x", reason="backfill"):
         first = InThread(lambda: other.lock("x").acquire(timeout=10).release())
-        wait_until("the first waits", lambda: len(other.lock("x").info().waiters) == 1)
+        wait_until(lambda: len(other.lock("x").info().waiters) == 1, "the first waits", timeout_s=5)
         second = InThread(lambda: cluster.lock("x").acquire(timeout=10).release())
-        wait_until("both have said so", lambda: len(caplog.records) == 2)
+        wait_until(lambda: len(caplog.records) == 2, "both have said so", timeout_s=5)
     first.value()
     second.value()
     said = sorted(record.getMessage() for record in caplog.records)
@@ -453,7 +454,7 @@ def test_permits_are_counted_over_all_sessions(cluster: Primitives, other: Primi
         assert (info.permits, info.available, len(info.holders), info.waiters) == (2, 0, 2, ())
         first.verify()
         waits = InThread(lambda: cluster.semaphore("s", 2).acquire(timeout=10))
-        wait_until("it waits", lambda: bool(semaphore.info().waiters))
+        wait_until(lambda: bool(semaphore.info().waiters), "it waits", timeout_s=5)
     waits.value().release()
     assert semaphore.info().available == 2
     with semaphore.acquire(count=2):
@@ -466,7 +467,7 @@ def test_another_number_is_a_mismatch_until_it_is_resized(cluster: Primitives, o
         other.semaphore("s", 2).acquire(timeout=5)
     with first:
         waits = InThread(lambda: other.semaphore("s", 1).acquire(timeout=10))
-        wait_until("it waits", lambda: bool(first.info().waiters))
+        wait_until(lambda: bool(first.info().waiters), "it waits", timeout_s=5)
         first.resize(2)
         waits.value().release()
     with other.semaphore("s", 2).acquire(count=2), pytest.raises(errors.WaitTimeout):
@@ -498,7 +499,7 @@ def test_readers_share_and_a_writer_waits_its_turn(cluster: Primitives, other: P
         assert first.token != second.token
         again = rwlock.read.acquire()
         writes = InThread(lambda: other.rwlock("r").write.acquire(timeout=10))
-        wait_until("readers are kept out", lambda: InThread(is_kept_out).value())
+        wait_until(lambda: InThread(is_kept_out).value(), "readers are kept out", timeout_s=5)
         one_more = rwlock.read.acquire(timeout=0)  # a current reader may acquire again, although a writer waits
         again.release()
     assert writes.is_alive()

@@ -16,8 +16,9 @@ from tauraft.machine.batch import Item
 from tauraft_plugins.elections.fsm import Elections
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.locks.messages import Release
-from tests.facade.test_facade import blocking, wait_until
+from tests.facade.test_facade import blocking
 from tests.facade.test_holds import InThread
+from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost, MachineReplica
 
 
@@ -58,7 +59,7 @@ def test_it_returns_before_the_release_is_committed_and_queries_that_follow_see_
     with blocking(host) as other:
         with cluster.lock("x"):
             replica.keeps = True
-        wait_until("the release has arrived", lambda: bool(replica.kept))
+        wait_until(lambda: bool(replica.kept), "the release has arrived", timeout_s=5)
         assert other.lock("x").locked(), "it is not committed"
         asked = InThread(lambda: cluster.lock("x").locked())
         asked.join(0.1)
@@ -96,7 +97,7 @@ def test_a_release_that_comes_late_makes_no_deadlock_with_others_either(cluster:
         with cluster.lock("x"):
             replica.keeps = True
         waits = InThread(lambda: other.lock("x").acquire())
-        wait_until("the other one waits", lambda: bool(other.lock("x").info().waiters))
+        wait_until(lambda: bool(other.lock("x").info().waiters), "the other one waits", timeout_s=5)
         mine = InThread(lambda: cluster.lock("y").acquire())
         mine.join(0.1)
         assert mine.is_alive(), "it holds nothing"

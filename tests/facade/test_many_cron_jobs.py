@@ -12,7 +12,7 @@ import pytest
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 from tauraft_primitives.cron.runner import FEW_JOBS
 from tests.counting import Counter
-from tests.facade.test_facade import wait_until
+from tests.polling import wait_until
 
 JOBS = [f"job/{number}" for number in range(FEW_JOBS + 7)]
 
@@ -25,7 +25,7 @@ def test_every_added_function_runs(level: int, monkeypatch: pytest.MonkeyPatch) 
         for job in JOBS:
             cluster.cron("@every 1h", name=job)(lambda tick: ran.append(tick.job))
         cluster.advance(3_600)
-        wait_until("all have run", lambda: sorted(ran) == sorted(JOBS), within=30)
+        wait_until(lambda: sorted(ran) == sorted(JOBS), "all have run", timeout_s=30)
 
 
 def test_functions_that_are_added_while_others_are_being_declared_run_too() -> None:

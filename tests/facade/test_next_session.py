@@ -14,8 +14,9 @@ from tauraft.facade._blocking.primitives import Primitives, Session
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tests.facade.test_election_facade import end_session
-from tests.facade.test_facade import NAMESPACE, awaited, blocking, either_loop, wait_until
+from tests.facade.test_facade import NAMESPACE, awaited, blocking, either_loop
 from tests.facade.test_holds import InThread
+from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
 
@@ -44,7 +45,7 @@ def test_the_object_goes_on_and_its_program_is_told(host: MachineHost) -> None:
         cluster.kv.put("a", b"1")
         assert cluster.session.id > before and first.id == before
         assert not cluster.session.lost.is_set()
-        wait_until("it is told", lambda: told == [cluster.session.id])
+        wait_until(lambda: told == [cluster.session.id], "it is told", timeout_s=5)
 
 
 def test_a_watch_misses_nothing(host: MachineHost, cluster: Primitives) -> None:
@@ -60,7 +61,7 @@ def test_a_watch_misses_nothing(host: MachineHost, cluster: Primitives) -> None:
 
 def test_who_waits_for_an_item_waits_on(host: MachineHost, cluster: Primitives) -> None:
     waits = InThread(lambda: cluster.queue("q").claim(timeout=None))
-    wait_until("it waits", lambda: bool(cluster._caller.session._outstanding))
+    wait_until(lambda: bool(cluster._caller.session._outstanding), "it waits", timeout_s=5)
     lost = cluster.session.lost
     end_session(host, cluster)
     assert lost.wait(5)
@@ -81,7 +82,7 @@ def test_who_waits_waits_on(host: MachineHost, cluster: Primitives, take: str) -
     with blocking(host) as other:
         with taken(other):
             waits = InThread(lambda: taken(cluster).__enter__())
-            wait_until("it waits", lambda: bool(cluster._caller.session._outstanding))
+            wait_until(lambda: bool(cluster._caller.session._outstanding), "it waits", timeout_s=5)
             lost = cluster.session.lost
             end_session(host, cluster)
             assert lost.wait(5)
@@ -117,7 +118,7 @@ async def test_a_body_that_is_cut_short_may_go_on_outside(host: MachineHost, sle
 def test_a_grant_of_the_lost_session_is_not_taken_for_one_of_the_next(host: MachineHost, cluster: Primitives) -> None:
     asked, before = cluster.now(), cluster.session.id
     end_session(host, cluster)
-    wait_until("another one is open", lambda: cluster.session.id > before)
+    wait_until(lambda: cluster.session.id > before, "another one is open", timeout_s=5)
     with pytest.raises(errors.SessionLost):
         cluster.tenure(ttl=None, started=asked, renewal=None)
 
@@ -159,7 +160,7 @@ def test_a_member_comes_back_as_itself_under_a_new_token(host: MachineHost, clus
                 assert watched.next(5) == ()
                 (seen,) = watched.next(5)
                 assert (seen.id, seen.metadata, seen.token > before) == ("a", b"two", True)
-                wait_until("its object knows", lambda: me.token == seen.token)  # noqa: B023
+                wait_until(lambda: me.token == seen.token, "its object knows", timeout_s=5)  # noqa: B023
                 me.check()
                 me.verify()
                 before, lost = me.token, me.lost
@@ -193,7 +194,7 @@ def test_a_member_that_has_left_does_not_come_back(host: MachineHost, cluster: P
         assert [len(watched.next(5)) for _ in range(3)] == [1, 2, 1]
         end_session(host, cluster)
         assert watched.next(5) == ()
-        wait_until("the one that was there is about to join again", lambda: returns)
+        wait_until(lambda: returns, "the one that was there is about to join again", timeout_s=5)
         with pytest.raises(errors.NotHolder):
             going.leave()
         returns[0]()
@@ -207,12 +208,12 @@ def test_a_member_whose_id_another_has_taken_stays_lost(
     with blocking(host) as other:
         me = cluster.group("g").join(id="a")
         heir = InThread(lambda: other.group("g").join(id="a"))
-        wait_until("it waits", lambda: bool(other._caller.session._watches._by_number))
+        wait_until(lambda: bool(other._caller.session._watches._by_number), "it waits", timeout_s=5)
         end_session(host, cluster)
         assert heir.value().token > me.token
-        wait_until("it is about to join again", lambda: returns)
+        wait_until(lambda: returns, "it is about to join again", timeout_s=5)
         returns[0]()
-        wait_until("it is refused", lambda: "already has a member with the id 'a'" in caplog.text)
+        wait_until(lambda: "already has a member with the id 'a'" in caplog.text, "it is refused", timeout_s=5)
         with pytest.raises(errors.LockLost):
             me.check()
 
@@ -230,10 +231,12 @@ def test_threads_that_share_a_worker_join_again_as_one(host: MachineHost, cluste
     with cluster.partitioner("p", 4) as worker:
         first = [worker.next(5) for _ in range(4)]
         waiting = [InThread(worker.next) for _ in range(4)]
-        wait_until("all wait", lambda: len(cluster._caller.session._outstanding) >= len(first) + len(waiting))
+        wait_until(
+            lambda: len(cluster._caller.session._outstanding) >= len(first) + len(waiting), "all wait", timeout_s=5
+        )
         end_session(host, cluster)
         assert {thread.value().partition for thread in waiting} == {0, 1, 2, 3}
-        wait_until("it is one worker", lambda: len(worker.info().workers) == 1)
+        wait_until(lambda: len(worker.info().workers) == 1, "it is one worker", timeout_s=5)
 
 
 def test_a_worker_that_could_not_join_again_in_time_joins_later(
@@ -262,14 +265,14 @@ def test_who_waits_does_not_ask_again_and_again_when_the_session_is_lost_while_t
     with blocking(host) as other, other.lock("x"):
         cluster = blocking(host).start()
         waits = InThread(cluster.lock("x").acquire)
-        wait_until("it waits", lambda: bool(cluster._caller.session._outstanding))
+        wait_until(lambda: bool(cluster._caller.session._outstanding), "it waits", timeout_s=5)
         begun: list[object] = []
         begin = cluster._caller._begin
         monkeypatch.setattr(cluster._caller, "_begin", lambda reply: (begun.append(reply), begin(reply)))
         lost = cluster.session.lost
         cluster._caller.bodies.begin()  # simulates a running block, for which close() has to wait
         closes = InThread(cluster.close)
-        wait_until("it closes", lambda: cluster._caller.life.holds_ended.is_set)
+        wait_until(lambda: cluster._caller.life.holds_ended.is_set, "it closes", timeout_s=5)
         end_session(host, cluster)
         assert lost.wait(5)
         with pytest.raises(errors.AlreadyClosed):

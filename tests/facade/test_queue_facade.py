@@ -28,7 +28,8 @@ from tauraft_plugins.counters.fsm import Counters, Ids
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.queues.messages import Claimed, GiveBack, Nack, TakeItems
-from tests.facade.test_facade import awaited, blocking, wait_until
+from tests.facade.test_facade import awaited, blocking
+from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
 
@@ -160,7 +161,7 @@ def test_a_claim_past_its_deadline_knows_it_before_the_cluster_gives_the_item_aw
         again.ack()
     queue.put(b"y")
     late = queue.claim(visibility=0.2)
-    wait_until("the item has returned", lambda: counts(cluster) == (1, 0, 0, 0))
+    wait_until(lambda: counts(cluster) == (1, 0, 0, 0), "the item has returned", timeout_s=5)
     with pytest.raises(errors.StaleClaim), late:
         pass
 
@@ -192,7 +193,7 @@ def test_a_waiting_claim_gets_what_is_put_and_its_whole_visibility(cluster: Prim
     with blocking(host) as other:
         claimer = threading.Thread(target=lambda: got.append(other.queue("q").claim(visibility=0.6, timeout=5)))
         claimer.start()
-        wait_until("it waits", lambda: waiters(host) == 1)
+        wait_until(lambda: waiters(host) == 1, "it waits", timeout_s=5)
         threading.Event().wait(0.7)
         cluster.queue("q").put(b"x")
         claimer.join()
@@ -488,7 +489,7 @@ def test_wrong_use_of_a_claim_leaves_it_as_it_was(cluster: Primitives) -> None:
 
 def test_ctrl_c_while_claiming_leaves_no_claim(cluster: Primitives, host: MachineHost) -> None:
     def interrupt() -> None:
-        wait_until("it waits", lambda: waiters(host) == 1)
+        wait_until(lambda: waiters(host) == 1, "it waits", timeout_s=5)
         os.kill(os.getpid(), signal.SIGINT)
 
     interrupter = threading.Thread(target=interrupt)
@@ -496,7 +497,7 @@ def test_ctrl_c_while_claiming_leaves_no_claim(cluster: Primitives, host: Machin
     with pytest.raises(KeyboardInterrupt):
         cluster.queue("q").claim(timeout=None)
     interrupter.join()
-    wait_until("the wait is withdrawn", lambda: waiters(host) == 0, within=1)
+    wait_until(lambda: waiters(host) == 0, "the wait is withdrawn", timeout_s=1)
     cluster.queue("q").put(b"x")
     assert counts(cluster) == (1, 0, 0, 0)
 

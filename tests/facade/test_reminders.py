@@ -14,7 +14,7 @@ import pytest
 
 from tauraft.machine.runner import Runner
 from tauraft.testing import AsyncMemoryCluster
-from tests.facade.test_facade import wait_until
+from tests.polling import wait_until
 
 WAITERS = 200
 THINGS: dict[str, Callable[[AsyncMemoryCluster], Any]] = {
@@ -66,7 +66,7 @@ def test_callers_that_wait_for_the_same_thing_are_told_of_together(
             cluster.advance(4)
             assert not asked
             cluster.advance(8)
-            wait_until("it is in the log", lambda: bool(caplog.records))
+            wait_until(lambda: bool(caplog.records), "it is in the log", timeout_s=5)
             await end(tasks)
 
     with caplog.at_level(logging.WARNING, "tauraft.locks"):
@@ -108,10 +108,10 @@ def test_where_the_first_caller_waits_no_more_the_next_is_told(
             )
             cluster.advance(5.5)  # the reminder for "a" is due
             # Each message is logged by its own thread.
-            wait_until("the first is in the log", lambda: len(caplog.records) == 1)
+            wait_until(lambda: len(caplog.records) == 1, "the first is in the log", timeout_s=5)
             await held.release()
             cluster.advance(1)
-            wait_until("both are in the log", lambda: len(caplog.records) == 2)
+            wait_until(lambda: len(caplog.records) == 2, "both are in the log", timeout_s=5)
             await end(tasks)
 
     asyncio.run(story())

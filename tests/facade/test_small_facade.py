@@ -19,8 +19,9 @@ from tauraft_plugins.rates.fsm import Rates
 from tauraft_primitives.groups.handle import _Present
 from tauraft_primitives.groups.messages import MemberRow
 from tests.facade.test_election_facade import all_of, end_session, on_both_loops
-from tests.facade.test_facade import awaited, blocking, wait_until
+from tests.facade.test_facade import awaited, blocking
 from tests.facade.test_holds import InThread
+from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
 
@@ -56,7 +57,7 @@ def test_a_rate_limit_is_shared_by_all(cluster: Primitives, other: Primitives) -
     with pytest.raises(errors.Mismatch):
         other.rate_limit("r", 0.02, 2).try_acquire()
     waits = InThread(lambda: other.rate_limit("r", 0.01, 2).__enter__())
-    wait_until("it waits", lambda: limit.info().waiters == 1)
+    wait_until(lambda: limit.info().waiters == 1, "it waits", timeout_s=5)
     limit.retune(1000, 1)
     waits.value()
     other.rate_limit("r", 0.01, 2).acquire()
@@ -83,7 +84,7 @@ def test_it_is_done_once_and_everyone_has_its_result(cluster: Primitives, other:
     with pytest.raises(errors.WaitTimeout):
         other.once("x").run(work, timeout=0)
     waits = InThread(lambda: other.once("x").run(work))
-    wait_until("it waits", lambda: bool(cluster.once("x").info().waiters))
+    wait_until(lambda: bool(cluster.once("x").info().waiters), "it waits", timeout_s=5)
     assert other.once("x").result() is None
     may_end.set()
     assert (runs.value(), waits.value()) == (b"result", b"result")
@@ -99,7 +100,7 @@ def test_work_that_raises_was_not_done(cluster: Primitives, other: Primitives) -
 
     def fails(turn: tauraft.Turn) -> None:
         began.set()
-        wait_until("another waits", lambda: bool(cluster.once("x").info().waiters))
+        wait_until(lambda: bool(cluster.once("x").info().waiters), "another waits", timeout_s=5)
         raise ZeroDivisionError
 
     runs = InThread(lambda: cluster.once("x").run(fails))
@@ -211,7 +212,7 @@ def test_who_joins_as_somebody_who_is_there_waits_until_that_one_has_gone(
 ) -> None:
     first = cluster.group("g").join(id="a")
     second = InThread(lambda: other.group("g").join(b"next", id="a"))
-    wait_until("it waits", lambda: bool(other._caller.session._watches._by_number))
+    wait_until(lambda: bool(other._caller.session._watches._by_number), "it waits", timeout_s=5)
     cluster.group("g").join(id="b").leave()
     first.leave()
     assert second.value().token > first.token
@@ -231,7 +232,7 @@ def test_partitions_are_handed_over_when_they_are_let_go(cluster: Primitives, ot
         with pytest.raises(errors.WaitTimeout):
             mine.next(timeout=0)
         with other.partitioner("p", 2) as theirs:
-            wait_until("one is called for", lambda: any(partition.lost.is_set() for partition in held))
+            wait_until(lambda: any(partition.lost.is_set() for partition in held), "one is called for", timeout_s=5)
             (called,) = (partition for partition in held if partition.lost.is_set())
             (kept,) = (partition for partition in held if not partition.lost.is_set())
             with pytest.raises(errors.WaitTimeout):
@@ -270,7 +271,7 @@ def test_a_lost_workers_partitions_go_to_the_others(host: MachineHost, cluster: 
         with pytest.raises(errors.LockLost), held[0]:
             end_session(host, doomed)
             assert held[0].lost.wait(5)
-            wait_until("its session is over", lambda: len(mine.info().workers) == 1)
+            wait_until(lambda: len(mine.info().workers) == 1, "its session is over", timeout_s=5)
             assert session.lost.wait(5)
         assert sorted([mine.next(5).partition, mine.next(5).partition]) == [0, 1]
     doomed.close()

@@ -15,7 +15,7 @@ import trio
 import tauraft
 from tauraft import AsyncCluster, Cluster, Node, errors
 from tauraft.testing import MemoryCluster
-from tests.facade.test_facade import wait_until
+from tests.polling import wait_until
 
 NAMESPACE = "/raft/test"
 
@@ -37,7 +37,7 @@ def test_what_was_written_and_declared_is_there_again(tmp_path: Path) -> None:
             cluster.kv.put("life", str(life))
             with cluster.lock("x") as hold:
                 hold.check()
-            wait_until("the function runs in this life too", lambda life=life: life + 1 in ran)  # type: ignore[misc]
+            wait_until(lambda life=life: life + 1 in ran, "the function runs in this life too", timeout_s=5)  # type: ignore[misc]
         with pytest.raises(errors.AlreadyClosed, match=r"call start\(\) again"):
             cluster.kv.get("life")
 

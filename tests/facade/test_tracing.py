@@ -18,8 +18,8 @@ from tauraft.facade._blocking.primitives import Primitives
 from tauraft.fsm import Command
 from tauraft.testing import MemoryCluster
 from tauraft_primitives.queues.messages import MAX_HEADERS_BYTES
-from tests.facade.test_facade import wait_until
 from tests.facade.test_holds import InThread
+from tests.polling import wait_until
 
 
 class Recorded(trace.NonRecordingSpan):
@@ -133,7 +133,7 @@ def test_waits_and_cron_runs_have_spans(cluster: Primitives, spans: Recorder) ->
             pass
 
     cluster.schedules.trigger("nightly")
-    wait_until("the run's span has ended", lambda: bool(spans.named("run nightly")))
+    wait_until(lambda: bool(spans.named("run nightly")), "the run's span has ended", timeout_s=5)
     with spans.start_as_current_span("request"), cluster.lock("x"), cluster.lock_all(["a", "b"]):
         InThread(lambda: cluster.gate("g").open()).value()
         cluster.gate("g").wait()

@@ -22,7 +22,8 @@ from tauraft_plugins.elections.fsm import Elections
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_plugins.partitions.fsm import Partitions
 from tauraft_plugins.queues.fsm import Queues
-from tests.facade.test_facade import awaited, blocking, wait_until
+from tests.facade.test_facade import awaited, blocking
+from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
 
@@ -104,7 +105,7 @@ def test_what_other_threads_do_ends_and_is_reported_before_the_session_does(
     working, results = in_thread(lambda: work(cluster, body))
     assert body.began.wait(5)
     closing, _ = in_thread((lambda: close_without_loop([cluster._caller])) if at_exit else cluster.close)
-    wait_until("it takes no more", lambda: cluster._caller._takes_no_work)
+    wait_until(lambda: cluster._caller._takes_no_work, "it takes no more", timeout_s=5)
     with pytest.raises(errors.AlreadyClosed):
         cluster.queue("other").claim(timeout=0)
     assert closing.is_alive()
@@ -130,7 +131,7 @@ def test_a_block_that_has_ended_may_give_back_its_hold_before_the_session_ends(
     working, results = in_thread(lambda: lead(cluster, body))
     assert body.began.wait(5)
     closing, _ = in_thread(cluster.close)
-    wait_until("it takes no more", lambda: cluster._caller._takes_no_work)
+    wait_until(lambda: cluster._caller._takes_no_work, "it takes no more", timeout_s=5)
     body.may_end.set()
     for thread in (working, closing):
         thread.join(5)
@@ -144,7 +145,7 @@ def test_a_thread_that_waits_for_work_gets_none_while_another_ends_its_own(
     working, _ = in_thread(lambda: claim(cluster, body))
     assert body.began.wait(5)
     waiting, results = in_thread(lambda: cluster.queue("q").claim(timeout=None))
-    wait_until("it waits", lambda: bool(cluster._caller._takers))
+    wait_until(lambda: bool(cluster._caller._takers), "it waits", timeout_s=5)
     closing, _ = in_thread(cluster.close)
     waiting.join(5)
     assert [type(result) for result in results] == [errors.AlreadyClosed]

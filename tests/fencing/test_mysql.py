@@ -16,8 +16,8 @@ import pytest
 
 from tauraft import errors
 from tauraft.fencing import MYSQL
-from tests.cluster.harness import eventually
 from tests.docs.pages import DOCS, snippets
+from tests.polling import wait_until
 
 pymysql = pytest.importorskip("pymysql", reason="needs the package pymysql")
 
@@ -52,7 +52,7 @@ def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
             stderr=log,
         )
     try:
-        eventually(lambda: socket.exists() or running.poll() is not None, "it listens", 60)
+        wait_until(lambda: socket.exists() or running.poll() is not None, "it listens", timeout_s=60)
         assert running.poll() is None, (at / "log").read_text(errors="replace")[-3_000:]
         with pymysql.connect(unix_socket=str(socket), user="root") as connection, connection.cursor() as cursor:
             cursor.execute("CREATE DATABASE shop")

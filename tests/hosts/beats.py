@@ -20,8 +20,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tests.cluster.harness import Worker, eventually
+from tests.cluster.harness import Worker
 from tests.hosts.network import Host, Hosts
+from tests.polling import wait_until
 
 KEY: Final = "5c" * 32
 HOSTS: Final = 3
@@ -95,7 +96,7 @@ class Beats:
             self._start(host)
         if has_worker:
             self._start_worker()
-        eventually(self.sent, "the first tick is sent")
+        wait_until(self.sent, "the first tick is sent")
 
     def _start(self, host: Host) -> None:
         arguments = ["-m", "celery", "-A", "shop", "beat", "-S", "tauraft", "-l", "info", "--pidfile="]
@@ -132,10 +133,10 @@ class Beats:
     def _wait_until_one_sends(self) -> Host:
         """Return the next host whose beat logs that it is sending, so that a kill lands just before or after a send."""
         sizes = {host: len(beat.errors) for host, beat in self._beats.items()}
-        return eventually(
+        return wait_until(
             lambda: next((h for h, beat in self._beats.items() if "Sending due" in beat.errors[sizes[h] :]), None),
             "one sends",
-            60,
+            timeout_s=60,
         )
 
     def end(self) -> None:
@@ -157,7 +158,7 @@ class Beats:
             times.setdefault(one.entry, []).append(one.at_s)
         if self._ran.exists():
             wanted = Counter(one.task_id for one in sent)
-            eventually(lambda: self._what_ran() >= wanted, f"all has run that was sent: {self._worker.errors}")
+            wait_until(lambda: self._what_ran() >= wanted, f"all has run that was sent: {self._worker.errors}")
             assert self._what_ran() == wanted, f"something has run that was not sent: {self._what_ran() - wanted}"
         gaps = [later - earlier for one in times.values() for earlier, later in itertools.pairwise(one)]
         possible = (sent[-1].at_s - sent[0].at_s) / PERIOD_S + 2

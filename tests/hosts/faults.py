@@ -19,9 +19,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from tauraft.config import PRESETS
-from tests.cluster.harness import Worker, eventually
+from tests.cluster.harness import Worker
 from tests.hosts.client import NAMESPACE, operations
 from tests.hosts.network import Host, Hosts
+from tests.polling import wait_until
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.history import History, Known, Operation
 
@@ -57,7 +58,7 @@ class Faulty:
             arguments = ["-m", "tests.hosts.client", f"c{number}", str(self._files[-1]), *ADDRESSES]
             self._clients.append(host.start(arguments))
         for file in self._files:
-            eventually(lambda file=file: file.exists() and file.read_text(), "each client is served")
+            wait_until(lambda file=file: file.exists() and file.read_text(), "each client is served")
 
     def _start(self, host: Host) -> None:
         directory = str(host.directory / "data")
@@ -131,7 +132,7 @@ class Faulty:
         other.ask(f"cluster.remove_server({old!r})")
         voters = "sorted(member.host for member in cluster.members() if member.role == 'voter')"
         names = sorted(one.name for one in self.members)
-        eventually(lambda: other.ask(voters) == names, "the new member votes")
+        wait_until(lambda: other.ask(voters) == names, "the new member votes")
 
 
 def _is_write_after(one: Operation, over_s: float) -> bool:

@@ -29,10 +29,11 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from tauraft.machine.levels import NEWEST
-from tests.cluster.harness import ROOT, Worker, eventually
+from tests.cluster.harness import ROOT, Worker
 from tests.cluster.test_two_releases import ORDERS, SOURCES, of_tree, tree_of
 from tests.hosts.callers import NAMESPACE
 from tests.hosts.network import Host, Hosts
+from tests.polling import wait_until
 from tests.released.releases import RELEASES
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.history import History, Known, Operation
@@ -145,10 +146,10 @@ class Round:
                 if host is not hosts[-1] and self.random.random() < 0.25:
                     self.replace(host, old)
                     self.replace(host, new)
-            eventually(lambda level=level: self._reader.ask("cluster.status().level") == level, f"level {level}")
+            wait_until(lambda level=level: self._reader.ask("cluster.status().level") == level, f"level {level}")
             if self.random.random() < 0.25:
                 self._refuse(self.random.choice(hosts), old, new)
-        eventually(lambda: self._reader.ask("cluster.counter('items').get()") > NEXT_COUNTS, "one counts more")
+        wait_until(lambda: self._reader.ask("cluster.counter('items').get()") > NEXT_COUNTS, "one counts more")
 
     def _refuse(self, host: Host, old: Path, new: Path) -> None:
         """Check that a rollback is refused once the cluster level has risen, and that the new version still starts."""
@@ -196,7 +197,7 @@ class Round:
         reader = self._reader
         done = reader.ask("{one.key: one.version for one in cluster.kv.items('done/')}")
         ask_ticks = "{row.scheduled_at.isoformat(): row.state for row in cluster.schedules.history('tick', 1000)[2:]}"
-        eventually(lambda: set(reader.ask(ask_ticks).values()) == {"OK"}, "each tick has run")
+        wait_until(lambda: set(reader.ask(ask_ticks).values()) == {"OK"}, "each tick has run")
         ticks = reader.ask(ask_ticks)
         files = list(self._directory.glob("calls/*.calls"))
         orders = [call for file in files for call in calls_in(file) if call.kind == "order" and call.returned]

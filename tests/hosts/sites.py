@@ -14,8 +14,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from tests.cluster.harness import Worker, eventually
+from tests.cluster.harness import Worker
 from tests.hosts.network import Host, Hosts
+from tests.polling import wait_until
 
 KEY: Final = "5c" * 32
 HOSTS: Final = 3
@@ -88,7 +89,7 @@ class Sites:
         workers = {self._start(host): host for host in self.hosts.hosts for _ in range(WORKERS)}
         killed = set[int]()
         for _ in range(self.random.randrange(3) if kills is None else kills):
-            which = eventually(lambda: self._migrating(workers), "one migrates", 90)
+            which = wait_until(lambda: self._migrating(workers), "one migrates", timeout_s=90)
             time.sleep(self.random.uniform(0, 0.4))
             which.kill()
             killed.add(which.pid)

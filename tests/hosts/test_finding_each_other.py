@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.harness import Worker, eventually
+from tests.cluster.harness import Worker
 from tests.hosts.network import Host, Hosts
+from tests.polling import wait_until
 
 pytestmark = [pytest.mark.middle, pytest.mark.slow]
 
@@ -26,7 +27,7 @@ def begin(host: Host, *discovery: str, **options: Any) -> Worker:
 def are_one_cluster(workers: list[Worker]) -> bool:
     for worker in workers:
         worker.answer()
-    eventually(lambda: workers[0].ask(MEMBERS) == ["host1", "host2", "host3"], "all are members")
+    wait_until(lambda: workers[0].ask(MEMBERS) == ["host1", "host2", "host3"], "all are members")
     workers[0].ask("cluster.kv.put('k', b'v')")
     return all(worker.ask("cluster.get('k') == b'v'") for worker in workers)
 
@@ -58,7 +59,7 @@ def test_a_host_that_starts_late_finds_the_cluster_on_its_network(hosts: Hosts) 
     time.sleep(3)
     late = begin(hosts[2], "lan")
     late.answer()
-    eventually(lambda: late.ask(MEMBERS) == ["host1", "host2", "host3"], "it is a member of theirs")
+    wait_until(lambda: late.ask(MEMBERS) == ["host1", "host2", "host3"], "it is a member of theirs")
 
 
 def test_a_host_that_has_only_the_new_key_finds_those_that_changed_to_it(hosts: Hosts) -> None:
@@ -75,13 +76,13 @@ def test_a_host_that_has_only_the_new_key_finds_those_that_changed_to_it(hosts: 
         for host in hosts.hosts[:2]:
             write(host, *keys)
         accepted = "[len(member.keys) for member in cluster.member_keys()]"
-        eventually(lambda: early[0].ask(accepted) == [len(keys)] * 2, "both have these keys")
+        wait_until(lambda: early[0].ask(accepted) == [len(keys)] * 2, "both have these keys")
 
     change(KEY, NEW_KEY)
     change(NEW_KEY)
     late = begin(hosts[2], "lan", key_file=write(hosts[2], NEW_KEY))
     late.answer()
-    eventually(lambda: late.ask(MEMBERS) == ["host1", "host2", "host3"], "it is a member of theirs")
+    wait_until(lambda: late.ask(MEMBERS) == ["host1", "host2", "host3"], "it is a member of theirs")
 
 
 def test_hosts_find_each_other_by_one_name_for_all(hosts: Hosts) -> None:

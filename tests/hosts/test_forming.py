@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.harness import ROOT, Worker, eventually
+from tests.cluster.harness import ROOT, Worker
 from tests.hosts.network import Host, Hosts
+from tests.polling import wait_until
 
 pytestmark = [pytest.mark.middle, pytest.mark.slow]
 
@@ -44,7 +45,7 @@ def test_three_hosts_form_one_cluster_that_outlives_its_leaders_host(
     for worker in workers.values():
         worker.answer()
     assert workers[hosts[0]].ask(MEMBERS) == ["host1", "host2", "host3"]
-    leader = eventually(lambda: next((h for h, w in workers.items() if w.ask("cluster.is_leader")), None), "one leads")
+    leader = wait_until(lambda: next((h for h, w in workers.items() if w.ask("cluster.is_leader")), None), "one leads")
     leader.switch_off()
     for host, worker in workers.items():
         if host is not leader:
@@ -70,7 +71,7 @@ def test_a_host_that_gets_another_address_while_it_runs_stays_a_member(hosts: Ho
         worker.answer()
     hosts.move(hosts[2])
     where = "[member.addresses for member in cluster.members() if member.host == 'host3'][0]"
-    eventually(lambda: hosts[2].ip in str(workers[0].ask(where)), "the others are told its new address")
+    wait_until(lambda: hosts[2].ip in str(workers[0].ask(where)), "the others are told its new address")
     workers[2].ask("cluster.kv.put('k', b'v', timeout=30)")
 
 
@@ -116,5 +117,5 @@ def test_hosts_that_were_cut_off_when_they_were_new_are_one_cluster_afterwards(h
     workers[0].ask("cluster.kv.put('k', b'v')")
     assert workers[2].ask(MEMBERS) == ["host3"]
     hosts.heal()
-    eventually(lambda: workers[0].ask(MEMBERS) == ["host1", "host2", "host3"], "they have met", 60)
+    wait_until(lambda: workers[0].ask(MEMBERS) == ["host1", "host2", "host3"], "they have met", timeout_s=60)
     assert workers[2].ask("cluster.get('k') == b'v'")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.harness import eventually
 from tests.hosts.network import Hosts
 from tests.hosts.test_forming import begin
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 
@@ -19,7 +19,7 @@ def test_a_command_that_takes_longer_than_an_election_time_out_deposes_no_leader
     for worker in workers:
         worker.answer()
     roles = "[member.role for member in cluster.members()]"
-    eventually(lambda: workers[0].ask(roles) == ["voter"] * 3, "all founders vote")
+    wait_until(lambda: workers[0].ask(roles) == ["voter"] * 3, "all founders vote")
     leader = next(worker for worker in workers if worker.ask("cluster.is_leader"))
     before = leader.ask("cluster.status().term")
     hosts.change(delay_s=0.01, bits_per_s=20e6)

@@ -19,7 +19,8 @@ import tauraft
 import tauraft.http
 from tauraft.http.connections import MOST_CONNECTIONS
 from tauraft.testing import MemoryCluster
-from tests.http.nodes import NAMESPACE, PATIENCE_S, Nodes, get, wait_until
+from tests.http.nodes import NAMESPACE, PATIENCE_S, Nodes, get
+from tests.polling import wait_until
 from tools.quick_python import run
 
 
@@ -104,7 +105,9 @@ class TestServe:
                     tasks.start_soon(cluster.start)
                 else:
                     tasks.start_soon(anyio.to_thread.run_sync, start_until_closed)
-                await anyio.to_thread.run_sync(wait_until, "/livez", lambda: answers(server.address, "/livez") == 200)
+                await anyio.to_thread.run_sync(
+                    lambda: wait_until(lambda: answers(server.address, "/livez") == 200, "/livez answers", timeout_s=60)
+                )
                 assert await anyio.to_thread.run_sync(answers, server.address, "/readyz") == 503
                 if not is_async:
                     cluster.close()
@@ -165,7 +168,7 @@ def answers(address: str, path: str) -> int:
 @pytest.mark.middle
 def test_a_killed_leader_is_seen_and_so_is_a_lost_majority(nodes: Nodes) -> None:
     first = nodes.start("1", "--expect", "3")
-    wait_until("it serves before it is ready", lambda: answers(first, "/livez") == 200)
+    wait_until(lambda: answers(first, "/livez") == 200, "it serves before it is ready", timeout_s=60)
     assert "is starting" in get(first, "/readyz")[1]
     others = [nodes.start(name, "--expect", "3") for name in ("2", "3")]
     everyone = [first, *others]
@@ -174,17 +177,23 @@ def test_a_killed_leader_is_seen_and_so_is_a_lost_majority(nodes: Nodes) -> None
     def leaders() -> list[str]:
         return [one for one in nodes.running if value_of(get(one, "/metrics")[1], "tauraft_is_leader")]
 
-    wait_until("all are ready", lambda: all(answers(one, "/readyz") == 200 for one in everyone))
+    wait_until(lambda: all(answers(one, "/readyz") == 200 for one in everyone), "all are ready", timeout_s=60)
     wait_until(
-        "one may fail",
         lambda: all(value_of(get(one, "/metrics")[1], "tauraft_failures_tolerated") == 1 for one in everyone),
+        "one may fail",
+        timeout_s=60,
     )
     (leader,) = leaders()
-    wait_until("heartbeats were answered", lambda: "tauraft_peer_round_trip_seconds{" in get(leader, "/metrics")[1])
+    wait_until(
+        lambda: "tauraft_peer_round_trip_seconds{" in get(leader, "/metrics")[1],
+        "heartbeats were answered",
+        timeout_s=60,
+    )
     nodes.kill(leader)
     wait_until(
-        "another one leads",
         lambda: len(leaders()) == 1 and all(answers(one, "/readyz") == 200 for one in nodes.running),
+        "another one leads",
+        timeout_s=60,
     )
     (successor,) = leaders()
     text = get(successor, "/metrics")[1]
@@ -192,7 +201,7 @@ def test_a_killed_leader_is_seen_and_so_is_a_lost_majority(nodes: Nodes) -> None
     assert value_of(text, "tauraft_failures_tolerated") == 0
     nodes.kill(successor)
     (last,) = nodes.running
-    wait_until("it is alone", lambda: get(last, "/readyz") == (503, "not ready: no leader is known\n"))
+    wait_until(lambda: get(last, "/readyz") == (503, "not ready: no leader is known\n"), "it is alone", timeout_s=60)
     assert answers(last, "/livez") == 200
 
 

@@ -8,13 +8,15 @@ from typing import Any
 
 import pytest
 
+from tests.polling import wait_until
+
 pytest.importorskip("apscheduler", reason="needs the package apscheduler")
 
 from tauraft import errors
 from tauraft_plugins.fencing.fsm import HOLDERS
 from tests.docs.pages import DOCS, snippets
 from tests.facade.test_election_facade import end_session
-from tests.facade.test_facade import blocking, wait_until
+from tests.facade.test_facade import blocking
 from tests.facade.test_holds import InThread
 from tests.service.machine_replica import MachineHost
 
@@ -33,12 +35,12 @@ def test_one_of_several_processes_schedules_and_another_goes_on_when_it_ends() -
     first = schedules("one", one)
     assert ran["one"].wait(10)
     second = schedules("other", other)
-    wait_until("it stands", lambda: len(other.election("scheduler").info().candidates) == 1)
+    wait_until(lambda: len(other.election("scheduler").info().candidates) == 1, "it stands", timeout_s=5)
     assert not ran["other"].is_set()
 
     end_session(host, one)
     assert ran["other"].wait(10), "the session was lost"
-    wait_until("the first stands again", lambda: len(other.election("scheduler").info().candidates) == 1)
+    wait_until(lambda: len(other.election("scheduler").info().candidates) == 1, "the first stands again", timeout_s=5)
     ran["one"].clear()
     other.close()
     assert ran["one"].wait(10), "the other has ended"

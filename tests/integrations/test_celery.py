@@ -18,6 +18,7 @@ import pytest
 
 import tauraft
 from tauraft.testing import MemoryCluster
+from tests.polling import wait_until
 
 pytest.importorskip("celery", reason="needs the package celery")
 
@@ -256,10 +257,7 @@ def wait_for_leader(logs: list[Path]) -> int:
 
 
 def wait_for_messages(sent: Path, count: int) -> None:
-    give_up = time.monotonic() + 60
-    while len(list(sent.iterdir())) < count:
-        assert time.monotonic() < give_up, f"{count} messages were not sent in time"
-        time.sleep(0.1)
+    wait_until(lambda: len(list(sent.iterdir())) >= count, f"{count} messages are sent", timeout_s=60, every_s=0.1)
 
 
 def test_a_beat_that_declares_another_schedule_says_what_it_changes(

@@ -9,7 +9,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
@@ -20,6 +19,7 @@ import pytest
 
 import tauraft
 from tauraft.testing import MemoryCluster
+from tests.polling import wait_until
 
 pytest.importorskip("django", reason="needs the package django")
 import django
@@ -86,15 +86,8 @@ during: dict[str, Callable[[ClaimedTaskContext], Any]] = {}
 @task(takes_context=True)
 def wait_for_go(context: ClaimedTaskContext, folder: str) -> str:
     (Path(folder) / f"attempt{context.attempt}").touch()
-    wait_until((Path(folder) / "go").exists)
+    wait_until((Path(folder) / "go").exists, timeout_s=90)
     return "went"
-
-
-def wait_until(is_so: Callable[[], bool]) -> None:
-    give_up = time.monotonic() + 90
-    while not is_so():
-        assert time.monotonic() < give_up
-        time.sleep(0.02)
 
 
 def no_task() -> None:
@@ -330,11 +323,11 @@ def test_another_worker_goes_on_when_one_is_killed_and_a_signal_lets_the_task_en
             running = wait_for_go.enqueue(str(tmp_path))
             workers = [subprocess.Popen(command, cwd=tmp_path, env=environment) for _ in range(2)]
             try:
-                wait_until((tmp_path / "attempt1").exists)
+                wait_until((tmp_path / "attempt1").exists, timeout_s=90)
                 running.refresh()
                 first, other = sorted(workers, key=lambda worker: f":{worker.pid}" not in running.worker_ids[0])
                 first.kill()
-                wait_until((tmp_path / "attempt2").exists)
+                wait_until((tmp_path / "attempt2").exists, timeout_s=90)
                 next_one = note.enqueue()
                 other.send_signal(signal.SIGTERM)
                 with pytest.raises(subprocess.TimeoutExpired):

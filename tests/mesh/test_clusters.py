@@ -16,9 +16,9 @@ import tauraft
 from tauraft.errors import DataDirectoryError, InvalidOption, Refused, Shutdown, WrongKey
 from tauraft.hookspecs import hookimpl
 from tauraft.keys import Key, Rank
-from tauraft.testing.transport_suite import wait_until
 from tests.cluster.harness import Processes
 from tests.mesh.hosts import connect, host_in_thread, stock_host
+from tests.polling import until
 
 pytestmark = [pytest.mark.middle, pytest.mark.anyio]
 
@@ -126,7 +126,7 @@ async def test_namespaces_with_different_keys_share_a_host_and_close_separately(
                 await cluster.close()
             await twos[0].kv.put("other", b"two")
             assert await twos[1].keys("") == ["other"]
-        await wait_until(lambda: set(a.get_mux().get_protocols()) == before, "the handlers are removed")
+        await until(lambda: set(a.get_mux().get_protocols()) == before, "the handlers are removed")
         assert not a.get_network().is_protected(b.get_id())
         assert len(a.get_network().get_connections()) == 1
 
@@ -155,7 +155,7 @@ async def test_the_namespaces_of_two_nodes_share_a_tunnel(tmp_path: Path) -> Non
         await connect(a, b)
         async with started(*(node.cluster(name, expect=2) for name in names for node in (one, two))):
             (connection,) = a.get_network().get_connections()
-            await wait_until(lambda: len(connection.get_streams()) <= 2, "each node has dialled at most one tunnel")
+            await until(lambda: len(connection.get_streams()) <= 2, "each node has dialled at most one tunnel")
 
 
 async def test_a_client_may_share_the_host_of_a_member(tmp_path: Path) -> None:
@@ -264,7 +264,7 @@ async def test_members_and_clients_find_each_other_through_the_meshs_discovery(t
         ):
             assert len(await client.members()) == 2
         # py-libp2p leaks the sockets that a search is dialling when its host stops.
-        await wait_until(lambda: not any(map(runs_tasks_of_tauraft, others)), "the last searches have ended")
+        await until(lambda: not any(map(runs_tasks_of_tauraft, others)), "the last searches have ended")
 
 
 async def test_a_host_that_stops_first_stops_its_cluster_which_keeps_its_data(tmp_path: Path) -> None:
@@ -290,9 +290,9 @@ async def test_a_cancelled_start_leaves_the_host_as_it_was(tmp_path: Path) -> No
         before = protocols()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(member(host, tmp_path, expect=3).start)
-            await wait_until(lambda: protocols() != before, "the node serves its protocols")
+            await until(lambda: protocols() != before, "the node serves its protocols")
             nursery.cancel_scope.cancel()
-        await wait_until(lambda: protocols() == before, "the handlers are removed")
+        await until(lambda: protocols() == before, "the handlers are removed")
         async with founder(host, tmp_path):
             pass
 
@@ -371,7 +371,7 @@ async def test_a_connection_that_uses_mplex_is_reported(tmp_path: Path, caplog) 
         await connect(b, a)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(member(b, tmp_path, expect=2).start)
-            await wait_until(lambda: "uses mplex" in caplog.text, "the reason is logged")
+            await until(lambda: "uses mplex" in caplog.text, "the reason is logged")
             nursery.cancel_scope.cancel()
 
 

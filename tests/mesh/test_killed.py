@@ -8,9 +8,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.cluster.harness import Processes, Worker, eventually
+from tests.cluster.harness import Processes, Worker
 from tests.hosts.client import UnderFaults
 from tests.mesh.hosts import host_in_thread
+from tests.polling import wait_until
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.history import History, Known
 
@@ -47,7 +48,7 @@ def test_histories_are_linearizable_while_the_leader_is_killed(processes: Proces
         def count() -> int:
             return sum(one.kind != "get" and one.known is Known.OK and one.called > since for one in history.operations)
 
-        eventually(lambda: count() >= WRITES_PER_STEP, "writes succeed", TIMEOUT_S)
+        wait_until(lambda: count() >= WRITES_PER_STEP, "writes succeed", timeout_s=TIMEOUT_S)
 
     for name in "abc":
         start(name)
@@ -62,7 +63,7 @@ def test_histories_are_linearizable_while_the_leader_is_killed(processes: Proces
         stack.callback(is_over.set)
         for fault in FAULTS:
             wait_for_writes()
-            name = eventually(leader, "a member leads", TIMEOUT_S)
+            name = wait_until(leader, "a member leads", timeout_s=TIMEOUT_S)
             if fault == "kill":
                 members[name].kill()
                 wait_for_writes()

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 import tauraft
-from tauraft.testing.transport_suite import wait_until
 from tests.mesh.hosts import LOOPBACK, connect, stock_host
 from tests.mesh.test_clusters import NAMESPACE, TIMEOUT_S, anyio_backend, founder, hosts, member, started
+from tests.polling import until
 
 __all__ = ["anyio_backend"]
 
@@ -36,10 +36,10 @@ async def test_a_connected_peer_learns_when_a_member_starts_and_stops_serving(tm
         def knows(protocol: str) -> bool:
             return bool(b.get_peerstore().supports_protocols(a.get_id(), [protocol]))
 
-        await wait_until(lambda: a.get_id() in b.get_peerstore().peer_ids() and knows("/ipfs/ping/1.0.0"), "identify")
+        await until(lambda: a.get_id() in b.get_peerstore().peer_ids() and knows("/ipfs/ping/1.0.0"), "identify")
         async with founder(a, tmp_path):
-            await wait_until(lambda: knows(f"/raft/v1{NAMESPACE}"), "the protocol is announced")
-        await wait_until(lambda: not knows(f"/raft/v1{NAMESPACE}"), "the protocol is withdrawn")
+            await until(lambda: knows(f"/raft/v1{NAMESPACE}"), "the protocol is announced")
+        await until(lambda: not knows(f"/raft/v1{NAMESPACE}"), "the protocol is withdrawn")
 
 
 @pytest.mark.slow
@@ -57,7 +57,7 @@ async def test_a_dht_that_has_its_own_record_is_still_searched_for_members_of_ev
         await first.look_up(lambda listed: None)
         assert await second.advertise()
         assert await KadDHT(c, DHTMode.CLIENT).provide(NAMESPACE)  # as tauraft 0.4.0 does
-        await wait_until(lambda: server.provider_store.size() == 5, "the server has the records")
+        await until(lambda: server.provider_store.size() == 5, "the server has the records")
         reports: list[dict[str, Any]] = []
         await first.look_up(reports.append)
         assert reports[-1] == {str(host.get_id()): (str(host.get_transport_addrs()[0]),) for host in (a, b, c)}

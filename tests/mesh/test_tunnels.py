@@ -12,10 +12,11 @@ import pytest
 import trio
 
 from tauraft.limits import MAX_UNAUTHENTICATED, UNAUTHENTICATED_BYTES
-from tauraft.testing.transport_suite import NAMESPACE, echo, receive_count, wait_until
+from tauraft.testing.transport_suite import NAMESPACE, echo, receive_count
 from tauraft.transport.libp2p.negotiation import read_exactly
 from tauraft.transport.transport import PeerUnreachable
 from tests.mesh.hosts import LOOPBACK, connect, stock_host
+from tests.polling import until
 from tests.transport.harnesses import private_key
 
 pytestmark = [pytest.mark.middle, pytest.mark.anyio]
@@ -62,7 +63,7 @@ async def test_a_stranger_is_cut_off_after_its_allowance_and_still_gets_the_last
         stream = await b.new_stream(a.get_id(), [PROTOCOL])
         await stream.write(bytes(4 * UNAUTHENTICATED_BYTES))
         assert await read_exactly(stream, 5) == b"hello"
-        await wait_until(lambda: tunnels[0].closed.is_set(), "the stream is cut off")
+        await until(lambda: tunnels[0].closed.is_set(), "the stream is cut off")
         assert UNAUTHENTICATED_BYTES - 1_000 <= sum(received) <= UNAUTHENTICATED_BYTES
 
 
@@ -76,7 +77,7 @@ async def test_strangers_share_a_limited_number_of_streams() -> None:
     async with offered(hold) as (a, b):
         for _ in range(MAX_UNAUTHENTICATED + 3):
             await b.new_stream(a.get_id(), [PROTOCOL])
-        await wait_until(lambda: len(tunnels) == MAX_UNAUTHENTICATED + 3, "all streams arrive")
+        await until(lambda: len(tunnels) == MAX_UNAUTHENTICATED + 3, "all streams arrive")
         assert all(tunnel.closed.is_set() for tunnel in tunnels[:3])
         assert not tunnels[-1].closed.is_set()
 
@@ -133,7 +134,7 @@ async def test_a_host_survives_when_a_protocol_is_withdrawn_while_a_peer_negotia
         await write(communicator, message)
         if message == PROTOCOL and communicator.read_writer.muxed_conn.peer_id == b.get_id():
             offering.cancel()
-            await wait_until(lambda: PROTOCOL not in a.get_mux().get_protocols(), "the protocol is withdrawn")
+            await until(lambda: PROTOCOL not in a.get_mux().get_protocols(), "the protocol is withdrawn")
 
     async def offer() -> None:
         with offering:
@@ -201,7 +202,7 @@ async def test_strangers_on_a_nodes_own_host_cannot_displace_a_member(monkeypatc
         stream = await member.connect(NAMESPACE, addresses=node.addresses)
         for stranger in c, d, e:
             await stranger.get_network().dial_addr(Multiaddr(node.addresses[0]), ID.from_base58(node.peer_id))
-        await wait_until(lambda: not c.get_connected_peers(), "the oldest stranger is disconnected")
+        await until(lambda: not c.get_connected_peers(), "the oldest stranger is disconnected")
         stream.send(b"hello")
         assert await receive_count(stream, 1) == [b"hello"]
 
@@ -241,7 +242,7 @@ async def test_a_nodes_own_host_disconnects_a_stranger_who_sends_too_much_but_no
             node.serve(NAMESPACE, echo)
             stream = await member.connect(NAMESPACE, addresses=node.addresses)
         host.set_stream_handler(PROTOCOL, lambda stream: trio.sleep_forever())
-        await wait_until(lambda: stranger.get_network().get_connections(), "the stranger is connected")
+        await until(lambda: stranger.get_network().get_connections(), "the stranger is connected")
         (connection,) = stranger.get_network().get_connections()
         unread = await stranger.new_stream(host.get_id(), [PROTOCOL])
         unread.muxed_stream.send_window = 1 << 30  # py-libp2p's receiver does not enforce the window
@@ -251,7 +252,7 @@ async def test_a_nodes_own_host_disconnects_a_stranger_who_sends_too_much_but_no
             else:
                 for _ in range(64):
                     await connection.new_stream()
-        await wait_until(lambda: connection.is_closed, "the stranger is disconnected")
+        await until(lambda: connection.is_closed, "the stranger is disconnected")
         stream.send(bytes(2 * allowance_bytes))
         assert await receive_count(stream, 1) == [bytes(2 * allowance_bytes)]
 

@@ -12,9 +12,9 @@ import trio
 
 import tauraft
 from tauraft.addresses import plain
-from tauraft.testing.transport_suite import wait_until
 from tests.cluster.harness import Processes, Worker
 from tests.mesh.hosts import host_in_thread, stock_host
+from tests.polling import until
 
 pytestmark = pytest.mark.middle
 
@@ -43,7 +43,7 @@ async def dial_identify_and_ping(address: str) -> None:
     async with stock_host("peer") as host:
         await host.connect(node)
         store = host.get_peerstore()
-        await wait_until(lambda: f"/tauraft/1{NAMESPACE}" in store.get_protocols(node.peer_id), "it is identified")
+        await until(lambda: f"/tauraft/1{NAMESPACE}" in store.get_protocols(node.peer_id), "it is identified")
         assert len(await PingService(host).ping(node.peer_id, 2)) == 2
     async with stock_host("", key_pair=keys, sec_opt={PLAINTEXT_PROTOCOL_ID: InsecureTransport(keys)}) as host:
         host.get_network().retry_config = RetryConfig(max_retries=0)

@@ -15,7 +15,8 @@ from click.testing import CliRunner
 from tauraft import Cluster, DataDirectoryError
 from tauraft.cli.main import root
 from tauraft.node import copies
-from tests.http.nodes import PATIENCE_S, free_address, wait_until
+from tests.http.nodes import PATIENCE_S, free_address
+from tests.polling import wait_until
 
 NAMESPACE = "/raft/copied"
 
@@ -55,7 +56,7 @@ def test_a_copy_is_refused_before_it_acts_and_the_original_keeps_running(nodes: 
         with pytest.raises(DataDirectoryError, match=r"already runs the node .* is a copy"):
             nodes.start("copy")
     assert {file: file.read_bytes() for file in log.iterdir()} == before
-    wait_until("the original warns", lambda: warns_of_a_copy(original))
+    wait_until(lambda: warns_of_a_copy(original), "the original warns", timeout_s=60)
     original.kv.put("still", "working")
     original.close()
     assert not warns_of_a_copy(nodes.start("a"))
@@ -71,7 +72,9 @@ def test_the_later_process_stops_if_only_the_cluster_knows_where_the_other_runs(
     nodes.start("b", peers=peers).close()
     nodes.copy("b")
     running = nodes.start(first, peers=peers)
-    wait_until("the new address", lambda: running.addresses in [member.addresses for member in leader.members()])
+    wait_until(
+        lambda: running.addresses in [member.addresses for member in leader.members()], "the new address", timeout_s=60
+    )
     with pytest.raises(DataDirectoryError, match="is a copy"):
         nodes.start(second, peers=peers, on_close="leave").wait_until_stopped()
     running.kv.put("still", "working")
@@ -87,7 +90,7 @@ def test_both_warn_if_the_original_returns_after_the_copy_has_started(
     nodes.start("a", listen=listen).close()
     nodes.copy("a")
     both = nodes.start("copy"), nodes.start("a", listen=listen)
-    wait_until("both warn", lambda: all(map(warns_of_a_copy, both)))
+    wait_until(lambda: all(map(warns_of_a_copy, both)), "both warn", timeout_s=60)
 
 
 @pytest.mark.parametrize("at_old_address", ["nothing", "another node", "silence", "itself"])

@@ -12,7 +12,7 @@ from tauraft.node.new_cluster import load_backup
 from tauraft.replica.maintenance.old_versions import OldVersions
 from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.snapshot_store import SnapshotStore
-from tests.cluster.harness import eventually
+from tests.polling import wait_until
 from tests.simulator.test_upgrades import BOTH, NAME, Add, TallyV1, TallyV2
 
 pytestmark = pytest.mark.middle
@@ -36,7 +36,7 @@ def printed_status(tmp_path: Path) -> str:
 
 def test_the_status_says_when_the_old_class_can_be_removed(start, tmp_path):
     with start(*BOTH) as cluster:
-        eventually(lambda: cluster.status().old_versions_needed_by == {NAME: ()}, "no member needs version 1")
+        wait_until(lambda: cluster.status().old_versions_needed_by == {NAME: ()}, "no member needs version 1")
         assert f"old code  {NAME} before version 2 is no longer needed" in printed_status(tmp_path)
     with start(TallyV2) as cluster:
         assert cluster.submit(Add("a")) == 20
@@ -45,7 +45,7 @@ def test_the_status_says_when_the_old_class_can_be_removed(start, tmp_path):
 def test_a_graceful_shutdown_right_after_an_upgrade_leaves_a_snapshot_of_the_new_version(start, monkeypatch):
     monkeypatch.setattr(OldVersions, "_has_reliable_rows", lambda self: False)  # the background task comes too late
     with start(*BOTH) as cluster:
-        eventually(lambda: cluster.status().plugins[NAME] == 2, "version 2 is active")
+        wait_until(lambda: cluster.status().plugins[NAME] == 2, "version 2 is active")
     with start(TallyV2) as cluster:
         assert cluster.submit(Add("a")) == 20
 
@@ -57,7 +57,7 @@ def test_an_upgrade_does_not_make_the_rows_of_an_edited_handler_permanent(start,
             return 7
 
     with start(Edited, TallyV2) as cluster:
-        eventually(lambda: cluster.status().plugins[NAME] == 2, "version 2 is active")
+        wait_until(lambda: cluster.status().plugins[NAME] == 2, "version 2 is active")
         assert f"old code  {NAME} before version 2 cannot be removed yet" in printed_status(tmp_path)
     with start(*BOTH) as cluster:
         assert cluster.submit(Add("a")) == 20

@@ -15,8 +15,8 @@ from tauraft.machine import Machine
 from tauraft.node import plugin_reset
 from tauraft.node.replay_check import FILE as DIGESTS
 from tauraft.replica import SnapshotMover
-from tests.cluster.harness import eventually
 from tests.fsm.plugins_of import NAME, message, record
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 NAMESPACE = "/raft/reset"
@@ -113,7 +113,7 @@ class Developer:
         with self.start(fsm) as cluster:
             assert (cluster.query(Rows()), self.others(cluster)) == (0, others)
             assert not [key for key in timers_of(cluster) if key[0] == NAME]
-            eventually(lambda: not [text for text in cluster.status().warnings if NAME in text], "no warnings")
+            wait_until(lambda: not [text for text in cluster.status().warnings if NAME in text], "no warnings")
             cluster.submit(fsm.submitting("new"))
         with self.start(fsm) as cluster:
             assert cluster.query(Rows()) == 1
@@ -222,7 +222,7 @@ def test_a_plugin_that_was_upgraded_before_a_crash_can_be_reset_to_its_first_ver
     developer.work(first, snapshot=True)
     second = type("JobsV2", (first,), {}, version=2)
     with tauraft.Cluster(NAMESPACE, plugins=[first, second, Notes], preset="local", discovery=[]) as cluster:
-        eventually(lambda: cluster._host.replica.machine.system.manifest[NAME].version == 2, "the upgrade")
+        wait_until(lambda: cluster._host.replica.machine.system.manifest[NAME].version == 2, "the upgrade")
         cluster.kv.put("a", b"after the upgrade")
         others = developer.others(cluster)
     developer.as_after_a_crash()
@@ -242,7 +242,7 @@ def test_a_plugin_can_be_reset_in_the_middle_of_its_migration(developer, monkeyp
     with monkeypatch.context() as patch:
         patch.setattr(Machine, "_convert", lambda self, name, row: row)  # the migration never ends
         with tauraft.Cluster(NAMESPACE, plugins=[first, Second, Notes], preset="local", discovery=[]) as cluster:
-            eventually(lambda: NAME in cluster._host.replica.machine.system.migrations, "the migration")
+            wait_until(lambda: NAME in cluster._host.replica.machine.system.migrations, "the migration")
             cluster.snapshot()
             cluster.kv.put("a", b"during the migration")
             others = developer.others(cluster)

@@ -10,8 +10,8 @@ from tauraft.cli.main import root
 from tauraft.commands import Put
 from tauraft.fsm import FSM, Command, Query, Table, answers, applies, session_ended
 from tauraft.node.replay_check import FILE as DIGESTS
-from tests.cluster.harness import eventually
 from tests.fsm.plugins_of import NAME, message
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 NAMESPACE = "/raft/replay"
@@ -105,7 +105,7 @@ def test_leaving_out_a_plugin_that_was_upgraded_keeps_later_writes(operator, sna
         if snapshot:
             cluster.snapshot()
     with operator.start(Things, ThingsAgain) as cluster:
-        eventually(lambda: cluster._host.replica.machine.system.manifest[NAME].version == 2, "the upgrade")
+        wait_until(lambda: cluster._host.replica.machine.system.manifest[NAME].version == 2, "the upgrade")
         cluster.submit(Work(0, ""))
         write_by_revision(cluster, "a")
     assert operator.recover(*WITHOUT)["warnings"] == []
@@ -186,5 +186,5 @@ def test_a_plugin_that_the_command_lacks_learns_later_that_a_session_has_ended(o
         cluster.snapshot()
     operator.recover()
     with operator.start(Things) as cluster:
-        eventually(lambda: not [text for text in cluster.status().warnings if "suspended" in text], "resumed")
+        wait_until(lambda: not [text for text in cluster.status().warnings if "suspended" in text], "resumed")
         assert cluster.query(Rows()) == ("", "ended")

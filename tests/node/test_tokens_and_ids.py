@@ -13,7 +13,7 @@ from click.testing import CliRunner
 import tauraft
 from tauraft.cli.main import root
 from tauraft.engine.engine import SystemClock
-from tests.cluster.harness import eventually
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 NAMESPACE = "/raft/numbers"
@@ -119,7 +119,7 @@ def test_a_long_wait_for_a_lock_logs_the_hold_off_and_its_remaining_time(host, b
     host.run("recover", "--yes", "--hold-off", 600)
     with ThreadPoolExecutor(1) as threads, host.open() as cluster:
         threads.submit(cluster.lock("ledger").acquire)
-        eventually(lambda: "still waiting for lock" in caplog.text, "the wait is in the log")
+        wait_until(lambda: "still waiting for lock" in caplog.text, "the wait is in the log")
     assert re.search(
         r"still waiting for lock 'ledger': this cluster was restored .* another (5\d\d|600) s", caplog.text
     )

@@ -25,9 +25,10 @@ from tauraft.http import serve
 from tauraft.plugin_finder import find_plugins
 from tauraft.testing import MemoryCluster
 from tests.facade.test_election_facade import end_session
-from tests.facade.test_facade import awaited, blocking, wait_until
+from tests.facade.test_facade import awaited, blocking
 from tests.facade.test_holds import InThread
 from tests.http.console.visitors import Visitor
+from tests.polling import wait_until
 from tests.project.public_imports import private_imports
 from tests.service.machine_replica import MachineHost
 
@@ -124,7 +125,7 @@ def test_the_copy_and_the_original_are_separate_locks(copy: Any, alice: Primitiv
 def test_a_release_passes_the_lock_to_the_thread_that_waits(copy: Any, alice: Primitives, bob: Primitives) -> None:
     with copy.Lock(alice, "x") as first:
         waiting = InThread(copy.Lock(bob, "x", ttl=30).acquire)
-        wait_until("bob waits", lambda: bool(copy.Lock(alice, "x").info().waiters))
+        wait_until(lambda: bool(copy.Lock(alice, "x").info().waiters), "bob waits", timeout_s=5)
     second = waiting.value()
     assert second.token > first.token
     second.release()
@@ -229,7 +230,7 @@ def test_a_graceful_close_lets_the_block_finish_and_then_frees_the_lock(
     assert is_inside.wait(5)
     copy.Lock(alice, "outside a block").acquire()
     closing = InThread(alice.close)
-    wait_until("the close has begun", lambda: alice._caller._takes_no_work)
+    wait_until(lambda: alice._caller._takes_no_work, "the close has begun", timeout_s=5)
     may_finish.set()
     working.value()
     closing.value()
@@ -325,6 +326,6 @@ def test_it_has_its_own_console_page_with_a_plot_and_an_action(copy: Any, monkey
         operator = Visitor(server.address, cluster, is_operator=True)
         assert "nightly-copy" in operator.see("mutexes")
         assert "nightly-copy" not in operator.see("locks")
-        wait_until("the plot has a line", lambda: "<polyline" in operator.see("mutexes"))
+        wait_until(lambda: "<polyline" in operator.see("mutexes"), "the plot has a line", timeout_s=5)
         assert operator.do("mutexes/break", name="nightly-copy", reason="it hangs")[0] == 200
         assert hold.lost.wait(5)

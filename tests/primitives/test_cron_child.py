@@ -23,6 +23,7 @@ from tauraft.engine.bridge import SignalState
 from tauraft.handle import Signal, Supervisor
 from tauraft_primitives.cron import child
 from tauraft_primitives.cron.child import Child, Forked, Outcome
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has subreapers")
@@ -60,13 +61,6 @@ def program(text: str) -> subprocess.CompletedProcess[str]:
     env = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
     command = [sys.executable, "-W", "error", "-c", PROGRAM + text]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, env=env)
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    give_up = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < give_up
-        time.sleep(0.01)
 
 
 def is_alive(pid: int) -> bool:

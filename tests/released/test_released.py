@@ -22,7 +22,8 @@ import pytest
 
 from tauraft.machine.levels import NEWEST
 from tauraft.node.first_release import ARCHIVE
-from tests.cluster.harness import ROOT, Processes, Worker, WorkerError, eventually
+from tests.cluster.harness import ROOT, Processes, Worker, WorkerError
+from tests.polling import wait_until
 from tests.released.releases import RELEASES
 from tools.quick_python import run
 
@@ -89,7 +90,7 @@ def test_three_members_of_a_release_start_and_have_everything(processes: Process
     for member in members:
         assert member.ask(WHAT_IS_MISSING) == []
         assert member.ask("len(cluster.members())") == 3
-    eventually(lambda: members[0].ask("cluster.status().level") == NEWEST, "the cluster reaches the newest level")
+    wait_until(lambda: members[0].ask("cluster.status().level") == NEWEST, "the cluster reaches the newest level")
     if has_orders:
         for member in members:
             assert [member.ask(WRONG_ORDERS.format(where)) for where in ("snapshot", "log")] == [[], []]
@@ -174,7 +175,7 @@ def test_the_released_code_ends_with_the_migration_that_has_started_it(processes
     (site / "slow.py").write_text(SLOW_WITH_THE_FIRST_RELEASE)
     target = ["-m", "tauraft", "-n", KEPT, "--data-dir", str(processes.directory / "d0")]
     killed = processes.start([*target, "migrate", "--yes", *NO_WAIT, "--plugin", "slow"])
-    eventually((site / "begun").exists, "the released code has not loaded the plugin")
+    wait_until((site / "begun").exists, "the released code has not loaded the plugin")
     killed.process.kill()  # kill only the parent process, as the kernel's OOM killer would
     with open(site / "held") as held:
         fcntl.flock(held, fcntl.LOCK_EX)

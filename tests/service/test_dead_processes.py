@@ -20,6 +20,7 @@ from tauraft.machine.sessions import SessionEvent
 from tauraft.protocol import Hello
 from tauraft.protocol.system import Close
 from tauraft.service.command_service import CommandService
+from tests.polling import until
 from tests.service.memory_replica import MemoryReplica, S, Take, clock
 
 
@@ -68,12 +69,6 @@ async def take(session: Session, name: str) -> None:
         await taken.wait()
 
 
-async def eventually(holds: Callable[[], Any]) -> None:
-    with trio.fail_after(5):
-        while not holds():
-            await trio.sleep(0.001)
-
-
 def run(story: Callable[[Host], Any]) -> None:
     async def with_replica() -> None:
         host = Host()
@@ -98,7 +93,7 @@ def test_what_the_last_process_held_is_free_when_the_next_one_opens_its_session(
         await held_by_killed(host, "old")
         host.ended.add("old")
         async with host.node() as service, host.program(service, "new") as session:
-            await eventually(lambda: session.is_attached)
+            await until(lambda: session.is_attached, timeout_s=5, every_s=0.001)
             assert host.replica.held == {}, "a program that starts again must not meet its own lock"
 
     run(story)
@@ -119,7 +114,7 @@ def test_its_session_ends_although_the_first_words_of_it_are_lost() -> None:
 
         host.replica.propose = lose_the_first_close  # type: ignore[method-assign]
         async with host.node() as service, host.program(service, "new") as session:
-            await eventually(lambda: session.is_attached)
+            await until(lambda: session.is_attached, timeout_s=5, every_s=0.001)
             assert lost
             assert host.replica.held == {}
 
@@ -136,7 +131,7 @@ def test_new_sessions_wait_for_the_first_look_however_late_it_is() -> None:
             await trio.sleep(3)  # the replica has not yet confirmed that its state is up to date
             assert not session.is_attached
             confirmed[0](host.replica.applied_index)
-            await eventually(lambda: session.is_attached)
+            await until(lambda: session.is_attached, timeout_s=5, every_s=0.001)
             assert host.replica.held == {}
 
     run(story)
@@ -147,7 +142,7 @@ def test_who_lives_keeps_his_session_linked_or_not() -> None:
         await held_by_killed(host, "stopped", "killed")
         host.ended.add("killed")
         async with host.node() as service, host.program(service, "new") as session:
-            await eventually(lambda: session.is_attached)
+            await until(lambda: session.is_attached, timeout_s=5, every_s=0.001)
             await trio.sleep(20)
             assert list(host.replica.held) == ["stopped"]
             host.ended.add("stopped")

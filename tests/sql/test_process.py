@@ -27,7 +27,7 @@ from tauraft.sql.recorder import Recorder
 from tauraft.sql.values import unpack_rows
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import Put
-from tests.cluster.harness import eventually
+from tests.polling import wait_until
 from tests.primitives.harness import Harness
 
 MEMORY_BYTES = 512 << 20
@@ -149,7 +149,7 @@ def test_it_ends_with_the_process_that_started_it(tmp_path: Path) -> None:
         f"database = DatabaseProcess(None, {MEMORY_BYTES}); print(database.pid, flush=True); os.kill(os.getpid(), signal.SIGKILL)"
     )
     told = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    eventually(lambda: _has_ended(int(told.stdout)), "it ends, too", 20)
+    wait_until(lambda: _has_ended(int(told.stdout)), "it ends, too", timeout_s=20)
 
 
 def _has_ended(pid: int) -> bool:

@@ -86,12 +86,3 @@ async def linked(
             for carrier in carriers:
                 carrier.end("the test is over")
             nursery.cancel_scope.cancel()
-
-
-async def until(condition: Callable[[], bool], reason: str) -> None:
-    """Poll ``condition`` for up to 10 s. Use this for conditions that no event signals."""
-    with trio.move_on_after(10):
-        while not condition():
-            await trio.sleep(0.001)
-        return
-    raise AssertionError(f"waited in vain: {reason}")

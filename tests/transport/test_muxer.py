@@ -14,13 +14,14 @@ import trio
 import trio.testing
 
 from tauraft.addresses import split_address
-from tauraft.testing.transport_suite import NAMESPACE, Pair, RecordingSink, echo, receive_count, start_pair, wait_until
+from tauraft.testing.transport_suite import NAMESPACE, Pair, RecordingSink, echo, receive_count, start_pair
 from tauraft.transport.libp2p import agreement, muxer
 from tauraft.transport.libp2p.agreement import muxer_of
 from tauraft.transport.libp2p.handshake import Noise
 from tauraft.transport.libp2p.negotiation import is_accepted, propose
 from tauraft.transport.secure_frames import BrokenRecord, KeyRing, mix
 from tauraft.transport.transport import MessageStream, PeerUnreachable, StreamClosed
+from tests.polling import until
 from tests.transport.harnesses import Libp2pHarness, private_key
 
 KEY = bytes(range(32))
@@ -41,7 +42,7 @@ def test_a_release_with_no_protocol_in_common_is_refused_with_what_is_to_be_done
             for _ in range(2):
                 with pytest.raises(PeerUnreachable, match="install the same version on all nodes"):
                     await a.connect(NAMESPACE, addresses=b.addresses)
-            await wait_until(lambda: len(logged()) == 2, "both sides log it, once")
+            await until(lambda: len(logged()) == 2, "both sides log it, once")
             assert {text.split()[0] for text in logged()} == {a.peer_id, b.peer_id}
             assert not a.connected_peers()
 
@@ -169,7 +170,7 @@ def test_nodes_listen_on_one_port_and_have_one_connection() -> None:
                 await a.connect(NAMESPACE, addresses=b.addresses)
             pair = Pair(a, b)
             pair.channel_a.set_members({b.peer_id: b.addresses})
-            await wait_until(lambda: pair.channel_a.is_connected(b.peer_id), "the channel has a stream too")
+            await until(lambda: pair.channel_a.is_connected(b.peer_id), "the channel has a stream too")
             assert len(carriers_of(a)) == len(carriers_of(b)) == 1
 
     trio.run(story)
@@ -212,14 +213,14 @@ def test_a_connection_through_a_relay_carries_all_that_a_direct_one_does() -> No
 
             pair = Pair(a, b)
             pair.channel_a.set_members({b.peer_id: b.addresses})
-            await wait_until(lambda: pair.channel_a.is_connected(b.peer_id), "a has a way to b")
+            await until(lambda: pair.channel_a.is_connected(b.peer_id), "a has a way to b")
             (carrier,) = at_a.muxer.to(b.peer_id)
             assert carrier.raw is None
             frames = [bytes([number]) * (number**3 * 20) for number in range(40)]
             for frame in frames:
                 assert pair.channel_a.send(b.peer_id, frame)
             pair.channel_b.set_members({a.peer_id: ()})
-            await wait_until(lambda: pair.channel_b.is_connected(a.peer_id), "b has a way back by it")
+            await until(lambda: pair.channel_b.is_connected(a.peer_id), "b has a way back by it")
             for frame in frames:
                 assert pair.channel_b.send(a.peer_id, frame)
             await pair.sink_b.until(lambda: len(pair.sink_b.frames) == 40, "all arrive")
@@ -260,14 +261,14 @@ def test_frames_keep_their_order_and_come_once_while_connections_break() -> None
                         await trio.lowlevel.checkpoint()
                 for carrier in carriers_of((pair.a, pair.b)[turn % 2]):
                     carrier.end("cut in the test")
-                await wait_until(pair.is_connected, "they are connected again")
+                await until(pair.is_connected, "they are connected again")
             last = number.to_bytes(4, "big")
 
             def last_has_come() -> bool:
                 pair.channel_a.send(pair.b.peer_id, last)
                 return last in pair.sink_b.of(pair.a.peer_id)
 
-            await wait_until(last_has_come, "the last arrives")
+            await until(last_has_come, "the last arrives")
             seen = [int.from_bytes(frame[:4], "big") for frame in pair.sink_b.of(pair.a.peer_id) if frame != last]
             assert seen == sorted(set(seen)), "reordered, or delivered twice"
             assert len(seen) > number * 0.3
@@ -285,14 +286,14 @@ def test_a_connection_that_died_without_a_word_is_given_up_though_the_peer_is_he
             a, b = [await stack.enter_async_context(Libp2pHarness().start(name)) for name in "ab"]
             pair = Pair(a, b)
             pair.channel_a.set_members({b.peer_id: b.addresses})
-            await wait_until(lambda: pair.channel_a.is_connected(b.peer_id), "a has a way to b")
+            await until(lambda: pair.channel_a.is_connected(b.peer_id), "a has a way to b")
             (first,) = carriers_of(a)
             await b._host.dial(a.peer_id, split_address(a.addresses[0])[0])  # type: ignore[attr-defined]
-            await wait_until(lambda: len(carriers_of(a)) == 2, "a has the other one too")
+            await until(lambda: len(carriers_of(a)) == 2, "a has the other one too")
             for _ in range(4):  # simulate four ping intervals without incoming data
                 first.beat()
             assert first.end_reason
-            await wait_until(lambda: pair.channel_a.is_connected(b.peer_id), "a has a way again")
+            await until(lambda: pair.channel_a.is_connected(b.peer_id), "a has a way again")
             assert pair.channel_a.send(b.peer_id, b"by the other")
             await pair.sink_b.until(lambda: pair.sink_b.of(a.peer_id) == [b"by the other"], "it arrives")
 
@@ -311,10 +312,10 @@ def test_a_thousand_namespaces_share_a_connection_and_each_hears_its_own() -> No
                 b.open_channel(namespace, sink)
                 channels[namespace] = a.open_channel(namespace, RecordingSink())
                 channels[namespace].set_members({b.peer_id: b.addresses})
-            await wait_until(lambda: all(one.is_connected(b.peer_id) for one in channels.values()), "all connect")
+            await until(lambda: all(one.is_connected(b.peer_id) for one in channels.values()), "all connect")
             for namespace, channel in channels.items():
                 assert channel.send(b.peer_id, namespace.encode())
-            await wait_until(lambda: all(sink.frames for sink in sinks.values()), "each hears its frame")
+            await until(lambda: all(sink.frames for sink in sinks.values()), "each hears its frame")
             assert all(sink.frames == [(a.peer_id, namespace.encode())] for namespace, sink in sinks.items())
             (carrier,) = carriers_of(a)
             await trio.testing.wait_all_tasks_blocked()

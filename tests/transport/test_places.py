@@ -14,7 +14,7 @@ import trio
 
 from tauraft.addresses import split_address
 from tauraft.limits import KEPT_DESCRIPTORS, MAX_UNAUTHENTICATED
-from tauraft.testing.transport_suite import NAMESPACE, RecordingSink, echo, wait_until
+from tauraft.testing.transport_suite import NAMESPACE, RecordingSink, echo
 from tauraft.transport.libp2p import carrier, muxer
 from tauraft.transport.libp2p.host import PeerHost
 from tauraft.transport.local_socket import connect_local
@@ -22,6 +22,7 @@ from tauraft.transport.peer_log import LINES_A_MINUTE
 from tauraft.transport.secure_frames import KeyRing
 from tauraft.transport.sockets import accept_each, is_among_the_last
 from tauraft.transport.transport import PeerUnreachable, Transport
+from tests.polling import until
 from tests.transport.harnesses import Libp2pHarness
 from tests.transport.test_local_socket import NAMESPACE as LOCAL_NAMESPACE, served
 from tests.transport.test_strangers import KEY, answers, carriers_of, descriptors
@@ -60,10 +61,10 @@ def test_a_client_with_many_connections_leaves_places_for_members_and_for_other_
             async with client_host() as greedy:
                 for _ in range(3 * PLACES):
                     await dial(greedy, node)
-                await wait_until(lambda: len(greedy.muxer.carriers()) == PLACES, "it has all places, and no more")
+                await until(lambda: len(greedy.muxer.carriers()) == PLACES, "it has all places, and no more")
                 await answers(member, node)
                 await answers(client, node)
-                await wait_until(lambda: len(greedy.muxer.carriers()) == PLACES - 2, "it made way for both")
+                await until(lambda: len(greedy.muxer.carriers()) == PLACES - 2, "it made way for both")
                 assert set(node.connected_peers()) == {greedy.peer_id, member.peer_id, client.peer_id}
 
     trio.run(story)
@@ -82,7 +83,7 @@ def test_an_idle_connection_is_closed_before_a_newer_one(monkeypatch: pytest.Mon
             async with client_host() as spare:
                 await dial(spare, node)
                 await answers(busy, node)
-                await wait_until(lambda: all(one.is_idle for one in carriers_of(node)), "both connections are idle")
+                await until(lambda: all(one.is_idle for one in carriers_of(node)), "both connections are idle")
                 monkeypatch.setattr(muxer, "PING_INTERVAL_S", 1_000)
                 await answers(busy, node)
                 await answers(new, node)
@@ -125,7 +126,7 @@ def test_where_each_connection_is_another_peers_the_host_with_most_of_them_makes
                 leaked = [await stack.enter_async_context(client_host()) for _ in range(PLACES)]
                 for one in leaked:
                     await dial(one, node)
-                await wait_until(lambda: not leaked[-1].muxer.carriers(), "the last one is refused")
+                await until(lambda: not leaked[-1].muxer.carriers(), "the last one is refused")
                 assert all(one.muxer.carriers() for one in leaked[:-1]), "who was there before stays"
                 await answers(elsewhere, node)
                 assert len(carriers_of(elsewhere)) == 1
@@ -166,7 +167,7 @@ def test_applications_of_the_host_leave_descriptors_for_connections_from_others(
                 while True:
                     held.append(await connect_local(path, LOCAL_NAMESPACE, tasks))
             with descriptors(256), socket.create_connection(listener.getsockname()):
-                await wait_until(lambda: bool(taken), "there is one left for it")
+                await until(lambda: bool(taken), "there is one left for it")
             for stream in held:
                 await stream.aclose()
             taken[0].close()

@@ -15,10 +15,11 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from tauraft.errors import WrongKey
 from tauraft.keys import Invitation, Key, Rank, hkdf, parse_keys
-from tauraft.testing.transport_suite import NAMESPACE, wait_until
+from tauraft.testing.transport_suite import NAMESPACE
 from tauraft.transport.libp2p.muxer import SPREAD_S, Muxer
 from tauraft.transport.secure_frames import BrokenRecord, Initiator, KeyRing, Responder, StreamContext
 from tauraft.transport.transport import MessageStream, NotAdmitted, StreamClosed
+from tests.polling import until
 from tests.transport.harnesses import Libp2pHarness
 
 OLD, NEW = (Key(Rank.MEMBER, bytes([number]) * 32) for number in (1, 2))
@@ -151,7 +152,7 @@ def test_streams_say_the_rank_of_their_peer_and_it_is_admitted_by_that() -> None
                 peer = await stack.enter_async_context(Libp2pHarness(encryption_keys=keys).start(rank.word))
                 stream = await peer.connect(NAMESPACE, addresses=member.addresses)
                 assert stream.rank is Rank.MEMBER
-            await wait_until(lambda: len(seen) == 3, "all three are served")
+            await until(lambda: len(seen) == 3, "all three are served")
             assert seen == list(RANKS)
             assert asked == [("commands", rank) for rank in RANKS]
             with pytest.raises(NotAdmitted):
@@ -181,10 +182,10 @@ def test_connections_end_with_the_key_that_they_were_agreed_on_with() -> None:
             await trio.testing.wait_all_tasks_blocked(0.05)
             assert not ended, "both still have its key"
             b.use_keys([NEW.secret])
-            await wait_until(lambda: ended == [a.peer_id], "the connection has ended")
+            await until(lambda: ended == [a.peer_id], "the connection has ended")
             assert (await a.connect(NAMESPACE, addresses=b.addresses)).peer_id == b.peer_id
             a.use_keys([OLD.secret])
-            await wait_until(lambda: len(ended) == 2, "so has the next")
+            await until(lambda: len(ended) == 2, "so has the next")
             with pytest.raises(WrongKey):
                 await a.connect(NAMESPACE, addresses=b.addresses)
 

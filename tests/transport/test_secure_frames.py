@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from tauraft.errors import WrongKey
-from tauraft.testing.transport_suite import NAMESPACE, Pair, echo, receive_count, wait_until
+from tauraft.testing.transport_suite import NAMESPACE, Pair, echo, receive_count
 from tauraft.transport.secure_frames import (
     BrokenRecord,
     DirectionKeys,
@@ -20,6 +20,7 @@ from tauraft.transport.secure_frames import (
     Responder,
     StreamContext,
 )
+from tests.polling import until
 from tests.transport.harnesses import Libp2pHarness
 
 OLD, NEW, OTHER = (bytes([number]) * 32 for number in (1, 2, 3))
@@ -159,11 +160,11 @@ def test_both_sides_are_told_of_a_wrong_key(others: tuple[bytes, ...]) -> None:
             b.serve(NAMESPACE, echo)
             with pytest.raises(WrongKey):
                 await a.connect(NAMESPACE, addresses=b.addresses)
-            await wait_until(lambda: told["a"] == [b.peer_id] and told["b"] == [a.peer_id], "both are told")
+            await until(lambda: told["a"] == [b.peer_id] and told["b"] == [a.peer_id], "both are told")
             # The channel for Raft's frames cannot connect either.
             pair = Pair(a, b)
             pair.channel_a.set_members({b.peer_id: b.addresses})
-            await wait_until(lambda: len(told["a"]) > 1 and len(told["b"]) > 1, "both are told again")
+            await until(lambda: len(told["a"]) > 1 and len(told["b"]) > 1, "both are told again")
             assert not pair.channel_a.is_connected(b.peer_id)
 
     trio.run(story)

@@ -15,12 +15,13 @@ from libp2p.security.noise.transport import PROTOCOL_ID, Transport
 from multiaddr import Multiaddr
 
 from tauraft.addresses import split_address
-from tauraft.testing.transport_suite import NAMESPACE, wait_until
+from tauraft.testing.transport_suite import NAMESPACE
 from tauraft.transport.libp2p.handshake import NOISE, Noise
 from tauraft.transport.libp2p.handshake_payload import make_payload
 from tauraft.transport.libp2p.identity import peer_id_of
 from tauraft.transport.libp2p.negotiation import read_exactly
 from tauraft.transport.transport import PeerUnreachable
+from tests.polling import until
 from tests.transport.harnesses import Libp2pHarness
 from tests.transport.test_handshake import MUXERS, OTHER_SEED, SEED, both
 
@@ -95,7 +96,7 @@ def test_a_stock_peer_that_dials_a_node_is_logged_as_what_it_is(key_type, detail
             place, _ = split_address(node.addresses[0])
             with pytest.raises(SwarmException):
                 await stock.get_network().dial_addr(Multiaddr(place), ID.from_string(node.peer_id))
-            await wait_until(lambda: refusals(caplog), "the node logs it")
+            await until(lambda: refusals(caplog), "the node logs it")
 
     with caplog.at_level(logging.WARNING, "tauraft"):
         trio.run(story)

@@ -21,7 +21,7 @@ import trio.testing
 from tauraft.addresses import split_address
 from tauraft.errors import WrongKey
 from tauraft.limits import MAX_UNAUTHENTICATED, UNAUTHENTICATED_BYTES, UNAUTHENTICATED_STREAMS
-from tauraft.testing.transport_suite import NAMESPACE, RecordingSink, echo, receive_count, wait_until
+from tauraft.testing.transport_suite import NAMESPACE, RecordingSink, echo, receive_count
 from tauraft.transport.libp2p import address_book, guarded_tcp, muxer
 from tauraft.transport.libp2p.carrier import Carrier
 from tauraft.transport.libp2p.carrier_stream import Kind
@@ -37,6 +37,7 @@ from tauraft.transport.transport import (
     StreamOverloaded,
     Transport,
 )
+from tests.polling import until
 from tests.transport.harnesses import Libp2pHarness, private_key
 
 KEY = bytes(range(32))
@@ -125,7 +126,7 @@ def test_whatever_a_stranger_says_on_a_connection_the_node_goes_on(what: bytes) 
                 sock.sendall(what)
                 sock.shutdown(socket.SHUT_WR)
                 sock.setblocking(False)
-                await wait_until(lambda: has_ended(sock), "it is closed")
+                await until(lambda: has_ended(sock), "it is closed")
             await answers(client, node)
 
     trio.run(story)
@@ -289,7 +290,7 @@ def test_what_waits_for_a_member_s_log_takes_no_room_from_answers() -> None:
             member.open_channel(NAMESPACE, RecordingSink()).set_members({node.peer_id: node.addresses})
             channel = node.open_channel(NAMESPACE, RecordingSink())
             channel.set_members({member.peer_id: member.addresses})
-            await wait_until(lambda: bool(served) and channel.is_connected(member.peer_id), "both are there")
+            await until(lambda: bool(served) and channel.is_connected(member.peer_id), "both are there")
             for _ in range(4):
                 assert channel.send(member.peer_id, bytes(6 << 20))
             served[0].send(b"an answer")
@@ -342,7 +343,7 @@ def test_silent_connections_are_closed_and_do_not_block_other_peers(monkeypatch:
             def are_closed() -> bool:
                 return all(has_ended(sock) for sock in mute)
 
-            await wait_until(are_closed, "they are given up")
+            await until(are_closed, "they are given up")
             known.send(b"still here")
             assert await receive_count(known, 1) == [b"still here"], "who is known stays"
             for sock in mute:
@@ -357,7 +358,7 @@ def test_when_the_places_of_strangers_are_taken_the_longest_there_makes_way() ->
             mute = [socket.create_connection(port_of(node)) for _ in range(MAX_UNAUTHENTICATED + 8)]
             for sock in mute:
                 sock.setblocking(False)
-            await wait_until(lambda: all(map(has_ended, mute[:8])), "the first are closed at once")
+            await until(lambda: all(map(has_ended, mute[:8])), "the first are closed at once")
             assert not any(map(has_ended, mute[8:]))
             for sock in mute:
                 sock.close()
@@ -374,7 +375,7 @@ def test_who_opens_connection_after_connection_takes_no_places_of_others() -> No
             flood = [socket.create_connection(port_of(node)) for _ in range(2 * MAX_UNAUTHENTICATED)]
             for sock in (far, *flood):
                 sock.setblocking(False)
-            await wait_until(lambda: all(map(has_ended, flood[:MAX_UNAUTHENTICATED])), "his own make way")
+            await until(lambda: all(map(has_ended, flood[:MAX_UNAUTHENTICATED])), "his own make way")
             assert not has_ended(far)
             for sock in (far, *flood):
                 sock.close()
@@ -466,14 +467,14 @@ def test_without_descriptors_connections_wait_and_the_last_ones_are_kept_for_the
                 calls[0].connect(listener.getsockname())
                 await trio.sleep(0.05)
                 assert not taken, "there is no descriptor for it"
-            await wait_until(lambda: len(taken) == 1, "it waited")
+            await until(lambda: len(taken) == 1, "it waited")
             with descriptors(first_free + 8):
                 calls[1].connect(listener.getsockname())
                 with trio.fail_after(5):
                     await trio.lowlevel.wait_readable(calls[1])
                 assert calls[1].recv(1) == b"", "refused, though there are some left"
             calls[2].connect(listener.getsockname())
-            await wait_until(lambda: len(taken) == 2, "the next is taken")
+            await until(lambda: len(taken) == 2, "the next is taken")
             nursery.cancel_scope.cancel()
         for sock in (*taken, *calls):
             sock.close()
@@ -553,7 +554,7 @@ def test_peers_cannot_flood_the_log_and_after_a_minute_they_are_heard_of_again(
                     (carrier,) = carriers_of(liar)
                     assert carrier.raw is not None
                     carrier.raw.write_now(b"this is no record")
-                    await wait_until(lambda carrier=carrier: carrier.end_reason, "it is cut off")
+                    await until(lambda carrier=carrier: carrier.end_reason, "it is cut off")
             assert len(caplog.records) == LINES_A_MINUTE
             assert "not logged for up to a minute" in caplog.records[-1].getMessage()
 
@@ -576,7 +577,7 @@ def test_nothing_is_kept_of_who_has_left() -> None:
             for carrier in carriers_of(client):
                 carrier.end("it leaves")
             muxer = node._host.muxer  # type: ignore[attr-defined]
-            await wait_until(lambda: not muxer._taken, "its streams are seen to")
+            await until(lambda: not muxer._taken, "its streams are seen to")
             assert not muxer._carriers and not muxer._unread_bytes
 
     trio.run(story)

@@ -10,7 +10,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from tests.docs.pages import DOCS, snippets
-from tests.http.nodes import free_address, get, wait_until
+from tests.http.nodes import free_address, get
+from tests.polling import wait_until
 
 LANGUAGES = {"nginx": "nginx", "haproxy": "haproxy", "traefik": "yaml"}  # of each proxy's code block
 
@@ -24,7 +25,11 @@ def running_proxies(directory: Path, members: Iterable[str]) -> Iterator[dict[st
             address = addresses[name] = free_address()
             process = stack.enter_context(subprocess.Popen(_configure(name, directory / name, address, members)))
             stack.callback(process.kill)
-            wait_until(f"{name} forwards requests", lambda: _is_forwarding(process, address))  # noqa: B023
+            wait_until(
+                lambda process=process, address=address: _is_forwarding(process, address),
+                f"{name} forwards requests",
+                timeout_s=60,
+            )
         yield addresses
 
 

@@ -28,9 +28,9 @@ from tauraft.http.tokens import Bearer, Verifier, make_token
 from tauraft.keys import Invitation, Key, Rank, parse_keys
 from tauraft_plugins.console.cli import addresses_from
 from tauraft_primitives.console.messages import AdmitOperator, WhereServed, hash_of
-from tests.cluster.harness import eventually
 from tests.http.api.served import CLIENT, KEY, OPERATOR, Served, finish, new_cluster, serving
 from tests.http.nodes import PATIENCE_S, get
+from tests.polling import wait_until
 
 OTHER_KEY = Key(Rank.MEMBER, b"o" * 32)
 JOIN_TOKEN = KEY.invite(Invitation("1", b"cluster", 1, 1 << 40).encode()).encode().decode()
@@ -194,7 +194,7 @@ def test_the_namespaces_of_a_node_follow_its_key_file(tmp_path: Path, monkeypatc
         api.ok("PUT", "/kv/k?namespace=/raft/second", {"value": ""})
         assert second.kv.get("k") is not None
         file.write_bytes(OTHER_KEY.encode())
-        eventually(lambda: api.send("GET", "/kv?namespace=/raft/second").status == 401, "the token is revoked")
+        wait_until(lambda: api.send("GET", "/kv?namespace=/raft/second").status == 401, "the token is revoked")
 
 
 class TestBeyondLoopback:
@@ -211,7 +211,7 @@ class TestBeyondLoopback:
         pem = certificate_with_key(tmp_path / "server.pem")
         with new_cluster() as cluster, serving(cluster, "0.0.0.0:0", cert_file=pem) as api:
             assert finish(put_over_tls(api.address, pem)).status == 200
-            served = eventually(lambda: cluster.query(WhereServed()), "the console is announced")
+            served = wait_until(lambda: cluster.query(WhereServed()), "the console is announced")
             assert addresses_from(served, cluster.whoami()) == [f"https://{api.address}"]
 
     def test_peers_that_never_finish_the_handshake_count_against_the_limit(

@@ -14,7 +14,8 @@ import pytest
 import tauraft
 from tests.http.api.served import CLIENT, KEY
 from tests.http.api.test_typescript import Members
-from tests.http.nodes import NAMESPACE, PATIENCE_S, Nodes, wait_until
+from tests.http.nodes import NAMESPACE, PATIENCE_S, Nodes
+from tests.polling import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -33,7 +34,9 @@ class Output:
         return [data for *which, data in lines if which == [version, kind]]
 
     def wait_for(self, kind: str) -> None:
-        wait_until(f"every version reports {kind}", lambda: all(self.of(version, kind) for version in VERSIONS))
+        wait_until(
+            lambda: all(self.of(version, kind) for version in VERSIONS), f"every version reports {kind}", timeout_s=60
+        )
 
     def revisions(self, version: int) -> list[int]:
         return [int(data["revision"]) for data in self.of(version, "message")]
@@ -49,13 +52,17 @@ def test_each_version_receives_every_change_once_across_kills_and_an_outage(node
         members.start(address)
     directory = shutil.copytree(Path(__file__).parent / "event_source", tmp_path / "watcher")
     subprocess.run(["npm", "install", "--ignore-scripts", "--no-audit", "--no-fund"], cwd=directory, check=True)
-    wait_until("the members are ready", members.are_ready)
+    wait_until(members.are_ready, "the members are ready", timeout_s=60)
     written: list[int] = []
 
     def write_and_compare() -> None:
         with tauraft.Client(NAMESPACE, list(members.listen.values()), key_file=key_file, timeout=PATIENCE_S) as client:
             written.extend(client.kv.put(f"watched/{number}", "value") for number in range(20))
-        wait_until("the last change arrives", lambda: all(written[-1] in output.revisions(one) for one in VERSIONS))
+        wait_until(
+            lambda: all(written[-1] in output.revisions(one) for one in VERSIONS),
+            "the last change arrives",
+            timeout_s=60,
+        )
         for version in VERSIONS:
             assert output.revisions(version) == written, version
             assert not any(data["missed"] for data in output.of(version, "message"))
@@ -76,7 +83,7 @@ def test_each_version_receives_every_change_once_across_kills_and_an_outage(node
             nodes.kill(victim)
             write_and_compare()
             members.start(victim)
-            wait_until("the members are ready again", members.are_ready)
+            wait_until(members.are_ready, "the members are ready again", timeout_s=60)
 
         nodes.kill(second)
         nodes.kill(third)

@@ -19,8 +19,8 @@ from starlette.routing import compile_path
 from tauraft.http import Route, create_token
 from tauraft.http.contributions import endpoints_of
 from tauraft_primitives.console.messages import WhereServed
-from tests.cluster.harness import eventually
 from tests.http.api.served import KEY, OPERATOR, Served, new_cluster, serving
+from tests.polling import wait_until
 
 ROUTES: Final = {one.route.name: one.route for one in endpoints_of([], lambda error: pytest.fail(str(error)))}
 LIMITED: Final = create_token(KEY.secret, "admin", rank="operator", prefixes=["mine-", "unused"])
@@ -147,7 +147,7 @@ class Scene(dict[str, str]):
 @pytest.fixture(scope="module")
 def api() -> Iterator[Served]:
     with new_cluster() as cluster, serving(cluster) as served:
-        eventually(lambda: cluster.query(WhereServed()), "the server has made its own write")
+        wait_until(lambda: cluster.query(WhereServed()), "the server has made its own write")
         cluster.revoke_token(REVOKED)
         yield served
 

@@ -11,8 +11,8 @@ from tauraft.http.tokens import Bearer, make_token
 from tauraft.keys import Rank
 from tauraft.limits import MAX_UNANSWERED_BYTES, MAX_VALUE_BYTES
 from tauraft.machine import change_log
-from tests.cluster.harness import eventually
 from tests.http.api.served import KEY, Served, finish, new_cluster, serving
+from tests.polling import wait_until
 
 
 @pytest.mark.parametrize("winner", [0, 1])
@@ -41,14 +41,14 @@ def test_large_waits_are_refused_before_they_hold_up_the_members_other_commands(
     with ExitStack() as stack:
         for waiting in (1, 2):
             stack.enter_context(closing(api.begin("POST", "/elections/large/campaign?wait=300", body, **session)))
-            eventually(
+            wait_until(
                 lambda waiting=waiting: len(api.ok("GET", "/elections/large")["candidates"]) == waiting, "it waits"
             )
         for _ in range(MAX_UNANSWERED_BYTES // MAX_VALUE_BYTES):
             refused = api.begin("POST", "/elections/large/campaign?wait=1", body, **session)
             assert finish(refused).failure == (429, "overloaded")
         api.ok("POST", "/session/keepalive", **session)
-    eventually(lambda: not api.ok("GET", "/elections/large")["candidates"], "the waits are withdrawn")
+    wait_until(lambda: not api.ok("GET", "/elections/large")["candidates"], "the waits are withdrawn")
     assert api.send("POST", "/elections/large/campaign?wait=0.01", body, **session).failure == (409, "wait-timeout")
 
 

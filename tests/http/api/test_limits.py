@@ -10,9 +10,9 @@ import pytest
 
 from tauraft.http import api as api_module
 from tauraft.http.endpoints import MAX_BODY_BYTES
-from tests.cluster.harness import eventually
 from tests.http.api.served import OPERATOR, Served, finish, serving
 from tests.http.nodes import get
+from tests.polling import wait_until
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_waits_at_their_limit_leave_room_for_the_release_and_survive_strangers(a
         waits = []
         for _ in range(9):  # the share of one name in 12 waits
             waits.append(stack.enter_context(closing(small.begin("POST", "/locks/busy/acquire?wait=60", **session))))
-            eventually(lambda: len(lock.info().waiters) == len(waits), "the request waits")
+            wait_until(lambda: len(lock.info().waiters) == len(waits), "the request waits")
         refused = small.send("GET", "/watch/kv")
         assert (*refused.failure, refused.headers["retry-after"]) == (429, "overloaded", "1")
         with small.watch("/watch/kv", token=OPERATOR) as events:
@@ -105,5 +105,5 @@ def test_closing_the_server_withdraws_its_waits(api: Served) -> None:
     with lock, ExitStack() as stack:
         with serving(api.cluster) as other:
             stack.enter_context(closing(other.begin("POST", "/locks/closing/acquire?wait=300", **api.session())))
-            eventually(lambda: lock.info().waiters, "the request waits")
-        eventually(lambda: not lock.info().waiters, "the request is withdrawn")
+            wait_until(lambda: lock.info().waiters, "the request waits")
+        wait_until(lambda: not lock.info().waiters, "the request is withdrawn")

@@ -9,8 +9,8 @@ import pytest
 
 import tauraft
 from tauraft.machine import change_log
-from tests.cluster.harness import eventually
 from tests.http.api.served import KEY, OPERATOR, Served, finish, new_cluster, serving
+from tests.polling import wait_until
 
 
 class TestKeys:
@@ -58,7 +58,7 @@ class TestKeys:
         api.ok("PUT", "/kv/alive", body, **session)
         assert api.cluster.kv.get("alive") is not None
         api.ok("DELETE", "/session", **session)
-        eventually(lambda: api.cluster.kv.get("alive") is None, "the key is deleted")
+        wait_until(lambda: api.cluster.kv.get("alive") is None, "the key is deleted")
 
 
 class TestWatches:
@@ -109,7 +109,7 @@ class TestLocks:
         with lock as hold:
             assert api.send("POST", "/locks/orders%2F42/acquire", **session).failure == (409, "wait-timeout")
             waiting = api.begin("POST", "/locks/orders%2F42/acquire?wait=60", **session)
-            eventually(lambda: api.ok("GET", "/locks/orders%2F42")["waiters"], "the request waits")
+            wait_until(lambda: api.ok("GET", "/locks/orders%2F42")["waiters"], "the request waits")
         token = finish(waiting).json["token"]
         assert int(token) > hold.token
         assert lock.info().holder.label == "tester"
@@ -124,15 +124,15 @@ class TestLocks:
         lock = api.cluster.lock("left")
         with lock:
             with closing(api.begin("POST", "/locks/left/acquire?wait=300", **api.session())):
-                eventually(lambda: lock.info().waiters, "the request waits")
-            eventually(lambda: not lock.info().waiters, "the request is withdrawn")
+                wait_until(lambda: lock.info().waiters, "the request waits")
+            wait_until(lambda: not lock.info().waiters, "the request is withdrawn")
         assert lock.info().holder is None
 
     def test_a_retry_at_another_server_keeps_its_grant_when_the_first_attempt_disconnects(self, api: Served) -> None:
         lock, request = api.cluster.lock("retried"), api.session() | {"idempotency_key": "one"}
         with serving(api.cluster) as other, lock as hold:
             first = other.begin("POST", "/locks/retried/acquire?wait=300", **request)
-            eventually(lambda: lock.info().waiters, "the request waits")
+            wait_until(lambda: lock.info().waiters, "the request waits")
             retry = api.begin("POST", "/locks/retried/acquire?wait=60", **request)
             hold.release()
             token = finish(retry).json["token"]
@@ -144,7 +144,7 @@ class TestLocks:
         session = api.session()
         token = api.ok("POST", "/locks/shared/acquire", **session)["token"]
         second = api.begin("POST", "/locks/shared/acquire?wait=60", **session)
-        eventually(lambda: api.cluster.lock("shared").info().waiters, "the second task waits")
+        wait_until(lambda: api.cluster.lock("shared").info().waiters, "the second task waits")
         api.ok("POST", "/locks/shared/release", {"token": token}, **session)
         assert int(finish(second).json["token"]) > int(token)
 
@@ -159,7 +159,7 @@ class TestSessions:
         session = api.session()
         api.ok("POST", "/locks/closed/acquire", **session)
         assert api.ok("DELETE", "/session", **session) == {"was_open": True}
-        eventually(lambda: api.cluster.lock("closed").info().holder is None, "the lock is free")
+        wait_until(lambda: api.cluster.lock("closed").info().holder is None, "the lock is free")
         assert api.send("POST", "/session/keepalive", **session).failure == (410, "session-lost")
         assert api.ok("DELETE", "/session", **session) == {"was_open": False}
 

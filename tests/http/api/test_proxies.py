@@ -18,7 +18,8 @@ from tauraft.http.routes import PROXY_WAIT_S
 from tests.http.api.proxies import running_proxies
 from tests.http.api.served import CLIENT, KEY, Served, finish, serving
 from tests.http.api.test_typescript import ROOT, Journal, Members, build_client
-from tests.http.nodes import PATIENCE_S, Nodes, wait_until
+from tests.http.nodes import PATIENCE_S, Nodes
+from tests.polling import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -41,7 +42,7 @@ def test_every_waiter_gets_its_turn_behind_each_proxy_while_members_are_killed(n
     members = Members(nodes, key_file)
     for address in members.listen:
         members.start(address)
-    wait_until("the members are ready", members.are_ready)
+    wait_until(members.are_ready, "the members are ready", timeout_s=60)
     script = build_client(tmp_path / "client", next(iter(members.listen)))
 
     with ExitStack() as stack:
@@ -72,11 +73,11 @@ def test_every_waiter_gets_its_turn_behind_each_proxy_while_members_are_killed(n
             nodes.kill(victim)
             journal.wait_for("enter", "put", "ack", after=len(journal.events()))
             members.start(victim)
-            journal.wait_until("the members are ready again", members.are_ready)
+            journal.wait_until(members.are_ready, "the members are ready again")
 
         (tmp_path / "stop").touch()
         journal.wait_for("stopped")
-        journal.wait_until("every item is acknowledged", lambda: journal.details("ack") >= journal.details("put"))
+        journal.wait_until(lambda: journal.details("ack") >= journal.details("put"), "every item is acknowledged")
         (tmp_path / "done").touch()
         assert [program.wait(PATIENCE_S) for program in programs] == [0] * len(programs)
     journal.check()
@@ -102,9 +103,9 @@ def test_a_caller_that_disconnects_leaves_the_line(api: Served, proxies: dict[st
     with lock:
         for name, proxy in proxies.items():
             with closing(proxy.begin("POST", "/locks/left%2Fbehind/acquire?wait=300", **proxy.session())):
-                wait_until(f"the caller waits behind {name}", lambda: bool(lock.info().waiters))
+                wait_until(lambda: bool(lock.info().waiters), f"the caller waits behind {name}", timeout_s=60)
             left_s = time.monotonic()
-            wait_until(f"{name} passes the disconnect on", lambda: not lock.info().waiters)
+            wait_until(lambda: not lock.info().waiters, f"{name} passes the disconnect on", timeout_s=60)
             assert time.monotonic() - left_s < PROXY_WAIT_S / 2, f"behind {name}, the wait lasted until its timeout"
 
 

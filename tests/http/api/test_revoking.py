@@ -19,8 +19,8 @@ from tauraft.http import admission, create_token
 from tauraft.http.tokens import Verifier
 from tauraft.keys import Rank
 from tauraft_primitives.kv.messages import Get, Put
-from tests.cluster.harness import eventually
 from tests.http.api.served import CLIENT, KEY, Served, finish, new_cluster, serving
+from tests.polling import wait_until
 
 REVOKED = 401, "not-authenticated"
 
@@ -92,7 +92,7 @@ def test_a_silent_stream_and_a_wait_end_when_the_caller_is_refused(
     session = api.ok("POST", "/sessions", {"ttl": 600}, token=token)["session"]
     with api.cluster.lock(code), api.watch("/watch/kv?key=silent", token=token) as events:
         waiting = api.begin("POST", f"/locks/{code}/acquire?wait=20", token=token, tauraft_session=session)
-        eventually(lambda: api.ok("GET", f"/locks/{code}")["waiters"], "the request waits")
+        wait_until(lambda: api.ok("GET", f"/locks/{code}")["waiters"], "the request waits")
         if code == "not-authorized":
             HOOK.peers.add(f"http:{code}")
         else:
@@ -107,7 +107,7 @@ def test_a_wait_does_not_return_an_item_that_was_put_after_the_revocation(
     monkeypatch.setattr(admission, "RECHECK_S", 600)
     session = api.ok("POST", "/sessions", {"ttl": 600}, token=token)["session"]
     waiting = api.begin("POST", "/queues/late/claim?wait=20", token=token, tauraft_session=session)
-    eventually(lambda: api.cluster.browse("tauraft_queues_waiters").items, "the request waits")
+    wait_until(lambda: api.cluster.browse("tauraft_queues_waiters").items, "the request waits")
     api.cluster.revoke_token(token)
     api.cluster.queue("late").put(b"secret")
     reply = finish(waiting)

@@ -6,8 +6,8 @@ import pytest
 
 from tauraft import errors
 from tauraft.protocol.operators import ListSessions, RevokeSession
-from tests.cluster.harness import eventually
 from tests.http.api.served import OPERATOR, Served, finish, new_cluster, serving
+from tests.polling import wait_until
 
 
 def test_an_operator_sees_the_label_and_the_token_name_of_a_session(api: Served) -> None:
@@ -24,7 +24,7 @@ def test_an_ended_session_stops_waiting_but_keeps_its_lock_until_it_is_closed(ap
     session = {"tauraft_session": opened["session"]}
     api.ok("POST", "/locks/ended/acquire", **session)
     waiting = api.begin("POST", "/locks/ended/acquire?wait=60", **session)
-    eventually(lambda: lock.info().waiters, "the request waits")
+    wait_until(lambda: lock.info().waiters, "the request waits")
     assert api.ok("DELETE", f"/sessions/{opened['id']}", token=OPERATOR)["is_revoked"]
     assert finish(waiting).failure == api.send("POST", "/session/keepalive", **session).failure == (410, "session-lost")
     assert lock.locked()
@@ -41,8 +41,8 @@ def test_a_process_whose_session_is_ended_loses_its_lock_at_once_and_opens_a_new
     with new_cluster("/raft/ended") as cluster, serving(cluster) as api:
         hold, session_id = cluster.lock("held").acquire(), cluster.session.id
         api.send("DELETE", f"/sessions/{session_id}", token=OPERATOR)
-        eventually(hold.lost.is_set, "the holder is notified")
-        eventually(lambda: cluster.session.id not in (0, None, session_id), "the process has a new session")
+        wait_until(hold.lost.is_set, "the holder is notified")
+        wait_until(lambda: cluster.session.id not in (0, None, session_id), "the process has a new session")
         assert [one.is_revoked for one in cluster.query(ListSessions(0, 10)).sessions] == [True, False]
         assert cluster.lock("held").locked()
 

@@ -20,9 +20,9 @@ from uvicorn.server import ServerState
 from tauraft.http import unsent
 from tauraft.http.connections import IS_AUTHENTICATED, connection_class
 from tauraft.http.unsent import MAX_CALLER_BYTES, MAX_UNSENT_BYTES, SLICE_BYTES, Backlog, PacedResponse
-from tests.cluster.harness import eventually
 from tests.http.api.served import CLIENT, OPERATOR, Served, new_cluster, serving
 from tests.http.nodes import PATIENCE_S
+from tests.polling import wait_until
 
 VALUE = "x" * 1_000_000
 KEYS = 4  # their page is larger than the kernel's socket buffers
@@ -72,7 +72,7 @@ def test_a_stalled_stream_is_closed_to_make_room_for_another_caller(
         def is_stalled() -> bool:
             return all(api.send("GET", "/kv/large/0").status == 429 for _ in range(3))
 
-        eventually(is_stalled, "an event waits for the client")
+        wait_until(is_stalled, "an event waits for the client")
         monkeypatch.setattr(unsent, "MAX_UNSENT_BYTES", 1)
         api.ok("GET", "/kv/large/0", token=OPERATOR)
         with pytest.raises((http.client.IncompleteRead, ConnectionResetError)):
@@ -83,7 +83,7 @@ def test_a_client_that_reads_nothing_is_disconnected(cluster: Any, monkeypatch: 
     monkeypatch.setattr(unsent, "MAX_CALLER_BYTES", 1)
     monkeypatch.setattr(unsent, "SEND_TIMEOUT_S", 0.2)
     with serving(cluster) as api, stalled(api) as response:
-        eventually(lambda: api.send("GET", "/kv/large/0").status == 200, "the unread page is dropped")
+        wait_until(lambda: api.send("GET", "/kv/large/0").status == 200, "the unread page is dropped")
         with pytest.raises((http.client.IncompleteRead, ConnectionResetError)):
             response.read()
 

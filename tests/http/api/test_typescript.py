@@ -23,7 +23,8 @@ import tauraft
 from tauraft.http.tokens import Bearer, make_token
 from tauraft.keys import Rank
 from tests.http.api.served import CLIENT, KEY, OPERATOR, Served
-from tests.http.nodes import NAMESPACE, PATIENCE_S, Nodes, free_address, get, wait_until
+from tests.http.nodes import NAMESPACE, PATIENCE_S, Nodes, free_address, get
+from tests.polling import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -100,12 +101,12 @@ class Journal:
     def details(self, kind: str) -> Counter[str]:
         return Counter(event.detail for event in self.events() if event.kind == kind)
 
-    def wait_until(self, reason: str, condition: Callable[[], bool]) -> None:
+    def wait_until(self, condition: Callable[[], bool], reason: str) -> None:
         def is_met() -> bool:
             assert all(program.poll() is None for program in self._programs), "a program has failed"
             return condition()
 
-        wait_until(reason, is_met)
+        wait_until(is_met, reason, timeout_s=60)
 
     def check(self) -> None:
         """Check that the lock had one holder at a time, with rising tokens, and that each item was done once."""
@@ -121,7 +122,7 @@ class Journal:
     def wait_for(self, *kinds: str, after: int = 0) -> None:
         """Wait until all programs have written each kind of event, not counting the first ``after`` events."""
         wanted = {(name, kind) for name in self._names for kind in kinds}
-        self.wait_until(f"all programs write {kinds}", lambda: wanted <= {one[:2] for one in self.events()[after:]})
+        self.wait_until(lambda: wanted <= {one[:2] for one in self.events()[after:]}, f"all programs write {kinds}")
 
 
 def test_typescript_and_python_share_a_lock_and_a_queue_while_members_are_killed(nodes: Nodes, tmp_path: Path) -> None:
@@ -132,7 +133,7 @@ def test_typescript_and_python_share_a_lock_and_a_queue_while_members_are_killed
     members, random = Members(nodes, key_file), Random(0)
     for address in members.listen:
         members.start(address)
-    wait_until("the members are ready", members.are_ready)
+    wait_until(members.are_ready, "the members are ready", timeout_s=60)
     script = build_client(tmp_path / "client", next(iter(members.listen)))
 
     with ExitStack() as stack:
@@ -153,14 +154,14 @@ def test_typescript_and_python_share_a_lock_and_a_queue_while_members_are_killed
             nodes.kill(victim)
             journal.wait_for("enter", "put", "ack", after=len(journal.events()))
             members.start(victim)
-            journal.wait_until("the members are ready again", members.are_ready)
+            journal.wait_until(members.are_ready, "the members are ready again")
 
         (tmp_path / "stop").touch()
         journal.wait_for("stopped")
-        journal.wait_until("every item is acknowledged", lambda: journal.details("ack") >= journal.details("put"))
+        journal.wait_until(lambda: journal.details("ack") >= journal.details("put"), "every item is acknowledged")
         with tauraft.Client(NAMESPACE, list(members.listen.values()), key_file=key_file, timeout=PATIENCE_S) as client:
             # The sessions are still open, so closing them cannot have cleaned up a leaked lock or claim.
-            journal.wait_until("the lock is released", lambda: client.lock("shared").info().holder is None)
+            journal.wait_until(lambda: client.lock("shared").info().holder is None, "the lock is released")
             stats = client.queue("jobs").stats()
         (tmp_path / "done").touch()
         assert [program.wait(PATIENCE_S) for program in programs] == [0, 0]

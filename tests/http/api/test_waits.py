@@ -12,7 +12,7 @@ from tauraft.http.proxies import longest_wait_s
 from tauraft_plugins.locks.routes import acquire_lock
 from tauraft_plugins.queues.routes import claim_items
 from tests.http.api.served import Served, finish, serving
-from tests.http.nodes import wait_until
+from tests.polling import wait_until
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,9 @@ def test_a_caller_keeps_its_place_when_its_server_stops(api: Served) -> None:
     caller, rival, path = api.session(), api.session(), "/locks/report/acquire?wait=60"
 
     def wait_for_waiters(count: int) -> None:
-        wait_until(f"{count} callers wait", lambda: len(api.ok("GET", "/locks/report")["waiters"]) == count)
+        wait_until(
+            lambda: len(api.ok("GET", "/locks/report")["waiters"]) == count, f"{count} callers wait", timeout_s=60
+        )
 
     with api.cluster.lock("report"):
         with serving(api.cluster) as stopping:

@@ -17,7 +17,8 @@ import tauraft.http
 from tauraft.types import Owner
 from tauraft_primitives.console.messages import AdmitOperator, hash_of
 from tests.http.console.visitors import Visitor
-from tests.http.nodes import NAMESPACE, Nodes, get, wait_until
+from tests.http.nodes import NAMESPACE, Nodes, get
+from tests.polling import wait_until
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page
@@ -108,7 +109,7 @@ def go(page: Page, address: str, name: str) -> None:
 
 @pytest.mark.timeout(300)  # loads every page in two sizes, which is slow on a busy machine
 def test_on_a_phone_and_at_a_desk_nothing_is_cut_off(browser: Browser, address: str, cluster: tauraft.Cluster) -> None:
-    wait_until("the job has run", lambda: bool(cluster.schedules.history("cleanup")))
+    wait_until(lambda: bool(cluster.schedules.history("cleanup")), "the job has run", timeout_s=60)
     shown = ("locks?name=invoice-1", "queues?name=mail")
     for viewport in (PHONE, DESK):
         for scheme, pages in (("light", PAGES), ("dark", shown)):
@@ -302,8 +303,8 @@ def test_a_page_goes_on_when_the_leader_is_killed_and_says_when_its_node_is(brow
         """Return whether the page contains ``told``. Callers retry, since a request fails if the session ends."""
         return told in reader.ask("GET", f"/console/locks?{past}")[1]
 
-    wait_until("the past needs no leader", lambda: shows(f"at={then}", "after the leader"))
-    wait_until("history needs no leader", lambda: shows("name=after+the+leader&part=history", "<rect"))
+    wait_until(lambda: shows(f"at={then}", "after the leader"), "the past needs no leader", timeout_s=60)
+    wait_until(lambda: shows("name=after+the+leader&part=history", "<rect"), "history needs no leader", timeout_s=60)
     nodes.kill(here)
     page.get_by_text("This node does not answer").wait_for()
     page.context.close()

@@ -14,7 +14,7 @@ import tauraft.http
 from tauraft.types import Owner
 from tauraft_primitives.cron.messages import Begin, Finish, Output, Register, Serve
 from tests.http.console.visitors import Visitor
-from tests.http.nodes import wait_until
+from tests.polling import wait_until
 
 YEARLY = "0 0 1 1 *"
 
@@ -90,7 +90,11 @@ def test_only_an_operator_cancels_and_only_a_job_with_an_unfinished_run_has_the_
 @pytest.mark.slow  # each of its dozen queries takes about half a second
 def test_a_past_moment_shows_the_same_rows(address: str, cluster: tauraft.Cluster) -> None:
     reader, at = Visitor(address, cluster), datetime.now(UTC).isoformat()
-    wait_until("the history has the schedules", lambda: "remind/09" in reader.see("cron", at=at, search="remind/09"))
+    wait_until(
+        lambda: "remind/09" in reader.see("cron", at=at, search="remind/09"),
+        "the history has the schedules",
+        timeout_s=60,
+    )
     past, present = (rows_of(reader.see("cron", **options)) for options in ({"at": at}, {}))
     assert [row.split()[0] for row in past] == [row.split()[0] for row in present]
     assert {"remind/59 a run failed none", "waits/gpu no process with the label 'gpu' runs it none"} <= set(past)

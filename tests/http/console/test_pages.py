@@ -24,7 +24,7 @@ from tauraft.keys import Rank
 from tauraft_plugins.locks.cli import in_words
 from tauraft_primitives.locks.messages import Acquire
 from tests.http.console.visitors import Visitor
-from tests.http.nodes import wait_until
+from tests.polling import wait_until
 
 NASTY = '<script>alert("1")</script>&'
 PATIENCE_S = 30.0
@@ -132,7 +132,7 @@ def test_a_stranger_sees_names_and_no_values(stranger: Visitor, reader: Visitor,
         assert "billing" in reader.see("locks", name="invoice")
     cluster.cron("0 0 1 1 *", name="failing")(fail)
     cluster.schedules.trigger("failing")
-    wait_until("it has failed", lambda: cluster.schedules.history("failing")[0].state == "FAILED")
+    wait_until(lambda: cluster.schedules.history("failing")[0].state == "FAILED", "it has failed", timeout_s=60)
     for page, name, secret in (
         ("queues", "mail", "secret letter"),
         ("queues", "mail", "no such street"),
@@ -262,7 +262,7 @@ def test_a_queue_shows_the_limit_of_attempts_that_is_in_effect(stranger: Visitor
 
 def test_the_reason_for_a_run_is_not_shown_as_its_error(reader: Visitor, cluster: tauraft.Cluster) -> None:
     cluster.cron("0 3 * * *", name="by hand")(lambda tick: None)
-    wait_until("the job is declared", lambda: "by hand" in reader.see("cron"))
+    wait_until(lambda: "by hand" in reader.see("cron"), "the job is declared", timeout_s=60)
     cluster.schedules.trigger("by hand")
     assert '<td data-label="reason">triggered</td><td data-label="error"></td>' in reader.see("cron", name="by hand")
 

@@ -19,7 +19,7 @@ from tauraft.types import Owner
 from tauraft_plugins.console.cli import addresses_from
 from tauraft_primitives.console.messages import Admit, Serving, hash_of
 from tests.http.console.visitors import Visitor
-from tests.http.nodes import wait_until
+from tests.polling import wait_until
 
 NAMESPACE = "/raft/signed-in"
 
@@ -40,7 +40,9 @@ def test_the_console_lets_in_whoever_has_a_key_and_operators_alone_change_things
         with pytest.raises(tauraft.Refused, match=r"no node .* serves a console.*--http"):
             console(Rank.CLIENT)
         with tauraft.http.serve(cluster, "127.0.0.1:0") as server:
-            wait_until("the cluster knows of it", lambda: len(cluster.browse("tauraft_console_serving")) == 1)
+            wait_until(
+                lambda: len(cluster.browse("tauraft_console_serving")) == 1, "the cluster knows of it", timeout_s=60
+            )
             for rank, options, may_change in (
                 (Rank.CLIENT, (), False),
                 (Rank.OPERATOR, (), True),

@@ -20,9 +20,9 @@ from tauraft.hookspecs import hookimpl
 from tauraft.keys import Key, Rank
 from tauraft.limits import MAX_VALUE_BYTES
 from tauraft.mesh.taubyte.gateway import SESSION_LABEL
-from tests.cluster.harness import eventually
 from tests.mesh.hosts import create_new_key_pair, host_in_thread, stock_host
 from tests.mesh.taubyte.peer import NAMESPACE, TIMEOUT_S, Peer, request, sealed
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 
@@ -182,7 +182,7 @@ def test_the_gateway_opens_its_session_when_needed_and_replaces_a_lost_one(peer:
         assert is_written()
         [first] = in_engine(sessions)
         in_engine(lambda namespace: namespace.service._close_once(first))
-        eventually(lambda: first not in in_engine(sessions), "the session ends")
+        wait_until(lambda: first not in in_engine(sessions), "the session ends")
         assert is_written()
         assert len(in_engine(sessions)) == 1
 
@@ -272,7 +272,7 @@ def three_members(directory: Path, policies: list[Policy]) -> Iterator[list[taur
             joining = {"peers": members[0].addresses, "force_bootstrap": False, "expect": 3} if members else {}
             options = {"data_dir": directory / str(number), "storage": "segment", "discovery": [], **joining}
             members.append(stack.enter_context(node(encryption_key=KEY, plugins=[policy], **options)))
-        eventually(lambda: [one.role for one in members[0].members()] == ["voter"] * 3, "all vote", TIMEOUT_S)
+        wait_until(lambda: [one.role for one in members[0].members()] == ["voter"] * 3, "all vote", timeout_s=TIMEOUT_S)
         yield members
 
 
@@ -291,7 +291,7 @@ def test_any_member_serves_a_peer_and_only_local_reads_work_without_a_majority(p
         assert max(authorizers) >= 2
 
         first, last, ids = members[0], members[1], {member.peer_id for member in members}
-        eventually(lambda: send(last, "clusterInfo", {})["leader"] in ids, "a leader is named", TIMEOUT_S)
+        wait_until(lambda: send(last, "clusterInfo", {})["leader"] in ids, "a leader is named", timeout_s=TIMEOUT_S)
         info = send(last, "clusterInfo", {})
         assert (info["nodeID"], info["memberCount"]) == (last.peer_id, 3)
         assert 1 <= info["term"] < info["lastIndex"]
