@@ -15,6 +15,8 @@ from pathlib import Path
 import hypothesis.strategies
 import pytest
 
+pytest_plugins = ["tests.async_tests"]
+
 # A shell starts background jobs with SIGINT ignored. Restore the default handler, or every process that the tests start
 # would ignore SIGINT too.
 signal.signal(signal.SIGINT, signal.default_int_handler)

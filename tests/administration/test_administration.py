@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tauraft.errors import InvalidCommand
-from tauraft.simulator.world import World, run_world
+from tauraft.simulator.world import World
 
 
 @pytest.mark.parametrize(
@@ -30,14 +30,13 @@ from tauraft.simulator.world import World, run_world
         ("sql", {"query": "SELECT 1", "parameters": [], "as_of": "then"}),
     ],
 )
-def test_arguments_that_a_call_does_not_take_are_the_callers_mistake(method: str, arguments: dict[str, Any]) -> None:
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_arguments_that_a_call_does_not_take_are_the_callers_mistake(
+    world: World, method: str, arguments: dict[str, Any]
+) -> None:
     """Otherwise the replica would treat the error as its own failure, log a traceback and report an unknown outcome."""
-
-    async def story(world: World) -> None:
-        world.start_all()
-        leader = await world.wait_for_leader()
-        assert leader.replica is not None
-        with pytest.raises(InvalidCommand):
-            await leader.administration.call(method, arguments)
-
-    run_world(1, story, replicas=1)
+    world.start_all()
+    leader = await world.wait_for_leader()
+    assert leader.replica is not None
+    with pytest.raises(InvalidCommand):
+        await leader.administration.call(method, arguments)

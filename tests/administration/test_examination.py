@@ -16,7 +16,7 @@ from tauraft.administration.surroundings import Surroundings
 from tauraft.doctor.findings import examination
 from tauraft.node import facts
 from tauraft.replica.service_interface import LeaderInfo
-from tauraft.simulator.world import World, run_world
+from tauraft.simulator.world import World
 from tauraft.transport.transport import PeerUnreachable
 from tests.replica.cluster import Cluster, ManualClock
 
@@ -51,25 +51,23 @@ def test_a_probe_that_raises_on_the_examining_member_does_not_hide_the_others() 
 
 
 @pytest.mark.parametrize("asked", range(2))
-def test_a_voter_that_has_just_frozen_is_an_urgent_finding(asked: int) -> None:
-    async def story(world: World) -> None:
-        world.start_all()
-        leader = await world.wait_for_leader()
-        await trio.sleep(5)
-        *running, frozen = sorted(world.nodes, key=lambda node: node is not leader)
-        frozen.pause()
+@pytest.mark.simulation(seed=1)
+async def test_a_voter_that_has_just_frozen_is_an_urgent_finding(world: World, asked: int) -> None:
+    world.start_all()
+    leader = await world.wait_for_leader()
+    await trio.sleep(5)
+    *running, frozen = sorted(world.nodes, key=lambda node: node is not leader)
+    frozen.pause()
 
-        async def ask(member: LeaderInfo, method: str, arguments: dict[str, Any]) -> Any:
-            if member.peer_id == frozen.peer_id:
-                raise PeerUnreachable("it did not answer")
-            node = next(node for node in running if node.peer_id == member.peer_id)
-            return await node.administration.call(method, arguments)
+    async def ask(member: LeaderInfo, method: str, arguments: dict[str, Any]) -> Any:
+        if member.peer_id == frozen.peer_id:
+            raise PeerUnreachable("it did not answer")
+        node = next(node for node in running if node.peer_id == member.peer_id)
+        return await node.administration.call(method, arguments)
 
-        told = await Administration(running[asked].replica, Surroundings(ask=ask)).call("examine_all", {})
-        first = examination(told).findings[0]
-        assert first.is_urgent and first.text.endswith("2 of 3 voters answer")
-
-    run_world(1, story)
+    told = await Administration(running[asked].replica, Surroundings(ask=ask)).call("examine_all", {})
+    first = examination(told).findings[0]
+    assert first.is_urgent and first.text.endswith("2 of 3 voters answer")
 
 
 def test_a_disk_that_refuses_writes_is_reported_with_its_free_space(

@@ -7,34 +7,31 @@ import trio
 
 from tauraft.errors import NotLeader, Refused
 from tauraft.machine.tables import MemoryRow
-from tauraft.simulator.world import World, run_world
+from tauraft.simulator.world import World
 from tauraft_primitives.kv.messages import Put
 
 
-def test_a_change_that_the_next_leader_overwrote_is_not_reported_as_done() -> None:
+@pytest.mark.simulation(seed=1)
+async def test_a_change_that_the_next_leader_overwrote_is_not_reported_as_done(world: World) -> None:
     """Otherwise the caller would shut down a member that is still a voter."""
+    world.start_all()
+    old = await world.wait_for_leader()
+    others = [node for node in world.nodes if node is not old]
+    world.network.partition([old.peer_id], [node.peer_id for node in others])
 
-    async def story(world: World) -> None:
-        world.start_all()
-        old = await world.wait_for_leader()
-        others = [node for node in world.nodes if node is not old]
-        world.network.partition([old.peer_id], [node.peer_id for node in others])
+    async def remove() -> None:
+        with pytest.raises(NotLeader, match="nothing was"):
+            await old.administration.call("remove_server", {"peer_id": others[0].peer_id, "force": True})
 
-        async def remove() -> None:
-            with pytest.raises(NotLeader, match="nothing was"):
-                await old.administration.call("remove_server", {"peer_id": others[0].peer_id, "force": True})
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(remove)
-            await world.wait_until(lambda: any(node.replica.is_leader for node in others))
-            (new,) = (node for node in others if node.replica.is_leader)
-            async with world.client(has_choice=True, home=new) as client:
-                await client.opened()
-                await client.submit(Put("k", b"v"))
-            world.network.heal()
-        assert len(new.replica.raft.membership.voters) == 3
-
-    run_world(1, story)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(remove)
+        await world.wait_until(lambda: any(node.replica.is_leader for node in others))
+        (new,) = (node for node in others if node.replica.is_leader)
+        async with world.client(has_choice=True, home=new) as client:
+            await client.opened()
+            await client.submit(Put("k", b"v"))
+        world.network.heal()
+    assert len(new.replica.raft.membership.voters) == 3
 
 
 async def serves(world: World) -> None:
@@ -44,105 +41,94 @@ async def serves(world: World) -> None:
             await client.submit(Put("k", b"v"))
 
 
-def test_the_last_of_two_serves_after_a_restart_when_the_other_was_removed_and_is_gone() -> None:
+@pytest.mark.simulation(seed=1, replicas=2)
+async def test_the_last_of_two_serves_after_a_restart_when_the_other_was_removed_and_is_gone(world: World) -> None:
     """Even without a later write, the survivor's disk must record that the other vote is no longer needed."""
-
-    async def story(world: World) -> None:
-        world.start_all()
-        left = await world.wait_for_leader()
-        (removed,) = (node for node in world.nodes if node is not left)
-        await trio.sleep(1)
-        await left.administration.call("remove_server", {"peer_id": removed.peer_id})
-        await removed.kill()
-        await left.cut_power()
-        left.start()
-        await serves(world)
-
-    run_world(1, story, replicas=2)
+    world.start_all()
+    left = await world.wait_for_leader()
+    (removed,) = (node for node in world.nodes if node is not left)
+    await trio.sleep(1)
+    await left.administration.call("remove_server", {"peer_id": removed.peer_id})
+    await removed.kill()
+    await left.cut_power()
+    left.start()
+    await serves(world)
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_the_others_go_on_when_a_leader_that_removed_itself_is_gone_the_moment_it_is_told_so(seed: int) -> None:
-    async def story(world: World) -> None:
-        world.start_all()
-        for _ in range(2):
-            leader = await world.wait_for_leader()
-            await trio.sleep(1)
-            await leader.administration.call("remove_server", {"peer_id": leader.peer_id})
-            await leader.kill()
-            await serves(world)
+@pytest.mark.simulation(replicas=3)
+async def test_the_others_go_on_when_a_leader_that_removed_itself_is_gone_the_moment_it_is_told_so(
+    world: World, seed: int
+) -> None:
+    world.start_all()
+    for _ in range(2):
+        leader = await world.wait_for_leader()
+        await trio.sleep(1)
+        await leader.administration.call("remove_server", {"peer_id": leader.peer_id})
+        await leader.kill()
+        await serves(world)
 
-    run_world(seed, story, replicas=3)
 
-
-def test_most_of_those_that_are_left_know_of_a_removal_when_its_caller_is_told() -> None:
+@pytest.mark.simulation(seed=1, replicas=4)
+async def test_most_of_those_that_are_left_know_of_a_removal_when_its_caller_is_told(world: World) -> None:
     """One of four members is removed and stopped, and the leader dies.
 
     The other two must know that they are a quorum.
     """
-
-    async def story(world: World) -> None:
-        world.start_all()
-        leader = await world.wait_for_leader()
-        removed, *others = (node for node in world.nodes if node is not leader)
-        await trio.sleep(1)
-        await leader.administration.call("remove_server", {"peer_id": removed.peer_id})
-        for node in (leader, removed):
-            await node.kill()
-        for node in others:
-            await node.cut_power()
-            node.start()
-        await serves(world)
-
-    run_world(1, story, replicas=4)
+    world.start_all()
+    leader = await world.wait_for_leader()
+    removed, *others = (node for node in world.nodes if node is not leader)
+    await trio.sleep(1)
+    await leader.administration.call("remove_server", {"peer_id": removed.peer_id})
+    for node in (leader, removed):
+        await node.kill()
+    for node in others:
+        await node.cut_power()
+        node.start()
+    await serves(world)
 
 
-def test_a_leader_to_whom_nobody_succeeds_does_not_remove_itself() -> None:
+@pytest.mark.simulation(seed=1, replicas=2)
+async def test_a_leader_to_whom_nobody_succeeds_does_not_remove_itself(world: World) -> None:
     """Otherwise the remaining member would have the change in its log, but never learn that it is committed."""
-
-    async def story(world: World) -> None:
-        world.start_all()
-        leader = await world.wait_for_leader()
-        (other,) = (node for node in world.nodes if node is not leader)
-        await trio.sleep(1)
-        other.replica.raft.may_lead = False
-        with pytest.raises(Refused, match="was not removed"):
-            await leader.administration.call("remove_server", {"peer_id": leader.peer_id})
-        assert len(leader.replica.raft.membership.voters) == 2
-
-    run_world(1, story, replicas=2)
+    world.start_all()
+    leader = await world.wait_for_leader()
+    (other,) = (node for node in world.nodes if node is not leader)
+    await trio.sleep(1)
+    other.replica.raft.may_lead = False
+    with pytest.raises(Refused, match="was not removed"):
+        await leader.administration.call("remove_server", {"peer_id": leader.peer_id})
+    assert len(leader.replica.raft.membership.voters) == 2
 
 
-def test_leadership_is_not_handed_to_a_voter_that_is_gone() -> None:
-    async def story(world: World) -> None:
-        world.start_all()
-        leader = await world.wait_for_leader()
-        await trio.sleep(1)
-        gone, other = (node for node in world.nodes if node is not leader)
-        await gone.kill()
-        await trio.sleep(3)
-        await leader.administration.call("transfer_leadership", {})
-        await world.wait_until(lambda: world.leader is other, 2)
-
-    run_world(1, story)
+@pytest.mark.simulation(seed=1)
+async def test_leadership_is_not_handed_to_a_voter_that_is_gone(world: World) -> None:
+    world.start_all()
+    leader = await world.wait_for_leader()
+    await trio.sleep(1)
+    gone, other = (node for node in world.nodes if node is not leader)
+    await gone.kill()
+    await trio.sleep(3)
+    await leader.administration.call("transfer_leadership", {})
+    await world.wait_until(lambda: world.leader is other, 2)
 
 
 @pytest.mark.parametrize("level", [2, 3])
 @pytest.mark.parametrize("removes_leader", [False, True])
-def test_the_rows_of_a_removed_member_are_deleted_from_level_3_on(level: int, removes_leader: bool) -> None:
-    async def story(world: World) -> None:
-        for node in world.nodes:
-            node.memory, node.newest_level = MemoryRow(1 << 30, 1), level
-        world.start_all()
-        await trio.sleep(10)
-        leader = await world.wait_for_leader()
-        removed = leader if removes_leader else next(node for node in world.nodes if node is not leader)
-        assert (removed.peer_id in leader.replica.machine.system.memory) == (level == 3)
-        await leader.administration.call("remove_server", {"peer_id": removed.peer_id})
-        await trio.sleep(10)
-        others = {node.peer_id: node.replica.machine.system for node in world.nodes if node is not removed}
-        for system in others.values():
-            assert set(system.replicas) == {*others, *([removed.peer_id] if level == 2 else [])}
-            assert set(system.memory) == (set(others) if level == 3 else set())
-
-    run_world(1, story)
+@pytest.mark.simulation(seed=1)
+async def test_the_rows_of_a_removed_member_are_deleted_from_level_3_on(
+    world: World, level: int, removes_leader: bool
+) -> None:
+    for node in world.nodes:
+        node.memory, node.newest_level = MemoryRow(1 << 30, 1), level
+    world.start_all()
+    await trio.sleep(10)
+    leader = await world.wait_for_leader()
+    removed = leader if removes_leader else next(node for node in world.nodes if node is not leader)
+    assert (removed.peer_id in leader.replica.machine.system.memory) == (level == 3)
+    await leader.administration.call("remove_server", {"peer_id": removed.peer_id})
+    await trio.sleep(10)
+    others = {node.peer_id: node.replica.machine.system for node in world.nodes if node is not removed}
+    for system in others.values():
+        assert set(system.replicas) == {*others, *([removed.peer_id] if level == 2 else [])}
+        assert set(system.memory) == (set(others) if level == 3 else set())

@@ -103,17 +103,15 @@ def test_the_leader_may_be_stopped_only_if_the_rest_are_certain_to_elect_another
     assert (objection_to_stop(membership, members[-1], standings) is None) == is_safe
 
 
-def test_the_leader_may_not_be_stopped_while_its_followers_cannot_reach_each_other() -> None:
-    async def story(world: World) -> None:
-        world.start_all()
-        await world.wait_until(lambda: all(node.replica and node.replica.health.own().is_ready for node in world.nodes))
-        leader = await world.wait_for_leader()
-        one, other = [node for node in world.nodes if node is not leader]
-        world.network.cut(one.peer_id, other.peer_id)
-        assert "not connected to each other" in (await leader.administration.call("can_stop", {}))["reason"]
-        assert (await one.administration.call("can_stop", {}))["can_stop"]
-
-    run_world(0, story)
+@pytest.mark.simulation(seed=0)
+async def test_the_leader_may_not_be_stopped_while_its_followers_cannot_reach_each_other(world: World) -> None:
+    world.start_all()
+    await world.wait_until(lambda: all(node.replica and node.replica.health.own().is_ready for node in world.nodes))
+    leader = await world.wait_for_leader()
+    one, other = [node for node in world.nodes if node is not leader]
+    world.network.cut(one.peer_id, other.peer_id)
+    assert "not connected to each other" in (await leader.administration.call("can_stop", {}))["reason"]
+    assert (await one.administration.call("can_stop", {}))["can_stop"]
 
 
 @pytest.mark.parametrize(("voters", "learners", "is_final"), [("h", "", True), ("hh", "", True), ("h", "cc", False)])
@@ -164,76 +162,65 @@ async def can_stop(asked: SimulatedNode, member: SimulatedNode | None = None, re
 
 @pytest.mark.parametrize("removed", [0, 1], ids=["the leader", "a follower"])
 @pytest.mark.parametrize("fault", ["killed", "frozen"])
-def test_removing_a_voter_is_refused_the_moment_that_another_has_failed(fault: str, removed: int) -> None:
-    async def story(world: World) -> None:
-        nodes = await started(world)
-        await nodes[2].kill() if fault == "killed" else nodes[2].pause()
-        with pytest.raises(Refused, match=f"was not removed.*1 of 2 voters.*{nodes[2].peer_id}.*--force") as refusal:
-            await remove(nodes[1], nodes[removed])
-        assert refusal.value.code == "quorum-at-risk" and world.leader is nodes[0]
-        await remove(nodes[1], nodes[2])
-        assert len(nodes[0].replica.raft.membership.voters) == 2
+@pytest.mark.simulation(seed=1)
+async def test_removing_a_voter_is_refused_the_moment_that_another_has_failed(
+    world: World, fault: str, removed: int
+) -> None:
+    nodes = await started(world)
+    await nodes[2].kill() if fault == "killed" else nodes[2].pause()
+    with pytest.raises(Refused, match=f"was not removed.*1 of 2 voters.*{nodes[2].peer_id}.*--force") as refusal:
+        await remove(nodes[1], nodes[removed])
+    assert refusal.value.code == "quorum-at-risk" and world.leader is nodes[0]
+    await remove(nodes[1], nodes[2])
+    assert len(nodes[0].replica.raft.membership.voters) == 2
 
-    run_world(1, story)
 
-
-def test_force_overrides_the_refusal() -> None:
-    async def story(world: World) -> None:
-        leader, removed, dead = await started(world)
-        await dead.kill()
-        async with trio.open_nursery() as tasks:
-            tasks.start_soon(lambda: remove(leader, removed, force=True))
-            await world.wait_until(lambda: len(leader.replica.raft.membership.voters) == 2)
-            tasks.cancel_scope.cancel()
-
-    run_world(1, story)
+@pytest.mark.simulation(seed=1)
+async def test_force_overrides_the_refusal(world: World) -> None:
+    leader, removed, dead = await started(world)
+    await dead.kill()
+    async with trio.open_nursery() as tasks:
+        tasks.start_soon(lambda: remove(leader, removed, force=True))
+        await world.wait_until(lambda: len(leader.replica.raft.membership.voters) == 2)
+        tasks.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize(("dead", "refused"), [(0, 0), (1, 0), (2, 2)])
-def test_two_removals_at_once_are_judged_one_after_the_other(dead: int, refused: int) -> None:
+@pytest.mark.simulation(seed=1, replicas=5)
+async def test_two_removals_at_once_are_judged_one_after_the_other(world: World, dead: int, refused: int) -> None:
     """With one of five voters dead, the first removal leaves three of four alive, and the second two of three."""
-
-    async def story(world: World) -> None:
-        nodes = await started(world)
-        for node in nodes[5 - dead :]:
-            await node.kill()
-        results = await at_once(lambda: remove(nodes[0], nodes[1]), lambda: remove(nodes[0], nodes[2]))
-        assert sum(result is not None for result in results) == refused
-        await serves(world)
-
-    run_world(1, story, replicas=5)
+    nodes = await started(world)
+    for node in nodes[5 - dead :]:
+        await node.kill()
+    results = await at_once(lambda: remove(nodes[0], nodes[1]), lambda: remove(nodes[0], nodes[2]))
+    assert sum(result is not None for result in results) == refused
+    await serves(world)
 
 
-def test_of_two_removals_that_are_safe_only_separately_one_is_refused() -> None:
-    async def story(world: World) -> None:
-        nodes = await started(world)
-        await nodes[3].kill()
-        results = await at_once(lambda: remove(nodes[0], nodes[1]), lambda: remove(nodes[0], nodes[2]))
-        assert [result.code for result in results if result is not None] == ["quorum-at-risk"]
-        await serves(world)
-
-    run_world(1, story, replicas=4)
+@pytest.mark.simulation(seed=1, replicas=4)
+async def test_of_two_removals_that_are_safe_only_separately_one_is_refused(world: World) -> None:
+    nodes = await started(world)
+    await nodes[3].kill()
+    results = await at_once(lambda: remove(nodes[0], nodes[1]), lambda: remove(nodes[0], nodes[2]))
+    assert [result.code for result in results if result is not None] == ["quorum-at-risk"]
+    await serves(world)
 
 
-def test_a_dead_learner_is_not_promoted() -> None:
-    async def story(world: World) -> None:
-        (leader,) = await started(world)
-        await leader.administration.add(Member("gone", 1), is_voter=False, timeout_s=5)
-        with pytest.raises(Refused, match=r"was not made a voter.*gone"):
-            await leader.administration.call("add_voter", {"peer_id": "gone"})
-        await serves(world)
-
-    run_world(1, story, replicas=1)
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_dead_learner_is_not_promoted(world: World) -> None:
+    (leader,) = await started(world)
+    await leader.administration.add(Member("gone", 1), is_voter=False, timeout_s=5)
+    with pytest.raises(Refused, match=r"was not made a voter.*gone"):
+        await leader.administration.call("add_voter", {"peer_id": "gone"})
+    await serves(world)
 
 
-def test_asking_without_a_reservation_blocks_nobody() -> None:
-    async def story(world: World) -> None:
-        nodes = await started(world)
-        for node in nodes:
-            verdict = await can_stop(nodes[1], node)
-            assert verdict["can_stop"] and not verdict["is_reserved"] and verdict["peer_id"] == node.peer_id
-
-    run_world(1, story)
+@pytest.mark.simulation(seed=1)
+async def test_asking_without_a_reservation_blocks_nobody(world: World) -> None:
+    nodes = await started(world)
+    for node in nodes:
+        verdict = await can_stop(nodes[1], node)
+        assert verdict["can_stop"] and not verdict["is_reserved"] and verdict["peer_id"] == node.peer_id
 
 
 @pytest.mark.parametrize(("voters", "cleared"), [(3, 1), (5, 2)])
@@ -247,47 +234,41 @@ def test_operators_who_ask_at_once_get_as_many_permissions_as_the_cluster_can_sp
     run_world(1, story, replicas=voters)
 
 
-def test_a_reservation_survives_a_change_of_leader_and_holds_back_removals() -> None:
-    async def story(world: World) -> None:
-        first, second, reserved = await started(world)
-        assert (await can_stop(reserved, reserve=True))["is_reserved"]
-        await first.administration.call("transfer_leadership", {"to": second.peer_id})
-        assert f"{reserved.peer_id} is about to be stopped" in (await can_stop(first))["reason"]
-        with pytest.raises(Refused, match="about to be stopped"):
-            await remove(second, first)
-
-    run_world(1, story)
+@pytest.mark.simulation(seed=1)
+async def test_a_reservation_survives_a_change_of_leader_and_holds_back_removals(world: World) -> None:
+    first, second, reserved = await started(world)
+    assert (await can_stop(reserved, reserve=True))["is_reserved"]
+    await first.administration.call("transfer_leadership", {"to": second.peer_id})
+    assert f"{reserved.peer_id} is about to be stopped" in (await can_stop(first))["reason"]
+    with pytest.raises(Refused, match="about to be stopped"):
+        await remove(second, first)
 
 
-def test_the_status_and_doctor_show_a_reservation_until_it_expires() -> None:
-    async def story(world: World) -> None:
-        leader, _, reserved = await started(world)
+@pytest.mark.simulation(seed=1)
+async def test_the_status_and_doctor_show_a_reservation_until_it_expires(world: World) -> None:
+    leader, _, reserved = await started(world)
 
-        async def shown() -> tuple[bool, int]:
-            status = status_of(await reserved.administration.call("status", {}))
-            told = await leader.administration.call("examine_all", {})
-            return status.stop_reserved_s > 0, sum(one["stop_reserved_s"] > 0 for one in told)
+    async def shown() -> tuple[bool, int]:
+        status = status_of(await reserved.administration.call("status", {}))
+        told = await leader.administration.call("examine_all", {})
+        return status.stop_reserved_s > 0, sum(one["stop_reserved_s"] > 0 for one in told)
 
-        await can_stop(reserved, reserve=True)
-        assert await shown() == (True, 1)
-        await trio.sleep(1.1 * RESERVATION_NS / 1e9)
-        assert await shown() == (False, 0)
-
-    run_world(1, story)
+    await can_stop(reserved, reserve=True)
+    assert await shown() == (True, 1)
+    await trio.sleep(1.1 * RESERVATION_NS / 1e9)
+    assert await shown() == (False, 0)
 
 
-def test_a_reservation_ends_when_the_member_has_restarted_and_caught_up() -> None:
-    async def story(world: World) -> None:
-        leader, other, reserved = await started(world)
-        assert (await can_stop(reserved, reserve=True))["can_stop"]
-        await reserved.kill()
-        assert list((await can_stop(other))["away"]) == [reserved.peer_id]
-        assert (await can_stop(leader, reserved))["can_stop"], "a member that is down can be stopped"
-        reserved.start()
-        await trio.sleep(3)
-        assert (await can_stop(other))["can_stop"]
-
-    run_world(1, story)
+@pytest.mark.simulation(seed=1)
+async def test_a_reservation_ends_when_the_member_has_restarted_and_caught_up(world: World) -> None:
+    leader, other, reserved = await started(world)
+    assert (await can_stop(reserved, reserve=True))["can_stop"]
+    await reserved.kill()
+    assert list((await can_stop(other))["away"]) == [reserved.peer_id]
+    assert (await can_stop(leader, reserved))["can_stop"], "a member that is down can be stopped"
+    reserved.start()
+    await trio.sleep(3)
+    assert (await can_stop(other))["can_stop"]
 
 
 def test_a_reservation_expires_and_only_its_own_request_releases_it() -> None:
@@ -301,70 +282,60 @@ def test_a_reservation_expires_and_only_its_own_request_releases_it() -> None:
     assert reservations.remaining_s() == 0
 
 
-def test_no_voter_is_cleared_without_a_leader() -> None:
-    async def story(world: World) -> None:
-        leader, dead, last = await started(world)
-        await leader.kill()
-        await dead.kill()
-        await trio.sleep(4)
-        assert "no leader is known" in (await can_stop(last))["reason"]
-
-    run_world(1, story)
+@pytest.mark.simulation(seed=1)
+async def test_no_voter_is_cleared_without_a_leader(world: World) -> None:
+    leader, dead, last = await started(world)
+    await leader.kill()
+    await dead.kill()
+    await trio.sleep(4)
+    assert "no leader is known" in (await can_stop(last))["reason"]
 
 
-def test_a_member_without_a_leader_clears_no_other_member_although_it_knows_it_as_a_learner() -> None:
-    async def story(world: World) -> None:
-        leader, stale, promoted, _, _ = await started(world)
-        member = promoted.replica.me
-        leader.replica.raft.change_membership(MembershipChange((Step(StepKind.ADD_LEARNER, member),)))
-        leader.replica.wake()
-        await world.wait_until(lambda: member in stale.replica.raft.membership.learners, 5)
-        world.network.partition([stale.peer_id], [node.peer_id for node in world.nodes if node is not stale])
-        await leader.administration.call("add_voter", {"peer_id": promoted.peer_id})
-        await world.wait_until(lambda: stale.replica.leader is None, 10)
-        assert member in stale.replica.raft.membership.learners and member in leader.replica.raft.membership.voters
-        assert "no leader is known" in (await can_stop(stale, promoted))["reason"]
-
-    run_world(1, story, replicas=5)
+@pytest.mark.simulation(seed=1, replicas=5)
+async def test_a_member_without_a_leader_clears_no_other_member_although_it_knows_it_as_a_learner(world: World) -> None:
+    leader, stale, promoted, _, _ = await started(world)
+    member = promoted.replica.me
+    leader.replica.raft.change_membership(MembershipChange((Step(StepKind.ADD_LEARNER, member),)))
+    leader.replica.wake()
+    await world.wait_until(lambda: member in stale.replica.raft.membership.learners, 5)
+    world.network.partition([stale.peer_id], [node.peer_id for node in world.nodes if node is not stale])
+    await leader.administration.call("add_voter", {"peer_id": promoted.peer_id})
+    await world.wait_until(lambda: stale.replica.leader is None, 10)
+    assert member in stale.replica.raft.membership.learners and member in leader.replica.raft.membership.voters
+    assert "no leader is known" in (await can_stop(stale, promoted))["reason"]
 
 
-def test_a_follower_judges_by_itself_if_the_leader_runs_an_earlier_release() -> None:
+@pytest.mark.simulation(seed=1)
+async def test_a_follower_judges_by_itself_if_the_leader_runs_an_earlier_release(world: World) -> None:
     async def unknown_call(arguments: dict[str, Any]) -> Any:
         raise InvalidCommand("no such request")
 
-    async def story(world: World) -> None:
-        leader, asked, other = await started(world)
-        for node in (leader, other):
-            for method in ("can_stop", "judge_stop", "stop_reservation"):
-                node.administration._handlers[method] = unknown_call
-        verdict = await can_stop(asked, other, reserve=True)
-        assert verdict["can_stop"] and not verdict["is_reserved"]
-        other.pause()
-        assert list((await can_stop(asked))["away"]) == [other.peer_id]
-
-    run_world(1, story)
+    leader, asked, other = await started(world)
+    for node in (leader, other):
+        for method in ("can_stop", "judge_stop", "stop_reservation"):
+            node.administration._handlers[method] = unknown_call
+    verdict = await can_stop(asked, other, reserve=True)
+    assert verdict["can_stop"] and not verdict["is_reserved"]
+    other.pause()
+    assert list((await can_stop(asked))["away"]) == [other.peer_id]
 
 
-def test_a_member_with_a_full_disk_can_be_stopped_but_no_other() -> None:
-    async def story(world: World) -> None:
-        leader, other, full = await started(world)
-        full.disk.fill_up_after(0)
-        assert list((await can_stop(other))["away"]) == [full.peer_id], "an idle cluster has not noticed it yet"
-        for asked in (leader, other):
-            assert (await can_stop(asked, full, reserve=True))["can_stop"]
-
-    run_world(1, story)
+@pytest.mark.simulation(seed=1)
+async def test_a_member_with_a_full_disk_can_be_stopped_but_no_other(world: World) -> None:
+    leader, other, full = await started(world)
+    full.disk.fill_up_after(0)
+    assert list((await can_stop(other))["away"]) == [full.peer_id], "an idle cluster has not noticed it yet"
+    for asked in (leader, other):
+        assert (await can_stop(asked, full, reserve=True))["can_stop"]
 
 
-def test_doctor_does_not_repeat_the_warning_about_a_missing_leader() -> None:
-    async def story(world: World) -> None:
-        first, second, survivor = await started(world)
-        await first.kill()
-        await second.kill()
-        await trio.sleep(10)
-        told = await survivor.administration.call("examine_all", {})
-        assert any("1 of 3" in text for one in told for text in one.get("warnings", ()))
-        [text] = [one.text for one in examination(told).findings if "1 of 3" in one.text]
-        assert text.startswith("there is no leader")
-
-    run_world(1, story)
+@pytest.mark.simulation(seed=1)
+async def test_doctor_does_not_repeat_the_warning_about_a_missing_leader(world: World) -> None:
+    first, second, survivor = await started(world)
+    await first.kill()
+    await second.kill()
+    await trio.sleep(10)
+    told = await survivor.administration.call("examine_all", {})
+    assert any("1 of 3" in text for one in told for text in one.get("warnings", ()))
+    [text] = [one.text for one in examination(told).findings if "1 of 3" in one.text]
+    assert text.startswith("there is no leader")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 
 import msgpack
+import pytest
 import trio
 import trio.testing
 
@@ -67,35 +68,28 @@ def connector_of(dialer: Replicas, hello: Hello) -> Connector:
     )
 
 
-def test_a_call_that_must_not_be_repeated_is_answered_before_the_client_moves_to_the_leader() -> None:
-    async def story() -> None:
-        dialer = Replicas()
-        connector = connector_of(dialer, Hello(1, "test", "host", 1))
-        ended: list[tuple[bytes | None, BaseException | None]] = []
-        connector.session.call(
-            "remove_server", {}, timeout_ns=10 * S, done=lambda data, error: ended.append((data, error))
-        )
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(connector.run)
-            await trio.sleep(2)
-            follower = dialer.dialled[0]
-            assert not ended and not follower.is_closed
-            follower.user.received(Response(follower.calls[0].request, 1, msgpack.packb(None)))
-            assert ended == [(msgpack.packb(None), None)]
-            await trio.sleep(1)
-            assert follower.is_closed and dialer.dialled[-1].peer_id == "leader"
-            nursery.cancel_scope.cancel()
-
-    trio.run(story, clock=trio.testing.MockClock(autojump_threshold=0))
+@pytest.mark.virtual_clock
+async def test_a_call_that_must_not_be_repeated_is_answered_before_the_client_moves_to_the_leader() -> None:
+    dialer = Replicas()
+    connector = connector_of(dialer, Hello(1, "test", "host", 1))
+    ended: list[tuple[bytes | None, BaseException | None]] = []
+    connector.session.call("remove_server", {}, timeout_ns=10 * S, done=lambda data, error: ended.append((data, error)))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(connector.run)
+        await trio.sleep(2)
+        follower = dialer.dialled[0]
+        assert not ended and not follower.is_closed
+        follower.user.received(Response(follower.calls[0].request, 1, msgpack.packb(None)))
+        assert ended == [(msgpack.packb(None), None)]
+        await trio.sleep(1)
+        assert follower.is_closed and dialer.dialled[-1].peer_id == "leader"
+        nursery.cancel_scope.cancel()
 
 
-def test_a_client_greets_a_replica_in_the_protocol_of_their_link() -> None:
-    async def story() -> None:
-        dialer = Replicas()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(connector_of(dialer, Hello(2, "of a later release", "host", 1)).run)
-            await trio.testing.wait_all_tasks_blocked()
-            nursery.cancel_scope.cancel()
-        assert dialer.dialled[0].hello == Hello(1, "of a later release", "host", 1)
-
-    trio.run(story)
+async def test_a_client_greets_a_replica_in_the_protocol_of_their_link() -> None:
+    dialer = Replicas()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(connector_of(dialer, Hello(2, "of a later release", "host", 1)).run)
+        await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    assert dialer.dialled[0].hello == Hello(1, "of a later release", "host", 1)

@@ -21,7 +21,7 @@ from tauraft.service.command_service import RETRY_NS
 from tests.client.seats import GAVE_UP, Book, Outcomes, WaitForEver
 from tests.client.test_delivered_answers import Shop
 from tests.service.memory_replica import S
-from tests.service.test_session_over_service import Result, run
+from tests.service.test_session_over_service import Result
 
 
 @asynccontextmanager
@@ -39,78 +39,66 @@ async def after_a_lost_withdrawal() -> AsyncIterator[Shop]:
         nursery.cancel_scope.cancel()
 
 
-def test_a_command_takes_effect_after_an_earlier_withdrawal() -> None:
-    async def story() -> None:
-        async with after_a_lost_withdrawal() as shop:
-            await shop.do(Book(2))
-            assert shop.seats == {1: GAVE_UP, 2: ""}
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_a_command_takes_effect_after_an_earlier_withdrawal() -> None:
+    async with after_a_lost_withdrawal() as shop:
+        await shop.do(Book(2))
+        assert shop.seats == {1: GAVE_UP, 2: ""}
 
 
-def test_a_query_sees_an_earlier_withdrawal_unless_it_is_stale() -> None:
-    async def story() -> None:
-        async with after_a_lost_withdrawal() as shop:
-            for consistency, cause in (("stale", ""), ("linearizable", GAVE_UP)):
-                read = Result()
-                shop.session.ask(encode_message(Outcomes()), consistency=consistency, timeout_ns=9 * S, done=read.done)
-                assert await read.value() == [[1, cause]]
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_a_query_sees_an_earlier_withdrawal_unless_it_is_stale() -> None:
+    async with after_a_lost_withdrawal() as shop:
+        for consistency, cause in (("stale", ""), ("linearizable", GAVE_UP)):
+            read = Result()
+            shop.session.ask(encode_message(Outcomes()), consistency=consistency, timeout_ns=9 * S, done=read.done)
+            assert await read.value() == [[1, cause]]
 
 
-def test_a_renewal_does_not_wait_for_a_withdrawal() -> None:
-    async def story() -> None:
-        async with after_a_lost_withdrawal() as shop:
-            renewal = Result()
-            shop.session.submit(
-                encode_message(Book(2)),
-                waits=False,
-                timeout_ns=S,
-                plain_timeout_ns=0,
-                done=renewal.done,
-                is_upkeep=True,
-            )
-            await renewal.value()
-            assert shop.seats == {1: "", 2: ""}
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_a_renewal_does_not_wait_for_a_withdrawal() -> None:
+    async with after_a_lost_withdrawal() as shop:
+        renewal = Result()
+        shop.session.submit(
+            encode_message(Book(2)),
+            waits=False,
+            timeout_ns=S,
+            plain_timeout_ns=0,
+            done=renewal.done,
+            is_upkeep=True,
+        )
+        await renewal.value()
+        assert shop.seats == {1: "", 2: ""}
 
 
-def test_a_wait_whose_timeout_expires_while_it_is_held_back_ends_as_a_timeout() -> None:
-    async def story() -> None:
-        async with after_a_lost_withdrawal() as shop:
-            with pytest.raises(errors.WaitTimeout):
-                await shop.do(WaitForEver(), timeout=RETRY_NS / S - 0.5)
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_a_wait_whose_timeout_expires_while_it_is_held_back_ends_as_a_timeout() -> None:
+    async with after_a_lost_withdrawal() as shop:
+        with pytest.raises(errors.WaitTimeout):
+            await shop.do(WaitForEver(), timeout=RETRY_NS / S - 0.5)
 
 
-def test_a_command_that_is_held_back_for_too_long_has_no_effect() -> None:
-    async def story() -> None:
-        async with after_a_lost_withdrawal() as shop:
-            with pytest.raises(errors.Unavailable) as raised:
-                await shop.do(Book(2), timeout=0.1)
-            await trio.sleep(5)
-            assert (raised.value.outcome, shop.seats) == ("not-applied", {1: GAVE_UP})
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_a_command_that_is_held_back_for_too_long_has_no_effect() -> None:
+    async with after_a_lost_withdrawal() as shop:
+        with pytest.raises(errors.Unavailable) as raised:
+            await shop.do(Book(2), timeout=0.1)
+        await trio.sleep(5)
+        assert (raised.value.outcome, shop.seats) == ("not-applied", {1: GAVE_UP})
 
 
-def test_closing_sends_the_held_back_commands_that_no_caller_waits_for() -> None:
-    async def story() -> None:
-        async with after_a_lost_withdrawal() as shop:
-            shop.session.submit(
-                encode_message(Book(2)), waits=False, timeout_ns=NEVER // 2, plain_timeout_ns=0, done=Result().done,
-                is_unwatched=True,
-            )  # fmt: skip
-            proposed: list[bytes] = []
-            propose = shop.replica.propose
-            shop.replica.propose = lambda items: (proposed.extend(item.payload for item in items), propose(items))
-            await shop.close()
-            assert encode_message(Book(2)) in proposed
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_closing_sends_the_held_back_commands_that_no_caller_waits_for() -> None:
+    async with after_a_lost_withdrawal() as shop:
+        shop.session.submit(
+            encode_message(Book(2)), waits=False, timeout_ns=NEVER // 2, plain_timeout_ns=0, done=Result().done,
+            is_unwatched=True,
+        )  # fmt: skip
+        proposed: list[bytes] = []
+        propose = shop.replica.propose
+        shop.replica.propose = lambda items: (proposed.extend(item.payload for item in items), propose(items))
+        await shop.close()
+        assert encode_message(Book(2)) in proposed
 
 
 def test_a_query_does_not_wait_for_commands_that_came_after_it() -> None:

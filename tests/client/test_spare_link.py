@@ -115,18 +115,7 @@ def start(nursery, cluster, seed=1):
     return connector.session
 
 
-def simulated(test):
-    """Run an async test in simulated time, and pass it a nursery that is cancelled afterwards."""
-
-    async def run():
-        async with trio.open_nursery() as nursery:
-            await test(nursery)
-            nursery.cancel_scope.cancel()
-
-    return lambda: trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
-
-
-@simulated
+@pytest.mark.virtual_clock
 async def test_a_client_gets_one_spare_link_but_not_in_its_first_half_second(nursery):
     cluster = FakeCluster()
     start(nursery, cluster)
@@ -137,7 +126,7 @@ async def test_a_client_gets_one_spare_link_but_not_in_its_first_half_second(nur
     assert len(cluster.dialled) == 2
 
 
-@simulated
+@pytest.mark.virtual_clock
 async def test_a_client_of_a_lone_member_dials_once(nursery):
     cluster = FakeCluster("a")
     start(nursery, cluster)
@@ -145,7 +134,7 @@ async def test_a_client_of_a_lone_member_dials_once(nursery):
     assert len(cluster.dialled) == 1
 
 
-@simulated
+@pytest.mark.virtual_clock
 async def test_a_session_moves_without_a_dial_when_its_link_closes(nursery):
     cluster = FakeCluster()
     session = start(nursery, cluster)
@@ -156,7 +145,7 @@ async def test_a_session_moves_without_a_dial_when_its_link_closes(nursery):
     assert (session.replica, session.is_attached, len(cluster.dialled)) == (spare, True, 2)
 
 
-@simulated
+@pytest.mark.virtual_clock
 async def test_a_session_leaves_a_frozen_leader_when_the_spare_link_reports_a_new_one(nursery):
     cluster = FakeCluster()
     session = start(nursery, cluster)
@@ -169,7 +158,7 @@ async def test_a_session_leaves_a_frozen_leader_when_the_spare_link_reports_a_ne
     assert (session.state, session.replica, cluster.linked()) == (State.OPEN, "b", ["b", "c"])
 
 
-@simulated
+@pytest.mark.virtual_clock
 async def test_a_client_without_a_spare_link_does_not_dial_the_silent_leader_first(nursery):
     cluster = FakeCluster()
     session = start(nursery, cluster)
@@ -180,7 +169,7 @@ async def test_a_client_without_a_spare_link_does_not_dial_the_silent_leader_fir
     assert (session.replica, session.is_attached) == ("b", True)
 
 
-@simulated
+@pytest.mark.virtual_clock
 async def test_many_clients_spread_their_spare_links_and_their_dials_after_a_failover(nursery):
     cluster = FakeCluster()
     sessions = [start(nursery, cluster, seed) for seed in range(200)]
@@ -196,7 +185,7 @@ async def test_many_clients_spread_their_spare_links_and_their_dials_after_a_fai
     assert "a" not in {member for _, member in cluster.dialled}
 
 
-@simulated
+@pytest.mark.virtual_clock
 async def test_a_client_that_cannot_reach_the_leader_stays_attached_and_backs_off(nursery):
     cluster = FakeCluster()
     cluster.unreachable.add("a")
@@ -210,7 +199,7 @@ async def test_a_client_that_cannot_reach_the_leader_stays_attached_and_backs_of
     assert session.replica == "a"
 
 
-@simulated
+@pytest.mark.virtual_clock
 async def test_a_spare_link_without_a_leader_is_replaced(nursery):
     cluster = FakeCluster()
     start(nursery, cluster)
@@ -221,7 +210,7 @@ async def test_a_spare_link_without_a_leader_is_replaced(nursery):
     assert cluster.linked() == sorted(set("abc") - {cut_off})
 
 
-@simulated
+@pytest.mark.virtual_clock
 async def test_a_session_leaves_a_member_without_a_leader_for_a_spare_link_with_one(nursery):
     cluster = FakeCluster()
     cluster.unreachable.add("a")
@@ -233,7 +222,7 @@ async def test_a_session_leaves_a_member_without_a_leader_for_a_spare_link_with_
     assert (session.replica, session.is_attached) == ("c", True)
 
 
-@simulated
+@pytest.mark.virtual_clock
 async def test_a_spare_link_tells_the_session_nothing_until_it_is_used(nursery):
     cluster = FakeCluster()
     session = start(nursery, cluster)
@@ -248,15 +237,12 @@ async def test_a_spare_link_tells_the_session_nothing_until_it_is_used(nursery):
 
 
 @pytest.mark.parametrize("stranger", "bc")
-def test_a_member_of_another_cluster_never_gets_the_spare_link(stranger):
-    @simulated
-    async def story(nursery):
-        cluster = FakeCluster()
-        cluster.ids[stranger] = b"theirs"
-        session = start(nursery, cluster)
-        await trio.sleep(20)
-        cluster.disconnect("a")
-        await trio.sleep(0.1)
-        assert (session.state, session.is_attached) == (State.OPEN, True)
-
-    story()
+@pytest.mark.virtual_clock
+async def test_a_member_of_another_cluster_never_gets_the_spare_link(nursery, stranger):
+    cluster = FakeCluster()
+    cluster.ids[stranger] = b"theirs"
+    session = start(nursery, cluster)
+    await trio.sleep(20)
+    cluster.disconnect("a")
+    await trio.sleep(0.1)
+    assert (session.state, session.is_attached) == (State.OPEN, True)

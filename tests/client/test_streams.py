@@ -99,83 +99,69 @@ async def answer(connector: Connector, command: Any, timeout_s: float = 10) -> b
     return bytes(told[0])
 
 
-def run(story: Callable[[], Any]) -> None:
-    trio.run(story, clock=trio.testing.MockClock(autojump_threshold=0))
+@pytest.mark.virtual_clock
+async def test_a_client_finds_a_replica_that_answers_and_another_when_that_one_dies() -> None:
+    async with nodes("A", "B") as net, client(net, "/memory/nobody", "/memory/A", "/memory/B") as connector:
+        assert await answer(connector, Add("a")) == b"\x01"
+        used = connector.session.replica
+        assert used in ("A", "B")
+        net.network.stop(used)
+        assert await answer(connector, Add("a")) == b"\x02"
+        assert connector.session.replica not in ("", used)
+        assert connector.session.state is State.OPEN
 
 
-def test_a_client_finds_a_replica_that_answers_and_another_when_that_one_dies() -> None:
-    async def story() -> None:
-        async with nodes("A", "B") as net, client(net, "/memory/nobody", "/memory/A", "/memory/B") as connector:
-            assert await answer(connector, Add("a")) == b"\x01"
-            used = connector.session.replica
-            assert used in ("A", "B")
-            net.network.stop(used)
-            assert await answer(connector, Add("a")) == b"\x02"
-            assert connector.session.replica not in ("", used)
-            assert connector.session.state is State.OPEN
-
-    run(story)
-
-
-def test_a_client_that_has_found_nobody_yet_says_where_it_looks() -> None:
-    async def story() -> None:
-        async with nodes("A") as net, net.network.transport("client") as transport:
-            host = AddressHost(transport, NAMESPACE, ["/memory/nobody"], Random(0))
-            with pytest.raises(PeerUnreachable):
-                await host.open(None)
-            assert host.unavailable_reason == f"no node of {NAMESPACE} answers at /memory/nobody"
-            host = AddressHost(transport, NAMESPACE, ["/memory/A"], Random(0))
+@pytest.mark.virtual_clock
+async def test_a_client_that_has_found_nobody_yet_says_where_it_looks() -> None:
+    async with nodes("A") as net, net.network.transport("client") as transport:
+        host = AddressHost(transport, NAMESPACE, ["/memory/nobody"], Random(0))
+        with pytest.raises(PeerUnreachable):
             await host.open(None)
-            assert host.unavailable_reason == ""
-
-    run(story)
-
-
-def test_a_client_passes_over_addresses_at_which_somebody_has_another_key() -> None:
-    async def story() -> None:
-        async with nodes("A", "X", "Y", "Z") as net:
-            net.network.with_other_key |= {"X", "Y", "Z"}
-            async with client(net, "/memory/X", "/memory/Y", "/memory/Z", "/memory/A") as connector:
-                assert await answer(connector, Add("a")) == b"\x01"
-
-    run(story)
+        assert host.unavailable_reason == f"no node of {NAMESPACE} answers at /memory/nobody"
+        host = AddressHost(transport, NAMESPACE, ["/memory/A"], Random(0))
+        await host.open(None)
+        assert host.unavailable_reason == ""
 
 
-def test_a_client_moves_to_the_leader_without_losing_a_command() -> None:
-    async def story() -> None:
-        async with nodes("A", "B") as net, client(net, "/memory/A") as connector:
+@pytest.mark.virtual_clock
+async def test_a_client_passes_over_addresses_at_which_somebody_has_another_key() -> None:
+    async with nodes("A", "X", "Y", "Z") as net:
+        net.network.with_other_key |= {"X", "Y", "Z"}
+        async with client(net, "/memory/X", "/memory/Y", "/memory/Z", "/memory/A") as connector:
             assert await answer(connector, Add("a")) == b"\x01"
-            net.replica.leader = LeaderInfo("B", ("/memory/B",))
-            for service in net.services.values():
-                service.leader_changed(net.replica.leader)
-            for expected in (b"\x02", b"\x03"):
-                assert await answer(connector, Add("a")) == expected
-            with trio.fail_after(5):
-                while connector.session.replica != "B":
-                    await trio.sleep(0.05)
-            assert await answer(connector, Add("a")) == b"\x04"
 
-    run(story)
+
+@pytest.mark.virtual_clock
+async def test_a_client_moves_to_the_leader_without_losing_a_command() -> None:
+    async with nodes("A", "B") as net, client(net, "/memory/A") as connector:
+        assert await answer(connector, Add("a")) == b"\x01"
+        net.replica.leader = LeaderInfo("B", ("/memory/B",))
+        for service in net.services.values():
+            service.leader_changed(net.replica.leader)
+        for expected in (b"\x02", b"\x03"):
+            assert await answer(connector, Add("a")) == expected
+        with trio.fail_after(5):
+            while connector.session.replica != "B":
+                await trio.sleep(0.05)
+        assert await answer(connector, Add("a")) == b"\x04"
 
 
 FULL = Suspension("the disk of this replica is full", serves_stale=True)
 
 
-def test_who_only_reads_is_served_from_elsewhere_by_a_replica_whose_disk_is_full() -> None:
-    async def story() -> None:
-        async with nodes("A") as net, client(net, "/memory/A", only_reads=True) as connector:
-            net.replica.suspension, net.replica.counts["a"] = FULL, 7
-            told: list[Any] = []
+@pytest.mark.virtual_clock
+async def test_who_only_reads_is_served_from_elsewhere_by_a_replica_whose_disk_is_full() -> None:
+    async with nodes("A") as net, client(net, "/memory/A", only_reads=True) as connector:
+        net.replica.suspension, net.replica.counts["a"] = FULL, 7
+        told: list[Any] = []
 
-            def done(data: bytes | None, error: BaseException | None) -> None:
-                told.append(error if data is None else msgpack.unpackb(data))
+        def done(data: bytes | None, error: BaseException | None) -> None:
+            told.append(error if data is None else msgpack.unpackb(data))
 
-            connector.session.ask(encode_message(Count("a")), consistency="stale", timeout_ns=10 * S, done=done)
-            connector.session.call("status", {}, timeout_ns=10 * S, done=done)
-            await trio.sleep(11)
-            assert told == [7, {"method": "status"}]
-
-    run(story)
+        connector.session.ask(encode_message(Count("a")), consistency="stale", timeout_ns=10 * S, done=done)
+        connector.session.call("status", {}, timeout_ns=10 * S, done=done)
+        await trio.sleep(11)
+        assert told == [7, {"method": "status"}]
 
 
 class Knowing(MemoryReplica):
@@ -185,93 +171,81 @@ class Knowing(MemoryReplica):
         return [{"peer_id": "B", "addresses": ["/memory/B"]}]
 
 
-def test_who_knows_only_a_replica_whose_disk_is_full_learns_of_the_others_from_it() -> None:
-    async def story() -> None:
-        async with nodes("B") as net, trio.open_nursery() as nursery:
-            full = Net()
-            full.network, full.replica = net.network, Knowing()
-            full.replica.suspension, full.replica.leader = FULL, None
-            await nursery.start(_serve, full, "A")
-            async with client(net, "/memory/A") as connector:
-                assert await answer(connector, Add("a")) == b"\x01"
-            nursery.cancel_scope.cancel()
-
-    run(story)
-
-
-def test_a_client_that_is_turned_away_everywhere_does_not_ask_all_the_time() -> None:
-    async def story() -> None:
-        async with nodes("A") as net, client(net, "/memory/A") as connector:
-            net.replica.suspension = FULL
-            dials, dial = 0, connector.dialer.dial
-
-            async def counted(*given: Any) -> Any:
-                nonlocal dials
-                dials += 1
-                return await dial(*given)
-
-            connector.dialer.dial = counted  # type: ignore[method-assign]
-            await trio.sleep(60)
-            assert 20 < dials < 60
-            assert "disk of this replica is full" in connector.session.why_not_served[1]
-
-    run(story)
-
-
-def test_a_malformed_frame_ends_that_link_only() -> None:
-    async def story() -> None:
-        async with nodes("A") as net, client(net, "/memory/A") as connector:
+@pytest.mark.virtual_clock
+async def test_who_knows_only_a_replica_whose_disk_is_full_learns_of_the_others_from_it() -> None:
+    async with nodes("B") as net, trio.open_nursery() as nursery:
+        full = Net()
+        full.network, full.replica = net.network, Knowing()
+        full.replica.suspension, full.replica.leader = FULL, None
+        await nursery.start(_serve, full, "A")
+        async with client(net, "/memory/A") as connector:
             assert await answer(connector, Add("a")) == b"\x01"
-            async with net.network.transport("stranger") as transport:
-                stream = await transport.connect(NAMESPACE, addresses=["/memory/A"])
-                stream.send(b"\xff garbage")
-                with pytest.raises(StreamClosed), trio.fail_after(10):
-                    while True:
-                        await stream.receive()
-            assert await answer(connector, Add("a")) == b"\x02"
-
-    run(story)
+        nursery.cancel_scope.cancel()
 
 
-def test_another_protocol_version_is_refused() -> None:
-    async def story() -> None:
-        async with nodes("A") as net, net.network.transport("old") as transport:
+@pytest.mark.virtual_clock
+async def test_a_client_that_is_turned_away_everywhere_does_not_ask_all_the_time() -> None:
+    async with nodes("A") as net, client(net, "/memory/A") as connector:
+        net.replica.suspension = FULL
+        dials, dial = 0, connector.dialer.dial
+
+        async def counted(*given: Any) -> Any:
+            nonlocal dials
+            dials += 1
+            return await dial(*given)
+
+        connector.dialer.dial = counted  # type: ignore[method-assign]
+        await trio.sleep(60)
+        assert 20 < dials < 60
+        assert "disk of this replica is full" in connector.session.why_not_served[1]
+
+
+@pytest.mark.virtual_clock
+async def test_a_malformed_frame_ends_that_link_only() -> None:
+    async with nodes("A") as net, client(net, "/memory/A") as connector:
+        assert await answer(connector, Add("a")) == b"\x01"
+        async with net.network.transport("stranger") as transport:
             stream = await transport.connect(NAMESPACE, addresses=["/memory/A"])
-            stream.send(encode(Hello(99, "", "", 0)))
+            stream.send(b"\xff garbage")
             with pytest.raises(StreamClosed), trio.fail_after(10):
                 while True:
                     await stream.receive()
-
-    run(story)
-
-
-def test_a_local_client_that_was_killed_loses_its_locks_at_once() -> None:
-    async def story() -> None:
-        net, ended = Net(), set[str]()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(net.replica.run)
-            service = CommandService(net.replica, clock, call=net.replica.call, has_ended=ended.__contains__)
-            nursery.start_soon(service.run)
-            async with net.network.transport("A") as transport:
-                transport.serve(NAMESPACE, lambda stream: service.serve_stream(stream, presence="client"))
-                async with client(net, "/memory/A") as connector:
-                    await answer(connector, Take("lock"))
-                await trio.sleep(0.5)
-                assert net.replica.held, "the link ended, but its process lives"
-                ended.add("client")
-                with trio.fail_after(1):
-                    while net.replica.held:
-                        await trio.sleep(0.005)
-            nursery.cancel_scope.cancel()
-
-    run(story)
+        assert await answer(connector, Add("a")) == b"\x02"
 
 
-def test_no_address_that_answers_is_unavailable_and_certain() -> None:
-    async def story() -> None:
-        async with nodes("A") as net, client(net, "/memory/nobody") as connector:
-            with pytest.raises(errors.Unavailable) as caught:
-                await answer(connector, Add("a"), timeout_s=3)
-            assert caught.value.outcome == "not-applied"
+@pytest.mark.virtual_clock
+async def test_another_protocol_version_is_refused() -> None:
+    async with nodes("A") as net, net.network.transport("old") as transport:
+        stream = await transport.connect(NAMESPACE, addresses=["/memory/A"])
+        stream.send(encode(Hello(99, "", "", 0)))
+        with pytest.raises(StreamClosed), trio.fail_after(10):
+            while True:
+                await stream.receive()
 
-    run(story)
+
+@pytest.mark.virtual_clock
+async def test_a_local_client_that_was_killed_loses_its_locks_at_once() -> None:
+    net, ended = Net(), set[str]()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(net.replica.run)
+        service = CommandService(net.replica, clock, call=net.replica.call, has_ended=ended.__contains__)
+        nursery.start_soon(service.run)
+        async with net.network.transport("A") as transport:
+            transport.serve(NAMESPACE, lambda stream: service.serve_stream(stream, presence="client"))
+            async with client(net, "/memory/A") as connector:
+                await answer(connector, Take("lock"))
+            await trio.sleep(0.5)
+            assert net.replica.held, "the link ended, but its process lives"
+            ended.add("client")
+            with trio.fail_after(1):
+                while net.replica.held:
+                    await trio.sleep(0.005)
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.virtual_clock
+async def test_no_address_that_answers_is_unavailable_and_certain() -> None:
+    async with nodes("A") as net, client(net, "/memory/nobody") as connector:
+        with pytest.raises(errors.Unavailable) as caught:
+            await answer(connector, Add("a"), timeout_s=3)
+        assert caught.value.outcome == "not-applied"

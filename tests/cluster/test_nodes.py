@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from pathlib import Path
 
@@ -91,15 +90,13 @@ def test_a_node_can_be_stopped_only_if_all_of_its_namespaces_can_spare_it(nodes:
     assert shared[0].can_stop().away == (opened[1].peer_id,)
 
 
-def test_an_async_node_is_the_same_awaited(nodes: Nodes, tmp_path: Path) -> None:
-    async def story() -> None:
-        node = tauraft.AsyncNode(data_dir=tmp_path / "node", preset="local")
-        async with node, node.cluster("/raft/a") as cluster:
-            await cluster.set("k", "v")
-            assert await cluster.get("k") == b"v"
-            assert node.peer_id == cluster.peer_id
-
-    asyncio.run(story())
+@pytest.mark.backend("asyncio")
+async def test_an_async_node_is_the_same_awaited(nodes: Nodes, tmp_path: Path) -> None:
+    node = tauraft.AsyncNode(data_dir=tmp_path / "node", preset="local")
+    async with node, node.cluster("/raft/a") as cluster:
+        await cluster.set("k", "v")
+        assert await cluster.get("k") == b"v"
+        assert node.peer_id == cluster.peer_id
 
 
 def test_a_node_of_many_namespaces_holds_one_lock_and_one_socket(nodes: Nodes, tmp_path: Path) -> None:

@@ -244,18 +244,15 @@ def test_close_waits_for_a_late_acknowledgement(rig: Rig) -> None:
     assert rig.state_of("a") == "acked"
 
 
-def test_a_task_that_is_cancelled_as_its_block_ends_still_acknowledges() -> None:
-    async def story() -> None:
-        caller = AsyncCaller(make_host().open, timeout=5, session_ttl=10, label="t")
-        async with AsyncPrimitives(NAMESPACE, caller) as cluster:
-            queue = cluster.queue("q", background_ack=True)
-            await queue.put(b"")
-            with trio.CancelScope() as scope:
-                async with queue.claim():
-                    scope.cancel()
-            assert not scope.cancelled_caught and await queue.len() == 0
-
-    trio.run(story)
+async def test_a_task_that_is_cancelled_as_its_block_ends_still_acknowledges() -> None:
+    caller = AsyncCaller(make_host().open, timeout=5, session_ttl=10, label="t")
+    async with AsyncPrimitives(NAMESPACE, caller) as cluster:
+        queue = cluster.queue("q", background_ack=True)
+        await queue.put(b"")
+        with trio.CancelScope() as scope:
+            async with queue.claim():
+                scope.cancel()
+        assert not scope.cancelled_caught and await queue.len() == 0
 
 
 def test_background_ack_must_be_a_bool(rig: Rig) -> None:

@@ -197,20 +197,17 @@ class AsyncSleeper(AsyncBackgroundWork):
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 @pytest.mark.parametrize("is_added_first", [True, False])
-def test_the_tasks_of_async_work_are_cancelled_by_the_close(backend: str, is_added_first: bool) -> None:
-    async def main() -> None:
-        cluster = AsyncMemoryCluster()
-        if is_added_first:
-            cluster.background(AsyncSleeper)
-        async with cluster:
-            work = cluster.background(AsyncSleeper)
-            await work.tasks.settled()
-            assert await cluster.query(Get("started")) is not None
-            await work.is_asleep.wait()
-            assert not work.was_cancelled
-        assert work.was_cancelled
-
-    anyio.run(main, backend=backend)
+async def test_the_tasks_of_async_work_are_cancelled_by_the_close(backend: str, is_added_first: bool) -> None:
+    cluster = AsyncMemoryCluster()
+    if is_added_first:
+        cluster.background(AsyncSleeper)
+    async with cluster:
+        work = cluster.background(AsyncSleeper)
+        await work.tasks.settled()
+        assert await cluster.query(Get("started")) is not None
+        await work.is_asleep.wait()
+        assert not work.was_cancelled
+    assert work.was_cancelled
 
 
 @pytest.mark.parametrize(("make", "kind"), [(MemoryCluster, AsyncSleeper), (AsyncMemoryCluster, Recorder)])

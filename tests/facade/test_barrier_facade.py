@@ -17,7 +17,8 @@ from tauraft.facade._blocking.primitives import Primitives
 from tauraft.types import Owner
 from tauraft_plugins.barriers import tauraft_fsms
 from tauraft_plugins.rates.fsm import Rates
-from tests.facade.test_election_facade import all_of, end_session, on_both_loops
+from tests.async_tests import on_both_backends
+from tests.facade.test_election_facade import all_of, end_session
 from tests.facade.test_facade import awaited, blocking
 from tests.facade.test_holds import InThread
 from tests.polling import wait_until
@@ -199,7 +200,7 @@ def test_a_time_out_breaks_it_for_all_but_not_one_that_does_not_wait(cluster: Pr
     assert error.value.who is None
 
 
-@on_both_loops
+@on_both_backends
 async def test_barriers_are_awaited(host: MachineHost, sleep: Callable[[float], Awaitable[None]]) -> None:
     async with awaited(host) as cluster, awaited(host) as other:
         story: list[str] = []

@@ -22,6 +22,7 @@ from tauraft.facade._blocking.caller import Caller
 from tauraft.facade.caller import AsyncCaller
 from tauraft.handle import AsyncLossGuard
 from tauraft.service.command_service import CommandService
+from tests.async_tests import on_both_backends
 from tests.polling import wait_until
 from tests.service.memory_replica import Add, Count, Give, MemoryReplica, Take
 
@@ -81,30 +82,25 @@ def test_a_thread_submits_and_asks(here: Caller) -> None:
     assert here.call("status", {"x": 1}, None) == {"method": "status", "x": 1}
 
 
-@pytest.mark.parametrize("run", [asyncio.run, trio.run], ids=["asyncio", "trio"])
-def test_a_task_submits_and_asks(host: MemoryHost, run: Callable[..., Any]) -> None:
-    async def story() -> None:
-        caller = host.async_caller()
-        await caller.start(5)
-        assert await caller.submit(Add("a"), None) == 1
-        assert await caller.query(Count("a"), "linearizable", None) == 1
-        await caller.close()
-        with pytest.raises(errors.AlreadyClosed):
-            await caller.submit(Add("a"), None)
-        await caller.close()
-
-    run(story) if run is trio.run else run(story())
+@on_both_backends
+async def test_a_task_submits_and_asks(host: MemoryHost) -> None:
+    caller = host.async_caller()
+    await caller.start(5)
+    assert await caller.submit(Add("a"), None) == 1
+    assert await caller.query(Count("a"), "linearizable", None) == 1
+    await caller.close()
+    with pytest.raises(errors.AlreadyClosed):
+        await caller.submit(Add("a"), None)
+    await caller.close()
 
 
-def test_many_tasks_share_the_wake_ups(host: MemoryHost) -> None:
-    async def story() -> None:
-        caller = host.async_caller()
-        await caller.start(5)
-        answers = await asyncio.gather(*[caller.submit(Add("a"), None) for _ in range(500)])
-        assert sorted(answers) == list(range(1, 501))
-        await caller.close()
-
-    asyncio.run(story())
+@pytest.mark.backend("asyncio")
+async def test_many_tasks_share_the_wake_ups(host: MemoryHost) -> None:
+    caller = host.async_caller()
+    await caller.start(5)
+    answers = await asyncio.gather(*[caller.submit(Add("a"), None) for _ in range(500)])
+    assert sorted(answers) == list(range(1, 501))
+    await caller.close()
 
 
 def test_used_before_start_after_close_and_twice(host: MemoryHost) -> None:
@@ -224,25 +220,23 @@ def test_a_cancelled_trio_wait_leaves_nothing_held(here: Caller, host: MemoryHos
     trio.run(story)
 
 
-def test_cancelled_at_any_moment_from_asyncio_a_grant_is_given_back(here: Caller, host: MemoryHost) -> None:
-    async def story() -> None:
-        caller = host.async_caller()
-        await caller.start(5)
-        for steps in range(60):
-            taking = asyncio.create_task(caller.submit(Take("lock"), None))
-            for _ in range(steps):
-                await asyncio.sleep(0)
-            await asyncio.sleep((steps % 10) * 0.0004)
-            taking.cancel()
-            try:
-                await taking
-                await caller.submit(Give("lock"), None)
-            except asyncio.CancelledError:
-                pass
-        assert await caller.submit(Take("lock"), 5) > 0, "whatever raced, nothing is held"
-        await caller.close()
-
-    asyncio.run(story())
+@pytest.mark.backend("asyncio")
+async def test_cancelled_at_any_moment_from_asyncio_a_grant_is_given_back(here: Caller, host: MemoryHost) -> None:
+    caller = host.async_caller()
+    await caller.start(5)
+    for steps in range(60):
+        taking = asyncio.create_task(caller.submit(Take("lock"), None))
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        await asyncio.sleep((steps % 10) * 0.0004)
+        taking.cancel()
+        try:
+            await taking
+            await caller.submit(Give("lock"), None)
+        except asyncio.CancelledError:
+            pass
+    assert await caller.submit(Take("lock"), 5) > 0, "whatever raced, nothing is held"
+    await caller.close()
 
 
 def test_ctrl_c_in_a_blocking_wait_leaves_nothing_held(here: Caller, host: MemoryHost) -> None:
@@ -284,22 +278,20 @@ def test_ctrl_c_before_a_blocking_call_begins_to_wait_withdraws_it(
     wait_until(lambda: not host.replica.queue, "the wait is withdrawn", timeout_s=5)
 
 
-def test_ctrl_c_before_an_async_call_begins_to_wait_withdraws_it(
+@pytest.mark.backend("asyncio")
+async def test_ctrl_c_before_an_async_call_begins_to_wait_withdraws_it(
     host: MemoryHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story() -> None:
-        caller = host.async_caller()
-        await caller.start(5)
-        try:
+    caller = host.async_caller()
+    await caller.start(5)
+    try:
+        await caller.submit(Take("lock"), None)
+        interrupt_after_the_post(monkeypatch, "post_from_loop", lambda: bool(host.replica.queue))
+        with pytest.raises(KeyboardInterrupt):
             await caller.submit(Take("lock"), None)
-            interrupt_after_the_post(monkeypatch, "post_from_loop", lambda: bool(host.replica.queue))
-            with pytest.raises(KeyboardInterrupt):
-                await caller.submit(Take("lock"), None)
-            wait_until(lambda: not host.replica.queue, "the wait is withdrawn", timeout_s=5)
-        finally:
-            await caller.close()
-
-    asyncio.run(story())
+        wait_until(lambda: not host.replica.queue, "the wait is withdrawn", timeout_s=5)
+    finally:
+        await caller.close()
 
 
 def test_ctrl_c_before_a_start_begins_to_wait_closes_the_object(
@@ -406,22 +398,16 @@ def test_a_tenure_is_renewed_until_it_ends_and_lost_when_refused(host: MemoryHos
     caller.close()
 
 
-@pytest.mark.parametrize("run", [asyncio.run, trio.run], ids=["asyncio", "trio"])
-def test_a_body_is_cut_short_when_its_tenure_is_lost(host: MemoryHost, run: Callable[..., Any]) -> None:
-    async def story() -> None:
-        caller = host.async_caller()
-        await caller.start(5)
-        tenure = caller.tenure(ttl=0.3, started=caller.now(), renewal=None)
-        guard = AsyncLossGuard(tenure)
-        with guard:
-            if run is trio.run:
-                await trio.sleep(30)
-            else:
-                await asyncio.sleep(30)
-        assert guard.was_cut
-        await caller.close()
-
-    run(story) if run is trio.run else run(story())
+@on_both_backends
+async def test_a_body_is_cut_short_when_its_tenure_is_lost(host: MemoryHost, sleep: Callable[..., Any]) -> None:
+    caller = host.async_caller()
+    await caller.start(5)
+    tenure = caller.tenure(ttl=0.3, started=caller.now(), renewal=None)
+    guard = AsyncLossGuard(tenure)
+    with guard:
+        await sleep(30)
+    assert guard.was_cut
+    await caller.close()
 
 
 def test_when_the_engine_dies_nobody_waits_for_ever(host: MemoryHost, caplog: pytest.LogCaptureFixture) -> None:

@@ -281,54 +281,51 @@ async def use(cluster: AsyncPrimitives, take: Callable[[Any], Any], done: Callab
 @pytest.mark.parametrize("when", ["waiting", "answered"])
 @pytest.mark.parametrize("contended", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
-def test_cancelled_at_each_await_of_asyncio(host: MachineHost, kind: str, contended: bool, when: str) -> None:
+@pytest.mark.backend("asyncio")
+async def test_cancelled_at_each_await_of_asyncio(host: MachineHost, kind: str, contended: bool, when: str) -> None:
     take, wanted = KINDS[kind]
+    async with awaited(host) as cluster, awaited(host) as other:
+        for step in range(1, MAX_STEPS):
+            finished: list[bool] = []
+            holder = await wanted(other).acquire(timeout=5) if contended else None
+            body = use(cluster, take, lambda to=finished: to.append(True))  # type: ignore[misc]
 
-    async def story() -> None:
-        async with awaited(host) as cluster, awaited(host) as other:
-            for step in range(1, MAX_STEPS):
-                finished: list[bool] = []
-                holder = await wanted(other).acquire(timeout=5) if contended else None
-                body = use(cluster, take, lambda to=finished: to.append(True))  # type: ignore[misc]
+            async def interrupted(body: Any = body, step: int = step) -> None:
+                task = asyncio.current_task()
+                assert task is not None
 
-                async def interrupted(body: Any = body, step: int = step) -> None:
-                    task = asyncio.current_task()
-                    assert task is not None
+                def at(now: int) -> None:
+                    if now == step and when == "waiting":
+                        task.cancel()
+                    elif now == step:
+                        loop.call_soon(cancel_when_answered)
 
-                    def at(now: int) -> None:
-                        if now == step and when == "waiting":
-                            task.cancel()
-                        elif now == step:
-                            loop.call_soon(cancel_when_answered)
+                def cancel_when_answered() -> None:
+                    # Cancel when the answer has arrived but the task has not resumed yet, so that the task never
+                    # sees the answer.
+                    waits_for = getattr(task, "_fut_waiter", None)
+                    if waits_for is None or waits_for.done():
+                        task.cancel()
+                    else:
+                        loop.call_soon(cancel_when_answered)
 
-                    def cancel_when_answered() -> None:
-                        # Cancel when the answer has arrived but the task has not resumed yet, so that the task never
-                        # sees the answer.
-                        waits_for = getattr(task, "_fut_waiter", None)
-                        if waits_for is None or waits_for.done():
-                            task.cancel()
-                        else:
-                            loop.call_soon(cancel_when_answered)
+                loop = asyncio.get_running_loop()
+                await Stepped(body, at)
 
-                    loop = asyncio.get_running_loop()
-                    await Stepped(body, at)
-
-                running = asyncio.ensure_future(interrupted())
-                if holder is not None:
-                    for _ in range(3):
-                        await asyncio.sleep(0)
-                    for hold in holder.values() if kind == "lock_all" else [holder]:
-                        await hold.release()
-                try:
-                    await running
-                except asyncio.CancelledError:
-                    pass
-                await asyncio.wait_for(is_free(other, wanted), 5)
-                if finished:
-                    return
-        raise AssertionError("it never came to its end")
-
-    asyncio.run(story())
+            running = asyncio.ensure_future(interrupted())
+            if holder is not None:
+                for _ in range(3):
+                    await asyncio.sleep(0)
+                for hold in holder.values() if kind == "lock_all" else [holder]:
+                    await hold.release()
+            try:
+                await running
+            except asyncio.CancelledError:
+                pass
+            await asyncio.wait_for(is_free(other, wanted), 5)
+            if finished:
+                return
+    raise AssertionError("it never came to its end")
 
 
 class StepCounter(trio.abc.Instrument):
@@ -357,39 +354,35 @@ class StepCounter(trio.abc.Instrument):
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("contended", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
-def test_cancelled_at_each_step_of_trio(host: MachineHost, kind: str, contended: bool, when: str) -> None:
+async def test_cancelled_at_each_step_of_trio(host: MachineHost, kind: str, contended: bool, when: str) -> None:
     take, wanted = KINDS[kind]
+    async with awaited(host) as cluster, awaited(host) as other:
+        for step in range(1, MAX_STEPS):
+            finished: list[bool] = []
+            holder = await wanted(other).acquire(timeout=5) if contended else None
+            counter = StepCounter(step, when == "before")
 
-    async def story() -> None:
-        async with awaited(host) as cluster, awaited(host) as other:
-            for step in range(1, MAX_STEPS):
-                finished: list[bool] = []
-                holder = await wanted(other).acquire(timeout=5) if contended else None
-                counter = StepCounter(step, when == "before")
+            async def interrupted(counter: StepCounter = counter, finished: list[bool] = finished) -> None:
+                counter.task = trio.lowlevel.current_task()
+                with counter.scope:
+                    await use(cluster, take, lambda: finished.append(True))
 
-                async def interrupted(counter: StepCounter = counter, finished: list[bool] = finished) -> None:
-                    counter.task = trio.lowlevel.current_task()
-                    with counter.scope:
-                        await use(cluster, take, lambda: finished.append(True))
-
-                trio.lowlevel.add_instrument(counter)
-                try:
-                    async with trio.open_nursery() as nursery:
-                        nursery.start_soon(interrupted)
-                        if holder is not None:
-                            for _ in range(3):
-                                await trio.lowlevel.checkpoint()
-                            for hold in holder.values() if kind == "lock_all" else [holder]:
-                                await hold.release()
-                finally:
-                    trio.lowlevel.remove_instrument(counter)
-                with trio.fail_after(5):
-                    await is_free(other, wanted)
-                if finished and not counter.scope.cancel_called:
-                    return
-        raise AssertionError("it never came to its end")
-
-    trio.run(story)
+            trio.lowlevel.add_instrument(counter)
+            try:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(interrupted)
+                    if holder is not None:
+                        for _ in range(3):
+                            await trio.lowlevel.checkpoint()
+                        for hold in holder.values() if kind == "lock_all" else [holder]:
+                            await hold.release()
+            finally:
+                trio.lowlevel.remove_instrument(counter)
+            with trio.fail_after(5):
+                await is_free(other, wanted)
+            if finished and not counter.scope.cancel_called:
+                return
+    raise AssertionError("it never came to its end")
 
 
 OURS = (

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -208,17 +207,15 @@ def test_a_started_cluster_says_where_it_is(host: NodeHost) -> None:
     assert cluster.state == "stopped"
 
 
-def test_the_async_facade_is_the_same_awaited(host: NodeHost) -> None:
-    async def story() -> None:
-        async with AsyncCluster(NAMESPACE, _open_host=host.open) as cluster:
-            await cluster.set("k", "v")
-            async with cluster.kv.batch() as batch:
-                batch.put("a", b"1")
-            assert await cluster.keys() == ["a", "k"]
-            assert (await cluster.status()).namespace == NAMESPACE
-            assert not cluster.session.lost.is_set()
-
-    asyncio.run(story())
+@pytest.mark.backend("asyncio")
+async def test_the_async_facade_is_the_same_awaited(host: NodeHost) -> None:
+    async with AsyncCluster(NAMESPACE, _open_host=host.open) as cluster:
+        await cluster.set("k", "v")
+        async with cluster.kv.batch() as batch:
+            batch.put("a", b"1")
+        assert await cluster.keys() == ["a", "k"]
+        assert (await cluster.status()).namespace == NAMESPACE
+        assert not cluster.session.lost.is_set()
 
 
 def test_a_start_raises_when_another_thread_closes_the_object_meanwhile(tmp_path: Path) -> None:

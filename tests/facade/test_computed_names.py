@@ -113,25 +113,23 @@ def test_every_kind_of_lock_is_held_during_the_call_and_released_after_an_except
         assert not is_held()
 
 
-def test_tasks_with_the_same_name_take_turns_and_others_do_not_wait():
-    async def main():
-        async with AsyncMemoryCluster() as cluster:
-            entered, may_leave = asyncio.Queue(), asyncio.Event()
+@pytest.mark.backend("asyncio")
+async def test_tasks_with_the_same_name_take_turns_and_others_do_not_wait():
+    async with AsyncMemoryCluster() as cluster:
+        entered, may_leave = asyncio.Queue(), asyncio.Event()
 
-            @cluster.lock(lambda user: f"user/{user}")
-            async def work(user):
-                entered.put_nowait(user)
-                await may_leave.wait()
-                return user
+        @cluster.lock(lambda user: f"user/{user}")
+        async def work(user):
+            entered.put_nowait(user)
+            await may_leave.wait()
+            return user
 
-            assert inspect.iscoroutinefunction(work)
-            calls = asyncio.gather(work("ada"), work("ada"), work(user="bob"))
-            assert {await entered.get(), await entered.get()} == {"ada", "bob"}
-            assert (len((await cluster.lock("user/ada").info()).waiters), entered.empty()) == (1, True)
-            may_leave.set()
-            assert await calls == ["ada", "ada", "bob"]
-
-    asyncio.run(main())
+        assert inspect.iscoroutinefunction(work)
+        calls = asyncio.gather(work("ada"), work("ada"), work(user="bob"))
+        assert {await entered.get(), await entered.get()} == {"ada", "bob"}
+        assert (len((await cluster.lock("user/ada").info()).waiters), entered.empty()) == (1, True)
+        may_leave.set()
+        assert await calls == ["ada", "ada", "bob"]
 
 
 async def later(user):

@@ -18,6 +18,7 @@ from tauraft import errors
 from tauraft.testing import MemoryCluster
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron.messages import Begin, Finish
+from tests.async_tests import on_both_backends
 from tests.facade.test_facade import awaited, blocking
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
@@ -324,73 +325,65 @@ def test_how_a_run_ended_is_said_until_it_is_heard(host: MachineHost) -> None:
 # ---- asyncio and trio ----
 
 
-def test_a_coroutine_function_is_a_task_and_a_plain_one_runs_on_a_thread(
-    host: MachineHost, run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
-) -> None:
-    async def story() -> None:
-        where: dict[str, int] = {}
-        cluster = awaited(host)
+@on_both_backends
+async def test_a_coroutine_function_is_a_task_and_a_plain_one_runs_on_a_thread(host: MachineHost) -> None:
+    where: dict[str, int] = {}
+    cluster = awaited(host)
 
-        @cluster.cron("@every 1d", name="coroutine")
-        async def coroutine(tick: tauraft.AsyncTick) -> None:
-            tick.check()
-            where["coroutine"] = threading.get_ident()
+    @cluster.cron("@every 1d", name="coroutine")
+    async def coroutine(tick: tauraft.AsyncTick) -> None:
+        tick.check()
+        where["coroutine"] = threading.get_ident()
 
-        @cluster.cron("@every 1d", name="plain")
-        def plain(tick: tauraft.AsyncTick) -> None:
-            where["plain"] = threading.get_ident()
+    @cluster.cron("@every 1d", name="plain")
+    def plain(tick: tauraft.AsyncTick) -> None:
+        where["plain"] = threading.get_ident()
 
-        @cluster.cron("@every 1d", name="bad")
-        async def bad(tick: tauraft.AsyncTick) -> None:
-            raise ValueError("text")
+    @cluster.cron("@every 1d", name="bad")
+    async def bad(tick: tauraft.AsyncTick) -> None:
+        raise ValueError("text")
 
-        async with cluster:
-            for name in ("coroutine", "plain", "bad"):
-                await cluster.schedules.trigger(name)
-                await over(cluster, name)
-            assert where["coroutine"] == threading.get_ident() != where["plain"]
-            (row,) = await cluster.schedules.history("bad")
-            assert (row.state, row.error) == ("FAILED", "ValueError: text")
-            assert await cluster.schedules.next("bad")
-
-    run(story)
+    async with cluster:
+        for name in ("coroutine", "plain", "bad"):
+            await cluster.schedules.trigger(name)
+            await over(cluster, name)
+        assert where["coroutine"] == threading.get_ident() != where["plain"]
+        (row,) = await cluster.schedules.history("bad")
+        assert (row.state, row.error) == ("FAILED", "ValueError: text")
+        assert await cluster.schedules.next("bad")
 
 
-def test_a_coroutine_is_cancelled_when_it_is_replaced_or_past_its_time_out(
-    host: MachineHost, run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
-) -> None:
-    async def story() -> None:
-        import anyio
+@on_both_backends
+async def test_a_coroutine_is_cancelled_when_it_is_replaced_or_past_its_time_out(host: MachineHost) -> None:
+    import anyio
 
-        cancelled: list[str] = []
-        began = {"replaced": anyio.Event(), "late": anyio.Event()}
-        cluster = awaited(host)
+    cancelled: list[str] = []
+    began = {"replaced": anyio.Event(), "late": anyio.Event()}
+    cluster = awaited(host)
 
-        async def work(tick: tauraft.AsyncTick) -> None:
-            if cancelled and tick.job == "replaced":
-                return
-            began[tick.job].set()
-            try:
-                await anyio.sleep(60)
-            finally:
-                cancelled.append(tick.job)
+    async def work(tick: tauraft.AsyncTick) -> None:
+        if cancelled and tick.job == "replaced":
+            return
+        began[tick.job].set()
+        try:
+            await anyio.sleep(60)
+        finally:
+            cancelled.append(tick.job)
 
-        cluster.cron("@every 1d", name="replaced", overlap="replace")(work)
-        cluster.cron("@every 1d", name="late", timeout=0.3)(work)
-        async with cluster:
-            await cluster.schedules.trigger("replaced")
-            await began["replaced"].wait()
-            await cluster.schedules.trigger("replaced")
-            await over(cluster, "replaced")
-            rows = await cluster.schedules.history("replaced")
-            assert sorted((row.state, row.reason) for row in rows) == [("LOST", "replaced"), ("OK", "triggered")]
-            await cluster.schedules.trigger("late")
-            await over(cluster, "late")
-            (row,) = await cluster.schedules.history("late")
-            assert (row.state, row.error) == ("FAILED", "TimeoutError: it ran longer than 0.3 s")
-        assert cancelled == ["replaced", "late"]
-
-    run(story)
+    cluster.cron("@every 1d", name="replaced", overlap="replace")(work)
+    cluster.cron("@every 1d", name="late", timeout=0.3)(work)
+    async with cluster:
+        await cluster.schedules.trigger("replaced")
+        await began["replaced"].wait()
+        await cluster.schedules.trigger("replaced")
+        await over(cluster, "replaced")
+        rows = await cluster.schedules.history("replaced")
+        assert sorted((row.state, row.reason) for row in rows) == [("LOST", "replaced"), ("OK", "triggered")]
+        await cluster.schedules.trigger("late")
+        await over(cluster, "late")
+        (row,) = await cluster.schedules.history("late")
+        assert (row.state, row.error) == ("FAILED", "TimeoutError: it ran longer than 0.3 s")
+    assert cancelled == ["replaced", "late"]
 
 
 def test_closing_cancels_what_runs_and_nothing_runs_afterwards(
@@ -433,24 +426,20 @@ async def over(cluster: Any, job: str) -> None:
             await anyio.sleep(0.01)
 
 
-def test_a_cluster_may_be_closed_from_a_function_that_it_runs(
-    host: MachineHost, run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
-) -> None:
-    async def story() -> None:
-        import anyio
+@on_both_backends
+async def test_a_cluster_may_be_closed_from_a_function_that_it_runs(host: MachineHost) -> None:
+    import anyio
 
-        cluster = await awaited(host).start()
+    cluster = await awaited(host).start()
 
-        @cluster.cron("@every 1d", name="job")
-        async def job(tick: tauraft.AsyncTick) -> None:
-            await cluster.close()
+    @cluster.cron("@every 1d", name="job")
+    async def job(tick: tauraft.AsyncTick) -> None:
+        await cluster.close()
 
-        with anyio.fail_after(10):
-            await cluster.schedules.trigger("job")  # the job that was just added is already declared
-            while cluster._caller.is_open:
-                await anyio.sleep(0.01)
-
-    run(story)
+    with anyio.fail_after(10):
+        await cluster.schedules.trigger("job")  # the job that was just added is already declared
+        while cluster._caller.is_open:
+            await anyio.sleep(0.01)
 
 
 def test_a_blocking_cluster_may_be_closed_from_a_function_that_it_runs_and_twice(memory: MemoryCluster) -> None:

@@ -106,21 +106,21 @@ def test_an_operators_command_needs_the_callers_rank(cluster: MemoryCluster, del
     assert asyncio.run(Delegate(cluster, "web", Rank.OPERATOR).submit(Break("lock", "stuck"))) is None
 
 
-def test_a_cancelled_wait_is_withdrawn_and_one_that_runs_out_raises(cluster: MemoryCluster, delegate: Delegate) -> None:
-    async def story() -> None:
-        first, second = [(await delegate.open_session(ttl=60)).credential for _ in range(2)]
-        await delegate.submit(Acquire("lock"), session=first)
-        wait = asyncio.create_task(delegate.submit(Acquire("lock"), session=second, wait=30))
-        await until_waiting(delegate, 1)
-        wait.cancel()
-        await until_waiting(delegate, 0)
-        wait = asyncio.create_task(delegate.submit(Acquire("lock"), session=second, wait=30))
-        await until_waiting(delegate, 1)
-        cluster.advance(31)
-        with pytest.raises(errors.WaitTimeout):
-            await wait
-
-    asyncio.run(story())
+@pytest.mark.backend("asyncio")
+async def test_a_cancelled_wait_is_withdrawn_and_one_that_runs_out_raises(
+    cluster: MemoryCluster, delegate: Delegate
+) -> None:
+    first, second = [(await delegate.open_session(ttl=60)).credential for _ in range(2)]
+    await delegate.submit(Acquire("lock"), session=first)
+    wait = asyncio.create_task(delegate.submit(Acquire("lock"), session=second, wait=30))
+    await until_waiting(delegate, 1)
+    wait.cancel()
+    await until_waiting(delegate, 0)
+    wait = asyncio.create_task(delegate.submit(Acquire("lock"), session=second, wait=30))
+    await until_waiting(delegate, 1)
+    cluster.advance(31)
+    with pytest.raises(errors.WaitTimeout):
+        await wait
 
 
 def test_an_expired_session_is_lost(cluster: MemoryCluster, delegate: Delegate) -> None:

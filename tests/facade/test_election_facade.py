@@ -17,6 +17,7 @@ from tauraft.protocol.system import Close
 from tauraft.replica.service_interface import LeaderInfo
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
+from tests.async_tests import on_both_backends
 from tests.facade.test_facade import awaited, blocking
 from tests.facade.test_holds import InThread
 from tests.polling import wait_until
@@ -38,18 +39,6 @@ def cluster(host: MachineHost) -> Iterator[Primitives]:
 def other(host: MachineHost, cluster: Primitives) -> Iterator[Primitives]:
     with blocking(host) as other:
         yield other
-
-
-def on_both_loops(story: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    @pytest.mark.parametrize("loop", ["asyncio", "trio"])
-    def run(host: MachineHost, loop: str) -> None:
-        if loop == "asyncio":
-            asyncio.run(story(host, asyncio.sleep))  # type: ignore[arg-type]
-        else:
-            trio.run(story, host, trio.sleep)
-
-    run.__name__ = story.__name__
-    return run
 
 
 def is_waiting(cluster: Primitives, name: str = "x", count: int = 1) -> Callable[[], bool]:
@@ -215,7 +204,7 @@ def test_resigning_from_another_thread_lets_the_body_end_before_the_next_starts(
     assert story == ["leads", "has ended", "the next"]
 
 
-@on_both_loops
+@on_both_backends
 async def test_a_term_that_is_lost_cancels_its_body(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]
 ) -> None:
@@ -255,7 +244,7 @@ def test_what_was_asked_from_another_thread_counts_though_the_body_ends_by_itsel
         assert ahead.value().token > term.token
 
 
-@on_both_loops
+@on_both_backends
 async def test_closing_lets_main_end_before_another_starts(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]
 ) -> None:
@@ -294,7 +283,7 @@ async def test_closing_lets_main_end_before_another_starts(
     assert story == ["leads", "has ended", "the next"]
 
 
-@on_both_loops
+@on_both_backends
 async def test_transfer_from_another_task_cuts_the_body_first(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]
 ) -> None:
@@ -385,7 +374,7 @@ def test_who_does_not_lead_raft_when_elected_makes_way(
     assert len(began) == 1 and began[0] > first.token
 
 
-@on_both_loops
+@on_both_backends
 async def test_raft_leadership_cancels_its_body_when_another_leads(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]
 ) -> None:

@@ -25,6 +25,7 @@ from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.fencing.messages import CheckHold
 from tauraft_primitives.kv.messages import Put
+from tests.async_tests import on_both_backends
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
@@ -48,22 +49,6 @@ def awaited(host: MachineHost, session_ttl: float = 10) -> AsyncPrimitives:
 def cluster(host: MachineHost) -> Iterator[Primitives]:
     with blocking(host) as cluster:
         yield cluster
-
-
-def either_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Decorate an async test so that it runs once under asyncio and once under trio."""
-
-    @pytest.mark.parametrize("loop", ["asyncio", "trio"])
-    def run(host: MachineHost, loop: str) -> None:
-        sleep = asyncio.sleep if loop == "asyncio" else trio.sleep
-        if loop == "asyncio":
-            asyncio.run(test(host, sleep))  # type: ignore[arg-type]
-        else:
-            trio.run(test, host, sleep)
-
-    run.__name__ = test.__name__
-    run.__doc__ = test.__doc__
-    return run
 
 
 # ---- KV ----
@@ -362,7 +347,7 @@ def test_ctrl_c_while_acquiring_leaves_no_ghost(cluster: Primitives, host: Machi
 # ---- locks, async ----
 
 
-@either_loop
+@on_both_backends
 async def test_an_async_lock_is_taken_and_given_back(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]
 ) -> None:
@@ -381,7 +366,7 @@ async def test_an_async_lock_is_taken_and_given_back(
         assert await guarded()
 
 
-@either_loop
+@on_both_backends
 async def test_the_body_is_cancelled_when_the_hold_is_lost(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]
 ) -> None:
@@ -399,57 +384,50 @@ async def test_the_body_is_cancelled_when_the_hold_is_lost(
             assert not await hold.lost.wait(0.01)
 
 
-def test_cancelled_at_every_await_of_a_lock_nothing_stays_held(host: MachineHost) -> None:
+@pytest.mark.backend("asyncio")
+async def test_cancelled_at_every_await_of_a_lock_nothing_stays_held(host: MachineHost) -> None:
     async def use(cluster: AsyncPrimitives) -> None:
         async with cluster.lock("x", ttl=5):
             await cluster.kv.put("k", b"v")
 
-    async def story() -> None:
-        async with awaited(host) as cluster:
-            for steps in range(50):
-                task = asyncio.create_task(use(cluster))
-                for _ in range(steps % 12):
-                    await asyncio.sleep(0)
-                await asyncio.sleep((steps % 10) * 0.0003)
-                task.cancel()
-                with contextlib.suppress(asyncio.CancelledError):
-                    await task
-            hold = await cluster.lock("x").acquire(timeout=1)
-            await hold.release()
-            assert not await cluster.lock("x").locked()
-
-    asyncio.run(story())
-
-
-def test_cancelled_at_every_checkpoint_from_trio_nothing_stays_held(host: MachineHost) -> None:
-    async def story() -> None:
-        async with awaited(host) as cluster:
-            for steps in range(50):
-                with trio.move_on_after((steps % 25) * 0.0002):
-                    async with cluster.lock("x", ttl=5):
-                        await cluster.kv.put("k", b"v")
-            hold = await cluster.lock("x").acquire(timeout=1)
-            await hold.release()
-
-    trio.run(story)
-
-
-def test_an_outer_cancellation_inside_a_lock_stays_a_cancellation(host: MachineHost) -> None:
-    async def story() -> None:
-        async with awaited(host) as cluster:
-            entered = asyncio.Event()
-
-            async def body() -> None:
-                async with cluster.lock("x"):
-                    entered.set()
-                    await asyncio.sleep(30)
-
-            task = asyncio.create_task(body())
-            await entered.wait()
+    async with awaited(host) as cluster:
+        for steps in range(50):
+            task = asyncio.create_task(use(cluster))
+            for _ in range(steps % 12):
+                await asyncio.sleep(0)
+            await asyncio.sleep((steps % 10) * 0.0003)
             task.cancel()
-            with pytest.raises(asyncio.CancelledError):
+            with contextlib.suppress(asyncio.CancelledError):
                 await task
-            hold = await cluster.lock("x").acquire(timeout=1)
-            await hold.release()
+        hold = await cluster.lock("x").acquire(timeout=1)
+        await hold.release()
+        assert not await cluster.lock("x").locked()
 
-    asyncio.run(story())
+
+async def test_cancelled_at_every_checkpoint_from_trio_nothing_stays_held(host: MachineHost) -> None:
+    async with awaited(host) as cluster:
+        for steps in range(50):
+            with trio.move_on_after((steps % 25) * 0.0002):
+                async with cluster.lock("x", ttl=5):
+                    await cluster.kv.put("k", b"v")
+        hold = await cluster.lock("x").acquire(timeout=1)
+        await hold.release()
+
+
+@pytest.mark.backend("asyncio")
+async def test_an_outer_cancellation_inside_a_lock_stays_a_cancellation(host: MachineHost) -> None:
+    async with awaited(host) as cluster:
+        entered = asyncio.Event()
+
+        async def body() -> None:
+            async with cluster.lock("x"):
+                entered.set()
+                await asyncio.sleep(30)
+
+        task = asyncio.create_task(body())
+        await entered.wait()
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        hold = await cluster.lock("x").acquire(timeout=1)
+        await hold.release()

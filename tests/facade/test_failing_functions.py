@@ -37,58 +37,51 @@ async def run_once(cluster: AsyncMemoryCluster, job: str) -> Any:
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-def test_a_cron_run_fails_whatever_its_function_raises(backend: str) -> None:
+async def test_a_cron_run_fails_whatever_its_function_raises(backend: str) -> None:
     def plain(tick: Any) -> None:
         raise ERRORS[tick.job.split("/")[0]]
 
     async def coroutine(tick: Any) -> None:
         plain(tick)
 
-    async def story() -> None:
-        async with AsyncMemoryCluster() as cluster:
-            for name in ERRORS:
-                for number, function in enumerate((plain, coroutine, lambda tick: coroutine(tick))):
-                    cluster.cron("@every 1d", name=f"{name}/{number}")(function)
-                    row = await run_once(cluster, f"{name}/{number}")
-                    assert row.state == "FAILED" and name in row.error
-
-    anyio.run(story, backend=backend)
+    async with AsyncMemoryCluster() as cluster:
+        for name in ERRORS:
+            for number, function in enumerate((plain, coroutine, lambda tick: coroutine(tick))):
+                cluster.cron("@every 1d", name=f"{name}/{number}")(function)
+                row = await run_once(cluster, f"{name}/{number}")
+                assert row.state == "FAILED" and name in row.error
 
 
-def test_a_cron_run_ends_if_only_its_own_task_is_cancelled() -> None:
-    async def story() -> None:
-        async with AsyncMemoryCluster() as cluster:
+@pytest.mark.backend("asyncio")
+async def test_a_cron_run_ends_if_only_its_own_task_is_cancelled() -> None:
+    async with AsyncMemoryCluster() as cluster:
 
-            @cluster.cron("@every 1d", name="job")
-            async def job(tick: Any) -> None:
-                asyncio.current_task().cancel()  # type: ignore[union-attr]
-                await asyncio.Event().wait()
+        @cluster.cron("@every 1d", name="job")
+        async def job(tick: Any) -> None:
+            asyncio.current_task().cancel()  # type: ignore[union-attr]
+            await asyncio.Event().wait()
 
-            for _ in range(2):
-                assert (await run_once(cluster, "job")).error == "CancelledError"
-
-    asyncio.run(story())
+        for _ in range(2):
+            assert (await run_once(cluster, "job")).error == "CancelledError"
 
 
-def test_a_cron_run_is_left_for_another_process_if_all_tasks_are_cancelled() -> None:
-    async def story() -> None:
-        async with AsyncMemoryCluster() as cluster:
-            is_running = asyncio.Event()
+@pytest.mark.backend("asyncio")
+async def test_a_cron_run_is_left_for_another_process_if_all_tasks_are_cancelled() -> None:
+    async with AsyncMemoryCluster() as cluster:
+        is_running = asyncio.Event()
 
-            @cluster.cron("@every 1d", name="job")
-            async def job(tick: Any) -> None:
-                is_running.set()
-                await asyncio.Event().wait()
+        @cluster.cron("@every 1d", name="job")
+        async def job(tick: Any) -> None:
+            is_running.set()
+            await asyncio.Event().wait()
 
-            await cluster.schedules.trigger("job")
-            await is_running.wait()
-            others = asyncio.all_tasks() - {asyncio.current_task()}
-            for task in others:
-                task.cancel()
-            await asyncio.wait(others)
-            assert (await cluster.schedules.history("job"))[0].state == "RUNNING", "the session's end makes it lost"
-
-    asyncio.run(story())
+        await cluster.schedules.trigger("job")
+        await is_running.wait()
+        others = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in others:
+            task.cancel()
+        await asyncio.wait(others)
+        assert (await cluster.schedules.history("job"))[0].state == "RUNNING", "the session's end makes it lost"
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])

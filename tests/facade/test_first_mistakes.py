@@ -11,15 +11,13 @@ import tauraft
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 
 
-def test_with_in_place_of_async_with_is_told() -> None:
-    async def story() -> None:
-        cluster: Any
-        async with AsyncMemoryCluster() as cluster:
-            for entered in (tauraft.AsyncCluster("/raft/x"), cluster.lock("l"), cluster.kv.watch("k")):
-                with pytest.raises(TypeError, match="needs `async with`"), entered:
-                    pass
-
-    asyncio.run(story())
+@pytest.mark.backend("asyncio")
+async def test_with_in_place_of_async_with_is_told() -> None:
+    cluster: Any
+    async with AsyncMemoryCluster() as cluster:
+        for entered in (tauraft.AsyncCluster("/raft/x"), cluster.lock("l"), cluster.kv.watch("k")):
+            with pytest.raises(TypeError, match="needs `async with`"), entered:
+                pass
 
 
 def test_async_with_in_place_of_with_is_told() -> None:

@@ -80,24 +80,22 @@ KINDS = sorted(of_every_kind(Work()))
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_async_cluster_runs_each_kind_of_function_to_its_end(kind: str) -> None:
-    async def story() -> None:
-        work = Work()
-        function = of_every_kind(work)[kind]
-        async with AsyncMemoryCluster() as cluster:
-            cluster.cron("@every 1d", name="job")(function)
-            await cluster.schedules.trigger("job")
-            while (await cluster.schedules.history("job"))[0].finished is None:
-                await asyncio.sleep(0.001)
-            assert (await cluster.schedules.history("job"))[0].state == "OK"
-            assert len(work.ran) == 1
-            assert await cluster.election("e").run(function) == b"done"
-            assert await cluster.once("o").run(function) == b"done"
-            assert await cluster.lock("l")(function)(7) == b"done"
-            assert len(work.ran) == 4
-            assert work.ran[-1] == (7,)
-
-    asyncio.run(story())
+@pytest.mark.backend("asyncio")
+async def test_an_async_cluster_runs_each_kind_of_function_to_its_end(kind: str) -> None:
+    work = Work()
+    function = of_every_kind(work)[kind]
+    async with AsyncMemoryCluster() as cluster:
+        cluster.cron("@every 1d", name="job")(function)
+        await cluster.schedules.trigger("job")
+        while (await cluster.schedules.history("job"))[0].finished is None:
+            await asyncio.sleep(0.001)
+        assert (await cluster.schedules.history("job"))[0].state == "OK"
+        assert len(work.ran) == 1
+        assert await cluster.election("e").run(function) == b"done"
+        assert await cluster.once("o").run(function) == b"done"
+        assert await cluster.lock("l")(function)(7) == b"done"
+        assert len(work.ran) == 4
+        assert work.ran[-1] == (7,)
 
 
 @pytest.mark.parametrize("kind", ["coroutine", "generator"])

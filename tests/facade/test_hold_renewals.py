@@ -62,17 +62,15 @@ def test_all_are_kept_by_few_commands(kind: str, renewals: list[None]) -> None:
     assert HELD / 20 <= len(renewals) < HELD, "they are renewed some eight times in 20 s"
 
 
-def test_one_that_is_over_is_lost_alone() -> None:
-    async def story() -> None:
-        async with AsyncMemoryCluster() as cluster:
-            holds = await locks(cluster)
-            for number in (7, 200):
-                await cluster.submit(Release(holds[number].name, holds[number].token))
-            for _ in range(20):
-                cluster.advance(0.5)
-            assert [number for number, hold in enumerate(holds) if hold.lost.is_set()] == [7, 200]
-
-    asyncio.run(story())
+@pytest.mark.backend("asyncio")
+async def test_one_that_is_over_is_lost_alone() -> None:
+    async with AsyncMemoryCluster() as cluster:
+        holds = await locks(cluster)
+        for number in (7, 200):
+            await cluster.submit(Release(holds[number].name, holds[number].token))
+        for _ in range(20):
+            cluster.advance(0.5)
+        assert [number for number, hold in enumerate(holds) if hold.lost.is_set()] == [7, 200]
 
 
 def test_what_the_cluster_has_no_room_for_is_sent_again_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -98,35 +96,30 @@ def test_what_the_cluster_has_no_room_for_is_sent_again_in_time(monkeypatch: pyt
     assert refused == 60
 
 
-def test_holds_are_kept_although_the_session_may_send_no_more_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.backend("asyncio")
+async def test_holds_are_kept_although_the_session_may_send_no_more_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tauraft.client.session.MAX_UNANSWERED", 20)
+    async with AsyncMemoryCluster() as cluster:
+        (hold,) = await locks(cluster, 1)
+        await cluster.lock("taken").acquire()
+        waits = [asyncio.ensure_future(cluster.lock("taken").acquire()) for _ in range(30)]
+        await asyncio.wait(waits, return_when=asyncio.FIRST_EXCEPTION)
+        with pytest.raises(errors.Overloaded):
+            await cluster.kv.put("key", b"")
+        for _ in range(20):
+            cluster.advance(0.5)
+        assert not hold.lost.is_set()
+        for wait in waits:
+            wait.cancel()
+        await asyncio.gather(*waits, return_exceptions=True)
 
-    async def story() -> None:
-        async with AsyncMemoryCluster() as cluster:
-            (hold,) = await locks(cluster, 1)
-            await cluster.lock("taken").acquire()
-            waits = [asyncio.ensure_future(cluster.lock("taken").acquire()) for _ in range(30)]
-            await asyncio.wait(waits, return_when=asyncio.FIRST_EXCEPTION)
-            with pytest.raises(errors.Overloaded):
-                await cluster.kv.put("key", b"")
+
+@pytest.mark.backend("asyncio")
+async def test_a_claim_that_is_extended_for_less_is_renewed_in_time() -> None:
+    async with AsyncMemoryCluster() as cluster:
+        await cluster.queue("jobs").put(b"job")
+        async with cluster.queue("jobs").claim(visibility=60) as job:
+            await job.extend(3)
             for _ in range(20):
                 cluster.advance(0.5)
-            assert not hold.lost.is_set()
-            for wait in waits:
-                wait.cancel()
-            await asyncio.gather(*waits, return_exceptions=True)
-
-    asyncio.run(story())
-
-
-def test_a_claim_that_is_extended_for_less_is_renewed_in_time() -> None:
-    async def story() -> None:
-        async with AsyncMemoryCluster() as cluster:
-            await cluster.queue("jobs").put(b"job")
-            async with cluster.queue("jobs").claim(visibility=60) as job:
-                await job.extend(3)
-                for _ in range(20):
-                    cluster.advance(0.5)
-                job.check()
-
-    asyncio.run(story())
+            job.check()

@@ -263,30 +263,26 @@ def _revoke(lease: Any) -> Any:
     return RevokeLease(lease.id, lease.token)
 
 
-def test_cancelled_while_it_is_granted_no_lease_stays(host: MachineHost) -> None:
-    async def story() -> None:
-        async with AsyncPrimitives(
-            NAMESPACE, AsyncCaller(host.open, timeout=5, session_ttl=10, label="test")
-        ) as cluster:
-            for steps in range(40):
-                task = asyncio.create_task(cluster.lease(60))
-                for _ in range(steps % 6):
-                    await asyncio.sleep(0)
-                await asyncio.sleep((steps % 8) * 0.0003)
-                if task.cancel():
-                    try:
-                        await (await task).revoke()
-                    except asyncio.CancelledError:
-                        pass
-                else:
-                    await task.result().revoke()
-            assert host.replica is not None
-            give_up = time.monotonic() + 5
-            while host.replica.machine._fsms["tauraft.kv"].leases:  # type: ignore[attr-defined]
-                assert time.monotonic() < give_up, "still waiting until every grant is withdrawn"
-                await asyncio.sleep(0.005)
-
-    asyncio.run(story())
+@pytest.mark.backend("asyncio")
+async def test_cancelled_while_it_is_granted_no_lease_stays(host: MachineHost) -> None:
+    async with AsyncPrimitives(NAMESPACE, AsyncCaller(host.open, timeout=5, session_ttl=10, label="test")) as cluster:
+        for steps in range(40):
+            task = asyncio.create_task(cluster.lease(60))
+            for _ in range(steps % 6):
+                await asyncio.sleep(0)
+            await asyncio.sleep((steps % 8) * 0.0003)
+            if task.cancel():
+                try:
+                    await (await task).revoke()
+                except asyncio.CancelledError:
+                    pass
+            else:
+                await task.result().revoke()
+        assert host.replica is not None
+        give_up = time.monotonic() + 5
+        while host.replica.machine._fsms["tauraft.kv"].leases:  # type: ignore[attr-defined]
+            assert time.monotonic() < give_up, "still waiting until every grant is withdrawn"
+            await asyncio.sleep(0.005)
 
 
 @pytest.mark.parametrize(

@@ -42,41 +42,34 @@ def test_what_one_thread_entered_another_gives_back(host: MachineHost, kind: str
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_one_task_of_asyncio_entered_another_gives_back(host: MachineHost, kind: str) -> None:
+@pytest.mark.backend("asyncio")
+async def test_what_one_task_of_asyncio_entered_another_gives_back(host: MachineHost, kind: str) -> None:
     take, wanted = KINDS[kind]
+    async with awaited(host) as cluster, awaited(host) as other:
+        generator = holding_async(take(cluster))
 
-    async def story() -> None:
-        async with awaited(host) as cluster, awaited(host) as other:
-            generator = holding_async(take(cluster))
+        async def step() -> bool:
+            return await anext(generator, "its end") == "its end"
 
-            async def step() -> bool:
-                return await anext(generator, "its end") == "its end"
-
-            assert not await asyncio.create_task(step())
-            assert await asyncio.create_task(step())
-            await asyncio.wait_for(is_free(other, wanted), 5)
-
-    asyncio.run(story())
+        assert not await asyncio.create_task(step())
+        assert await asyncio.create_task(step())
+        await asyncio.wait_for(is_free(other, wanted), 5)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_one_task_of_trio_entered_another_gives_back(host: MachineHost, kind: str) -> None:
+async def test_what_one_task_of_trio_entered_another_gives_back(host: MachineHost, kind: str) -> None:
     take, wanted = KINDS[kind]
+    async with awaited(host) as cluster, awaited(host) as other:
+        generator = holding_async(take(cluster))
 
-    async def story() -> None:
-        async with awaited(host) as cluster, awaited(host) as other:
-            generator = holding_async(take(cluster))
+        async def step(is_last: bool) -> None:
+            assert (await anext(generator, "its end") == "its end") is is_last
 
-            async def step(is_last: bool) -> None:
-                assert (await anext(generator, "its end") == "its end") is is_last
-
-            for is_last in (False, True):
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(step, is_last)
-            with trio.fail_after(5):
-                await is_free(other, wanted)
-
-    trio.run(story)
+        for is_last in (False, True):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(step, is_last)
+        with trio.fail_after(5):
+            await is_free(other, wanted)
 
 
 @pytest.mark.parametrize(

@@ -28,23 +28,21 @@ def test_every_added_function_runs(level: int, monkeypatch: pytest.MonkeyPatch) 
         wait_until(lambda: sorted(ran) == sorted(JOBS), "all have run", timeout_s=30)
 
 
-def test_functions_that_are_added_while_others_are_being_declared_run_too() -> None:
-    async def story() -> None:
-        ran: asyncio.Queue[str] = asyncio.Queue()
+@pytest.mark.backend("asyncio")
+async def test_functions_that_are_added_while_others_are_being_declared_run_too() -> None:
+    ran: asyncio.Queue[str] = asyncio.Queue()
 
-        async def function(tick: Any) -> None:
-            ran.put_nowait(tick.job)
+    async def function(tick: Any) -> None:
+        ran.put_nowait(tick.job)
 
-        async with AsyncMemoryCluster() as cluster:
-            for number, job in enumerate(JOBS):
-                cluster.cron("@every 1h", name=job)(function)
-                if number % 3 == 0:
-                    await cluster.barrier()
-            for job in JOBS:
-                await cluster.schedules.trigger(job)
-                assert await asyncio.wait_for(ran.get(), 30) == job
-
-    asyncio.run(story())
+    async with AsyncMemoryCluster() as cluster:
+        for number, job in enumerate(JOBS):
+            cluster.cron("@every 1h", name=job)(function)
+            if number % 3 == 0:
+                await cluster.barrier()
+        for job in JOBS:
+            await cluster.schedules.trigger(job)
+            assert await asyncio.wait_for(ran.get(), 30) == job
 
 
 def test_adding_a_function_does_not_cost_more_with_each_job() -> None:

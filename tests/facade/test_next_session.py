@@ -13,8 +13,9 @@ from tauraft.facade._blocking.caller import Caller
 from tauraft.facade._blocking.primitives import Primitives, Session
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
+from tests.async_tests import on_both_backends
 from tests.facade.test_election_facade import end_session
-from tests.facade.test_facade import NAMESPACE, awaited, blocking, either_loop
+from tests.facade.test_facade import NAMESPACE, awaited, blocking
 from tests.facade.test_holds import InThread
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
@@ -104,8 +105,8 @@ def test_a_block_whose_lock_is_lost_cannot_write_and_the_thread_can_afterwards(
         pass
 
 
-@either_loop
-async def test_a_body_that_is_cut_short_may_go_on_outside(host: MachineHost, sleep: object) -> None:
+@on_both_backends
+async def test_a_body_that_is_cut_short_may_go_on_outside(host: MachineHost) -> None:
     async with awaited(host) as cluster:
         with pytest.raises(errors.LockLost):
             async with cluster.lock("x") as hold:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from typing import Any
@@ -18,21 +18,14 @@ import tauraft
 from tauraft import errors
 from tauraft.commands import Ack, Enqueue
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
+from tests.async_tests import async_fixture, on_both_backends
 
-Story = Callable[[AsyncMemoryCluster], Awaitable[None]]
 
-
-def in_both_loops(story: Story) -> Callable[[str], None]:
-    @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-    def test(backend: str) -> None:
-        async def main() -> None:
-            async with AsyncMemoryCluster() as cluster:
-                with anyio.fail_after(60):
-                    await story(cluster)
-
-        anyio.run(main, backend=backend)
-
-    return test
+@async_fixture
+async def async_cluster() -> AsyncIterator[AsyncMemoryCluster]:
+    async with AsyncMemoryCluster() as cluster:
+        with anyio.fail_after(60):
+            yield cluster
 
 
 async def in_a_helper_task(call: Callable[[], Awaitable[Any]]) -> None:
@@ -50,12 +43,16 @@ def cluster() -> Iterator[MemoryCluster]:
 # ---- releasing through a handle ----
 
 
-@in_both_loops
-async def test_a_lock_is_released_whichever_step_runs_in_a_helper_task(cluster: AsyncMemoryCluster) -> None:
+@on_both_backends
+async def test_a_lock_is_released_whichever_step_runs_in_a_helper_task(async_cluster: AsyncMemoryCluster) -> None:
     async def directly(call: Callable[[], Awaitable[Any]]) -> None:
         await call()
 
-    for lock in (cluster.lock("x"), cluster.lock("x", reentrant="task"), cluster.lock("x", reentrant="session")):
+    for lock in (
+        async_cluster.lock("x"),
+        async_cluster.lock("x", reentrant="task"),
+        async_cluster.lock("x", reentrant="session"),
+    ):
         for acquiring in (directly, in_a_helper_task):
             for releasing in (directly, in_a_helper_task):
                 await acquiring(lock.acquire)
@@ -65,9 +62,9 @@ async def test_a_lock_is_released_whichever_step_runs_in_a_helper_task(cluster: 
                     await lock.release()
 
 
-@in_both_loops
-async def test_nested_reentrant_handles_each_release_one_level(cluster: AsyncMemoryCluster) -> None:
-    outer, inner, innermost = (cluster.lock("x", reentrant="task") for _ in range(3))
+@on_both_backends
+async def test_nested_reentrant_handles_each_release_one_level(async_cluster: AsyncMemoryCluster) -> None:
+    outer, inner, innermost = (async_cluster.lock("x", reentrant="task") for _ in range(3))
     for lock in (outer, inner, innermost):
         await lock.acquire()
     await in_a_helper_task(innermost.release)
@@ -77,9 +74,9 @@ async def test_nested_reentrant_handles_each_release_one_level(cluster: AsyncMem
     assert not await outer.locked()
 
 
-@in_both_loops
-async def test_the_hold_of_a_running_task_is_not_released_by_another(cluster: AsyncMemoryCluster) -> None:
-    lock = cluster.lock("x")
+@on_both_backends
+async def test_the_hold_of_a_running_task_is_not_released_by_another(async_cluster: AsyncMemoryCluster) -> None:
+    lock = async_cluster.lock("x")
 
     async def fail_to_acquire_and_release() -> None:
         assert await lock.try_acquire() is None
@@ -100,39 +97,37 @@ async def test_the_hold_of_a_running_task_is_not_released_by_another(cluster: As
         tasks.cancel_scope.cancel()
 
 
-@in_both_loops
-async def test_a_task_does_not_release_the_hold_of_the_task_that_started_it(cluster: AsyncMemoryCluster) -> None:
+@on_both_backends
+async def test_a_task_does_not_release_the_hold_of_the_task_that_started_it(async_cluster: AsyncMemoryCluster) -> None:
     async def clean_up() -> None:
         with pytest.raises(errors.NotHolder):
             await lock.release()
 
-    for lock in (cluster.lock("x"), cluster.lock("x", reentrant="task")):
+    for lock in (async_cluster.lock("x"), async_cluster.lock("x", reentrant="task")):
         async with lock:
             await in_a_helper_task(clean_up)
             assert await lock.locked()
 
 
 @pytest.mark.parametrize("method", ["acquire", "try_acquire"])
-def test_a_task_whose_wait_failed_does_not_release_what_another_acquired_in_wait_for(method: str) -> None:
-    async def main() -> None:
-        async with AsyncMemoryCluster() as cluster:
-            lock = cluster.lock("x")
+@pytest.mark.backend("asyncio")
+async def test_a_task_whose_wait_failed_does_not_release_what_another_acquired_in_wait_for(method: str) -> None:
+    async with AsyncMemoryCluster() as cluster:
+        lock = cluster.lock("x")
 
-            async def rival() -> None:
-                assert await asyncio.shield(lock.try_acquire()) is None
-                with pytest.raises(errors.NotHolder):
-                    await lock.release()
+        async def rival() -> None:
+            assert await asyncio.shield(lock.try_acquire()) is None
+            with pytest.raises(errors.NotHolder):
+                await lock.release()
 
-            await asyncio.wait_for(asyncio.shield(getattr(lock, method)()), 60)
-            await asyncio.create_task(rival())
-            await lock.release()
-
-    asyncio.run(main())
+        await asyncio.wait_for(asyncio.shield(getattr(lock, method)()), 60)
+        await asyncio.create_task(rival())
+        await lock.release()
 
 
-@in_both_loops
-async def test_a_task_releases_what_it_awaited_even_if_another_made_the_call(cluster: AsyncMemoryCluster) -> None:
-    lock = cluster.lock("x")
+@on_both_backends
+async def test_a_task_releases_what_it_awaited_even_if_another_made_the_call(async_cluster: AsyncMemoryCluster) -> None:
+    lock = async_cluster.lock("x")
     acquiring = lock.acquire()
 
     async def work() -> None:
@@ -143,22 +138,24 @@ async def test_a_task_releases_what_it_awaited_even_if_another_made_the_call(clu
     assert not await lock.locked()
 
 
-@in_both_loops
-async def test_methods_that_remember_their_caller_are_still_coroutine_functions(cluster: AsyncMemoryCluster) -> None:
-    lock = cluster.lock("x")
+@on_both_backends
+async def test_methods_that_remember_their_caller_are_still_coroutine_functions(
+    async_cluster: AsyncMemoryCluster,
+) -> None:
+    lock = async_cluster.lock("x")
     assert inspect.iscoroutinefunction(lock.acquire) and inspect.iscoroutinefunction(type(lock).release)
     assert list(inspect.signature(lock.acquire).parameters) == ["timeout", "blocking"]
 
 
-@in_both_loops
-async def test_the_late_release_of_a_lost_hold_leaves_the_next_one_alone(cluster: AsyncMemoryCluster) -> None:
-    lock = cluster.lock("x", ttl=5, renew=False)
+@on_both_backends
+async def test_the_late_release_of_a_lost_hold_leaves_the_next_one_alone(async_cluster: AsyncMemoryCluster) -> None:
+    lock = async_cluster.lock("x", ttl=5, renew=False)
 
     async def acquire_and_finish() -> None:
         await lock.acquire()
 
     await in_a_helper_task(acquire_and_finish)
-    cluster.advance(6)
+    async_cluster.advance(6)
     await in_a_helper_task(acquire_and_finish)
     with pytest.raises(errors.NotHolder):
         await lock.release()
@@ -187,19 +184,17 @@ def test_each_thread_releases_its_level_of_a_lock_that_the_session_holds(cluster
     assert not lock.locked()
 
 
-def test_parties_that_share_a_barrier_may_wrap_each_step_in_wait_for() -> None:
-    async def main() -> None:
-        async with AsyncMemoryCluster() as cluster:
-            barrier = cluster.double_barrier("b", 3)
+@pytest.mark.backend("asyncio")
+async def test_parties_that_share_a_barrier_may_wrap_each_step_in_wait_for() -> None:
+    async with AsyncMemoryCluster() as cluster:
+        barrier = cluster.double_barrier("b", 3)
 
-            async def party(wraps_enter: bool) -> None:
-                await (asyncio.shield(barrier.enter()) if wraps_enter else barrier.enter())
-                await asyncio.wait_for(asyncio.shield(barrier.leave()), 60)
+        async def party(wraps_enter: bool) -> None:
+            await (asyncio.shield(barrier.enter()) if wraps_enter else barrier.enter())
+            await asyncio.wait_for(asyncio.shield(barrier.leave()), 60)
 
-            await asyncio.gather(party(True), party(False), party(True))
-            assert (await barrier.info()).arrived == 0
-
-    asyncio.run(main())
+        await asyncio.gather(party(True), party(False), party(True))
+        assert (await barrier.info()).arrived == 0
 
 
 # ---- entering a block on a hold that has ended ----
@@ -228,11 +223,14 @@ def test_a_block_is_not_entered_on_what_was_released_or_lost(cluster: MemoryClus
             pytest.fail("the body ran")
 
 
-@in_both_loops
-async def test_an_async_block_is_not_entered_on_what_has_expired(cluster: AsyncMemoryCluster) -> None:
-    await cluster.queue("x").put(b"")
-    claim, hold = await cluster.queue("x").claim(visibility=5), await cluster.lock("x", ttl=5, renew=False).acquire()
-    cluster.advance(6)
+@on_both_backends
+async def test_an_async_block_is_not_entered_on_what_has_expired(async_cluster: AsyncMemoryCluster) -> None:
+    await async_cluster.queue("x").put(b"")
+    claim, hold = (
+        await async_cluster.queue("x").claim(visibility=5),
+        await async_cluster.lock("x", ttl=5, renew=False).acquire(),
+    )
+    async_cluster.advance(6)
     async with AsyncExitStack() as stack:
         with pytest.raises(errors.StaleClaim):
             await stack.enter_async_context(claim)

@@ -8,7 +8,7 @@ import os
 import signal
 import threading
 from collections import Counter as Tally
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -28,6 +28,7 @@ from tauraft_plugins.counters.fsm import Counters, Ids
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.queues.messages import Claimed, GiveBack, Nack, TakeItems
+from tests.async_tests import on_both_backends
 from tests.facade.test_facade import awaited, blocking
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
@@ -42,12 +43,6 @@ def host() -> MachineHost:
 def cluster(host: MachineHost) -> Iterator[Primitives]:
     with blocking(host) as cluster:
         yield cluster
-
-
-@pytest.fixture(params=["asyncio", "trio"])
-def run(request: pytest.FixtureRequest) -> Callable[[Callable[[], Coroutine[Any, Any, None]]], None]:
-    """Return a function that runs an async scenario. The test runs once with asyncio and once with trio."""
-    return trio.run if request.param == "trio" else lambda story: asyncio.run(story())
 
 
 def waiters(host: MachineHost) -> int:
@@ -612,41 +607,37 @@ async def settled(cluster: AsyncPrimitives) -> None:
 # ---- asyncio and trio ----
 
 
-def test_claims_are_awaited_or_entered(run: Any, host: MachineHost) -> None:
-    async def story() -> None:
-        async with awaited(host) as cluster:
-            queue = cluster.queue("q", max_attempts=2)
-            await queue.put_many([b"a", b"b", b"c"])
-            job = await queue.claim()
-            assert isinstance(job, tauraft.AsyncClaim)
-            await job.extend(5)
-            await job.ack()
-            async with queue.claim(timeout=None) as job:
-                assert job.body == b"b"
-            for _ in range(2):
-                with pytest.raises(ZeroDivisionError):
-                    async with queue.claim(timeout=5):
-                        raise ZeroDivisionError
-            with pytest.raises(errors.QueueEmpty):
-                await queue.claim()
-            (item,) = await queue.dead()
-            assert item.history == ("nack: ZeroDivisionError", "nack: ZeroDivisionError")
-            assert await queue.redrive(1) == 1
-            assert (await queue.peek()).body == b"c"
-            assert await queue.len() == 1
-
-    run(story)
+@on_both_backends
+async def test_claims_are_awaited_or_entered(host: MachineHost) -> None:
+    async with awaited(host) as cluster:
+        queue = cluster.queue("q", max_attempts=2)
+        await queue.put_many([b"a", b"b", b"c"])
+        job = await queue.claim()
+        assert isinstance(job, tauraft.AsyncClaim)
+        await job.extend(5)
+        await job.ack()
+        async with queue.claim(timeout=None) as job:
+            assert job.body == b"b"
+        for _ in range(2):
+            with pytest.raises(ZeroDivisionError):
+                async with queue.claim(timeout=5):
+                    raise ZeroDivisionError
+        with pytest.raises(errors.QueueEmpty):
+            await queue.claim()
+        (item,) = await queue.dead()
+        assert item.history == ("nack: ZeroDivisionError", "nack: ZeroDivisionError")
+        assert await queue.redrive(1) == 1
+        assert (await queue.peek()).body == b"c"
+        assert await queue.len() == 1
 
 
-def test_counters_and_ids_are_awaited(run: Any, host: MachineHost) -> None:
-    async def story() -> None:
-        async with awaited(host) as cluster:
-            counter = cluster.counter("c")
-            assert (await counter.add(5), await counter.reset(1), await counter.get()) == (5, 5, 1)
-            ids = cluster.ids("i", block=2)
-            assert [await ids.next() for _ in range(3)] == [1, 2, 3]
-
-    run(story)
+@on_both_backends
+async def test_counters_and_ids_are_awaited(host: MachineHost) -> None:
+    async with awaited(host) as cluster:
+        counter = cluster.counter("c")
+        assert (await counter.add(5), await counter.reset(1), await counter.get()) == (5, 5, 1)
+        ids = cluster.ids("i", block=2)
+        assert [await ids.next() for _ in range(3)] == [1, 2, 3]
 
 
 # ---- counters and ids ----

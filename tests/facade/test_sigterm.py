@@ -14,7 +14,8 @@ from tauraft.facade._blocking.caller import Caller
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.facade.caller import AsyncCaller
 from tauraft.facade.primitives import AsyncPrimitives
-from tests.facade.test_facade import NAMESPACE, either_loop
+from tests.async_tests import on_both_backends
+from tests.facade.test_facade import NAMESPACE
 from tests.facade.test_holds import InThread
 from tests.service.machine_replica import MachineHost
 
@@ -50,8 +51,8 @@ def test_without_a_signal_nothing_else_is_different(host: MachineHost) -> None:
     assert signal.getsignal(signal.SIGTERM) is before
 
 
-@either_loop
-async def test_an_async_block_is_cancelled_and_closed(host: MachineHost, sleep: object) -> None:
+@on_both_backends
+async def test_an_async_block_is_cancelled_and_closed(host: MachineHost) -> None:
     cluster = AsyncPrimitives(NAMESPACE, AsyncCaller(host.open, timeout=5, session_ttl=10, label="test"), signals=True)
     has_left = False
     with pytest.raises(SystemExit):
@@ -64,8 +65,8 @@ async def test_an_async_block_is_cancelled_and_closed(host: MachineHost, sleep: 
     assert has_left and cluster._caller.has_ended
 
 
-@either_loop
-async def test_an_error_of_the_block_itself_is_not_hidden(host: MachineHost, sleep: object) -> None:
+@on_both_backends
+async def test_an_error_of_the_block_itself_is_not_hidden(host: MachineHost) -> None:
     cluster = AsyncPrimitives(NAMESPACE, AsyncCaller(host.open, timeout=5, session_ttl=10, label="test"), signals=True)
     with pytest.raises(ValueError, match="while it ended"):
         async with cluster:

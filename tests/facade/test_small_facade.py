@@ -18,7 +18,8 @@ from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.rates.fsm import Rates
 from tauraft_primitives.groups.handle import _Present
 from tauraft_primitives.groups.messages import MemberRow
-from tests.facade.test_election_facade import all_of, end_session, on_both_loops
+from tests.async_tests import on_both_backends
+from tests.facade.test_election_facade import all_of, end_session
 from tests.facade.test_facade import awaited, blocking
 from tests.facade.test_holds import InThread
 from tests.polling import wait_until
@@ -114,7 +115,7 @@ def test_work_that_raises_was_not_done(cluster: Primitives, other: Primitives) -
     assert cluster.once("y").info().state == "idle"
 
 
-@on_both_loops
+@on_both_backends
 async def test_work_that_loses_its_turn_is_cancelled_and_the_next_runs_it(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]
 ) -> None:
@@ -277,7 +278,7 @@ def test_a_lost_workers_partitions_go_to_the_others(host: MachineHost, cluster: 
     doomed.close()
 
 
-@on_both_loops
+@on_both_backends
 async def test_a_worker_is_cut_short_when_its_partition_is_called_for_and_none_overlap(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]
 ) -> None:

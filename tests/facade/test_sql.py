@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -75,18 +74,16 @@ def test_which_keys_changed_between_two_revisions(cluster: tauraft.Cluster) -> N
     assert found.rows == (("changed/1",), ("changed/2",))
 
 
-def test_the_async_facade_asks_the_same(cluster: tauraft.Cluster) -> None:
-    async def story() -> None:
-        async with tauraft.AsyncCluster("/raft/sql3", storage="memory") as other:
-            await other.kv.put("k", "v")
-            assert (await other.sql("SELECT key FROM kv")).rows == (("k",),)
-            past = other.as_of(datetime.now(UTC) + timedelta(days=1))
-            assert isinstance(past, AsyncPast)
-            assert (await past.sql("SELECT count(*) FROM kv")).rows == ((1,),)
-            revision = await other.kv.put("k", "w")
-            assert (await other.as_of(revision=revision).sql("SELECT value FROM kv")).rows == ((b"w",),)
-
-    asyncio.run(story())
+@pytest.mark.backend("asyncio")
+async def test_the_async_facade_asks_the_same(cluster: tauraft.Cluster) -> None:
+    async with tauraft.AsyncCluster("/raft/sql3", storage="memory") as other:
+        await other.kv.put("k", "v")
+        assert (await other.sql("SELECT key FROM kv")).rows == (("k",),)
+        past = other.as_of(datetime.now(UTC) + timedelta(days=1))
+        assert isinstance(past, AsyncPast)
+        assert (await past.sql("SELECT count(*) FROM kv")).rows == ((1,),)
+        revision = await other.kv.put("k", "w")
+        assert (await other.as_of(revision=revision).sql("SELECT value FROM kv")).rows == ((b"w",),)
 
 
 @pytest.mark.parametrize(

@@ -180,25 +180,23 @@ def test_a_thread_does_not_wait_for_its_own_block(host: MachineHost) -> None:
     assert [type(result) for result in results] == [errors.LockLost]
 
 
-def test_a_task_ends_its_work_while_another_closes(host: MachineHost) -> None:
-    async def story() -> None:
-        cluster = await awaited(host).start()
-        began, may_end, ended = asyncio.Event(), asyncio.Event(), []
+@pytest.mark.backend("asyncio")
+async def test_a_task_ends_its_work_while_another_closes(host: MachineHost) -> None:
+    cluster = await awaited(host).start()
+    began, may_end, ended = asyncio.Event(), asyncio.Event(), []
 
-        async def main(term: Any) -> str:
-            began.set()
-            await may_end.wait()
-            ended.append(term.lost.is_set())
-            return "result"
+    async def main(term: Any) -> str:
+        began.set()
+        await may_end.wait()
+        ended.append(term.lost.is_set())
+        return "result"
 
-        leading = asyncio.create_task(cluster.election("e").run(main))
-        await began.wait()
-        closing = asyncio.create_task(cluster.close())
-        while not cluster._caller._takes_no_work:
-            await asyncio.sleep(0.001)
-        may_end.set()
-        assert await leading == "result"
-        await closing
-        assert ended == [False]
-
-    asyncio.run(story())
+    leading = asyncio.create_task(cluster.election("e").run(main))
+    await began.wait()
+    closing = asyncio.create_task(cluster.close())
+    while not cluster._caller._takes_no_work:
+        await asyncio.sleep(0.001)
+    may_end.set()
+    assert await leading == "result"
+    await closing
+    assert ended == [False]

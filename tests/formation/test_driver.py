@@ -21,6 +21,7 @@ from tauraft.formation.genesis import AcceptedGenesis, AcceptorRecord, Ballot, G
 from tauraft.limits import MAX_MET
 from tauraft.simulator.world import deterministic_scheduling
 from tauraft.transport.memory import MemoryNetwork, MemoryTransport
+from tests.async_tests import run_on_virtual_clock
 
 NAMESPACE = "/raft/a"
 REPORT = messages.PeerReport("b", 1, (), 1.0, messages.State.MEMBER, b"c" * 16)
@@ -122,53 +123,44 @@ class World:
             await anyio.sleep_forever()
 
 
-def run(story: Callable[[], Awaitable[Any]]) -> None:
-    trio.run(story, clock=trio.testing.MockClock(autojump_threshold=0))
-
-
 @pytest.mark.parametrize(
     ("count", "gap_s"), [(1, 0.0), (2, 0.0), (3, 0.0), (3, 0.2), (3, 0.5), (5, 0.0), (5, 3.0), (20, 0.0), (20, 0.5)]
 )
-def test_nodes_that_know_one_another_end_in_one_cluster(count: int, gap_s: float) -> None:
-    async def story() -> None:
-        world = World(count)
-        names = [f"n{number:02}" for number in range(count)]
-        with anyio.move_on_after(60):
-            async with anyio.create_task_group() as tasks:
-                for number, name in enumerate(reversed(names)):
-                    tasks.start_soon(partial(world.node, name, names, after_s=number * gap_s))
-                while len(world.formed) < count:
-                    await anyio.sleep(0.1)
-                tasks.cancel_scope.cancel()
-        assert set(world.formed) == set(names)
-        assert len({formed.genesis.cluster_id for formed in world.formed.values()}) == 1
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_nodes_that_know_one_another_end_in_one_cluster(count: int, gap_s: float) -> None:
+    world = World(count)
+    names = [f"n{number:02}" for number in range(count)]
+    with anyio.move_on_after(60):
+        async with anyio.create_task_group() as tasks:
+            for number, name in enumerate(reversed(names)):
+                tasks.start_soon(partial(world.node, name, names, after_s=number * gap_s))
+            while len(world.formed) < count:
+                await anyio.sleep(0.1)
+            tasks.cancel_scope.cancel()
+    assert set(world.formed) == set(names)
+    assert len({formed.genesis.cluster_id for formed in world.formed.values()}) == 1
 
 
 @pytest.mark.parametrize("count", [3, 5])
-def test_nodes_that_hear_of_one_another_end_in_one_cluster(count: int) -> None:
+@pytest.mark.virtual_clock
+async def test_nodes_that_hear_of_one_another_end_in_one_cluster(count: int) -> None:
     """Each node has only the previous node as a seed, and the first has none.
 
     They learn of the rest from each other.
     """
-
-    async def story() -> None:
-        world = World(count)
-        names = [f"n{number:02}" for number in range(count)]
-        with anyio.move_on_after(60):
-            async with anyio.create_task_group() as tasks:
-                for number, name in enumerate(names):
-                    tasks.start_soon(
-                        partial(world.node, name, names[max(0, number - 1) : number], options=Options(expect=count))
-                    )
-                while len(world.formed) < count:
-                    await anyio.sleep(0.1)
-                tasks.cancel_scope.cancel()
-        assert set(world.formed) == set(names)
-        assert len({formed.genesis.cluster_id for formed in world.formed.values()}) == 1
-
-    run(story)
+    world = World(count)
+    names = [f"n{number:02}" for number in range(count)]
+    with anyio.move_on_after(60):
+        async with anyio.create_task_group() as tasks:
+            for number, name in enumerate(names):
+                tasks.start_soon(
+                    partial(world.node, name, names[max(0, number - 1) : number], options=Options(expect=count))
+                )
+            while len(world.formed) < count:
+                await anyio.sleep(0.1)
+            tasks.cancel_scope.cancel()
+    assert set(world.formed) == set(names)
+    assert len({formed.genesis.cluster_id for formed in world.formed.values()}) == 1
 
 
 class SeesThemRun(StaticDiscoverer):
@@ -179,20 +171,18 @@ class SeesThemRun(StaticDiscoverer):
 
 
 @pytest.mark.parametrize(("discoverer", "window_s"), [(StaticDiscoverer, 10), (SeesThemRun, 60)])
-def test_who_does_not_answer_is_waited_for_longer_when_it_is_seen_to_run(
+@pytest.mark.virtual_clock
+async def test_who_does_not_answer_is_waited_for_longer_when_it_is_seen_to_run(
     discoverer: type[StaticDiscoverer], window_s: float
 ) -> None:
-    async def story() -> None:
-        world = World()
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(partial(world.node, "a", ["a", "mute"], discoverer=discoverer))
-            await anyio.sleep(window_s - 1)
-            assert not world.formed
-            await anyio.sleep(5)
-            assert set(world.formed) == {"a"}
-            tasks.cancel_scope.cancel()
-
-    run(story)
+    world = World()
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(partial(world.node, "a", ["a", "mute"], discoverer=discoverer))
+        await anyio.sleep(window_s - 1)
+        assert not world.formed
+        await anyio.sleep(5)
+        assert set(world.formed) == {"a"}
+        tasks.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("started", [2, 3, 4, 7])
@@ -232,7 +222,7 @@ def test_new_nodes_that_meet_each_other_first_join_the_running_cluster(expect: i
             await anyio.sleep(20)
             tasks.cancel_scope.cancel()
 
-    run(story)
+    run_on_virtual_clock(story)
     assert set(world.formed) == {*old, *new}
     assert len({formed.genesis for formed in world.formed.values()}) == 1
 
@@ -250,65 +240,57 @@ def test_a_node_that_forms_alone_behind_a_dns_name_warns_of_separate_clusters(ca
     "expects",
     [(None, 2), (2, None), (None, 3), (3, None), (3, 3, None), (3, None, 3), (None, 3, None), (3, None, None)],
 )
-def test_nodes_with_and_without_expect_form_one_cluster(expects: tuple[int | None, ...]) -> None:
-    async def story() -> None:
-        world = World(len(expects))
-        names = ["a", "b", "c"][: len(expects)]
-        with anyio.move_on_after(60):
-            async with anyio.create_task_group() as tasks:
-                for name, expect in zip(names, expects, strict=True):
-                    tasks.start_soon(partial(world.node, name, names, options=Options(expect=expect)))
-                while len(world.formed) < len(names):
-                    await anyio.sleep(0.1)
-                tasks.cancel_scope.cancel()
-        assert set(world.formed) == set(names)
-        assert len({formed.genesis.cluster_id for formed in world.formed.values()}) == 1
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_nodes_with_and_without_expect_form_one_cluster(expects: tuple[int | None, ...]) -> None:
+    world = World(len(expects))
+    names = ["a", "b", "c"][: len(expects)]
+    with anyio.move_on_after(60):
+        async with anyio.create_task_group() as tasks:
+            for name, expect in zip(names, expects, strict=True):
+                tasks.start_soon(partial(world.node, name, names, options=Options(expect=expect)))
+            while len(world.formed) < len(names):
+                await anyio.sleep(0.1)
+            tasks.cancel_scope.cancel()
+    assert set(world.formed) == set(names)
+    assert len({formed.genesis.cluster_id for formed in world.formed.values()}) == 1
 
 
-def test_the_voters_of_a_genesis_are_told_by_one_that_finds_it_chosen_and_is_none_of_them() -> None:
+@pytest.mark.virtual_clock
+async def test_the_voters_of_a_genesis_are_told_by_one_that_finds_it_chosen_and_is_none_of_them() -> None:
     """b and c accepted the genesis while a was offline. All stopped before b, its only voter, knew it was chosen."""
-
-    async def story() -> None:
-        world = World(3)
-        incarnation = 4  # ``World.node`` uses the number of stores plus one
-        chosen = Genesis(bytes(16), NAMESPACE, (Voter("b", incarnation),), "b")
-        ballot = Ballot(1, "b")
-        for name in ("a", "b", "c"):
-            world.stores[name] = Store()
-        for name in ("b", "c"):
-            world.stores[name].acceptor = AcceptorRecord(ballot, AcceptedGenesis(ballot, chosen))
-        with anyio.move_on_after(60):
-            async with anyio.create_task_group() as tasks:
-                for name in ("a", "b", "c"):
-                    tasks.start_soon(partial(world.node, name, ["a", "b", "c"], options=Options(expect=3)))
-                while len(world.formed) < 3:
-                    await anyio.sleep(0.1)
-                tasks.cancel_scope.cancel()
-        assert {formed.genesis for formed in world.formed.values()} == {chosen}
-
-    run(story)
+    world = World(3)
+    incarnation = 4  # ``World.node`` uses the number of stores plus one
+    chosen = Genesis(bytes(16), NAMESPACE, (Voter("b", incarnation),), "b")
+    ballot = Ballot(1, "b")
+    for name in ("a", "b", "c"):
+        world.stores[name] = Store()
+    for name in ("b", "c"):
+        world.stores[name].acceptor = AcceptorRecord(ballot, AcceptedGenesis(ballot, chosen))
+    with anyio.move_on_after(60):
+        async with anyio.create_task_group() as tasks:
+            for name in ("a", "b", "c"):
+                tasks.start_soon(partial(world.node, name, ["a", "b", "c"], options=Options(expect=3)))
+            while len(world.formed) < 3:
+                await anyio.sleep(0.1)
+            tasks.cancel_scope.cancel()
+    assert {formed.genesis for formed in world.formed.values()} == {chosen}
 
 
-def test_a_founder_takes_the_genesis_from_another_though_nobody_leads_yet() -> None:
+@pytest.mark.virtual_clock
+async def test_a_founder_takes_the_genesis_from_another_though_nobody_leads_yet() -> None:
     """Two of the three chosen voters must start before there can be a leader that accepts join requests."""
-
-    async def story() -> None:
-        world = World(3, replica=Leaderless)
-        names = ["a", "b", "c"]
-        with anyio.move_on_after(60):
-            async with anyio.create_task_group() as tasks:
-                for name in names:
-                    tasks.start_soon(partial(world.node, name, names, options=Options(expect=3)))
-                while len(world.formed) < 3:
-                    await anyio.sleep(0.1)
-                tasks.cancel_scope.cancel()
-        assert set(world.formed) == set(names)
-        (genesis,) = {formed.genesis for formed in world.formed.values()}
-        assert {voter.peer_id for voter in genesis.voters} == set(names)
-
-    run(story)
+    world = World(3, replica=Leaderless)
+    names = ["a", "b", "c"]
+    with anyio.move_on_after(60):
+        async with anyio.create_task_group() as tasks:
+            for name in names:
+                tasks.start_soon(partial(world.node, name, names, options=Options(expect=3)))
+            while len(world.formed) < 3:
+                await anyio.sleep(0.1)
+            tasks.cancel_scope.cancel()
+    assert set(world.formed) == set(names)
+    (genesis,) = {formed.genesis for formed in world.formed.values()}
+    assert {voter.peer_id for voter in genesis.voters} == set(names)
 
 
 def form(world: World, *nodes: Callable[[], Awaitable[None]], patience_s: float = 60) -> None:
@@ -323,7 +305,7 @@ def form(world: World, *nodes: Callable[[], Awaitable[None]], patience_s: float 
                     await anyio.sleep(0.1)
                 tasks.cancel_scope.cancel()
 
-    run(story)
+    run_on_virtual_clock(story)
 
 
 @pytest.mark.parametrize("expect", [None, 3])
@@ -363,22 +345,20 @@ def test_every_address_behind_a_name_is_a_peer_once_it_is_found() -> None:
                     await anyio.sleep(0.1)
                 tasks.cancel_scope.cancel()
 
-    run(story)
+    run_on_virtual_clock(story)
     assert len({formed.genesis.cluster_id for formed in world.formed.values()}) == 1
 
 
-def test_nobody_at_the_named_addresses_is_waited_for_as_long_as_the_window() -> None:
-    async def story() -> None:
-        world = World()
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(partial(world.node, "a", ["/memory/gone"]))
-            await anyio.sleep(9)
-            assert not world.formed
-            await anyio.sleep(3)
-            assert set(world.formed) == {"a"}
-            tasks.cancel_scope.cancel()
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_nobody_at_the_named_addresses_is_waited_for_as_long_as_the_window() -> None:
+    world = World()
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(partial(world.node, "a", ["/memory/gone"]))
+        await anyio.sleep(9)
+        assert not world.formed
+        await anyio.sleep(3)
+        assert set(world.formed) == {"a"}
+        tasks.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("expect", [None, 2])
@@ -440,7 +420,7 @@ def test_who_names_thousands_of_peers_keeps_nobody_from_joining(before_s: float)
                 await anyio.sleep(0.1)
             tasks.cancel_scope.cancel()
 
-    run(story)
+    run_on_virtual_clock(story)
     assert world.formed["a"].genesis == world.formed["b"].genesis
     assert max(kept) <= (0 if before_s else MAX_MET)
 
@@ -483,7 +463,7 @@ def test_restarts_and_a_node_too_many_never_put_two_geneses_to_one_ballot(seed: 
                 tasks.cancel_scope.cancel()
 
     with deterministic_scheduling(seed):
-        run(story)
+        run_on_virtual_clock(story)
     assert len({world.formed[name].genesis for name in "abc"}) == 1
 
 
@@ -508,7 +488,7 @@ def test_who_answers_in_the_name_of_another_is_not_heard() -> None:
             for _ in range(2):
                 heard.append(await formation.meet("liar", theirs.addresses))
 
-    run(story)
+    run_on_virtual_clock(story)
     assert heard[0] is None and heard[1] is not None
 
 
@@ -574,56 +554,50 @@ def test_nodes_name_the_dead_voter_of_a_genesis_that_they_cannot_replace() -> No
 
 
 @pytest.mark.parametrize("expect", [None, 3])
-def test_new_nodes_wait_for_the_backup_storage_and_then_have_one_first_voter(expect: int | None) -> None:
-    async def story() -> None:
-        world, names = World(), list("abcde")
+@pytest.mark.virtual_clock
+async def test_new_nodes_wait_for_the_backup_storage_and_then_have_one_first_voter(expect: int | None) -> None:
+    world, names = World(), list("abcde")
 
-        def verdict() -> BackupVerdict:
-            return BackupVerdict("unreachable") if trio.current_time() < 40 else BackupVerdict(must_restore=True)
+    def verdict() -> BackupVerdict:
+        return BackupVerdict("unreachable") if trio.current_time() < 40 else BackupVerdict(must_restore=True)
 
-        async with anyio.create_task_group() as tasks:
-            for name in names:
-                tasks.start_soon(partial(world.node, name, names, options=Options(expect=expect), ask_backups=verdict))
-            await anyio.sleep(39)
-            assert not world.formed
-            await anyio.sleep(10)
-            tasks.cancel_scope.cancel()
-        (genesis,) = {world.formed[name].genesis for name in names}
-        assert len(genesis.voters) == 1
-
-    run(story)
+    async with anyio.create_task_group() as tasks:
+        for name in names:
+            tasks.start_soon(partial(world.node, name, names, options=Options(expect=expect), ask_backups=verdict))
+        await anyio.sleep(39)
+        assert not world.formed
+        await anyio.sleep(10)
+        tasks.cancel_scope.cancel()
+    (genesis,) = {world.formed[name].genesis for name in names}
+    assert len(genesis.voters) == 1
 
 
 @pytest.mark.parametrize("expect", [None, 2])
 @pytest.mark.parametrize("lacking", ["a", "c", "ab"])
-def test_new_nodes_form_no_cluster_if_only_some_have_a_backup_url(expect: int | None, lacking: str) -> None:
-    async def story() -> None:
-        world, names = World(), list("abc")
-        async with anyio.create_task_group() as tasks:
-            for name in names:
-                ask = None if name in lacking else partial(BackupVerdict, must_restore=True)
-                tasks.start_soon(partial(world.node, name, names, options=Options(expect=expect), ask_backups=ask))
-            await anyio.sleep(20)
-            tasks.cancel_scope.cancel()
-        assert not world.formed
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_new_nodes_form_no_cluster_if_only_some_have_a_backup_url(expect: int | None, lacking: str) -> None:
+    world, names = World(), list("abc")
+    async with anyio.create_task_group() as tasks:
+        for name in names:
+            ask = None if name in lacking else partial(BackupVerdict, must_restore=True)
+            tasks.start_soon(partial(world.node, name, names, options=Options(expect=expect), ask_backups=ask))
+        await anyio.sleep(20)
+        tasks.cancel_scope.cancel()
+    assert not world.formed
 
 
-def test_a_new_node_does_not_inherit_the_names_of_all_earlier_members() -> None:
-    async def story() -> None:
-        world, names = World(), list("abcdef")
-        async with anyio.create_task_group() as tasks:
-            for number, name in enumerate(names):
-                tasks.start_soon(partial(world.node, name, names[:number][-1:], after_s=20 * number))
-                if number:
-                    world.network.partition([name], names[: number - 1])
-            await anyio.sleep(20 * len(names))
-            report = await world.formations["e"].meet("f", ["/memory/f"])
-            assert report is not None and [peer.peer_id for peer in report.known] == ["e"]
-            tasks.cancel_scope.cancel()
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_a_new_node_does_not_inherit_the_names_of_all_earlier_members() -> None:
+    world, names = World(), list("abcdef")
+    async with anyio.create_task_group() as tasks:
+        for number, name in enumerate(names):
+            tasks.start_soon(partial(world.node, name, names[:number][-1:], after_s=20 * number))
+            if number:
+                world.network.partition([name], names[: number - 1])
+        await anyio.sleep(20 * len(names))
+        report = await world.formations["e"].meet("f", ["/memory/f"])
+        assert report is not None and [peer.peer_id for peer in report.known] == ["e"]
+        tasks.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize(
@@ -655,6 +629,6 @@ def test_new_nodes_that_met_a_cluster_replace_it_only_if_it_is_marked_as_stopped
             await anyio.sleep(40)
             tasks.cancel_scope.cancel()
 
-    run(story)
+    run_on_virtual_clock(story)
     assert set(world.formed) == {*old, *(new if restores else ())}
     assert len({formed.genesis for formed in world.formed.values()}) == 1 + restores

@@ -79,20 +79,16 @@ def test_a_namespace_that_is_ended_before_its_first_step_has_ended(monkeypatch: 
 
 
 @pytest.mark.parametrize("error", [StorageFailed("/data/log: writing failed"), StorageFull("/data/log")])
-def test_one_that_its_disk_has_ended_says_so(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
+async def test_one_that_its_disk_has_ended_says_so(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
     async def take_part(namespace: Namespace, transport: object) -> None:
         raise error
 
     monkeypatch.setattr(Namespace, "_take_part", take_part)
-
-    async def story() -> None:
-        async with a_node() as node:
-            opened = node.enter(OPTIONS)
-            await trio.testing.wait_all_tasks_blocked()
-            assert isinstance(opened.fatal_error, DataDirectoryError)
-            assert "the disk failed" in str(opened.fatal_error) and "/data/log" in str(opened.fatal_error)
-
-    trio.run(story)
+    async with a_node() as node:
+        opened = node.enter(OPTIONS)
+        await trio.testing.wait_all_tasks_blocked()
+        assert isinstance(opened.fatal_error, DataDirectoryError)
+        assert "the disk failed" in str(opened.fatal_error) and "/data/log" in str(opened.fatal_error)
 
 
 def of_another_user() -> list[Exception]:
@@ -176,7 +172,7 @@ def test_a_node_that_closes_opens_nothing_for_others_any_more(monkeypatch: pytes
     trio.run(story)
 
 
-def test_a_standby_that_would_hide_the_node_does_not_take_it_over(tmp_path: Path) -> None:
+async def test_a_standby_that_would_hide_the_node_does_not_take_it_over(tmp_path: Path) -> None:
     """The standby starts first. The process that runs the node then records a listen address that the standby lacks."""
 
     def host(**options: Any) -> Any:
@@ -186,15 +182,12 @@ def test_a_standby_that_would_hide_the_node_does_not_take_it_over(tmp_path: Path
         node.prepare("/raft/host")
         return node
 
-    async def story() -> None:
-        holder, standby = host(listen=["0.0.0.0:4001"], insecure=True), host()
-        holder.must_be_stopped()
-        with pytest.RaisesGroup(pytest.RaisesExc(DataDirectoryError, match=r"listen=\['0.0.0.0:4001'\]")):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(standby.run)
-                await standby.is_settled.wait()
-                reach.remember(holder.data_dir, holder.options)
-                holder.free_directory()
-        standby.free_directory()
-
-    trio.run(story)
+    holder, standby = host(listen=["0.0.0.0:4001"], insecure=True), host()
+    holder.must_be_stopped()
+    with pytest.RaisesGroup(pytest.RaisesExc(DataDirectoryError, match=r"listen=\['0.0.0.0:4001'\]")):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(standby.run)
+            await standby.is_settled.wait()
+            reach.remember(holder.data_dir, holder.options)
+            holder.free_directory()
+    standby.free_directory()

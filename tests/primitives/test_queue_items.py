@@ -4,7 +4,6 @@ import dataclasses
 from contextlib import ExitStack
 
 import pytest
-import trio
 
 import tauraft
 from tauraft import ItemChange, ItemInfo
@@ -149,18 +148,15 @@ def test_snoozing_uses_up_no_attempt_not_even_the_last_and_keeps_failures_in_the
         job.snooze(1)
 
 
-def test_the_same_calls_can_be_awaited():
-    async def main():
-        async with AsyncMemoryCluster() as cluster:
-            queue = cluster.queue("q")
-            await queue.put("x", id="i", delay=60)
-            assert await queue.reschedule("i")
-            async with queue.claim() as job:
-                await job.snooze(60)
-            assert await queue.cancel("i") == ItemChange(True, "delayed")
-            assert (await queue.get("i")).attempts == 0
-
-    trio.run(main)
+async def test_the_same_calls_can_be_awaited():
+    async with AsyncMemoryCluster() as cluster:
+        queue = cluster.queue("q")
+        await queue.put("x", id="i", delay=60)
+        assert await queue.reschedule("i")
+        async with queue.claim() as job:
+            await job.snooze(60)
+        assert await queue.cancel("i") == ItemChange(True, "delayed")
+        assert (await queue.get("i")).attempts == 0
 
 
 def test_below_level_3_each_call_names_the_level_and_a_refused_snooze_keeps_the_claim(monkeypatch):

@@ -125,31 +125,30 @@ def test_two_that_are_slow_do_not_hold_each_other_up() -> None:
 
 
 @pytest.mark.middle
-def test_over_a_slow_link_too_a_state_that_differs_is_replaced_by_the_first_snapshot_that_is_sent() -> None:
+@pytest.mark.simulation(seed=6)
+async def test_over_a_slow_link_too_a_state_that_differs_is_replaced_by_the_first_snapshot_that_is_sent(
+    world: World,
+) -> None:
     """The diverged replica is not missing any log entries, so it gets a snapshot only if it requests one itself."""
-
-    async def story(world: World) -> None:
-        world.snapshot_commands = 100
-        world.plugins = (biased(0),)
-        world.start_all()
-        leader = await world.wait_for_leader()
-        differing = next(node for node in world.nodes if node is not leader)
-        await differing.kill()
-        differing.plugins = (biased(1),)
-        differing.start()
-        await world.wait_until(lambda: differing.is_up)
-        async with world.client(ttl_s=600, has_choice=True) as client, trio.open_nursery() as nursery:
-            await client.opened()
-            for number in range(20):
-                await client.submit(Put(f"large-{number}", world.random.randbytes(100_000)))
-            nursery.start_soon(write, world, client)
-            slow_link(world, differing)
-            await client.submit(Write(5))
-            replica = differing.replica
-            assert replica is not None
-            await world.wait_until(lambda: replica.applying.is_renewing)
-            await world.wait_until(lambda: not replica.applying.is_renewing)
-            assert replica.machine.generation == 1
-            nursery.cancel_scope.cancel()
-
-    run_world(6, story)
+    world.snapshot_commands = 100
+    world.plugins = (biased(0),)
+    world.start_all()
+    leader = await world.wait_for_leader()
+    differing = next(node for node in world.nodes if node is not leader)
+    await differing.kill()
+    differing.plugins = (biased(1),)
+    differing.start()
+    await world.wait_until(lambda: differing.is_up)
+    async with world.client(ttl_s=600, has_choice=True) as client, trio.open_nursery() as nursery:
+        await client.opened()
+        for number in range(20):
+            await client.submit(Put(f"large-{number}", world.random.randbytes(100_000)))
+        nursery.start_soon(write, world, client)
+        slow_link(world, differing)
+        await client.submit(Write(5))
+        replica = differing.replica
+        assert replica is not None
+        await world.wait_until(lambda: replica.applying.is_renewing)
+        await world.wait_until(lambda: not replica.applying.is_renewing)
+        assert replica.machine.generation == 1
+        nursery.cancel_scope.cancel()

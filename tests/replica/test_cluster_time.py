@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
+from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft_primitives.kv.messages import Put
 from tauraft_primitives.locks.messages import Acquire
 
@@ -26,39 +26,34 @@ async def passed(world: World, seconds: float) -> float:
     return (leader.replica.now_of_reads_ns(0) - before) / 1e9
 
 
-def test_it_goes_on_when_the_machine_of_a_voter_was_started_anew() -> None:
+@pytest.mark.simulation(seed=1)
+async def test_it_goes_on_when_the_machine_of_a_voter_was_started_anew(world: World) -> None:
     """A reboot resets the voter's monotonic clock. If cluster time stalled, dead clients' locks would not expire."""
+    world.start_all()
+    leader = await world.wait_for_leader()
+    await trio.sleep(60)
+    first, second = (node for node in world.nodes if node is not leader)
+    await first.cut_power()
+    first.start()
+    await trio.sleep(3)
+    await second.cut_power()  # the quorum now depends on the rebooted voter
+    assert await passed(world, 10) == pytest.approx(10, rel=2 * RATE)
 
-    async def story(world: World) -> None:
-        world.start_all()
-        leader = await world.wait_for_leader()
-        await trio.sleep(60)
-        first, second = (node for node in world.nodes if node is not leader)
-        await first.cut_power()
-        first.start()
-        await trio.sleep(3)
-        await second.cut_power()  # the quorum now depends on the rebooted voter
+
+@pytest.mark.simulation(seed=1)
+async def test_it_goes_on_where_an_answer_takes_longer_than_the_next_heartbeat(world: World) -> None:
+    for one in world.nodes:
+        for other in world.nodes:
+            if one is not other:
+                world.network.set_faults(one.peer_id, other.peer_id, delay_s=(0.15, 0.18))
+    world.start_all()
+    await world.wait_for_leader()
+    async with world.client() as client, trio.open_nursery() as nursery:
+        await client.opened()
+        nursery.start_soon(write_now_and_then, client)
+        await trio.sleep(1)
         assert await passed(world, 10) == pytest.approx(10, rel=2 * RATE)
-
-    run_world(1, story)
-
-
-def test_it_goes_on_where_an_answer_takes_longer_than_the_next_heartbeat() -> None:
-    async def story(world: World) -> None:
-        for one in world.nodes:
-            for other in world.nodes:
-                if one is not other:
-                    world.network.set_faults(one.peer_id, other.peer_id, delay_s=(0.15, 0.18))
-        world.start_all()
-        await world.wait_for_leader()
-        async with world.client() as client, trio.open_nursery() as nursery:
-            await client.opened()
-            nursery.start_soon(write_now_and_then, client)
-            await trio.sleep(1)
-            assert await passed(world, 10) == pytest.approx(10, rel=2 * RATE)
-            nursery.cancel_scope.cancel()
-
-    run_world(1, story)
+        nursery.cancel_scope.cancel()
 
 
 async def write_now_and_then(client: SimulatedClient) -> None:
@@ -68,29 +63,28 @@ async def write_now_and_then(client: SimulatedClient) -> None:
 
 
 @pytest.mark.parametrize("stopped_s", [0.5, 0.9, 3.0])
-def test_a_hold_that_is_granted_when_the_leader_goes_on_lasts_as_long_as_its_holder_counts(stopped_s: float) -> None:
+@pytest.mark.simulation(seed=3)
+async def test_a_hold_that_is_granted_when_the_leader_goes_on_lasts_as_long_as_its_holder_counts(
+    world: World, stopped_s: float
+) -> None:
     """If the resumed leader added the time of its pause to the cluster clock, the new lock would expire too early."""
-
-    async def story(world: World) -> None:
-        world.start_all()
-        leader = await world.wait_for_leader()
-        async with world.client(has_choice=True) as one, world.client(has_choice=True) as two:
-            await one.opened()
-            await two.opened()
-            await trio.sleep(3)
-            await a_heartbeat_leaves(leader)
-            leader.pause()  # the heartbeat's replies queue up at the paused leader
-            await trio.sleep(stopped_s)
-            began = trio.current_time()
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(acquire, one)
-                await trio.sleep(0.01)
-                leader.resume()
-                await trio.sleep(0.1)
-                await acquire(two)
-            assert trio.current_time() - began >= TTL_S * (1 - 2 * RATE)
-
-    run_world(3, story)
+    world.start_all()
+    leader = await world.wait_for_leader()
+    async with world.client(has_choice=True) as one, world.client(has_choice=True) as two:
+        await one.opened()
+        await two.opened()
+        await trio.sleep(3)
+        await a_heartbeat_leaves(leader)
+        leader.pause()  # the heartbeat's replies queue up at the paused leader
+        await trio.sleep(stopped_s)
+        began = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(acquire, one)
+            await trio.sleep(0.01)
+            leader.resume()
+            await trio.sleep(0.1)
+            await acquire(two)
+        assert trio.current_time() - began >= TTL_S * (1 - 2 * RATE)
 
 
 async def a_heartbeat_leaves(leader: SimulatedNode) -> None:

@@ -34,70 +34,61 @@ async def applied_again(node: SimulatedNode) -> int:
     return revision - node.replica.change_log.base
 
 
-def test_commands_make_a_snapshot_due_however_few_entries_they_are_in() -> None:
-    async def story(world: World) -> None:
-        world.snapshot_commands = 400
-        world.start_all()
-        await world.wait_for_leader()
-        await put(world, 3_000)
-        for node in world.nodes:
-            assert node.replica is not None and node.replica.applied_index < 400
-            assert await applied_again(node) < 2 * 400
-
-    run_world(1, story)
+@pytest.mark.simulation(seed=1)
+async def test_commands_make_a_snapshot_due_however_few_entries_they_are_in(world: World) -> None:
+    world.snapshot_commands = 400
+    world.start_all()
+    await world.wait_for_leader()
+    await put(world, 3_000)
+    for node in world.nodes:
+        assert node.replica is not None and node.replica.applied_index < 400
+        assert await applied_again(node) < 2 * 400
 
 
-def test_large_commands_make_one_due_sooner() -> None:
-    async def story(world: World) -> None:
-        world.snapshot_commands = 1_000
-        world.start_all()
-        await world.wait_for_leader()
-        await put(world, 100, size_bytes=100_000, at_once=5)
-        for node in world.nodes:
-            assert await applied_again(node) < 100
-
-    run_world(2, story)
+@pytest.mark.simulation(seed=2)
+async def test_large_commands_make_one_due_sooner(world: World) -> None:
+    world.snapshot_commands = 1_000
+    world.start_all()
+    await world.wait_for_leader()
+    await put(world, 100, size_bytes=100_000, at_once=5)
+    for node in world.nodes:
+        assert await applied_again(node) < 100
 
 
-def test_a_replica_that_is_closed_leaves_next_to_nothing_to_apply() -> None:
-    async def story(world: World) -> None:
-        world.snapshot_commands = 10_000
-        world.start_all()
-        await world.wait_for_leader()
-        await put(world, 1_500)
-        for node in world.nodes:
-            assert node.replica is not None
-            await node.replica.compaction.take_last()
-            assert await applied_again(node) < 10
+@pytest.mark.simulation(seed=3)
+async def test_a_replica_that_is_closed_leaves_next_to_nothing_to_apply(world: World) -> None:
+    world.snapshot_commands = 10_000
+    world.start_all()
+    await world.wait_for_leader()
+    await put(world, 1_500)
+    for node in world.nodes:
         assert node.replica is not None
-        began = trio.current_time()
         await node.replica.compaction.take_last()
-        assert trio.current_time() == began, "nothing happened since: there is nothing to write"
+        assert await applied_again(node) < 10
+    assert node.replica is not None
+    began = trio.current_time()
+    await node.replica.compaction.take_last()
+    assert trio.current_time() == began, "nothing happened since: there is nothing to write"
 
-    run_world(3, story)
 
-
-def test_each_life_lets_the_log_go_up_to_the_snapshot_that_it_started_from() -> None:
+@pytest.mark.simulation(seed=4, replicas=1)
+async def test_each_life_lets_the_log_go_up_to_the_snapshot_that_it_started_from(world: World) -> None:
     """Otherwise a replica that takes only one snapshot between restarts would never compact its log."""
-
-    async def story(world: World) -> None:
-        world.snapshot_commands = 10_000
-        (node,) = world.nodes
+    world.snapshot_commands = 10_000
+    (node,) = world.nodes
+    node.start()
+    ends = []
+    for _ in range(4):
+        await world.wait_for_leader()
+        await put(world, 1_200)
+        assert node.replica is not None
+        await node.replica.compaction.take_last()
+        status = node.replica.raft.status()
+        ends.append((status.first_index, status.last_index))
+        await node.kill()
         node.start()
-        ends = []
-        for _ in range(4):
-            await world.wait_for_leader()
-            await put(world, 1_200)
-            assert node.replica is not None
-            await node.replica.compaction.take_last()
-            status = node.replica.raft.status()
-            ends.append((status.first_index, status.last_index))
-            await node.kill()
-            node.start()
-            await world.wait_until(lambda: node.is_up)
-        assert all(first > last - 10 for (_, last), (first, _) in pairwise(ends)), ends
-
-    run_world(4, story, replicas=1)
+        await world.wait_until(lambda: node.is_up)
+    assert all(first > last - 10 for (_, last), (first, _) in pairwise(ends)), ends
 
 
 def test_a_large_state_is_written_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -122,58 +113,54 @@ def test_a_large_state_is_written_less_often(monkeypatch: pytest.MonkeyPatch) ->
     assert 2_000 // 250 <= often <= 2_000 // 120
 
 
-def test_small_commands_do_not_rewrite_a_few_large_rows_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.simulation(seed=6, replicas=1)
+async def test_small_commands_do_not_rewrite_a_few_large_rows_again_and_again(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("tauraft.replica.snapshots.compaction.FEW_COMMANDS", 50)
-
-    async def story(world: World) -> None:
-        world.snapshot_commands = 10_000
-        world.start_all()
-        await world.wait_for_leader()
-        async with world.client(ttl_s=600, has_choice=True) as client:
-            await client.opened()
-            for number in range(8):
-                await client.submit(Put(f"large-{number}", bytes(1_000_000)))
-        [node] = world.nodes
-        assert node.replica is not None
-        index = await node.replica.compaction.take()
-        await put(world, 500)
-        await trio.sleep(5)
-        assert node.replica.compaction._log.snapshot.index == index
-        await put(world, 700)
-        await trio.sleep(5)
-        assert node.replica.compaction._log.snapshot.index > index
-
-    run_world(6, story, replicas=1)
+    world.snapshot_commands = 10_000
+    world.start_all()
+    await world.wait_for_leader()
+    async with world.client(ttl_s=600, has_choice=True) as client:
+        await client.opened()
+        for number in range(8):
+            await client.submit(Put(f"large-{number}", bytes(1_000_000)))
+    [node] = world.nodes
+    assert node.replica is not None
+    index = await node.replica.compaction.take()
+    await put(world, 500)
+    await trio.sleep(5)
+    assert node.replica.compaction._log.snapshot.index == index
+    await put(world, 700)
+    await trio.sleep(5)
+    assert node.replica.compaction._log.snapshot.index > index
 
 
-def test_commands_that_change_many_rows_make_a_snapshot_due_by_their_rows() -> None:
-    async def story(world: World) -> None:
-        world.snapshot_commands = 400
-        world.start_all()
-        node = await world.wait_for_leader()
-        async with world.client(ttl_s=600, has_choice=True) as client:
-            await client.opened()
-            for _ in range(25):
-                await client.submit(WriteBatch(tuple(Write(f"key-{number}", b"") for number in range(100))))
-        await trio.sleep(1)
-        assert await applied_again(node) <= 10
-
-    run_world(7, story, replicas=1)
+@pytest.mark.simulation(seed=7, replicas=1)
+async def test_commands_that_change_many_rows_make_a_snapshot_due_by_their_rows(world: World) -> None:
+    world.snapshot_commands = 400
+    world.start_all()
+    node = await world.wait_for_leader()
+    async with world.client(ttl_s=600, has_choice=True) as client:
+        await client.opened()
+        for _ in range(25):
+            await client.submit(WriteBatch(tuple(Write(f"key-{number}", b"") for number in range(100))))
+    await trio.sleep(1)
+    assert await applied_again(node) <= 10
 
 
-def test_the_replay_of_a_large_state_is_kept_to_a_tenth_of_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.simulation(seed=7, replicas=1)
+async def test_the_replay_of_a_large_state_is_kept_to_a_tenth_of_its_rows(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("tauraft.replica.snapshots.compaction.QUICK_REPLAY", 10)
     monkeypatch.setattr("tauraft.replica.snapshots.compaction.SMALL_SNAPSHOT_COST", 0)
-
-    async def story(world: World) -> None:
-        world.snapshot_commands = 20
-        world.start_all()
-        node = await world.wait_for_leader()
-        async with world.client(ttl_s=600, has_choice=True) as client:
-            await client.opened()
-            await client.submit(WriteBatch(tuple(Write(f"row-{number}", b"") for number in range(1_000))))
-        await put(world, 600)
-        await trio.sleep(1)
-        assert await applied_again(node) <= 200
-
-    run_world(7, story, replicas=1)
+    world.snapshot_commands = 20
+    world.start_all()
+    node = await world.wait_for_leader()
+    async with world.client(ttl_s=600, has_choice=True) as client:
+        await client.opened()
+        await client.submit(WriteBatch(tuple(Write(f"row-{number}", b"") for number in range(1_000))))
+    await put(world, 600)
+    await trio.sleep(1)
+    assert await applied_again(node) <= 200

@@ -28,7 +28,7 @@ from tauraft.machine.divergence import (
     unpack_parts,
 )
 from tauraft.names import SYSTEM
-from tauraft.simulator.world import SimulatedNode, World, run_world
+from tauraft.simulator.world import SimulatedNode, World
 from tauraft.storage.member_record import load_member
 from tauraft_primitives.kv.messages import Get, Put
 from tauraft_primitives.locks.messages import Acquire, Grant, Release
@@ -260,15 +260,12 @@ def test_the_checkpoints_of_equal_entries_are_equal_where_states_and_answers_are
 # ---- in a cluster ----
 
 
-def play(biases: Sequence[int], story: object) -> None:
-    async def whole(world: World) -> None:
-        for node, bias in zip(world.nodes, biases, strict=True):
-            node.plugins = (biased(bias),)
-        world.may_stop = lambda node, error: True
-        world.start_all()
-        await story(world)  # type: ignore[operator]
-
-    run_world(3, whole, replicas=len(biases))
+def start_biased(world: World, biases: Sequence[int]) -> None:
+    """Start each node with the plugin of its bias. The nodes are allowed to stop."""
+    for node, bias in zip(world.nodes, biases, strict=True):
+        node.plugins = (biased(bias),)
+    world.may_stop = lambda node, error: True
+    world.start_all()
 
 
 def has_halted(node: SimulatedNode) -> bool:
@@ -282,28 +279,27 @@ def tampered(node: SimulatedNode) -> None:
 
 
 @pytest.mark.parametrize("leads", [False, True])
-def test_a_replica_whose_system_state_diverges_halts_permanently(leads: bool) -> None:
-    async def story(world: World) -> None:
-        await move_leadership(world, world.nodes[0 if leads else 1])
-        async with world.client() as client:
-            await client.opened()
-            tampered(world.nodes[0])
-            await client.submit(Write(5))
-            await world.wait_until(lambda: has_halted(world.nodes[0]))
-            assert await client.submit(Write(6)) == 6, "the others go on"
-            assert await client.query(Read()) == 6
-        world.nodes[0].start()
-        await world.wait_until(lambda: not world.nodes[0].is_running)
-        error = world.nodes[0].stopped_by
-        while isinstance(error, BaseExceptionGroup):
-            error = error.exceptions[0]
-        assert isinstance(error, DataDirectoryError) and "not that of the majority" in str(error)
-        assert "Move the namespace's folder out of the node's data directory" in str(error)
-        with pytest.raises(DataDirectoryError, match="halted for good"):
-            load_member(world.nodes[0].disk, "/node")
-        assert all(node.is_up for node in world.nodes[1:])
-
-    play((0, 0, 0), story)
+@pytest.mark.simulation(seed=3)
+async def test_a_replica_whose_system_state_diverges_halts_permanently(world: World, leads: bool) -> None:
+    start_biased(world, (0, 0, 0))
+    await move_leadership(world, world.nodes[0 if leads else 1])
+    async with world.client() as client:
+        await client.opened()
+        tampered(world.nodes[0])
+        await client.submit(Write(5))
+        await world.wait_until(lambda: has_halted(world.nodes[0]))
+        assert await client.submit(Write(6)) == 6, "the others go on"
+        assert await client.query(Read()) == 6
+    world.nodes[0].start()
+    await world.wait_until(lambda: not world.nodes[0].is_running)
+    error = world.nodes[0].stopped_by
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    assert isinstance(error, DataDirectoryError) and "not that of the majority" in str(error)
+    assert "Move the namespace's folder out of the node's data directory" in str(error)
+    with pytest.raises(DataDirectoryError, match="halted for good"):
+        load_member(world.nodes[0].disk, "/node")
+    assert all(node.is_up for node in world.nodes[1:])
 
 
 def values_of(node: SimulatedNode) -> dict[str, int]:
@@ -319,57 +315,55 @@ async def is_suspended_everywhere(world: World) -> None:
 
 
 @pytest.mark.parametrize("leads", [False, True])
-def test_a_plugins_rows_that_differ_are_taken_from_the_majority_again_and_the_second_time_it_is_suspended(
-    leads: bool,
+@pytest.mark.simulation(seed=3)
+async def test_a_plugins_rows_that_differ_are_taken_from_the_majority_again_and_the_second_time_it_is_suspended(
+    world: World, leads: bool
 ) -> None:
-    async def story(world: World) -> None:
-        await move_leadership(world, world.nodes[0 if leads else 1])
-        async with world.client() as client:
-            await client.opened()
-            await client.submit(Write(5))
-            await world.wait_until(lambda: values_of(world.nodes[0]) == {"last": 6})
-            await world.wait_until(lambda: values_of(world.nodes[0]) == {"last": 5})
-            await client.submit(Put("k", b"v"))
-            for number in range(10):
-                with trio.move_on_after(5):
-                    await client.submit(Write(number + 1))
-                await trio.sleep(2)
-                if world.nodes[1].replica and world.nodes[1].replica.machine.system.manifest["test.biased"].suspended:
-                    break
-            await is_suspended_everywhere(world)
-            with pytest.raises(PluginSuspended, match=r"test\.biased is suspended"):
-                await client.submit(Write(99))
-            with pytest.raises(PluginSuspended):
-                await client.query(Read())
-            entry = await client.query(Get("k"))
-            assert entry is not None and entry.value == b"v"
-            await client.submit(Put("k", b"w"))
-            await world.wait_until(lambda: len({str(values_of(node)) for node in world.nodes}) == 1)
+    start_biased(world, (1, 0, 0))
+    await move_leadership(world, world.nodes[0 if leads else 1])
+    async with world.client() as client:
+        await client.opened()
+        await client.submit(Write(5))
+        await world.wait_until(lambda: values_of(world.nodes[0]) == {"last": 6})
+        await world.wait_until(lambda: values_of(world.nodes[0]) == {"last": 5})
+        await client.submit(Put("k", b"v"))
+        for number in range(10):
+            with trio.move_on_after(5):
+                await client.submit(Write(number + 1))
+            await trio.sleep(2)
+            if world.nodes[1].replica and world.nodes[1].replica.machine.system.manifest["test.biased"].suspended:
+                break
+        await is_suspended_everywhere(world)
+        with pytest.raises(PluginSuspended, match=r"test\.biased is suspended"):
+            await client.submit(Write(99))
+        with pytest.raises(PluginSuspended):
+            await client.query(Read())
+        entry = await client.query(Get("k"))
+        assert entry is not None and entry.value == b"v"
+        await client.submit(Put("k", b"w"))
+        await world.wait_until(lambda: len({str(values_of(node)) for node in world.nodes}) == 1)
+    assert all(node.is_running for node in world.nodes)
+    world.observe()
+
+
+@pytest.mark.simulation(seed=3)
+async def test_a_plugin_that_differs_everywhere_is_suspended_and_the_rest_goes_on(world: World) -> None:
+    start_biased(world, (0, 1, 2))
+    await world.wait_for_leader()
+    async with world.client() as client:
+        await client.opened()
+        await client.submit(Write(5))
+        await is_suspended_everywhere(world)
+        await client.submit(Put("k", b"v"))
+        await world.wait_until(lambda: len({str(values_of(node)) for node in world.nodes}) == 1)
         assert all(node.is_running for node in world.nodes)
-        world.observe()
-
-    play((1, 0, 0), story)
-
-
-def test_a_plugin_that_differs_everywhere_is_suspended_and_the_rest_goes_on() -> None:
-    async def story(world: World) -> None:
-        await world.wait_for_leader()
-        async with world.client() as client:
-            await client.opened()
-            await client.submit(Write(5))
-            await is_suspended_everywhere(world)
-            await client.submit(Put("k", b"v"))
-            await world.wait_until(lambda: len({str(values_of(node)) for node in world.nodes}) == 1)
-            assert all(node.is_running for node in world.nodes)
-            leader = await world.wait_for_leader()
-            assert leader.replica is not None
-            assert await leader.administration.call("resume_plugin", {"name": "test.biased"}) == "suspended"
-            assert await client.submit(Write(0)) == 0, "an operator's word counts"
-            with pytest.raises(Refused, match="no plugin"):
-                await leader.administration.call("resume_plugin", {"name": "test.other"})
-        world.observe()
-
-    play((0, 1, 2), story)
+        leader = await world.wait_for_leader()
+        assert leader.replica is not None
+        assert await leader.administration.call("resume_plugin", {"name": "test.biased"}) == "suspended"
+        assert await client.submit(Write(0)) == 0, "an operator's word counts"
+        with pytest.raises(Refused, match="no plugin"):
+            await leader.administration.call("resume_plugin", {"name": "test.other"})
+    world.observe()
 
 
 async def move_leadership(world: World, target: SimulatedNode) -> None:
@@ -381,108 +375,102 @@ async def move_leadership(world: World, target: SimulatedNode) -> None:
         await world.wait_until(lambda: world.leader is target)
 
 
-def test_without_a_majority_all_stop_serving_and_nobody_halts() -> None:
-    async def story(world: World) -> None:
-        await world.wait_for_leader()
-        async with world.client() as client:
-            await client.opened()
-            assert await client.submit(Write(0)) == 0
-            for node in world.nodes:
-                tampered(node)
+@pytest.mark.simulation(seed=3)
+async def test_without_a_majority_all_stop_serving_and_nobody_halts(world: World) -> None:
+    start_biased(world, (0, 0, 0))
+    await world.wait_for_leader()
+    async with world.client() as client:
+        await client.opened()
+        assert await client.submit(Write(0)) == 0
+        for node in world.nodes:
+            tampered(node)
+        await client.submit(Write(5))
+
+        def is_suspended(node: SimulatedNode) -> bool:
+            return node.replica is not None and node.replica.suspension is not None
+
+        await world.wait_until(lambda: all(map(is_suspended, world.nodes)))
+        for node in world.nodes:
+            assert node.replica is not None
+            suspension = node.replica.suspension
+            assert suspension is not None and not suspension.serves_stale
+            with pytest.raises(Suspended, match="no majority"):
+                node.replica.propose([])
+        assert not any(map(has_halted, world.nodes))
+        applied = [node.replica.applied_index for node in world.nodes if node.replica is not None]
+        await trio.sleep(5)
+        assert applied == [n.replica.applied_index for n in world.nodes if n.replica is not None]
+
+
+@pytest.mark.simulation(seed=3)
+async def test_once_a_majority_agrees_again_it_serves_on(world: World) -> None:
+    start_biased(world, (0, 0, 0))
+    await world.wait_for_leader()
+    await move_leadership(world, world.nodes[1])
+    await world.nodes[2].cut_power()
+    async with world.client() as client:
+        await client.opened()
+        tampered(world.nodes[0])
+        with trio.move_on_after(10):
             await client.submit(Write(5))
-
-            def is_suspended(node: SimulatedNode) -> bool:
-                return node.replica is not None and node.replica.suspension is not None
-
-            await world.wait_until(lambda: all(map(is_suspended, world.nodes)))
-            for node in world.nodes:
-                assert node.replica is not None
-                suspension = node.replica.suspension
-                assert suspension is not None and not suspension.serves_stale
-                with pytest.raises(Suspended, match="no majority"):
-                    node.replica.propose([])
-            assert not any(map(has_halted, world.nodes))
-            applied = [node.replica.applied_index for node in world.nodes if node.replica is not None]
-            await trio.sleep(5)
-            assert applied == [n.replica.applied_index for n in world.nodes if n.replica is not None]
-
-    play((0, 0, 0), story)
+        leader = world.nodes[1].replica
+        assert leader is not None
+        await world.wait_until(lambda: leader.suspension is not None)
+        world.nodes[2].start()
+        await world.wait_until(lambda: has_halted(world.nodes[0]))
+        await world.wait_until(lambda: leader.suspension is None)
+    async with world.client() as client:
+        await client.opened()
+        assert await client.submit(Write(7)) == 7
 
 
-def test_once_a_majority_agrees_again_it_serves_on() -> None:
-    async def story(world: World) -> None:
-        await world.wait_for_leader()
-        await move_leadership(world, world.nodes[1])
-        await world.nodes[2].cut_power()
-        async with world.client() as client:
-            await client.opened()
-            tampered(world.nodes[0])
-            with trio.move_on_after(10):
-                await client.submit(Write(5))
-            leader = world.nodes[1].replica
-            assert leader is not None
-            await world.wait_until(lambda: leader.suspension is not None)
-            world.nodes[2].start()
-            await world.wait_until(lambda: has_halted(world.nodes[0]))
-            await world.wait_until(lambda: leader.suspension is None)
-        async with world.client() as client:
-            await client.opened()
-            assert await client.submit(Write(7)) == 7
-
-    play((0, 0, 0), story)
-
-
-def test_when_the_leader_dies_those_that_take_its_state_lead_with_their_own() -> None:
+@pytest.mark.simulation(seed=3)
+async def test_when_the_leader_dies_those_that_take_its_state_lead_with_their_own(world: World) -> None:
     """The followers that await the leader's state form a majority, and may have entries that nobody else has."""
-
-    async def story(world: World) -> None:
-        leader = await world.wait_for_leader()
-        async with world.client() as client:
-            await client.opened()
-            await client.submit(Put("k", b"v"))
-            for node in world.nodes:
-                if node is not leader:
-                    assert node.replica is not None
-                    node.replica.applying.renew("test.biased")
-            await leader.kill()
-            await client.submit(Put("k", b"w"), timeout_s=30)
-            leader.start()
-            entry = await client.query(Get("k"))
-            assert entry is not None and entry.value == b"w"
-        await world.wait_until(lambda: len({n.replica and n.replica.applied_index for n in world.nodes}) == 1)
-        world.observe()
-
-    play((0, 0, 0), story)
+    start_biased(world, (0, 0, 0))
+    leader = await world.wait_for_leader()
+    async with world.client() as client:
+        await client.opened()
+        await client.submit(Put("k", b"v"))
+        for node in world.nodes:
+            if node is not leader:
+                assert node.replica is not None
+                node.replica.applying.renew("test.biased")
+        await leader.kill()
+        await client.submit(Put("k", b"w"), timeout_s=30)
+        leader.start()
+        entry = await client.query(Get("k"))
+        assert entry is not None and entry.value == b"w"
+    await world.wait_until(lambda: len({n.replica and n.replica.applied_index for n in world.nodes}) == 1)
+    world.observe()
 
 
-def test_who_waits_for_a_lock_gets_it_though_the_state_is_replaced_at_that_moment() -> None:
+@pytest.mark.simulation(seed=3)
+async def test_who_waits_for_a_lock_gets_it_though_the_state_is_replaced_at_that_moment(world: World) -> None:
     """The waiting client's replica skips exactly one entry, which is the entry that grants the lock."""
+    start_biased(world, (0, 0, 0))
+    leader = await world.wait_for_leader()
+    follower = next(node for node in world.nodes if node is not leader)
+    await world.wait_until(lambda: follower.is_up)
+    replica = follower.replica
+    assert replica is not None
+    async with world.client(home=leader) as holder, world.client(home=follower) as waiter:
+        await holder.opened()
+        await waiter.opened()
+        held = await holder.submit(Acquire("x"))
+        granted: list[Grant] = []
 
-    async def story(world: World) -> None:
-        leader = await world.wait_for_leader()
-        follower = next(node for node in world.nodes if node is not leader)
-        await world.wait_until(lambda: follower.is_up)
-        replica = follower.replica
-        assert replica is not None
-        async with world.client(home=leader) as holder, world.client(home=follower) as waiter:
-            await holder.opened()
-            await waiter.opened()
-            held = await holder.submit(Acquire("x"))
-            granted: list[Grant] = []
+        async def wait() -> None:
+            granted.append(await waiter.submit(Acquire("x"), timeout_s=60, waits=True))
 
-            async def wait() -> None:
-                granted.append(await waiter.submit(Acquire("x"), timeout_s=60, waits=True))
-
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(wait)
-                await trio.sleep(4)  # after the first keepalives, and before the next
-                before = replica.applied_index
-                replica.applying.renew("tauraft.locks")
-                await holder.submit(Release("x", held.token))
-                await world.wait_until(lambda: not replica.applying.is_renewing)
-                assert replica.applied_index == before + 1
-                await trio.sleep(1)
-                assert granted and granted[0].token > held.token
-                nursery.cancel_scope.cancel()
-
-    play((0, 0, 0), story)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(wait)
+            await trio.sleep(4)  # after the first keepalives, and before the next
+            before = replica.applied_index
+            replica.applying.renew("tauraft.locks")
+            await holder.submit(Release("x", held.token))
+            await world.wait_until(lambda: not replica.applying.is_renewing)
+            assert replica.applied_index == before + 1
+            await trio.sleep(1)
+            assert granted and granted[0].token > held.token
+            nursery.cancel_scope.cancel()

@@ -29,7 +29,7 @@ from tauraft.errors import DataDirectoryError
 from tauraft.replica import heartbeats, wire
 from tauraft.replica.disk_trust import FORGET_COPY_NS, Finding, Watch
 from tauraft.replica.heartbeats import LeaderSays, MemberSays
-from tauraft.simulator.world import World, run_world
+from tauraft.simulator.world import World
 from tauraft.storage.member_record import load_member
 from tauraft_primitives.kv.messages import Get, Put
 from tests.replica.cluster import CLUSTER_ID, Cluster
@@ -124,75 +124,69 @@ def test_who_is_answered_knows_and_says_it() -> None:
     assert "another disk" in leader.trust.warnings["b"] and "replaced" in leader.trust.warnings["c"]
 
 
-def test_a_disk_that_comes_back_empty_takes_the_place_of_the_old_one_in_one_change() -> None:
-    async def story(world: World) -> None:
-        world.start_all()
-        leader = await world.wait_for_leader()
-        lost = next(node for node in world.nodes if node is not leader)
-        await lost.cut_power()
-        assert leader.replica is not None
-        replica = leader.replica
-        seen: list[frozenset[Member]] = []
-        applied = replica.trust.membership_applied
+@pytest.mark.simulation(seed=5)
+async def test_a_disk_that_comes_back_empty_takes_the_place_of_the_old_one_in_one_change(world: World) -> None:
+    world.start_all()
+    leader = await world.wait_for_leader()
+    lost = next(node for node in world.nodes if node is not leader)
+    await lost.cut_power()
+    assert leader.replica is not None
+    replica = leader.replica
+    seen: list[frozenset[Member]] = []
+    applied = replica.trust.membership_applied
 
-        def look(membership: Membership) -> None:
-            seen.append(membership.all_members())
-            applied(membership)
+    def look(membership: Membership) -> None:
+        seen.append(membership.all_members())
+        applied(membership)
 
-        replica.trust.membership_applied = look  # type: ignore[method-assign]
-        old, new = Member(lost.peer_id, lost.number + 1), Member(lost.peer_id, 99)
-        await leader.administration.add(new, is_voter=False, timeout_s=10)
-        assert new in seen[0] and old not in replica.raft.membership.voters
-        assert old not in replica.raft.membership.all_members()
-
-    run_world(5, story)
+    replica.trust.membership_applied = look  # type: ignore[method-assign]
+    old, new = Member(lost.peer_id, lost.number + 1), Member(lost.peer_id, 99)
+    await leader.administration.add(new, is_voter=False, timeout_s=10)
+    assert new in seen[0] and old not in replica.raft.membership.voters
+    assert old not in replica.raft.membership.all_members()
 
 
 # ---- copies ----
 
 
-def test_a_node_with_a_copied_identity_does_not_put_the_member_out_that_it_was_copied_from() -> None:
-    async def story(world: World) -> None:
-        world.start_all()
-        leader = await world.wait_for_leader()
-        original = next(node for node in world.nodes if node is not leader)
+@pytest.mark.simulation(seed=5)
+async def test_a_node_with_a_copied_identity_does_not_put_the_member_out_that_it_was_copied_from(world: World) -> None:
+    world.start_all()
+    leader = await world.wait_for_leader()
+    original = next(node for node in world.nodes if node is not leader)
+    assert leader.replica is not None
+    before = leader.replica.raft.membership
+    with pytest.raises(IdentityInUse, match="running already"):
+        await leader.administration.add(Member(original.peer_id, 99), is_voter=False, timeout_s=10)
+    assert leader.replica.raft.membership == before
+
+
+@pytest.mark.simulation(seed=6)
+async def test_a_restored_backup_is_taken_out_of_service_for_good_and_nothing_is_lost(world: World) -> None:
+    world.start_all()
+    leader = await world.wait_for_leader()
+    old = next(node for node in world.nodes if node is not leader)
+    world.may_stop = lambda node, error: node is old
+    async with world.client(ttl_s=60) as client:
+        await client.opened()
+        await client.submit(Put("before", b"1"))
+        await old.kill()
+        backup = copy.deepcopy(old.disk)
+        old.start()
+        await client.submit(Put("after", b"2"))
         assert leader.replica is not None
-        before = leader.replica.raft.membership
-        with pytest.raises(IdentityInUse, match="running already"):
-            await leader.administration.add(Member(original.peer_id, 99), is_voter=False, timeout_s=10)
-        assert leader.replica.raft.membership == before
-
-    run_world(5, story)
-
-
-def test_a_restored_backup_is_taken_out_of_service_for_good_and_nothing_is_lost() -> None:
-    async def story(world: World) -> None:
-        world.start_all()
-        leader = await world.wait_for_leader()
-        old = next(node for node in world.nodes if node is not leader)
-        world.may_stop = lambda node, error: node is old
-        async with world.client(ttl_s=60) as client:
-            await client.opened()
-            await client.submit(Put("before", b"1"))
-            await old.kill()
-            backup = copy.deepcopy(old.disk)
-            old.start()
-            await client.submit(Put("after", b"2"))
-            assert leader.replica is not None
-            raft = leader.replica.raft
-            await world.wait_until(lambda: set(raft.acknowledged().values()) == {raft.log.last_index})
-            await old.kill()
-            old.disk = backup
-            old.start()
-            await world.wait_until(lambda: not old.is_running)
-            with pytest.raises(DataDirectoryError, match="halted for good"):
-                load_member(old.disk, "/node")
-            await leader.cut_power()
-            leader.start()
-            entry = await client.query(Get("after"), timeout_s=30)
-            assert entry is not None and entry.value == b"2"
-
-    run_world(6, story)
+        raft = leader.replica.raft
+        await world.wait_until(lambda: set(raft.acknowledged().values()) == {raft.log.last_index})
+        await old.kill()
+        old.disk = backup
+        old.start()
+        await world.wait_until(lambda: not old.is_running)
+        with pytest.raises(DataDirectoryError, match="halted for good"):
+            load_member(old.disk, "/node")
+        await leader.cut_power()
+        leader.start()
+        entry = await client.query(Get("after"), timeout_s=30)
+        assert entry is not None and entry.value == b"2"
 
 
 def test_only_its_leader_takes_a_member_out_of_service() -> None:

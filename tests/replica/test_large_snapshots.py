@@ -17,7 +17,7 @@ from tauraft.fsm.loading import RowLoader
 from tauraft.handle import State
 from tauraft.machine import Machine
 from tauraft.replica import Replica
-from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
+from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft.storage.snapshot_store import SnapshotCorrupt
 from tauraft_primitives.kv.messages import Get, Put
 from tests.simulator.chaos.runs import play
@@ -91,187 +91,170 @@ def value_at(node: SimulatedNode, key: str) -> bytes:
     return value
 
 
-def test_the_old_rows_are_freed_before_the_first_new_one_is_decoded(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(world: World) -> None:
-        async with scene(world) as it:
-            old = [it.replica.machine.tables[name].rows for name in ("tauraft.kv/kv", "tauraft.system/timers")]
-            assert all(old)
-            left, add = [], RowLoader.add
+@pytest.mark.simulation(seed=1)
+async def test_the_old_rows_are_freed_before_the_first_new_one_is_decoded(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with scene(world) as it:
+        old = [it.replica.machine.tables[name].rows for name in ("tauraft.kv/kv", "tauraft.system/timers")]
+        assert all(old)
+        left, add = [], RowLoader.add
 
-            def counted(*arguments: Any) -> None:
-                left.append(sum(map(len, old)))
-                add(*arguments)
+        def counted(*arguments: Any) -> None:
+            left.append(sum(map(len, old)))
+            add(*arguments)
 
-            monkeypatch.setattr(RowLoader, "add", counted)
-            await it.leave_behind()
-            await it.finish()
-            assert set(left) == {0} and value_at(it.node, "key-0") == b"new"
-
-    run_world(1, story)
-
-
-def test_a_loading_member_refuses_reads_takes_no_snapshot_and_reports_its_progress() -> None:
-    async def story(world: World) -> None:
-        async with scene(world) as it:
-            await it.leave_behind()
-            with pytest.raises(Suspended, match="loading a snapshot"):
-                value_at(it.node, "key-0")
-            await it.replica.compaction.take()
-            assert [one.meta for one in it.replica.snapshots._store.list()] == [it.replica._log.snapshot]
-            await trio.sleep(3)
-            assert "this member is loading a snapshot" in warnings(it.replica)
-            await it.finish()
-            assert not [text for text in warnings(it.replica) if "snapshot" in text]
-
-    run_world(2, story)
+        monkeypatch.setattr(RowLoader, "add", counted)
+        await it.leave_behind()
+        await it.finish()
+        assert set(left) == {0} and value_at(it.node, "key-0") == b"new"
 
 
-def test_a_loading_member_completes_a_quorum_and_applies_those_entries_afterwards() -> None:
-    async def story(world: World) -> None:
-        async with scene(world) as it:
-            await it.leave_behind()
-            await next(node for node in world.nodes if node not in (it.node, world.leader)).kill()
-            await it.writer.submit(Put("meanwhile", b"written"))
-            await it.finish()
-            assert value_at(it.node, "meanwhile") == b"written"
-
-    run_world(3, story)
-
-
-def test_a_member_with_the_longest_log_leads_only_after_it_has_loaded() -> None:
-    async def story(world: World) -> None:
-        async with scene(world) as it:
-            await it.leave_behind()
-            leader = await world.wait_for_leader()
-            other = next(node for node in world.nodes if node not in (it.node, leader))
-            await other.kill()
-            await it.writer.submit(Put("meanwhile", b"written"))
-            await leader.kill()
-            other.start()
-            await trio.sleep(10)
-            assert world.leader is None
-            it.go.set()
-            assert await world.wait_for_leader() is it.node
-            await trio.sleep(5)
-            assert value_at(other, "meanwhile") == b"written"
-            it.writer.kill()
-
-    run_world(4, story)
+@pytest.mark.simulation(seed=2)
+async def test_a_loading_member_refuses_reads_takes_no_snapshot_and_reports_its_progress(world: World) -> None:
+    async with scene(world) as it:
+        await it.leave_behind()
+        with pytest.raises(Suspended, match="loading a snapshot"):
+            value_at(it.node, "key-0")
+        await it.replica.compaction.take()
+        assert [one.meta for one in it.replica.snapshots._store.list()] == [it.replica._log.snapshot]
+        await trio.sleep(3)
+        assert "this member is loading a snapshot" in warnings(it.replica)
+        await it.finish()
+        assert not [text for text in warnings(it.replica) if "snapshot" in text]
 
 
-def test_a_power_cut_during_the_load_loses_nothing() -> None:
-    async def story(world: World) -> None:
-        async with scene(world) as it:
-            await it.leave_behind()
-            await it.node.cut_power()
-            it.node.start()
-            await it.finish()
-            assert value_at(it.node, "key-0") == b"new"
+@pytest.mark.simulation(seed=3)
+async def test_a_loading_member_completes_a_quorum_and_applies_those_entries_afterwards(world: World) -> None:
+    async with scene(world) as it:
+        await it.leave_behind()
+        await next(node for node in world.nodes if node not in (it.node, world.leader)).kill()
+        await it.writer.submit(Put("meanwhile", b"written"))
+        await it.finish()
+        assert value_at(it.node, "meanwhile") == b"written"
 
-    run_world(5, story)
+
+@pytest.mark.simulation(seed=4)
+async def test_a_member_with_the_longest_log_leads_only_after_it_has_loaded(world: World) -> None:
+    async with scene(world) as it:
+        await it.leave_behind()
+        leader = await world.wait_for_leader()
+        other = next(node for node in world.nodes if node not in (it.node, leader))
+        await other.kill()
+        await it.writer.submit(Put("meanwhile", b"written"))
+        await leader.kill()
+        other.start()
+        await trio.sleep(10)
+        assert world.leader is None
+        it.go.set()
+        assert await world.wait_for_leader() is it.node
+        await trio.sleep(5)
+        assert value_at(other, "meanwhile") == b"written"
+        it.writer.kill()
+
+
+@pytest.mark.simulation(seed=5)
+async def test_a_power_cut_during_the_load_loses_nothing(world: World) -> None:
+    async with scene(world) as it:
+        await it.leave_behind()
+        await it.node.cut_power()
+        it.node.start()
+        await it.finish()
+        assert value_at(it.node, "key-0") == b"new"
 
 
 @pytest.mark.parametrize("large_bytes", [0, 1 << 30], ids=["large", "small"])
-def test_a_newer_snapshot_supersedes_the_one_being_loaded(monkeypatch: pytest.MonkeyPatch, large_bytes: int) -> None:
-    async def story(world: World) -> None:
-        async with scene(world) as it:
-            await it.leave_behind()
-            monkeypatch.setattr("tauraft.replica.snapshots.rows.LARGE_BYTES", large_bytes)
-            await it.leave_behind(b"newer")
-            await it.finish()
-            await trio.sleep(1)
-            assert value_at(it.node, "key-0") == b"newer" and it.replica.raft.may_lead
+@pytest.mark.simulation(seed=6)
+async def test_a_newer_snapshot_supersedes_the_one_being_loaded(
+    world: World, monkeypatch: pytest.MonkeyPatch, large_bytes: int
+) -> None:
+    async with scene(world) as it:
+        await it.leave_behind()
+        monkeypatch.setattr("tauraft.replica.snapshots.rows.LARGE_BYTES", large_bytes)
+        await it.leave_behind(b"newer")
+        await it.finish()
+        await trio.sleep(1)
+        assert value_at(it.node, "key-0") == b"newer" and it.replica.raft.may_lead
 
-    run_world(6, story)
 
-
-def test_a_member_stays_stopped_if_a_small_snapshot_needs_a_missing_plugin_during_the_load(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.simulation(seed=12)
+async def test_a_member_stays_stopped_if_a_small_snapshot_needs_a_missing_plugin_during_the_load(
+    world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*arguments: Any) -> None:
         raise PluginMissing("it is not installed", package="acme")
 
-    async def story(world: World) -> None:
-        async with scene(world) as it:
-            await it.leave_behind()
-            monkeypatch.setattr("tauraft.replica.snapshots.rows.LARGE_BYTES", 1 << 30)
-            monkeypatch.setattr(it.replica.snapshots, "restore", refuse)
-            with trio.move_on_after(20):
-                await it.leave_behind(b"newer")
-            assert it.replica.missing_plugin is not None
-            await it.writer.submit(Put("meanwhile", b"written"))
-            it.go.set()
-            await trio.sleep(5)
-            assert it.node.is_running and not it.replica.raft.may_lead
-
-    run_world(12, story)
+    async with scene(world) as it:
+        await it.leave_behind()
+        monkeypatch.setattr("tauraft.replica.snapshots.rows.LARGE_BYTES", 1 << 30)
+        monkeypatch.setattr(it.replica.snapshots, "restore", refuse)
+        with trio.move_on_after(20):
+            await it.leave_behind(b"newer")
+        assert it.replica.missing_plugin is not None
+        await it.writer.submit(Put("meanwhile", b"written"))
+        it.go.set()
+        await trio.sleep(5)
+        assert it.node.is_running and not it.replica.raft.may_lead
 
 
-def test_diverged_rows_are_replaced_in_the_same_way() -> None:
-    async def story(world: World) -> None:
-        async with scene(world) as it:
-            it.replica.applying.renew("tauraft.kv")
-            await it.writer.submit(Put("before", b"skipped"))
-            await world.wait_until(lambda: it.replica.applying.is_loading)
-            await it.writer.submit(Put("meanwhile", b"written"))
+@pytest.mark.simulation(seed=7)
+async def test_diverged_rows_are_replaced_in_the_same_way(world: World) -> None:
+    async with scene(world) as it:
+        it.replica.applying.renew("tauraft.kv")
+        await it.writer.submit(Put("before", b"skipped"))
+        await world.wait_until(lambda: it.replica.applying.is_loading)
+        await it.writer.submit(Put("meanwhile", b"written"))
+        await it.finish()
+        assert (value_at(it.node, "before"), value_at(it.node, "meanwhile")) == (b"skipped", b"written")
+
+
+@pytest.mark.simulation(seed=14)
+async def test_a_loading_member_relays_the_stale_reads_that_it_cannot_answer(world: World) -> None:
+    async with scene(world) as it, world.client(host=it.node, ttl_s=60) as client:
+        await client.opened()
+        await it.leave_behind()
+        await client.submit(Put("key", b"value"))
+        assert it.replica.relayed_through
+        client.connector.session.seen_index = 0  # as in a client that has only just started to read
+        assert (await ask_stale(client, Get("key-0"))).value == b"new"
+
+
+@pytest.mark.simulation(seed=8)
+async def test_a_watch_that_is_sending_the_state_begins_again_with_the_new_one(world: World) -> None:
+    async with scene(world) as it, Roamer(world, "roamer", 600.0) as roamer:
+        roamer.stays_with = it.node.peer_id
+        await roamer.opened()
+        for number in range(8):
+            await it.writer.submit(Pin(f"{number}", "x" * 500_000))
+        await caught_up(world, world.nodes)
+        # The watch pauses when its flow-control credit runs out.
+        watched = await roamer.watch(request(with_state=True))
+        it.replica.applying.renew("acme.board")
+        await world.wait_until(lambda: it.replica.applying.is_loading)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watched.read_on)
+            await trio.sleep(1)
             await it.finish()
-            assert (value_at(it.node, "before"), value_at(it.node, "meanwhile")) == (b"skipped", b"written")
-
-    run_world(7, story)
-
-
-def test_a_loading_member_relays_the_stale_reads_that_it_cannot_answer() -> None:
-    async def story(world: World) -> None:
-        async with scene(world) as it, world.client(host=it.node, ttl_s=60) as client:
-            await client.opened()
-            await it.leave_behind()
-            await client.submit(Put("key", b"value"))
-            assert it.replica.relayed_through
-            client.connector.session.seen_index = 0  # as in a client that has only just started to read
-            assert (await ask_stale(client, Get("key-0"))).value == b"new"
-
-    run_world(14, story)
+            await it.writer.submit(Pin("later", "y"))
+            await trio.sleep(2)
+            nursery.cancel_scope.cancel()
+        assert all(len(state.rows) >= 8 for state in watched.seen if isinstance(state, State))
+        assert "later" in repr(watched.seen[-1])
 
 
-def test_a_watch_that_is_sending_the_state_begins_again_with_the_new_one() -> None:
-    async def story(world: World) -> None:
-        async with scene(world) as it, Roamer(world, "roamer", 600.0) as roamer:
-            roamer.stays_with = it.node.peer_id
-            await roamer.opened()
-            for number in range(8):
-                await it.writer.submit(Pin(f"{number}", "x" * 500_000))
-            await caught_up(world, world.nodes)
-            # The watch pauses when its flow-control credit runs out.
-            watched = await roamer.watch(request(with_state=True))
-            it.replica.applying.renew("acme.board")
-            await world.wait_until(lambda: it.replica.applying.is_loading)
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(watched.read_on)
-                await trio.sleep(1)
-                await it.finish()
-                await it.writer.submit(Pin("later", "y"))
-                await trio.sleep(2)
-                nursery.cancel_scope.cancel()
-            assert all(len(state.rows) >= 8 for state in watched.seen if isinstance(state, State))
-            assert "later" in repr(watched.seen[-1])
-
-    run_world(8, story)
-
-
-def test_rows_that_do_not_match_the_digest_are_noticed_before_the_old_ones_are_dropped(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+@pytest.mark.simulation(seed=9)
+async def test_rows_that_do_not_match_the_digest_are_noticed_before_the_old_ones_are_dropped(
+    world: World, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def story(world: World) -> None:
-        async with scene(world) as it:
-            monkeypatch.setattr("tauraft.replica.snapshots.rows.hash_rows", len)
-            it.replica.applying.renew("tauraft.kv")
-            await world.wait_until(lambda: "do not match its digest" in caplog.text)
-            assert value_at(it.node, "key-0") == b"old"
-
-    run_world(9, story)
+    async with scene(world) as it:
+        monkeypatch.setattr("tauraft.replica.snapshots.rows.hash_rows", len)
+        it.replica.applying.renew("tauraft.kv")
+        await world.wait_until(lambda: "do not match its digest" in caplog.text)
+        assert value_at(it.node, "key-0") == b"old"
 
 
-def test_a_row_that_its_class_refuses_stops_the_applying(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.simulation(seed=10)
+async def test_a_row_that_its_class_refuses_stops_the_applying(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     add = RowLoader.add
 
     def refuse(loader: RowLoader, name: str, *rows: Any) -> None:
@@ -279,28 +262,25 @@ def test_a_row_that_its_class_refuses_stops_the_applying(monkeypatch: pytest.Mon
             raise ValueError("refused")
         add(loader, name, *rows)
 
-    async def story(world: World) -> None:
-        async with scene(world) as it:
-            await it.leave_behind()
-            monkeypatch.setattr(RowLoader, "add", refuse)
-            it.go.set()
-            await world.wait_until(it.replica.stopped.is_set)
-            assert isinstance(it.replica.missing_plugin, PluginMissing) and not it.replica.raft.may_lead
-
-    run_world(10, story)
+    async with scene(world) as it:
+        await it.leave_behind()
+        monkeypatch.setattr(RowLoader, "add", refuse)
+        it.go.set()
+        await world.wait_until(it.replica.stopped.is_set)
+        assert isinstance(it.replica.missing_plugin, PluginMissing) and not it.replica.raft.may_lead
 
 
-def test_a_snapshot_that_is_damaged_during_the_load_stops_the_member(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(world: World) -> None:
-        async with scene(world) as it:
-            await it.leave_behind()
-            world.may_stop = lambda node, error: node is it.node
-            monkeypatch.setattr("tauraft.fsm.loading.rows_hash", lambda *batch: 1)
-            it.go.set()
-            await world.wait_until(lambda: not it.node.is_running)
-            assert pytest.RaisesGroup(SnapshotCorrupt, flatten_subgroups=True).matches(it.node.stopped_by)
-
-    run_world(11, story)
+@pytest.mark.simulation(seed=11)
+async def test_a_snapshot_that_is_damaged_during_the_load_stops_the_member(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with scene(world) as it:
+        await it.leave_behind()
+        world.may_stop = lambda node, error: node is it.node
+        monkeypatch.setattr("tauraft.fsm.loading.rows_hash", lambda *batch: 1)
+        it.go.set()
+        await world.wait_until(lambda: not it.node.is_running)
+        assert pytest.RaisesGroup(SnapshotCorrupt, flatten_subgroups=True).matches(it.node.stopped_by)
 
 
 @pytest.mark.slow

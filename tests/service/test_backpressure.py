@@ -6,6 +6,7 @@ import logging
 from collections import deque
 from typing import Any
 
+import pytest
 import trio
 import trio.testing
 
@@ -40,54 +41,40 @@ class Narrow:
         self.sent.append(frame)
 
 
-def run(story: Any) -> None:
-    async def main() -> None:
-        async with trio.open_nursery() as nursery:
-            await story(nursery)
-            nursery.cancel_scope.cancel()
-
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
-
-
-def test_what_finds_no_room_is_sent_in_its_order_as_the_client_reads_on() -> None:
-    async def story(nursery: trio.Nursery) -> None:
-        stream: Any = Narrow(2)
-        end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
-        served = []
-        for number in range(5):
-            end.deliver(Response(number, 0, b"", 0))
-        assert end.postpone(lambda: served.append("query"), 10)
-        found = []
-        while len(found) < 5:
-            assert not served or len(found) + len(stream.sent) == 5, "its answer is made when there is room for it"
-            found.append(decode_to_client(stream.sent.popleft()))
-            await trio.sleep(READING_TIMEOUT_S / 2)
-        assert found == [Response(number, 0, b"", 0) for number in range(5)]
-        assert served == ["query"] and not end.is_closed
-
-    run(story)
-
-
-def test_while_a_full_connection_is_not_read_no_answer_is_made_for_it() -> None:
-    """Otherwise each of a client's streams could keep a maximum-size answer in memory."""
-
-    async def story(nursery: trio.Nursery) -> None:
-        stream: Any = Narrow(0)
-        end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
-        served = list[int]()
-        for number in range(3):
-            assert end.postpone(lambda number=number: served.append(number), 10)
+@pytest.mark.virtual_clock
+async def test_what_finds_no_room_is_sent_in_its_order_as_the_client_reads_on(nursery: trio.Nursery) -> None:
+    stream: Any = Narrow(2)
+    end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
+    served = []
+    for number in range(5):
+        end.deliver(Response(number, 0, b"", 0))
+    assert end.postpone(lambda: served.append("query"), 10)
+    found = []
+    while len(found) < 5:
+        assert not served or len(found) + len(stream.sent) == 5, "its answer is made when there is room for it"
+        found.append(decode_to_client(stream.sent.popleft()))
         await trio.sleep(READING_TIMEOUT_S / 2)
-        assert served == []
-        stream.room = 1
-        await trio.sleep(1)
-        assert served == [0, 1, 2]
-        stream.room = 0
-        assert end.postpone(lambda: served.append(3), 10)
-        await trio.sleep(READING_TIMEOUT_S + 1)
-        assert end.is_closed and len(served) == 3
+    assert found == [Response(number, 0, b"", 0) for number in range(5)]
+    assert served == ["query"] and not end.is_closed
 
-    run(story)
+
+@pytest.mark.virtual_clock
+async def test_while_a_full_connection_is_not_read_no_answer_is_made_for_it(nursery: trio.Nursery) -> None:
+    """Otherwise each of a client's streams could keep a maximum-size answer in memory."""
+    stream: Any = Narrow(0)
+    end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
+    served = list[int]()
+    for number in range(3):
+        assert end.postpone(lambda number=number: served.append(number), 10)
+    await trio.sleep(READING_TIMEOUT_S / 2)
+    assert served == []
+    stream.room = 1
+    await trio.sleep(1)
+    assert served == [0, 1, 2]
+    stream.room = 0
+    assert end.postpone(lambda: served.append(3), 10)
+    await trio.sleep(READING_TIMEOUT_S + 1)
+    assert end.is_closed and len(served) == 3
 
 
 class Slow(Narrow):
@@ -103,41 +90,34 @@ class Slow(Narrow):
         super().send(frame)
 
 
-def test_who_reads_slowly_is_not_cut_off() -> None:
-    async def story(nursery: trio.Nursery) -> None:
-        stream: Any = Slow(1)
-        end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
-        end.deliver(Response(1, 0, b"", 0))
-        await trio.sleep(3 * READING_TIMEOUT_S + 1)
-        assert len(stream.sent) == 1 and not end.is_closed
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_who_reads_slowly_is_not_cut_off(nursery: trio.Nursery) -> None:
+    stream: Any = Slow(1)
+    end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
+    end.deliver(Response(1, 0, b"", 0))
+    await trio.sleep(3 * READING_TIMEOUT_S + 1)
+    assert len(stream.sent) == 1 and not end.is_closed
 
 
-def test_who_reads_nothing_is_cut_off() -> None:
-    async def story(nursery: trio.Nursery) -> None:
-        stream: Any = Narrow(1)
-        end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
-        for number in range(3):
-            end.deliver(Response(number, 0, b"", 0))
-        await trio.sleep(READING_TIMEOUT_S - 1)
-        assert not end.is_closed
-        await trio.sleep(2)
-        assert end.is_closed
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_who_reads_nothing_is_cut_off(nursery: trio.Nursery) -> None:
+    stream: Any = Narrow(1)
+    end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
+    for number in range(3):
+        end.deliver(Response(number, 0, b"", 0))
+    await trio.sleep(READING_TIMEOUT_S - 1)
+    assert not end.is_closed
+    await trio.sleep(2)
+    assert end.is_closed
 
 
-def test_answers_that_are_made_together_travel_together() -> None:
+@pytest.mark.virtual_clock
+async def test_answers_that_are_made_together_travel_together(nursery: trio.Nursery) -> None:
     """Otherwise an answer that follows the answer to a lock release would be sent one loop iteration later."""
-
-    async def story(nursery: trio.Nursery) -> None:
-        stream: Any = Narrow(5)
-        later: list[bytes] = []
-        stream.send_later = later.append
-        end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
-        end.deliver(Response(1, 0, b"", 0), is_followed=True)
-        end.deliver(Response(2, 0, b"", 0))
-        assert (len(later), len(stream.sent)) == (1, 1)
-
-    run(story)
+    stream: Any = Narrow(5)
+    later: list[bytes] = []
+    stream.send_later = later.append
+    end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
+    end.deliver(Response(1, 0, b"", 0), is_followed=True)
+    end.deliver(Response(2, 0, b"", 0))
+    assert (len(later), len(stream.sent)) == (1, 1)

@@ -14,10 +14,11 @@ from tauraft.keys import Rank
 from tauraft.protocol import Call, Failed, Response, ToClient
 from tauraft.protocol.calls import CALLS, COMPARE_TYPES, RELAY_CALLS, is_linearizable_read, is_relayed
 from tauraft.service.connections import LocalConnection
-from tauraft.simulator.world import World, run_world
+from tauraft.simulator.world import World
+from tests.async_tests import run_on_virtual_clock
 from tests.service.memory_replica import S
 from tests.service.test_client_limits import Heard
-from tests.service.test_session_over_service import Result, attached, run, world
+from tests.service.test_session_over_service import Result, attached, world
 
 ADMINISTRATION_CALLS = CALLS.keys() - RELAY_CALLS - {COMPARE_TYPES}
 
@@ -34,7 +35,7 @@ def answers_to(methods: list[str], rank: Rank) -> dict[str, ToClient]:
                 end.link.send(Call(number, method, {}))
                 await trio.sleep(0.01)
 
-    run(story)
+    run_on_virtual_clock(story)
     return dict(zip(methods, heard.messages, strict=True))
 
 
@@ -56,17 +57,15 @@ def result_after_a_lost_answer(method: str) -> Any:
             await result.ended.wait()
             assert here.dialer.passed > here.dialer.break_at
 
-    run(story)
+    run_on_virtual_clock(story)
     return trio.run(result.value)
 
 
-def test_the_declared_calls_are_exactly_those_with_a_handler() -> None:
-    async def story(world: World) -> None:
-        world.start_all()
-        leader = await world.wait_for_leader()
-        assert leader.administration._handlers.keys() == ADMINISTRATION_CALLS
-
-    run_world(1, story, replicas=1)
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_the_declared_calls_are_exactly_those_with_a_handler(world: World) -> None:
+    world.start_all()
+    leader = await world.wait_for_leader()
+    assert leader.administration._handlers.keys() == ADMINISTRATION_CALLS
 
 
 def test_the_page_on_hooks_lists_every_call_that_a_hook_can_refuse() -> None:

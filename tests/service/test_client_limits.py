@@ -36,9 +36,10 @@ from tauraft.protocol import (
 )
 from tauraft.service import command_service
 from tauraft.transport.transport import StreamClosed
+from tests.async_tests import run_on_virtual_clock
 from tests.primitives.harness import SECOND_NS, Harness
 from tests.service.memory_replica import Add, Count, Give, Take
-from tests.service.test_session_over_service import attached, run, world
+from tests.service.test_session_over_service import attached, world
 
 
 class Heard:
@@ -57,28 +58,24 @@ class Heard:
 
 
 @pytest.mark.parametrize("ttl_ns", [1, SECOND_NS - 1, 3_601 * SECOND_NS, 1 << 62])
-def test_a_session_that_would_last_too_long_or_too_short_is_refused_with_the_bound(ttl_ns: int) -> None:
-    async def story() -> None:
-        async with world() as here:
-            heard = Heard()
-            here.service.connect_local(heard).send(Open(b"nonce", b"hash", ttl_ns))
-            await trio.sleep(1)
-            (failed,) = heard.messages
-            assert isinstance(failed, Failed)
-            error = errors.decode(failed.error)
-            assert isinstance(error, errors.InvalidArgument) and "1 to 3600 s" in str(error)
-            assert not here.service._opens
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_a_session_that_would_last_too_long_or_too_short_is_refused_with_the_bound(ttl_ns: int) -> None:
+    async with world() as here:
+        heard = Heard()
+        here.service.connect_local(heard).send(Open(b"nonce", b"hash", ttl_ns))
+        await trio.sleep(1)
+        (failed,) = heard.messages
+        assert isinstance(failed, Failed)
+        error = errors.decode(failed.error)
+        assert isinstance(error, errors.InvalidArgument) and "1 to 3600 s" in str(error)
+        assert not here.service._opens
 
 
-def test_a_client_whose_session_is_refused_says_why_it_did_not_start() -> None:
-    async def story() -> None:
-        async with world(ttl_s=1e6) as here:
-            await trio.sleep(1)
-            assert "1 to 3600 s" in here.session.refusal
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_a_client_whose_session_is_refused_says_why_it_did_not_start() -> None:
+    async with world(ttl_s=1e6) as here:
+        await trio.sleep(1)
+        assert "1 to 3600 s" in here.session.refusal
 
 
 def test_one_peer_leaves_places_for_the_sessions_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -113,18 +110,16 @@ def test_one_host_leaves_places_for_others_though_each_of_its_clients_is_another
     assert len(harness.machine.sessions) == 6
 
 
-def test_who_greets_again_and_again_is_cut_off() -> None:
-    async def story() -> None:
-        async with world() as here:
-            heard = Heard()
-            link = here.service.connect_local(heard)
-            for _ in range(100):
-                link.send(Hello(1, "x", "x", 1))
-            await trio.sleep(1)
-            assert len([message for message in heard.messages if isinstance(message, Welcome)]) <= 1
-            assert "Hello twice" in heard.closed
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_who_greets_again_and_again_is_cut_off() -> None:
+    async with world() as here:
+        heard = Heard()
+        link = here.service.connect_local(heard)
+        for _ in range(100):
+            link.send(Hello(1, "x", "x", 1))
+        await trio.sleep(1)
+        assert len([message for message in heard.messages if isinstance(message, Welcome)]) <= 1
+        assert "Hello twice" in heard.closed
 
 
 class Flood:
@@ -149,25 +144,23 @@ class Flood:
     async def aclose(self) -> None: ...
 
 
-def test_others_are_answered_while_much_comes_from_one() -> None:
-    async def story() -> None:
-        async with world() as here, trio.open_nursery() as nursery:
-            count = 20 * MESSAGES_A_SLICE
-            asks = [Ask(number, "stale", encode_message(Count("a")), 0) for number in range(1, count + 1)]
-            flood = Flood([encode(ask) for ask in asks])
-            nursery.start_soon(here.service.serve_stream, flood)
-            while not flood.answers:
-                await trio.lowlevel.checkpoint()
-            heard = Heard()
-            here.service.connect_local(heard).send(asks[0])
-            while not heard.messages:
-                await trio.lowlevel.checkpoint()
-            assert isinstance(heard.messages[0], Response)
-            assert flood.answers < count // 2
-            while flood.answers < count:
-                await trio.lowlevel.checkpoint()
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_others_are_answered_while_much_comes_from_one() -> None:
+    async with world() as here, trio.open_nursery() as nursery:
+        count = 20 * MESSAGES_A_SLICE
+        asks = [Ask(number, "stale", encode_message(Count("a")), 0) for number in range(1, count + 1)]
+        flood = Flood([encode(ask) for ask in asks])
+        nursery.start_soon(here.service.serve_stream, flood)
+        while not flood.answers:
+            await trio.lowlevel.checkpoint()
+        heard = Heard()
+        here.service.connect_local(heard).send(asks[0])
+        while not heard.messages:
+            await trio.lowlevel.checkpoint()
+        assert isinstance(heard.messages[0], Response)
+        assert flood.answers < count // 2
+        while flood.answers < count:
+            await trio.lowlevel.checkpoint()
 
 
 class Patient(Flood):
@@ -210,7 +203,7 @@ def test_others_have_their_turn_while_one_is_given_large_answers(
             assert len(seen) > count // 2
             nursery.cancel_scope.cancel()
 
-    run(story)
+    run_on_virtual_clock(story)
 
 
 class Greedy(Flood):
@@ -258,41 +251,39 @@ def test_of_who_has_much_unanswered_no_more_is_read(bound: str, monkeypatch: pyt
             assert read < greedy.read < read + 10, "about as many as were answered"
             nursery.cancel_scope.cancel()
 
-    run(story)
+    run_on_virtual_clock(story)
 
 
-def test_endless_queries_of_one_client_keep_no_other_from_sql_and_end_with_its_link() -> None:
-    async def story() -> None:
-        async with world() as here:
-            running: list[str] = []
+@pytest.mark.virtual_clock
+async def test_endless_queries_of_one_client_keep_no_other_from_sql_and_end_with_its_link() -> None:
+    async with world() as here:
+        running: list[str] = []
 
-            async def call(method: str, arguments: dict[str, Any]) -> Any:
-                if arguments["query"] == "short":
-                    return "told"
-                running.append(arguments["query"])
-                try:
-                    await trio.sleep_forever()
-                finally:
-                    running.remove(arguments["query"])
+        async def call(method: str, arguments: dict[str, Any]) -> Any:
+            if arguments["query"] == "short":
+                return "told"
+            running.append(arguments["query"])
+            try:
+                await trio.sleep_forever()
+            finally:
+                running.remove(arguments["query"])
 
-            here.replica.call = call  # type: ignore[method-assign]
-            greedy, other = Heard(), Heard()
-            link = here.service.connect_local(greedy)
-            for number in range(1, 60):
-                link.send(Call(number, "sql", {"query": "endless", "timeout": 1e300 if number % 2 else 5.0}))
-            await trio.sleep(1)
-            assert len(running) == MAX_SQL_QUERIES // 2
-            here.service.connect_local(other).send(Call(1, "sql", {"query": "short"}))
-            await trio.sleep(1)
-            assert [type(message) for message in other.messages] == [Response]
-            await trio.sleep(10)
-            refused = [errors.decode(message.error) for message in greedy.messages if isinstance(message, Failed)]
-            assert refused and {type(error) for error in refused} == {errors.Overloaded}
-            link.close()
-            await trio.sleep(1)
-            assert not running
-
-    run(story)
+        here.replica.call = call  # type: ignore[method-assign]
+        greedy, other = Heard(), Heard()
+        link = here.service.connect_local(greedy)
+        for number in range(1, 60):
+            link.send(Call(number, "sql", {"query": "endless", "timeout": 1e300 if number % 2 else 5.0}))
+        await trio.sleep(1)
+        assert len(running) == MAX_SQL_QUERIES // 2
+        here.service.connect_local(other).send(Call(1, "sql", {"query": "short"}))
+        await trio.sleep(1)
+        assert [type(message) for message in other.messages] == [Response]
+        await trio.sleep(10)
+        refused = [errors.decode(message.error) for message in greedy.messages if isinstance(message, Failed)]
+        assert refused and {type(error) for error in refused} == {errors.Overloaded}
+        link.close()
+        await trio.sleep(1)
+        assert not running
 
 
 @pytest.mark.parametrize("what", ["call", "query"])
@@ -323,27 +314,24 @@ def test_a_request_that_fails_again_and_again_is_in_the_log_once(
             await trio.sleep(1)
             assert [type(message) for message in heard.messages] == [Failed] * 49
 
-    run(story)
+    run_on_virtual_clock(story)
     assert len([record for record in caplog.records if record.exc_info]) == 1
 
 
-def test_thousands_of_unanswered_commands_are_looked_at_some_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.virtual_clock
+async def test_thousands_of_unanswered_commands_are_looked_at_some_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command_service, "SWEPT_AT_ONCE", 10)
+    async with world() as here:
+        await attached(here)
+        here.replica.lose_proposals = 1
+        results = [here.begin(Add("a"), waits=False) for _ in range(55)]
+        await trio.sleep(0.01)
+        looked, stored = Counter[float](), here.replica.stored
 
-    async def story() -> None:
-        async with world() as here:
-            await attached(here)
-            here.replica.lose_proposals = 1
-            results = [here.begin(Add("a"), waits=False) for _ in range(55)]
-            await trio.sleep(0.01)
-            looked, stored = Counter[float](), here.replica.stored
+        def counted(session: int, sequence: int) -> Outcome | StoredState:
+            looked[trio.current_time()] += 1
+            return stored(session, sequence)
 
-            def counted(session: int, sequence: int) -> Outcome | StoredState:
-                looked[trio.current_time()] += 1
-                return stored(session, sequence)
-
-            monkeypatch.setattr(here.replica, "stored", counted)
-            assert sorted([await result.value() for result in results]) == list(range(1, 56))
-            assert max(looked.values()) == 10
-
-    run(story)
+        monkeypatch.setattr(here.replica, "stored", counted)
+        assert sorted([await result.value() for result in results]) == list(range(1, 56))
+        assert max(looked.values()) == 10

@@ -20,6 +20,7 @@ from tauraft.machine.sessions import SessionEvent
 from tauraft.protocol import Hello
 from tauraft.protocol.system import Close
 from tauraft.service.command_service import CommandService
+from tests.async_tests import async_fixture
 from tests.polling import until
 from tests.service.memory_replica import MemoryReplica, S, Take, clock
 
@@ -69,15 +70,13 @@ async def take(session: Session, name: str) -> None:
         await taken.wait()
 
 
-def run(story: Callable[[Host], Any]) -> None:
-    async def with_replica() -> None:
-        host = Host()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(host.replica.run)
-            await story(host)
-            nursery.cancel_scope.cancel()
-
-    trio.run(with_replica, clock=trio.testing.MockClock(autojump_threshold=0))
+@async_fixture
+async def host() -> AsyncIterator[Host]:
+    host = Host()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(host.replica.run)
+        yield host
+        nursery.cancel_scope.cancel()
 
 
 async def held_by_killed(host: Host, *presences: str) -> None:
@@ -88,84 +87,74 @@ async def held_by_killed(host: Host, *presences: str) -> None:
                 await take(session, presence)
 
 
-def test_what_the_last_process_held_is_free_when_the_next_one_opens_its_session() -> None:
-    async def story(host: Host) -> None:
-        await held_by_killed(host, "old")
-        host.ended.add("old")
-        async with host.node() as service, host.program(service, "new") as session:
-            await until(lambda: session.is_attached, timeout_s=5, every_s=0.001)
-            assert host.replica.held == {}, "a program that starts again must not meet its own lock"
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_what_the_last_process_held_is_free_when_the_next_one_opens_its_session(host: Host) -> None:
+    await held_by_killed(host, "old")
+    host.ended.add("old")
+    async with host.node() as service, host.program(service, "new") as session:
+        await until(lambda: session.is_attached, timeout_s=5, every_s=0.001)
+        assert host.replica.held == {}, "a program that starts again must not meet its own lock"
 
 
-def test_its_session_ends_although_the_first_words_of_it_are_lost() -> None:
-    async def story(host: Host) -> None:
-        await held_by_killed(host, "old")
-        host.ended.add("old")
-        propose, lost = host.replica.propose, list[Item]()
+@pytest.mark.virtual_clock
+async def test_its_session_ends_although_the_first_words_of_it_are_lost(host: Host) -> None:
+    await held_by_killed(host, "old")
+    host.ended.add("old")
+    propose, lost = host.replica.propose, list[Item]()
 
-        def lose_the_first_close(items: Sequence[Item]) -> None:
-            closes = [item for item in items if isinstance(host.replica.decode(item.payload), Close)]
-            if closes and not lost:
-                lost.extend(closes)
-                items = [item for item in items if item not in closes]
-            propose(items)
+    def lose_the_first_close(items: Sequence[Item]) -> None:
+        closes = [item for item in items if isinstance(host.replica.decode(item.payload), Close)]
+        if closes and not lost:
+            lost.extend(closes)
+            items = [item for item in items if item not in closes]
+        propose(items)
 
-        host.replica.propose = lose_the_first_close  # type: ignore[method-assign]
-        async with host.node() as service, host.program(service, "new") as session:
-            await until(lambda: session.is_attached, timeout_s=5, every_s=0.001)
-            assert lost
-            assert host.replica.held == {}
-
-    run(story)
+    host.replica.propose = lose_the_first_close  # type: ignore[method-assign]
+    async with host.node() as service, host.program(service, "new") as session:
+        await until(lambda: session.is_attached, timeout_s=5, every_s=0.001)
+        assert lost
+        assert host.replica.held == {}
 
 
-def test_new_sessions_wait_for_the_first_look_however_late_it_is() -> None:
-    async def story(host: Host) -> None:
-        await held_by_killed(host, "old")
-        host.ended.add("old")
-        confirmed: list[Callable[[int | None], object]] = []
-        host.replica.read_index = confirmed.append  # type: ignore[method-assign]
-        async with host.node() as service, host.program(service, "new") as session:
-            await trio.sleep(3)  # the replica has not yet confirmed that its state is up to date
-            assert not session.is_attached
-            confirmed[0](host.replica.applied_index)
-            await until(lambda: session.is_attached, timeout_s=5, every_s=0.001)
-            assert host.replica.held == {}
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_new_sessions_wait_for_the_first_look_however_late_it_is(host: Host) -> None:
+    await held_by_killed(host, "old")
+    host.ended.add("old")
+    confirmed: list[Callable[[int | None], object]] = []
+    host.replica.read_index = confirmed.append  # type: ignore[method-assign]
+    async with host.node() as service, host.program(service, "new") as session:
+        await trio.sleep(3)  # the replica has not yet confirmed that its state is up to date
+        assert not session.is_attached
+        confirmed[0](host.replica.applied_index)
+        await until(lambda: session.is_attached, timeout_s=5, every_s=0.001)
+        assert host.replica.held == {}
 
 
-def test_who_lives_keeps_his_session_linked_or_not() -> None:
-    async def story(host: Host) -> None:
-        await held_by_killed(host, "stopped", "killed")
-        host.ended.add("killed")
-        async with host.node() as service, host.program(service, "new") as session:
-            await until(lambda: session.is_attached, timeout_s=5, every_s=0.001)
-            await trio.sleep(20)
-            assert list(host.replica.held) == ["stopped"]
-            host.ended.add("stopped")
-            await trio.sleep(1.1)
-            assert not host.replica.held, "it is looked at as long as it has no link"
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_who_lives_keeps_his_session_linked_or_not(host: Host) -> None:
+    await held_by_killed(host, "stopped", "killed")
+    host.ended.add("killed")
+    async with host.node() as service, host.program(service, "new") as session:
+        await until(lambda: session.is_attached, timeout_s=5, every_s=0.001)
+        await trio.sleep(20)
+        assert list(host.replica.held) == ["stopped"]
+        host.ended.add("stopped")
+        await trio.sleep(1.1)
+        assert not host.replica.held, "it is looked at as long as it has no link"
 
 
-def test_late_news_of_an_ended_process_ends_no_session_of_the_next_one() -> None:
-    async def story(host: Host) -> None:
-        await held_by_killed(host, "old")
-        host.ended.add("old")
-        async with host.node() as service, host.program(service, "new") as session:
-            await take(session, "lock")
-            news = [item for item in host.replica.taken if isinstance(host.replica.decode(item.payload), Close)]
-            assert news
-            host.replica.propose(news)
-            await trio.sleep(1)
-            assert list(host.replica.held) == ["lock"]
-            await take(session, "another")
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_late_news_of_an_ended_process_ends_no_session_of_the_next_one(host: Host) -> None:
+    await held_by_killed(host, "old")
+    host.ended.add("old")
+    async with host.node() as service, host.program(service, "new") as session:
+        await take(session, "lock")
+        news = [item for item in host.replica.taken if isinstance(host.replica.decode(item.payload), Close)]
+        assert news
+        host.replica.propose(news)
+        await trio.sleep(1)
+        assert list(host.replica.held) == ["lock"]
+        await take(session, "another")
 
 
 def revoke(host: Host, service: CommandService, session: int, kind: str) -> None:
@@ -181,32 +170,28 @@ def revoke(host: Host, service: CommandService, session: int, kind: str) -> None
 
 
 @pytest.mark.parametrize("kind", ["revoked", "replaced"])
-def test_a_revoked_session_keeps_its_lock_until_its_process_has_exited(kind: str) -> None:
-    async def story(host: Host) -> None:
-        async with host.node() as service:
-            async with host.program(service, "hung") as session:
-                await take(session, "lock")
-                [hung] = host.replica.presences()
-                revoke(host, service, hung, kind)
-                await trio.sleep(5)
-            await trio.sleep(5)
-            assert list(host.replica.held) == ["lock"]
-            host.ended.add("hung")
-            await trio.sleep(1.1)
-            assert not host.replica.held
-
-    run(story)
-
-
-def test_a_revoked_session_of_another_host_is_not_judged_by_this_hosts_file_locks() -> None:
-    async def story(host: Host) -> None:
-        async with host.node() as service, host.program(service, "relayed") as session:
+@pytest.mark.virtual_clock
+async def test_a_revoked_session_keeps_its_lock_until_its_process_has_exited(host: Host, kind: str) -> None:
+    async with host.node() as service:
+        async with host.program(service, "hung") as session:
             await take(session, "lock")
-            [relayed] = host.replica.presences()
-            host.replica.presences = dict  # type: ignore[method-assign]  # it lists only this host's sessions
-            host.ended.add("relayed")  # the process holds its file lock on its own host, so the lock is free here
-            revoke(host, service, relayed, "revoked")
+            [hung] = host.replica.presences()
+            revoke(host, service, hung, kind)
             await trio.sleep(5)
-            assert list(host.replica.held) == ["lock"]
+        await trio.sleep(5)
+        assert list(host.replica.held) == ["lock"]
+        host.ended.add("hung")
+        await trio.sleep(1.1)
+        assert not host.replica.held
 
-    run(story)
+
+@pytest.mark.virtual_clock
+async def test_a_revoked_session_of_another_host_is_not_judged_by_this_hosts_file_locks(host: Host) -> None:
+    async with host.node() as service, host.program(service, "relayed") as session:
+        await take(session, "lock")
+        [relayed] = host.replica.presences()
+        host.replica.presences = dict  # type: ignore[method-assign]  # it lists only this host's sessions
+        host.ended.add("relayed")  # the process holds its file lock on its own host, so the lock is free here
+        revoke(host, service, relayed, "revoked")
+        await trio.sleep(5)
+        assert list(host.replica.held) == ["lock"]

@@ -46,6 +46,7 @@ from tauraft.protocol import (
 )
 from tauraft.service.command_service import CommandService
 from tauraft.service.fair_limit import FairLimit
+from tests.async_tests import run_on_virtual_clock
 from tests.service.memory_replica import Add, BreakingDialer, Count, Give, MemoryReplica, S, Take, clock
 
 
@@ -124,10 +125,6 @@ async def world(break_at: int | None = None, ttl_s: float = 10, *, only_reads: b
         nursery.cancel_scope.cancel()
 
 
-def run(story: Callable[[], Any]) -> None:
-    trio.run(story, clock=trio.testing.MockClock(autojump_threshold=0))
-
-
 async def attached(here: World) -> None:
     while not here.session.is_attached:
         await trio.sleep(0.01)
@@ -153,34 +150,32 @@ def test_each_command_takes_effect_once_whichever_message_is_lost() -> None:
             assert not here.replica.sessions and not here.replica.held
             passed = here.dialer.passed
 
-    run(lambda: story(None))
+    run_on_virtual_clock(lambda: story(None))
     assert passed > 15
     for break_at in range(passed):
-        run(lambda break_at=break_at: story(break_at))  # type: ignore[misc]
+        run_on_virtual_clock(lambda break_at=break_at: story(break_at))  # type: ignore[misc]
 
 
-def test_a_replica_that_is_behind_attaches_only_once_it_has_applied_what_the_client_saw() -> None:
-    async def story() -> None:
-        async with world() as here:
-            await attached(here)
-            heard: list[ToClient] = []
+@pytest.mark.virtual_clock
+async def test_a_replica_that_is_behind_attaches_only_once_it_has_applied_what_the_client_saw() -> None:
+    async with world() as here:
+        await attached(here)
+        heard: list[ToClient] = []
 
-            class Elsewhere:
-                def received(self, message: ToClient) -> None:
-                    heard.append(message)
+        class Elsewhere:
+            def received(self, message: ToClient) -> None:
+                heard.append(message)
 
-                def link_closed(self, reason: str) -> None: ...
+            def link_closed(self, reason: str) -> None: ...
 
-            seen = here.replica.committed = here.replica.applied_index + 2
-            here.service.connect_local(Elsewhere()).send(Attach(here.session.id, here.session._secret, seen))
-            await trio.sleep(0.5)
-            assert heard == [], "an older state would run again what was answered already"
-            await here.do(Add("a"))
-            await here.do(Add("a"))
-            await trio.sleep(0.5)
-            assert heard == [Attached(here.session.id, here.replica.applied_index)]
-
-    run(story)
+        seen = here.replica.committed = here.replica.applied_index + 2
+        here.service.connect_local(Elsewhere()).send(Attach(here.session.id, here.session._secret, seen))
+        await trio.sleep(0.5)
+        assert heard == [], "an older state would run again what was answered already"
+        await here.do(Add("a"))
+        await here.do(Add("a"))
+        await trio.sleep(0.5)
+        assert heard == [Attached(here.session.id, here.replica.applied_index)]
 
 
 def ask(here: World, consistency: str) -> Result:
@@ -189,231 +184,205 @@ def ask(here: World, consistency: str) -> Result:
     return result
 
 
-def test_a_stale_read_shows_at_least_what_its_client_has_seen_elsewhere() -> None:
-    async def story() -> None:
-        async with world() as here:
-            assert await here.do(Add("a")) == 1
-            assert await ask(here, "stale").value() == 1
-            # Simulate a move to a replica that lags behind the one that the client last read from.
-            here.session.seen_index = here.replica.committed = here.replica.applied_index + 1
-            read = ask(here, "stale")
-            await trio.sleep(1)
-            assert not read.ended.is_set()
-            await here.do(Add("a"))
-            assert await read.value() == 2
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_a_stale_read_shows_at_least_what_its_client_has_seen_elsewhere() -> None:
+    async with world() as here:
+        assert await here.do(Add("a")) == 1
+        assert await ask(here, "stale").value() == 1
+        # Simulate a move to a replica that lags behind the one that the client last read from.
+        here.session.seen_index = here.replica.committed = here.replica.applied_index + 1
+        read = ask(here, "stale")
+        await trio.sleep(1)
+        assert not read.ended.is_set()
+        await here.do(Add("a"))
+        assert await read.value() == 2
 
 
-def test_an_index_that_the_cluster_never_had_is_refused_and_keeps_no_place() -> None:
-    async def story() -> None:
-        async with world() as here:
-            await attached(here)
-            here.session.seen_index = 1 << 62
-            for consistency in ("stale", "linearizable"):
-                with pytest.raises(errors.InvalidArgument, match="but the cluster is only at"):
-                    await ask(here, consistency).value()
-            heard: list[ToClient] = []
+@pytest.mark.virtual_clock
+async def test_an_index_that_the_cluster_never_had_is_refused_and_keeps_no_place() -> None:
+    async with world() as here:
+        await attached(here)
+        here.session.seen_index = 1 << 62
+        for consistency in ("stale", "linearizable"):
+            with pytest.raises(errors.InvalidArgument, match="but the cluster is only at"):
+                await ask(here, consistency).value()
+        heard: list[ToClient] = []
 
-            class Elsewhere:
-                def received(self, message: ToClient) -> None:
-                    heard.append(message)
+        class Elsewhere:
+            def received(self, message: ToClient) -> None:
+                heard.append(message)
 
-                def link_closed(self, reason: str) -> None: ...
+            def link_closed(self, reason: str) -> None: ...
 
-            here.service.connect_local(Elsewhere()).send(Attach(here.session.id, here.session._secret, 1 << 62))
-            await trio.sleep(1)
-            assert heard == [Gone(here.session.id)]
-            assert here.service._requests._shares.free == MAX_PENDING and not here.service._requests.is_waiting
-
-    run(story)
+        here.service.connect_local(Elsewhere()).send(Attach(here.session.id, here.session._secret, 1 << 62))
+        await trio.sleep(1)
+        assert heard == [Gone(here.session.id)]
+        assert here.service._requests._shares.free == MAX_PENDING and not here.service._requests.is_waiting
 
 
-def test_messages_are_handled_in_their_order_also_where_one_makes_the_replica_end_a_turn() -> None:
+@pytest.mark.virtual_clock
+async def test_messages_are_handled_in_their_order_also_where_one_makes_the_replica_end_a_turn() -> None:
     """Ending the turn must not handle the remaining messages while the service is still working through them.
 
     Otherwise the service would fail and stop its node.
     """
+    async with world() as here:
+        await attached(here)
+        handled: list[int] = []
 
-    async def story() -> None:
-        async with world() as here:
-            await attached(here)
-            handled: list[int] = []
+        def handle(end: object, message: KeepAlive) -> None:
+            here.service._turn_now()
+            handled.append(message.serial)
 
-            def handle(end: object, message: KeepAlive) -> None:
-                here.service._turn_now()
-                handled.append(message.serial)
-
-            here.service._handlers[KeepAlive] = handle
-            (end,) = here.service._ends
-            for serial in range(3):
-                here.service.receive(end, KeepAlive(here.session.id, serial))
-            await trio.testing.wait_all_tasks_blocked()
-            assert handled == [0, 1, 2]
-            await here.do(Add("hits"))
-
-    run(story)
+        here.service._handlers[KeepAlive] = handle
+        (end,) = here.service._ends
+        for serial in range(3):
+            here.service.receive(end, KeepAlive(here.session.id, serial))
+        await trio.testing.wait_all_tasks_blocked()
+        assert handled == [0, 1, 2]
+        await here.do(Add("hits"))
 
 
-def test_a_client_that_asks_for_all_leaves_places_to_others() -> None:
-    async def story() -> None:
-        async with world() as here:
-            await attached(here)
-            here.service._requests._shares = FairLimit(100)
-            here.replica.lose_leader()
-            refused = 0
-            for result in [ask(here, "linearizable") for _ in range(200)]:
-                with trio.move_on_after(0):
-                    await trio.sleep(0.01)
-                refused += isinstance(result.error, errors.Overloaded)
-            assert refused == 150, "half of the places are left to others"
-            heard: list[ToClient] = []
-
-            class Other:
-                def received(self, message: ToClient) -> None:
-                    heard.append(message)
-
-                def link_closed(self, reason: str) -> None: ...
-
-            link = here.service.connect_local(Other())
-            link.send(Ask(1, "linearizable", encode_message(Count("a")), 0))
-            here.replica.find_leader()
-            await trio.sleep(1)
-            assert [type(message) for message in heard if not isinstance(message, LeaderIs)] == [Response]
-
-    run(story)
-
-
-def test_an_answer_that_a_snapshot_brought_is_given() -> None:
-    async def story() -> None:
-        async with world() as here:
-            first = await here.do(Take("lock"))
-            waiter = here.begin(Take("lock"))
-            while not here.service._tickets:
+@pytest.mark.virtual_clock
+async def test_a_client_that_asks_for_all_leaves_places_to_others() -> None:
+    async with world() as here:
+        await attached(here)
+        here.service._requests._shares = FairLimit(100)
+        here.replica.lose_leader()
+        refused = 0
+        for result in [ask(here, "linearizable") for _ in range(200)]:
+            with trio.move_on_after(0):
                 await trio.sleep(0.01)
-            del here.replica.held["lock"]
-            here.replica.install_snapshot(lambda outcomes: here.replica._next("lock", outcomes))
-            with trio.fail_after(1):
-                assert await waiter.value() >= first
-            assert not here.service._tickets and not here.service._pending
+            refused += isinstance(result.error, errors.Overloaded)
+        assert refused == 150, "half of the places are left to others"
+        heard: list[ToClient] = []
 
-    run(story)
+        class Other:
+            def received(self, message: ToClient) -> None:
+                heard.append(message)
 
+            def link_closed(self, reason: str) -> None: ...
 
-def test_the_end_of_a_session_that_a_snapshot_brought_is_told() -> None:
-    async def story() -> None:
-        async with world() as here:
-            await here.do(Take("lock"))
-            waiter = here.begin(Take("lock"))
-            while not here.service._tickets:
-                await trio.sleep(0.01)
-            here.replica.install_snapshot(lambda outcomes: here.replica.sessions.clear())
-            with trio.fail_after(1), pytest.raises(errors.SessionLost):
-                await waiter.value()
-            assert here.session.state is State.LOST
-            assert not here.service._tickets and not here.service._pending
-
-    run(story)
+        link = here.service.connect_local(Other())
+        link.send(Ask(1, "linearizable", encode_message(Count("a")), 0))
+        here.replica.find_leader()
+        await trio.sleep(1)
+        assert [type(message) for message in heard if not isinstance(message, LeaderIs)] == [Response]
 
 
-def test_a_wait_does_not_keep_the_answers_of_what_was_done_beside_it() -> None:
-    async def story() -> None:
-        async with world() as here:
-            first = await here.do(Take("lock"))
-            waiter = here.begin(Take("lock"))
-            for _ in range(40):
-                added = [here.begin(Add("a"), waits=False) for _ in range(100)]
-                for one in added:
-                    await one.value()
-                here.dialer.cut()  # force a reconnect, which resends unanswered commands
-            assert here.replica.counts == {"a": 4_000}
-            answers = here.replica.sessions[here.session.id].answers
-            assert len(answers) < ACKNOWLEDGE_EVERY + 200
-            await here.do(Give("lock"))
-            assert await waiter.value() > first
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_an_answer_that_a_snapshot_brought_is_given() -> None:
+    async with world() as here:
+        first = await here.do(Take("lock"))
+        waiter = here.begin(Take("lock"))
+        while not here.service._tickets:
+            await trio.sleep(0.01)
+        del here.replica.held["lock"]
+        here.replica.install_snapshot(lambda outcomes: here.replica._next("lock", outcomes))
+        with trio.fail_after(1):
+            assert await waiter.value() >= first
+        assert not here.service._tickets and not here.service._pending
 
 
-def test_more_than_a_replica_takes_at_once_is_sent_as_there_is_room() -> None:
-    async def story() -> None:
-        async with world() as here:
-            await attached(here)
-            name = "x" * (MAX_UNANSWERED_BYTES // 4)
-            here.replica.lose_leader()
-            results = [here.begin(Add(name), waits=False) for _ in range(20)]
-            given_up = here.begin(Add("never"), timeout=1, waits=False)
-            await trio.sleep(2)
-            assert len(here.service._pending) == 3
-            with pytest.raises(errors.Unavailable) as caught:
-                await given_up.value()
-            assert caught.value.outcome == "not-applied"
-            here.replica.find_leader()
-            assert [await result.value() for result in results] == list(range(1, 21))
-            assert here.session._sent_bytes == 0 and "never" not in here.replica.counts
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_the_end_of_a_session_that_a_snapshot_brought_is_told() -> None:
+    async with world() as here:
+        await here.do(Take("lock"))
+        waiter = here.begin(Take("lock"))
+        while not here.service._tickets:
+            await trio.sleep(0.01)
+        here.replica.install_snapshot(lambda outcomes: here.replica.sessions.clear())
+        with trio.fail_after(1), pytest.raises(errors.SessionLost):
+            await waiter.value()
+        assert here.session.state is State.LOST
+        assert not here.service._tickets and not here.service._pending
 
 
-def test_what_had_no_room_is_sent_though_nobody_takes_the_answers_before_it() -> None:
+@pytest.mark.virtual_clock
+async def test_a_wait_does_not_keep_the_answers_of_what_was_done_beside_it() -> None:
+    async with world() as here:
+        first = await here.do(Take("lock"))
+        waiter = here.begin(Take("lock"))
+        for _ in range(40):
+            added = [here.begin(Add("a"), waits=False) for _ in range(100)]
+            for one in added:
+                await one.value()
+            here.dialer.cut()  # force a reconnect, which resends unanswered commands
+        assert here.replica.counts == {"a": 4_000}
+        answers = here.replica.sessions[here.session.id].answers
+        assert len(answers) < ACKNOWLEDGE_EVERY + 200
+        await here.do(Give("lock"))
+        assert await waiter.value() > first
+
+
+@pytest.mark.virtual_clock
+async def test_more_than_a_replica_takes_at_once_is_sent_as_there_is_room() -> None:
+    async with world() as here:
+        await attached(here)
+        name = "x" * (MAX_UNANSWERED_BYTES // 4)
+        here.replica.lose_leader()
+        results = [here.begin(Add(name), waits=False) for _ in range(20)]
+        given_up = here.begin(Add("never"), timeout=1, waits=False)
+        await trio.sleep(2)
+        assert len(here.service._pending) == 3
+        with pytest.raises(errors.Unavailable) as caught:
+            await given_up.value()
+        assert caught.value.outcome == "not-applied"
+        here.replica.find_leader()
+        assert [await result.value() for result in results] == list(range(1, 21))
+        assert here.session._sent_bytes == 0 and "never" not in here.replica.counts
+
+
+@pytest.mark.virtual_clock
+async def test_what_had_no_room_is_sent_though_nobody_takes_the_answers_before_it() -> None:
     """A caller reports that it has received an answer only with its next request, so sending must not wait for that."""
-
-    async def story() -> None:
-        async with world() as here:
-            await attached(here)
-            results = [here.begin(Add("x" * (MAX_UNANSWERED_BYTES // 4))) for _ in range(20)]
-            with trio.fail_after(5):
-                assert [await result.value() for result in results] == list(range(1, 21))
-            for result in results:
-                here.session.taken(result.submission)
-            assert here.session._sent_bytes == 0 and not here.session._outstanding
-
-    run(story)
+    async with world() as here:
+        await attached(here)
+        results = [here.begin(Add("x" * (MAX_UNANSWERED_BYTES // 4))) for _ in range(20)]
+        with trio.fail_after(5):
+            assert [await result.value() for result in results] == list(range(1, 21))
+        for result in results:
+            here.session.taken(result.submission)
+        assert here.session._sent_bytes == 0 and not here.session._outstanding
 
 
-def test_lost_proposals_are_proposed_again() -> None:
-    async def story() -> None:
-        async with world() as here:
-            await attached(here)
-            here.replica.lose_proposals = 1
-            started = clock()
-            assert await here.do(Add("a")) == 1
-            assert clock() - started < 5 * S
-            assert here.replica.counts == {"a": 1}
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_lost_proposals_are_proposed_again() -> None:
+    async with world() as here:
+        await attached(here)
+        here.replica.lose_proposals = 1
+        started = clock()
+        assert await here.do(Add("a")) == 1
+        assert clock() - started < 5 * S
+        assert here.replica.counts == {"a": 1}
 
 
-def test_a_command_goes_out_as_soon_as_there_is_a_leader_again() -> None:
-    async def story() -> None:
-        async with world() as here:
-            await attached(here)
-            here.replica.lose_leader()
-            result = here.begin(Add("a"))
-            await trio.sleep(3)
-            assert not result.ended.is_set()
-            here.replica.find_leader()
-            found = clock()
-            assert await result.value() == 1
-            assert clock() - found < S // 10
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_a_command_goes_out_as_soon_as_there_is_a_leader_again() -> None:
+    async with world() as here:
+        await attached(here)
+        here.replica.lose_leader()
+        result = here.begin(Add("a"))
+        await trio.sleep(3)
+        assert not result.ended.is_set()
+        here.replica.find_leader()
+        found = clock()
+        assert await result.value() == 1
+        assert clock() - found < S // 10
 
 
-def test_a_wait_that_runs_out_is_withdrawn_and_nothing_is_held() -> None:
-    async def story() -> None:
-        async with world() as here:
-            await attached(here)
-            await here.do(Take("lock"))
-            started = clock()
-            with pytest.raises(errors.WaitTimeout):
-                await here.do(Take("lock"), timeout=0.5)
-            assert 0.5 * S <= clock() - started < 0.6 * S
-            assert not here.replica.queue
-            await here.do(Give("lock"))
-            assert not here.replica.held
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_a_wait_that_runs_out_is_withdrawn_and_nothing_is_held() -> None:
+    async with world() as here:
+        await attached(here)
+        await here.do(Take("lock"))
+        started = clock()
+        with pytest.raises(errors.WaitTimeout):
+            await here.do(Take("lock"), timeout=0.5)
+        assert 0.5 * S <= clock() - started < 0.6 * S
+        assert not here.replica.queue
+        await here.do(Give("lock"))
+        assert not here.replica.held
 
 
 def test_a_grant_that_races_with_a_cancellation_is_released_in_either_order() -> None:
@@ -433,154 +402,138 @@ def test_a_grant_that_races_with_a_cancellation_is_released_in_either_order() ->
             assert not here.replica.held and not here.replica.queue
             assert not waiter.ended.is_set()
 
-    run(lambda: story(True))
-    run(lambda: story(False))
+    run_on_virtual_clock(lambda: story(True))
+    run_on_virtual_clock(lambda: story(False))
 
 
-def test_a_grant_whose_caller_was_cancelled_before_taking_it_is_given_back() -> None:
-    async def story() -> None:
-        async with world() as here:
-            waiter = here.begin(Take("lock"))
+@pytest.mark.virtual_clock
+async def test_a_grant_whose_caller_was_cancelled_before_taking_it_is_given_back() -> None:
+    async with world() as here:
+        waiter = here.begin(Take("lock"))
+        await waiter.value()
+        assert here.replica.held
+        await here.do(Add("a"))  # this must not acknowledge the grant, which the caller has not taken
+        here.session.abandon(waiter.submission)
+        await trio.sleep(1)
+        assert not here.replica.held
+
+
+@pytest.mark.virtual_clock
+async def test_an_interrupt_right_after_taking_still_gives_back() -> None:
+    async with world() as here:
+        waiter = here.begin(Take("lock"))
+        await waiter.value()
+        here.session.taken(waiter.submission)
+        here.session.abandon(waiter.submission)
+        await trio.sleep(1)
+        assert not here.replica.held
+
+
+@pytest.mark.virtual_clock
+async def test_without_a_quorum_a_wait_ends_unknown_after_its_grace_and_is_withdrawn_later() -> None:
+    async with world(ttl_s=60) as here:
+        await attached(here)
+        await here.do(Take("lock"))
+        waiter = here.begin(Take("lock"), timeout=2)
+        await trio.sleep(1)
+        assert here.replica.queue
+        here.replica.lose_leader()
+        started = clock()
+        with pytest.raises(errors.Unavailable) as caught:
             await waiter.value()
-            assert here.replica.held
-            await here.do(Add("a"))  # this must not acknowledge the grant, which the caller has not taken
-            here.session.abandon(waiter.submission)
-            await trio.sleep(1)
-            assert not here.replica.held
-
-    run(story)
+        assert caught.value.outcome == "unknown"
+        assert clock() - started <= 2.1 * S
+        here.replica.find_leader()
+        await trio.sleep(1)
+        assert not here.replica.queue
 
 
-def test_an_interrupt_right_after_taking_still_gives_back() -> None:
-    async def story() -> None:
-        async with world() as here:
-            waiter = here.begin(Take("lock"))
+@pytest.mark.virtual_clock
+async def test_a_plain_command_says_whether_it_may_have_happened() -> None:
+    async with world(ttl_s=60) as here:
+        await attached(here)
+        here.dialer.is_down = True
+        here.dialer.cut()
+        await trio.sleep(0.1)
+        with pytest.raises(errors.Unavailable) as unsent:
+            await here.do(Add("a"), waits=False)
+        assert unsent.value.outcome == "not-applied"
+        here.dialer.is_down = False
+        await attached(here)
+        here.replica.lose_leader()
+        with pytest.raises(errors.NoLeader) as sent:
+            await here.do(Add("a"), waits=False)
+        assert sent.value.outcome == "unknown"
+        given_up = here.replica.counts.get("a", 0)
+        here.replica.find_leader()
+        assert await here.do(Add("b")) == 1
+        assert given_up == 0 and here.replica.counts.get("a", 0) <= 1
+
+
+@pytest.mark.virtual_clock
+async def test_a_withdrawal_that_comes_after_a_plain_command_returns_its_value() -> None:
+    async with world(ttl_s=60) as here:
+        await attached(here)
+        here.replica.lose_proposals = 1000
+        result = here.begin(Add("a"), timeout=1)
+        await trio.sleep(1.5)
+        # The client now retries only the withdrawal. A delayed copy of the command reaches the log first.
+        copy = Item(here.session.id, result.submission.sequence, 0, 0, encode_message(Add("a")))
+        here.replica.lose_proposals = 0
+        here.replica.propose([copy])
+        here.replica.find_leader()
+        assert await result.value() == 1
+        assert here.replica.counts == {"a": 1}
+
+
+@pytest.mark.virtual_clock
+async def test_the_session_is_lost_by_the_local_deadline_before_the_cluster_ends_it() -> None:
+    async with world(ttl_s=10) as here:
+        await attached(here)
+        await trio.sleep(30)  # keepalives renew the session throughout
+        assert here.session.state is State.OPEN
+        held = here.begin(Take("lock"))
+        await held.value()
+        waiter = here.begin(Take("lock"))
+        await trio.sleep(1)
+        here.dialer.is_down = True
+        here.dialer.cut()
+        with pytest.raises(errors.SessionLost) as caught:
             await waiter.value()
-            here.session.taken(waiter.submission)
-            here.session.abandon(waiter.submission)
-            await trio.sleep(1)
-            assert not here.replica.held
+        assert caught.value.outcome == "unknown"
+        assert here.lost_at is not None
+        [books] = here.replica.sessions.values()
+        assert here.lost_at <= books.expires - 0.29 * S
+        with pytest.raises(errors.SessionLost) as refused:
+            here.begin(Add("a"))
+        assert refused.value.outcome == "not-applied"
 
-    run(story)
 
-
-def test_without_a_quorum_a_wait_ends_unknown_after_its_grace_and_is_withdrawn_later() -> None:
-    async def story() -> None:
-        async with world(ttl_s=60) as here:
-            await attached(here)
-            await here.do(Take("lock"))
-            waiter = here.begin(Take("lock"), timeout=2)
-            await trio.sleep(1)
-            assert here.replica.queue
+@pytest.mark.virtual_clock
+async def test_a_session_outlives_every_time_without_a_leader_that_ends_before_its_deadline() -> None:
+    async with world(ttl_s=10) as here:
+        await attached(here)
+        for tenths in range(20):
+            await trio.sleep(4 + tenths / 10)
             here.replica.lose_leader()
-            started = clock()
-            with pytest.raises(errors.Unavailable) as caught:
-                await waiter.value()
-            assert caught.value.outcome == "unknown"
-            assert clock() - started <= 2.1 * S
+            await trio.sleep((here.session.deadline_ns - clock()) / S - 0.1)
             here.replica.find_leader()
-            await trio.sleep(1)
-            assert not here.replica.queue
-
-    run(story)
+            await trio.sleep(0.2)
+            assert here.session.state is State.OPEN, tenths
 
 
-def test_a_plain_command_says_whether_it_may_have_happened() -> None:
-    async def story() -> None:
-        async with world(ttl_s=60) as here:
-            await attached(here)
-            here.dialer.is_down = True
-            here.dialer.cut()
-            await trio.sleep(0.1)
-            with pytest.raises(errors.Unavailable) as unsent:
-                await here.do(Add("a"), waits=False)
-            assert unsent.value.outcome == "not-applied"
-            here.dialer.is_down = False
-            await attached(here)
-            here.replica.lose_leader()
-            with pytest.raises(errors.NoLeader) as sent:
-                await here.do(Add("a"), waits=False)
-            assert sent.value.outcome == "unknown"
-            given_up = here.replica.counts.get("a", 0)
-            here.replica.find_leader()
-            assert await here.do(Add("b")) == 1
-            assert given_up == 0 and here.replica.counts.get("a", 0) <= 1
-
-    run(story)
-
-
-def test_a_withdrawal_that_comes_after_a_plain_command_returns_its_value() -> None:
-    async def story() -> None:
-        async with world(ttl_s=60) as here:
-            await attached(here)
-            here.replica.lose_proposals = 1000
-            result = here.begin(Add("a"), timeout=1)
-            await trio.sleep(1.5)
-            # The client now retries only the withdrawal. A delayed copy of the command reaches the log first.
-            copy = Item(here.session.id, result.submission.sequence, 0, 0, encode_message(Add("a")))
-            here.replica.lose_proposals = 0
-            here.replica.propose([copy])
-            here.replica.find_leader()
-            assert await result.value() == 1
-            assert here.replica.counts == {"a": 1}
-
-    run(story)
-
-
-def test_the_session_is_lost_by_the_local_deadline_before_the_cluster_ends_it() -> None:
-    async def story() -> None:
-        async with world(ttl_s=10) as here:
-            await attached(here)
-            await trio.sleep(30)  # keepalives renew the session throughout
-            assert here.session.state is State.OPEN
-            held = here.begin(Take("lock"))
-            await held.value()
-            waiter = here.begin(Take("lock"))
-            await trio.sleep(1)
-            here.dialer.is_down = True
-            here.dialer.cut()
-            with pytest.raises(errors.SessionLost) as caught:
-                await waiter.value()
-            assert caught.value.outcome == "unknown"
-            assert here.lost_at is not None
-            [books] = here.replica.sessions.values()
-            assert here.lost_at <= books.expires - 0.29 * S
-            with pytest.raises(errors.SessionLost) as refused:
-                here.begin(Add("a"))
-            assert refused.value.outcome == "not-applied"
-
-    run(story)
-
-
-def test_a_session_outlives_every_time_without_a_leader_that_ends_before_its_deadline() -> None:
-    async def story() -> None:
-        async with world(ttl_s=10) as here:
-            await attached(here)
-            for tenths in range(20):
-                await trio.sleep(4 + tenths / 10)
-                here.replica.lose_leader()
-                await trio.sleep((here.session.deadline_ns - clock()) / S - 0.1)
-                here.replica.find_leader()
-                await trio.sleep(0.2)
-                assert here.session.state is State.OPEN, tenths
-
-    run(story)
-
-
-def test_a_late_answer_to_an_older_keepalive_never_counts_from_the_younger_one() -> None:
-    async def story() -> None:
-        async with world(ttl_s=10) as here:
-            await attached(here)
-            here.replica.lose_leader()
-            await trio.sleep(6)  # two keepalives were sent and not answered
-            before = here.session.deadline_ns
-            sent = dict(here.session._renewals.unanswered)
-            assert len(sent) == 2
-            oldest = min(sent)
-            here.session.received(Alive(here.session.id, oldest))
-            assert before <= here.session.deadline_ns <= sent[oldest] + 9.7 * S
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_a_late_answer_to_an_older_keepalive_never_counts_from_the_younger_one() -> None:
+    async with world(ttl_s=10) as here:
+        await attached(here)
+        here.replica.lose_leader()
+        await trio.sleep(6)  # two keepalives were sent and not answered
+        before = here.session.deadline_ns
+        sent = dict(here.session._renewals.unanswered)
+        assert len(sent) == 2
+        oldest = min(sent)
+        here.session.received(Alive(here.session.id, oldest))
+        assert before <= here.session.deadline_ns <= sent[oldest] + 9.7 * S
 
 
 def test_a_process_that_slept_past_its_deadline_refuses_before_it_sends() -> None:
@@ -607,177 +560,159 @@ def test_a_process_that_slept_past_its_deadline_refuses_before_it_sends() -> Non
     assert not any(isinstance(message, Submit) for message in sent)
 
 
-def test_a_client_whose_session_cannot_be_opened_yet_is_told_why() -> None:
+@pytest.mark.virtual_clock
+async def test_a_client_whose_session_cannot_be_opened_yet_is_told_why() -> None:
     """The client's key has a rank that an older member does not know (docs/internals/releases.md)."""
+    async with world() as here:
+        propose = here.replica.propose
 
-    async def story() -> None:
-        async with world() as here:
-            propose = here.replica.propose
+        def refuse(items: Sequence[Item]) -> None:
+            raise errors.InvalidCommand("not every member knows rank yet")
 
-            def refuse(items: Sequence[Item]) -> None:
-                raise errors.InvalidCommand("not every member knows rank yet")
-
-            here.replica.propose = refuse  # type: ignore[method-assign]
-            with trio.fail_after(60):
-                while not here.session.refusal:
-                    await trio.sleep(0.01)
-            assert "not every member knows rank yet" in here.session.refusal
-            here.replica.propose = propose  # type: ignore[method-assign]
-            await attached(here)
-
-    run(story)
+        here.replica.propose = refuse  # type: ignore[method-assign]
+        with trio.fail_after(60):
+            while not here.session.refusal:
+                await trio.sleep(0.01)
+        assert "not every member knows rank yet" in here.session.refusal
+        here.replica.propose = propose  # type: ignore[method-assign]
+        await attached(here)
 
 
-def test_a_full_session_refuses_before_it_gives_a_sequence() -> None:
-    async def story() -> None:
-        async with world() as here:
-            await attached(here)
-            here.session._max_unanswered = 3
-            here.replica.lose_leader()
-            results = [here.begin(Add("a")) for _ in range(3)]
-            with pytest.raises(errors.Overloaded) as caught:
-                here.begin(Add("a"))
-            assert caught.value.outcome == "not-applied"
-            here.replica.find_leader()
-            assert sorted([await result.value() for result in results]) == [1, 2, 3]
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_a_full_session_refuses_before_it_gives_a_sequence() -> None:
+    async with world() as here:
+        await attached(here)
+        here.session._max_unanswered = 3
+        here.replica.lose_leader()
+        results = [here.begin(Add("a")) for _ in range(3)]
+        with pytest.raises(errors.Overloaded) as caught:
+            here.begin(Add("a"))
+        assert caught.value.outcome == "not-applied"
+        here.replica.find_leader()
+        assert sorted([await result.value() for result in results]) == [1, 2, 3]
 
 
-def test_queries_are_confirmed_together_and_asked_again_after_a_break() -> None:
-    async def story() -> None:
-        async with world() as here:
-            await here.do(Add("a"))
-            confirmed = 0
-            read_index = here.replica.read_index
+@pytest.mark.virtual_clock
+async def test_queries_are_confirmed_together_and_asked_again_after_a_break() -> None:
+    async with world() as here:
+        await here.do(Add("a"))
+        confirmed = 0
+        read_index = here.replica.read_index
 
-            def counted(done: Callable[[int | None], object]) -> None:
-                nonlocal confirmed
-                confirmed += 1
-                read_index(done)
+        def counted(done: Callable[[int | None], object]) -> None:
+            nonlocal confirmed
+            confirmed += 1
+            read_index(done)
 
-            here.replica.read_index = counted  # type: ignore[method-assign]
-            results = [Result() for _ in range(10)]
-            for result in results:
-                here.session.ask(
-                    encode_message(Count("a")), consistency="linearizable", timeout_ns=5 * S, done=result.done
-                )
-            assert [await result.value() for result in results] == [1] * 10
-            assert confirmed == 1
-            here.replica.lose_leader()
-            late = Result()
-            here.session.ask(encode_message(Count("a")), consistency="linearizable", timeout_ns=5 * S, done=late.done)
-            await trio.sleep(0.5)
-            here.dialer.cut()
-            here.replica.find_leader()
-            assert await late.value() == 1
-
-    run(story)
+        here.replica.read_index = counted  # type: ignore[method-assign]
+        results = [Result() for _ in range(10)]
+        for result in results:
+            here.session.ask(encode_message(Count("a")), consistency="linearizable", timeout_ns=5 * S, done=result.done)
+        assert [await result.value() for result in results] == [1] * 10
+        assert confirmed == 1
+        here.replica.lose_leader()
+        late = Result()
+        here.session.ask(encode_message(Count("a")), consistency="linearizable", timeout_ns=5 * S, done=late.done)
+        await trio.sleep(0.5)
+        here.dialer.cut()
+        here.replica.find_leader()
+        assert await late.value() == 1
 
 
-def test_keepalives_of_one_turn_share_a_command() -> None:
-    async def story() -> None:
-        async with world() as here, trio.open_nursery() as nursery:
-            others = [
-                Connector(
-                    here.dialer, make_session=lambda reschedule: here._session(reschedule, 10), clock=clock, random=here.random,
-                    hello=Hello(1, "", "", 0),
-                )
-                for _ in range(20)
-            ]  # fmt: skip
-            for other in others:
-                nursery.start_soon(other.run)
-            await trio.sleep(20)
-            assert all(other.session.state is State.OPEN for other in others)
-            renewals = [item for item in here.replica.taken if b"KeepAlive" in item.payload]
-            assert 5 <= len(renewals) <= 8
-            nursery.cancel_scope.cancel()
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_keepalives_of_one_turn_share_a_command() -> None:
+    async with world() as here, trio.open_nursery() as nursery:
+        others = [
+            Connector(
+                here.dialer, make_session=lambda reschedule: here._session(reschedule, 10), clock=clock, random=here.random,
+                hello=Hello(1, "", "", 0),
+            )
+            for _ in range(20)
+        ]  # fmt: skip
+        for other in others:
+            nursery.start_soon(other.run)
+        await trio.sleep(20)
+        assert all(other.session.state is State.OPEN for other in others)
+        renewals = [item for item in here.replica.taken if b"KeepAlive" in item.payload]
+        assert 5 <= len(renewals) <= 8
+        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("peer_id", ["", "somebody-else"])
-def test_a_connection_that_uses_a_session_without_attaching_it_is_closed(peer_id: str) -> None:
+@pytest.mark.virtual_clock
+async def test_a_connection_that_uses_a_session_without_attaching_it_is_closed(peer_id: str) -> None:
     """Attaching requires both the session's secret and the peer id that opened the session."""
+    async with world() as here:
+        await attached(here)
+        secret = here.session._secret if peer_id else b"guess"
 
-    async def story() -> None:
-        async with world() as here:
-            await attached(here)
-            secret = here.session._secret if peer_id else b"guess"
+        class Thief:
+            closed = ""
 
-            class Thief:
-                closed = ""
+            def received(self, message: ToClient) -> None: ...
 
-                def received(self, message: ToClient) -> None: ...
+            def link_closed(self, reason: str) -> None:
+                self.closed = reason
 
-                def link_closed(self, reason: str) -> None:
-                    self.closed = reason
-
-            thief = Thief()
-            link = here.service.connect_local(thief, peer_id)
-            link.send(Attach(here.session.id, secret, 0))
-            link.send(Submit(here.session.id, 99, 99, 0, encode_message(Add("stolen"))))
-            await trio.sleep(1)
-            assert thief.closed and "stolen" not in here.replica.counts
-            assert await here.do(Add("a")) == 1
-
-    run(story)
+        thief = Thief()
+        link = here.service.connect_local(thief, peer_id)
+        link.send(Attach(here.session.id, secret, 0))
+        link.send(Submit(here.session.id, 99, 99, 0, encode_message(Add("stolen"))))
+        await trio.sleep(1)
+        assert thief.closed and "stolen" not in here.replica.counts
+        assert await here.do(Add("a")) == 1
 
 
-def test_a_message_that_crosses_the_end_of_its_session_is_no_violation_of_the_protocol() -> None:
-    async def story() -> None:
-        async with world() as here:
-            await attached(here)
-            session, heard, closed = here.session.id, list[ToClient](), list[str]()
-            link = here.service.connect_local(SimpleNamespace(received=heard.append, link_closed=closed.append))
-            link.send(Attach(session, here.session._secret, 0))
-            link.send(Close(session))
-            await trio.sleep(1)
-            link.send(KeepAlive(session, 1))
-            link.send(Submit(session, 99, 99, 0, encode_message(Add("late"))))
-            await trio.sleep(1)
-            assert not closed
-            assert heard[-1] == Gone(session)
-            assert "late" not in here.replica.counts
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_a_message_that_crosses_the_end_of_its_session_is_no_violation_of_the_protocol() -> None:
+    async with world() as here:
+        await attached(here)
+        session, heard, closed = here.session.id, list[ToClient](), list[str]()
+        link = here.service.connect_local(SimpleNamespace(received=heard.append, link_closed=closed.append))
+        link.send(Attach(session, here.session._secret, 0))
+        link.send(Close(session))
+        await trio.sleep(1)
+        link.send(KeepAlive(session, 1))
+        link.send(Submit(session, 99, 99, 0, encode_message(Add("late"))))
+        await trio.sleep(1)
+        assert not closed
+        assert heard[-1] == Gone(session)
+        assert "late" not in here.replica.counts
 
 
-def test_a_command_does_not_wait_because_another_session_s_was_refused_in_the_same_turn() -> None:
-    async def story() -> None:
-        async with world() as here:
-            await attached(here)
-            heard: list[ToClient] = []
+@pytest.mark.virtual_clock
+async def test_a_command_does_not_wait_because_another_session_s_was_refused_in_the_same_turn() -> None:
+    async with world() as here:
+        await attached(here)
+        heard: list[ToClient] = []
 
-            class Greedy:
-                def received(self, message: ToClient) -> None:
-                    heard.append(message)
+        class Greedy:
+            def received(self, message: ToClient) -> None:
+                heard.append(message)
 
-                def link_closed(self, reason: str) -> None: ...
+            def link_closed(self, reason: str) -> None: ...
 
-            link = here.service.connect_local(Greedy())
-            link.send(Open(b"greedy", sha256(b"secret").digest(), 10 * S))
-            await trio.sleep(0.1)
-            (greedy,) = [message.session for message in heard if isinstance(message, Opened)]
-            link.send(Attach(greedy, b"secret", 0))
-            await trio.sleep(0.1)
-            propose, may_come = here.replica.propose, False
+        link = here.service.connect_local(Greedy())
+        link.send(Open(b"greedy", sha256(b"secret").digest(), 10 * S))
+        await trio.sleep(0.1)
+        (greedy,) = [message.session for message in heard if isinstance(message, Opened)]
+        link.send(Attach(greedy, b"secret", 0))
+        await trio.sleep(0.1)
+        propose, may_come = here.replica.propose, False
 
-            def refuse(items: Sequence[Item]) -> None:
-                if not may_come and any(item.session == greedy for item in items):
-                    raise errors.Overloaded("it has too many")
-                propose(items)
+        def refuse(items: Sequence[Item]) -> None:
+            if not may_come and any(item.session == greedy for item in items):
+                raise errors.Overloaded("it has too many")
+            propose(items)
 
-            here.replica.propose = refuse  # type: ignore[method-assign]
-            link.send(Submit(greedy, 1, 1, 0, encode_message(Add("a"))))
-            began_s = trio.current_time()
-            assert await here.do(Add("a")) == 1
-            assert trio.current_time() - began_s < 0.1
-            may_come = True
-            await trio.sleep(0.5)
-            assert here.replica.counts == {"a": 2}, "it is proposed again soon"
-
-    run(story)
+        here.replica.propose = refuse  # type: ignore[method-assign]
+        link.send(Submit(greedy, 1, 1, 0, encode_message(Add("a"))))
+        began_s = trio.current_time()
+        assert await here.do(Add("a")) == 1
+        assert trio.current_time() - began_s < 0.1
+        may_come = True
+        await trio.sleep(0.5)
+        assert here.replica.counts == {"a": 2}, "it is proposed again soon"
 
 
 class _Older:
@@ -793,94 +728,83 @@ class _Older:
     def link_closed(self, reason: str) -> None: ...
 
 
-def test_what_comes_late_over_an_older_link_takes_no_answer_away() -> None:
+@pytest.mark.virtual_clock
+async def test_what_comes_late_over_an_older_link_takes_no_answer_away() -> None:
     """A duplicate of a waiting command arrives over an old connection, which then closes.
 
     The answer must still go to the new connection. Otherwise the caller would wait forever while holding the lock.
     """
-
-    async def story() -> None:
-        async with world() as here:
-            first = await here.do(Take("lock"))
-            older = _Older(here)
-            older.link.send(Attach(here.session.id, here.session._secret, 0))
-            here.dialer.cut()
-            waiter = here.begin(Take("lock"))
-            plain = here.begin(Add("a"))
-            while not here.service._tickets:
-                await trio.sleep(0.01)
-            for result in (waiter, plain):
-                submission = result.submission
-                older.link.send(Submit(here.session.id, submission.sequence, 1, 0, submission.payload, ()))
+    async with world() as here:
+        first = await here.do(Take("lock"))
+        older = _Older(here)
+        older.link.send(Attach(here.session.id, here.session._secret, 0))
+        here.dialer.cut()
+        waiter = here.begin(Take("lock"))
+        plain = here.begin(Add("a"))
+        while not here.service._tickets:
             await trio.sleep(0.01)
-            older.link.close()
-            await here.do(Give("lock"))
-            with trio.fail_after(1):
-                assert await waiter.value() > first
-                assert await plain.value() == 1
+        for result in (waiter, plain):
+            submission = result.submission
+            older.link.send(Submit(here.session.id, submission.sequence, 1, 0, submission.payload, ()))
+        await trio.sleep(0.01)
+        older.link.close()
+        await here.do(Give("lock"))
+        with trio.fail_after(1):
+            assert await waiter.value() > first
+            assert await plain.value() == 1
 
-    run(story)
 
-
-def test_an_older_link_that_attaches_late_does_not_take_the_session_over() -> None:
-    async def story() -> None:
-        async with world(ttl_s=5) as here:
-            await attached(here)
-            older = _Older(here)
-            here.dialer.cut()
-            await trio.sleep(0.5)
-            assert len(here.dialer.links) == 2 and here.session.is_attached
-            older.link.send(Attach(here.session.id, here.session._secret, 0))
-            await trio.sleep(0.01)
-            older.link.close()
-            await trio.sleep(20)
-            assert here.session.state is State.OPEN, "it hears that it was renewed"
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_an_older_link_that_attaches_late_does_not_take_the_session_over() -> None:
+    async with world(ttl_s=5) as here:
+        await attached(here)
+        older = _Older(here)
+        here.dialer.cut()
+        await trio.sleep(0.5)
+        assert len(here.dialer.links) == 2 and here.session.is_attached
+        older.link.send(Attach(here.session.id, here.session._secret, 0))
+        await trio.sleep(0.01)
+        older.link.close()
+        await trio.sleep(20)
+        assert here.session.state is State.OPEN, "it hears that it was renewed"
 
 
 @pytest.mark.parametrize("because", ["a leader came", "there was no answer"])
-def test_who_is_refused_when_it_was_proposed_before_is_told_that_it_may_have_taken_effect(because: str) -> None:
+@pytest.mark.virtual_clock
+async def test_who_is_refused_when_it_was_proposed_before_is_told_that_it_may_have_taken_effect(because: str) -> None:
     """The first leader may have the command in its log even though the retry is refused.
 
     This can happen if a member with an older tauraft version, which cannot read the command, joins in between.
     """
+    async with world() as here:
+        await attached(here)
+        here.replica.lose_proposals = 1
+        result = here.begin(Add("a"))
+        await trio.sleep(0.05)
 
-    async def story() -> None:
-        async with world() as here:
-            await attached(here)
-            here.replica.lose_proposals = 1
-            result = here.begin(Add("a"))
-            await trio.sleep(0.05)
+        def refuse(items: Sequence[Item]) -> None:
+            raise errors.InvalidCommand("not every member knows this yet; nothing changed")
 
-            def refuse(items: Sequence[Item]) -> None:
-                raise errors.InvalidCommand("not every member knows this yet; nothing changed")
-
-            here.replica.propose = refuse  # type: ignore[method-assign]
-            if because == "a leader came":
-                here.replica.find_leader()
-            with pytest.raises(errors.Unavailable, match="a retry of the command was refused") as caught:
-                await result.value()
-            assert caught.value.outcome == "unknown"
-
-    run(story)
-
-
-def test_a_session_asked_for_again_over_a_newer_link_is_opened_there() -> None:
-    """The old connection closes after the request is repeated on the new one, which must still get the reply."""
-
-    async def story() -> None:
-        async with world() as here:
-            await attached(here)
-            here.replica.lose_leader()
-            older, newer = _Older(here), _Older(here)
-            asked = Open(b"n" * 16, sha256(b"secret").digest(), 10 * S)
-            for link in (older.link, newer.link, older.link):
-                link.send(asked)
-                await trio.sleep(0.01)
-            older.link.close()
+        here.replica.propose = refuse  # type: ignore[method-assign]
+        if because == "a leader came":
             here.replica.find_leader()
-            await trio.sleep(1)
-            assert [type(message) for message in newer.heard if not isinstance(message, LeaderIs)] == [Opened]
+        with pytest.raises(errors.Unavailable, match="a retry of the command was refused") as caught:
+            await result.value()
+        assert caught.value.outcome == "unknown"
 
-    run(story)
+
+@pytest.mark.virtual_clock
+async def test_a_session_asked_for_again_over_a_newer_link_is_opened_there() -> None:
+    """The old connection closes after the request is repeated on the new one, which must still get the reply."""
+    async with world() as here:
+        await attached(here)
+        here.replica.lose_leader()
+        older, newer = _Older(here), _Older(here)
+        asked = Open(b"n" * 16, sha256(b"secret").digest(), 10 * S)
+        for link in (older.link, newer.link, older.link):
+            link.send(asked)
+            await trio.sleep(0.01)
+        older.link.close()
+        here.replica.find_leader()
+        await trio.sleep(1)
+        assert [type(message) for message in newer.heard if not isinstance(message, LeaderIs)] == [Opened]

@@ -19,30 +19,29 @@ from tauraft.node.failures import only
 from tauraft.node.namespace import Namespace
 from tauraft.protocol import Failed, Hello, LeaderIs, Link, LinkUser, Open, decode_to_client, encode
 from tauraft.replica.service_interface import LeaderInfo, Suspension
+from tests.async_tests import run_on_virtual_clock
 from tests.service.memory_replica import Add, Count, S
-from tests.service.test_session_over_service import Result, World, attached, run, world
+from tests.service.test_session_over_service import Result, World, attached, world
 
 WAITING = "waiting: 1 of 3 members running (host2, host3 not reachable)"
 
 
-def test_a_client_that_only_reads_is_served_without_a_leader_and_leaves_no_session() -> None:
-    async def story() -> None:
-        async with world(only_reads=True) as here:
-            here.replica.leader = None
-            await attached(here)
-            here.replica.counts["hits"] = 7
-            answer = Result()
-            here.session.ask(encode_message(Count("hits")), consistency="linearizable", timeout_ns=S, done=answer.done)
-            assert await answer.value() == 7
-            with pytest.raises(errors.InvalidArgument, match="read-only"):
-                here.begin(Add("hits"))
-            await trio.sleep(60)
-            assert here.session.is_attached and not here.replica.sessions
-            closed = trio.Event()
-            here.session.close(closed.set)
-            assert closed.is_set(), "there is nobody to ask"
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_a_client_that_only_reads_is_served_without_a_leader_and_leaves_no_session() -> None:
+    async with world(only_reads=True) as here:
+        here.replica.leader = None
+        await attached(here)
+        here.replica.counts["hits"] = 7
+        answer = Result()
+        here.session.ask(encode_message(Count("hits")), consistency="linearizable", timeout_ns=S, done=answer.done)
+        assert await answer.value() == 7
+        with pytest.raises(errors.InvalidArgument, match="read-only"):
+            here.begin(Add("hits"))
+        await trio.sleep(60)
+        assert here.session.is_attached and not here.replica.sessions
+        closed = trio.Event()
+        here.session.close(closed.set)
+        assert closed.is_set(), "there is nobody to ask"
 
 
 def test_clients_and_the_log_are_told_why_there_is_no_leader_and_when_there_is_one_again(
@@ -70,7 +69,7 @@ def test_clients_and_the_log_are_told_why_there_is_no_leader_and_when_there_is_o
             await trio.sleep(5)
             assert here.session.why_not_served == ("", "")
 
-    run(story)
+    run_on_virtual_clock(story)
     said = [record.getMessage() for record in caplog.records if record.name == "tauraft.command_service"]
     assert [WAITING in said[0], "has a leader again" in said[1], len(said)] == [True, True, 2]
 
@@ -87,7 +86,7 @@ def test_a_node_that_knows_no_leader_because_its_disk_is_full_does_not_say_that_
             await trio.sleep(30)
             assert "disk of this replica is full" in here.session.why_not_served[1]
 
-    run(story)
+    run_on_virtual_clock(story)
     assert not [record for record in caplog.records if "no leader" in record.getMessage()]
 
 
@@ -121,7 +120,7 @@ def test_a_client_from_elsewhere_is_told_that_the_disk_is_full_however_often_it_
                 (said,) = map(decode_to_client, stream.sent)
                 assert isinstance(said, Failed) and b"disk of this replica is full" in said.error
 
-    run(story)
+    run_on_virtual_clock(story)
     assert not [record for record in caplog.records if record.levelname == "WARNING"]
 
 
@@ -155,10 +154,10 @@ def test_a_node_by_itself_outlasts_a_missing_plugin_and_an_application_is_told(w
             nursery.cancel_scope.cancel()
 
     if waits:
-        run(story)
+        run_on_virtual_clock(story)
     else:
         with pytest.raises(BaseExceptionGroup) as told:
-            run(story)
+            run_on_virtual_clock(story)
         assert isinstance(only(told.value), errors.PluginMissing)
 
 

@@ -27,7 +27,7 @@ from tauraft.node.backups.restorer import Restorer
 from tauraft.node.backups.writer import SILENCE_S
 from tauraft.replica import run_at_once
 from tauraft.simulator.backup_storage import MemoryBackupStorage
-from tauraft.simulator.world import SimulatedNode, World, run_world
+from tauraft.simulator.world import SimulatedNode, World
 from tauraft_primitives.kv.messages import Get, Put
 from tests.simulator.chaos.automatic_backups import restore_on
 from tests.simulator.chaos.programs import SESSION_TTLS_S
@@ -39,16 +39,13 @@ INTERVAL_S = 5
 OTHER = "f" * 32
 
 
-def play(story: Callable[[World, MemoryBackupStorage], Awaitable[None]], *, replicas: int = 1, seed: int = 1) -> None:
-    async def with_backups(world: World) -> None:
-        storage = world.backup_storage = MemoryBackupStorage()
-        world.backup_interval_s, world.backup_keep = INTERVAL_S, 2
-        world.plugins = (Stopwatch,)
-        world.start_all()
-        await world.wait_for_leader()
-        await story(world, storage)
-
-    run_world(seed, with_backups, replicas=replicas)
+async def start_with_backups(world: World) -> MemoryBackupStorage:
+    storage = world.backup_storage = MemoryBackupStorage()
+    world.backup_interval_s, world.backup_keep = INTERVAL_S, 2
+    world.plugins = (Stopwatch,)
+    world.start_all()
+    await world.wait_for_leader()
+    return storage
 
 
 def stored(storage: MemoryBackupStorage) -> list[StoredBackup]:
@@ -109,404 +106,376 @@ async def new_node(
         tasks.cancel_scope.cancel()
 
 
-def test_sessions_and_a_change_of_leader_cause_no_backup() -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        first = await back_up(world, storage, b"1")
-        async with world.client(ttl_s=2) as client:
-            await client.opened()
-            await (await world.wait_for_leader()).kill()
-            await trio.sleep(3 * INTERVAL_S)
-        assert stored(storage) == [first]
-        assert await back_up(world, storage, b"2") > first
+@pytest.mark.simulation(seed=1)
+async def test_sessions_and_a_change_of_leader_cause_no_backup(world: World) -> None:
+    storage = await start_with_backups(world)
+    first = await back_up(world, storage, b"1")
+    async with world.client(ttl_s=2) as client:
+        await client.opened()
+        await (await world.wait_for_leader()).kill()
+        await trio.sleep(3 * INTERVAL_S)
+    assert stored(storage) == [first]
+    assert await back_up(world, storage, b"2") > first
 
-    play(story, replicas=3)
 
-
-def test_a_cluster_without_data_writes_no_backup_beside_another_one() -> None:
-    async def story(world: World) -> None:
-        storage = world.backup_storage = MemoryBackupStorage()
-        world.backup_interval_s = INTERVAL_S
-        theirs = StoredBackup(1, 1, datetime(2020, 1, 1, tzinfo=UTC), OTHER, "0" * 16, 1, "0" * 16)
-        storage.files[theirs.name] = b"x"
-        world.start_all()
-        await trio.sleep(2 * INTERVAL_S)
-        await world.nodes[0].stop_gracefully()
-        assert set(storage.files) == {theirs.name, SIGN_FILE}
-
-    run_world(1, story, replicas=1)
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_cluster_without_data_writes_no_backup_beside_another_one(world: World) -> None:
+    storage = world.backup_storage = MemoryBackupStorage()
+    world.backup_interval_s = INTERVAL_S
+    theirs = StoredBackup(1, 1, datetime(2020, 1, 1, tzinfo=UTC), OTHER, "0" * 16, 1, "0" * 16)
+    storage.files[theirs.name] = b"x"
+    world.start_all()
+    await trio.sleep(2 * INTERVAL_S)
+    await world.nodes[0].stop_gracefully()
+    assert set(storage.files) == {theirs.name, SIGN_FILE}
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
-def test_tokens_and_ids_grow_after_a_crash_in_the_first_interval(replicas: int) -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        node = world.nodes[0]
-        await trio.sleep(1)
-        await put(world, b"lost")
-        assert node.replica is not None
-        revision = node.replica.machine.revision
-        assert await restored_value(world) is None
-        assert node.replica.machine.system.id_floor > revision and node.replica.machine.revision > revision
-        assert node.replica.machine.hold_off_ends_ns is not None
+@pytest.mark.simulation(seed=1)
+async def test_tokens_and_ids_grow_after_a_crash_in_the_first_interval(world: World, replicas: int) -> None:
+    await start_with_backups(world)
+    node = world.nodes[0]
+    await trio.sleep(1)
+    await put(world, b"lost")
+    assert node.replica is not None
+    revision = node.replica.machine.revision
+    assert await restored_value(world) is None
+    assert node.replica.machine.system.id_floor > revision and node.replica.machine.revision > revision
+    assert node.replica.machine.hold_off_ends_ns is not None
 
-    play(story, replicas=replicas)
 
-
-def test_only_the_newest_backups_are_kept_and_other_files_stay() -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        storage.files["mine.tar"] = b"an operator's file"
-        written = [await back_up(world, storage, b"%d" % number) for number in range(4)]
-        assert set(storage.files) == {"mine.tar", SIGN_FILE, written[2].name, written[3].name}
-
-    play(story)
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_only_the_newest_backups_are_kept_and_other_files_stay(world: World) -> None:
+    storage = await start_with_backups(world)
+    storage.files["mine.tar"] = b"an operator's file"
+    written = [await back_up(world, storage, b"%d" % number) for number in range(4)]
+    assert set(storage.files) == {"mine.tar", SIGN_FILE, written[2].name, written[3].name}
 
 
 @pytest.mark.parametrize("fault", ["outage", "full"])
-def test_a_failing_storage_is_reported_and_keeps_its_backups(fault: str) -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        node, first = world.nodes[0], await back_up(world, storage, b"1")
-        storage.is_down, storage.capacity_bytes = fault == "outage", first.size_bytes * 1.7
-        assert await back_up(world, storage, b"2") == first
-        assert node.replica is not None and "automatic backups are failing" in warnings(node)
-        metrics = {sample.name: sample.value for sample in measurements(node.replica)}
-        assert metrics["tauraft_backup_problems"] and metrics["tauraft_backup_failures_total"]
-        assert metrics["tauraft_backup_age_seconds"] == report.status(node.replica)["backup_age_s"] > INTERVAL_S
-        facts = {"name": "a", "warnings": report.warnings(node.replica), "topics": report.topics(node.replica)}
-        assert {one.is_urgent for one in _of_warnings([facts], ()) if "backups are failing" in one.text} == {True}
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_failing_storage_is_reported_and_keeps_its_backups(world: World, fault: str) -> None:
+    storage = await start_with_backups(world)
+    node, first = world.nodes[0], await back_up(world, storage, b"1")
+    storage.is_down, storage.capacity_bytes = fault == "outage", first.size_bytes * 1.7
+    assert await back_up(world, storage, b"2") == first
+    assert node.replica is not None and "automatic backups are failing" in warnings(node)
+    metrics = {sample.name: sample.value for sample in measurements(node.replica)}
+    assert metrics["tauraft_backup_problems"] and metrics["tauraft_backup_failures_total"]
+    assert metrics["tauraft_backup_age_seconds"] == report.status(node.replica)["backup_age_s"] > INTERVAL_S
+    facts = {"name": "a", "warnings": report.warnings(node.replica), "topics": report.topics(node.replica)}
+    assert {one.is_urgent for one in _of_warnings([facts], ()) if "backups are failing" in one.text} == {True}
 
-        storage.is_down, storage.capacity_bytes = False, math.inf
-        await trio.sleep(INTERVAL_S + 1)
-        assert not warnings(node) and catalog.all_backups(storage.sizes) == stored(storage)
-        assert await restored_value(world) == b"2"
-
-    play(story)
-
-
-def test_an_upload_that_the_storage_silently_truncates_prunes_nothing() -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        before = [await back_up(world, storage, b"%d" % number) for number in range(2)]
-        write = storage.write
-        storage.write = lambda name, pieces: write(name, [b"".join(pieces)[:1000]])  # type: ignore[method-assign]
-        await back_up(world, storage, b"lost")
-        assert stored(storage) == before[::-1] and "full size" in warnings(world.nodes[0])
-
-    play(story)
+    storage.is_down, storage.capacity_bytes = False, math.inf
+    await trio.sleep(INTERVAL_S + 1)
+    assert not warnings(node) and catalog.all_backups(storage.sizes) == stored(storage)
+    assert await restored_value(world) == b"2"
 
 
-def test_a_backup_that_a_crash_cut_off_is_not_restored() -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        await back_up(world, storage, b"1")
-        storage.delay_s = lambda: 0.5
-        await put(world, b"2")
-        await world.wait_until(lambda: len(catalog.all_backups(storage.sizes)) == 2)
-        assert await restored_value(world) == b"1"
-
-    play(story)
-
-
-def test_the_hold_off_covers_the_session_ttl_of_the_restoring_node() -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        await back_up(world, storage, b"1")
-        await restored_value(world)
-        replica = world.nodes[0].replica
-        assert replica is not None and replica.machine.hold_off_ends_ns is not None
-        left_s = (replica.machine.hold_off_ends_ns - replica.machine.now_ns) / SECOND_NS
-        assert left_s == pytest.approx(max(SESSION_TTLS_S), abs=3)
-
-    play(story)
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_an_upload_that_the_storage_silently_truncates_prunes_nothing(world: World) -> None:
+    storage = await start_with_backups(world)
+    before = [await back_up(world, storage, b"%d" % number) for number in range(2)]
+    write = storage.write
+    storage.write = lambda name, pieces: write(name, [b"".join(pieces)[:1000]])  # type: ignore[method-assign]
+    await back_up(world, storage, b"lost")
+    assert stored(storage) == before[::-1] and "full size" in warnings(world.nodes[0])
 
 
-def test_a_damaged_backup_is_skipped_and_its_revisions_are_not_reused() -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        await back_up(world, storage, b"1")
-        newest = await back_up(world, storage, b"2")
-        del storage.files[newest.name]
-        ahead = replace(newest, revision=1 << 60)  # as after a restore on a host whose clock was far ahead
-        storage.files[ahead.name] = bytes(newest.size_bytes)
-        assert await restored_value(world) == b"1"
-        assert (await back_up(world, storage, b"3")).revision > ahead.revision
-
-    play(story)
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_backup_that_a_crash_cut_off_is_not_restored(world: World) -> None:
+    storage = await start_with_backups(world)
+    await back_up(world, storage, b"1")
+    storage.delay_s = lambda: 0.5
+    await put(world, b"2")
+    await world.wait_until(lambda: len(catalog.all_backups(storage.sizes)) == 2)
+    assert await restored_value(world) == b"1"
 
 
-def test_the_newest_backup_is_restored_although_the_clock_went_back() -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        old = await back_up(world, storage, b"old")
-        clock = world.nodes[0].clock
-        right_ns = clock.wall_ns
-        clock.wall_ns = lambda: right_ns() - 86_400 * SECOND_NS  # type: ignore[method-assign]
-        assert await restored_value(world) == b"old"
-        await trio.sleep(30)
-        assert (await back_up(world, storage, b"new")).taken_at < old.taken_at
-        assert await restored_value(world) == b"new"
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_the_hold_off_covers_the_session_ttl_of_the_restoring_node(world: World) -> None:
+    storage = await start_with_backups(world)
+    await back_up(world, storage, b"1")
+    await restored_value(world)
+    replica = world.nodes[0].replica
+    assert replica is not None and replica.machine.hold_off_ends_ns is not None
+    left_s = (replica.machine.hold_off_ends_ns - replica.machine.now_ns) / SECOND_NS
+    assert left_s == pytest.approx(max(SESSION_TTLS_S), abs=3)
 
-    play(story)
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_damaged_backup_is_skipped_and_its_revisions_are_not_reused(world: World) -> None:
+    storage = await start_with_backups(world)
+    await back_up(world, storage, b"1")
+    newest = await back_up(world, storage, b"2")
+    del storage.files[newest.name]
+    ahead = replace(newest, revision=1 << 60)  # as after a restore on a host whose clock was far ahead
+    storage.files[ahead.name] = bytes(newest.size_bytes)
+    assert await restored_value(world) == b"1"
+    assert (await back_up(world, storage, b"3")).revision > ahead.revision
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_the_newest_backup_is_restored_although_the_clock_went_back(world: World) -> None:
+    storage = await start_with_backups(world)
+    old = await back_up(world, storage, b"old")
+    clock = world.nodes[0].clock
+    right_ns = clock.wall_ns
+    clock.wall_ns = lambda: right_ns() - 86_400 * SECOND_NS  # type: ignore[method-assign]
+    assert await restored_value(world) == b"old"
+    await trio.sleep(30)
+    assert (await back_up(world, storage, b"new")).taken_at < old.taken_at
+    assert await restored_value(world) == b"new"
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_graceful_stop_under_load_loses_no_acknowledged_write(seed: int) -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        acknowledged = 0
+@pytest.mark.simulation
+async def test_a_graceful_stop_under_load_loses_no_acknowledged_write(world: World, seed: int) -> None:
+    await start_with_backups(world)
+    acknowledged = 0
 
-        async def count() -> None:
-            nonlocal acknowledged
-            async with world.client() as client:
-                while True:
-                    with suppress(TauraftError):
-                        await client.submit(Put("key", b"%d" % (acknowledged + 1)))
-                        acknowledged += 1
-                    await trio.sleep(0.05)
+    async def count() -> None:
+        nonlocal acknowledged
+        async with world.client() as client:
+            while True:
+                with suppress(TauraftError):
+                    await client.submit(Put("key", b"%d" % (acknowledged + 1)))
+                    acknowledged += 1
+                await trio.sleep(0.05)
 
-        async def stop(node: SimulatedNode) -> None:
-            await trio.sleep(world.random.uniform(0, (0.01, 3)[seed % 2]))
-            await node.stop_gracefully()
+    async def stop(node: SimulatedNode) -> None:
+        await trio.sleep(world.random.uniform(0, (0.01, 3)[seed % 2]))
+        await node.stop_gracefully()
 
-        async with trio.open_nursery() as load:
-            load.start_soon(count)
-            await world.wait_until(lambda: acknowledged > 10)
-            async with trio.open_nursery() as stops:
-                for node in world.nodes:
-                    stops.start_soon(stop, node)
-            load.cancel_scope.cancel()
-        assert int(await restored_value(world) or 0) >= acknowledged
-
-    play(story, replicas=3, seed=seed)
+    async with trio.open_nursery() as load:
+        load.start_soon(count)
+        await world.wait_until(lambda: acknowledged > 10)
+        async with trio.open_nursery() as stops:
+            for node in world.nodes:
+                stops.start_soon(stop, node)
+        load.cancel_scope.cancel()
+    assert int(await restored_value(world) or 0) >= acknowledged
 
 
-def test_a_new_node_need_not_wait_after_the_only_voter_has_stopped(tmp_path: Path) -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        await put(world, b"1")
-        await world.nodes[0].stop_gracefully()
-        async with new_node(world, tmp_path) as ask:
-            assert await ask(2) == BackupVerdict(must_restore=True)
-
-    play(story)
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_new_node_need_not_wait_after_the_only_voter_has_stopped(world: World, tmp_path: Path) -> None:
+    await start_with_backups(world)
+    await put(world, b"1")
+    await world.nodes[0].stop_gracefully()
+    async with new_node(world, tmp_path) as ask:
+        assert await ask(2) == BackupVerdict(must_restore=True)
 
 
 @pytest.mark.parametrize("is_outdated", [False, True])
-def test_a_leaderless_member_keeps_the_mark_of_a_stop_unless_it_has_newer_data(is_outdated: bool) -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        await back_up(world, storage, b"1")
-        leader = await world.wait_for_leader()
-        left_over, other = (node for node in world.nodes if node is not leader)
-        revision = left_over.replica.machine.revision - 1 if is_outdated else leader.replica.machine.revision
-        await leader.kill()
-        await other.kill()
-        storage.files[SIGN_FILE] = Sign(left_over.replica.cluster_id.hex(), "", revision, True).encode()
-        await trio.sleep(SILENCE_S)
-        assert Sign.decode(storage.files[SIGN_FILE]).is_stopped != is_outdated
-
-    play(story, replicas=3)
-
-
-def test_one_of_several_voters_does_not_mark_the_cluster_as_stopped() -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        await put(world, b"1")
-        await (await world.wait_for_leader()).stop_gracefully()
-        assert stored(storage) and not Sign.decode(storage.files[SIGN_FILE]).is_stopped
-
-    play(story, replicas=3)
+@pytest.mark.simulation(seed=1)
+async def test_a_leaderless_member_keeps_the_mark_of_a_stop_unless_it_has_newer_data(
+    world: World, is_outdated: bool
+) -> None:
+    storage = await start_with_backups(world)
+    await back_up(world, storage, b"1")
+    leader = await world.wait_for_leader()
+    left_over, other = (node for node in world.nodes if node is not leader)
+    revision = left_over.replica.machine.revision - 1 if is_outdated else leader.replica.machine.revision
+    await leader.kill()
+    await other.kill()
+    storage.files[SIGN_FILE] = Sign(left_over.replica.cluster_id.hex(), "", revision, True).encode()
+    await trio.sleep(SILENCE_S)
+    assert Sign.decode(storage.files[SIGN_FILE]).is_stopped != is_outdated
 
 
-def test_a_failed_final_backup_ends_in_time_and_does_not_mark_the_cluster_as_stopped() -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        await put(world, b"1")
-        storage.capacity_bytes = 1_000
-        with trio.fail_after(FINAL_BACKUP_S + 0.1):
-            await world.nodes[0].stop_gracefully()
-        assert not Sign.decode(storage.files[SIGN_FILE]).is_stopped
+@pytest.mark.simulation(seed=1)
+async def test_one_of_several_voters_does_not_mark_the_cluster_as_stopped(world: World) -> None:
+    storage = await start_with_backups(world)
+    await put(world, b"1")
+    await (await world.wait_for_leader()).stop_gracefully()
+    assert stored(storage) and not Sign.decode(storage.files[SIGN_FILE]).is_stopped
 
-    play(story)
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_failed_final_backup_ends_in_time_and_does_not_mark_the_cluster_as_stopped(world: World) -> None:
+    storage = await start_with_backups(world)
+    await put(world, b"1")
+    storage.capacity_bytes = 1_000
+    with trio.fail_after(FINAL_BACKUP_S + 0.1):
+        await world.nodes[0].stop_gracefully()
+    assert not Sign.decode(storage.files[SIGN_FILE]).is_stopped
 
 
 @pytest.mark.parametrize("has_quorum", [True, False])
-def test_a_new_node_waits_while_a_member_of_the_old_cluster_runs(tmp_path: Path, has_quorum: bool) -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        await back_up(world, storage, b"1")
-        for node in () if has_quorum else world.nodes[1:]:
-            await node.kill()
-        async with new_node(world, tmp_path) as ask:
-            assert "still writes to" in (await ask(2 * SILENCE_S)).obstacle
-            for node in world.nodes:
-                await node.kill()
-            assert await ask(SILENCE_S + 5) == BackupVerdict(must_restore=True)
-
-    play(story, replicas=3)
-
-
-def test_an_outage_does_not_count_as_silence(tmp_path: Path) -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        await back_up(world, storage, b"1")
-        await world.nodes[0].kill()
-        async with new_node(world, tmp_path) as ask:
-            assert (await ask(SILENCE_S - 5)).obstacle
-            storage.is_down = True
-            assert "cannot be reached" in (await ask(SILENCE_S)).obstacle
-            storage.is_down = False
-            assert (await ask(SILENCE_S - 5)).obstacle
-            assert (await ask(10)).must_restore
-
-    play(story)
-
-
-def test_a_storage_counts_as_empty_only_if_it_shows_a_write(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
-        storage = world.backup_storage = MemoryBackupStorage()
-        listing = storage.list
-
-        async def nothing() -> catalog.Listing:
-            return {}
-
-        async with new_node(world, tmp_path) as ask:
-            storage.is_down = True
-            assert "cannot be reached" in (await ask(2 * SILENCE_S)).obstacle
-            storage.is_down, storage.list = False, nothing  # type: ignore[method-assign]
-            assert "does not show" in (await ask(2 * SILENCE_S)).obstacle
-            storage.list = listing  # type: ignore[method-assign]
-            assert await ask(2) == BackupVerdict()
-
-    run_world(1, story, replicas=1)
-
-
-def test_a_new_node_waits_if_every_backup_is_damaged(tmp_path: Path) -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        only = await back_up(world, storage, b"1")
-        await world.nodes[0].stop_gracefully()
-        storage.files[only.name] = bytes(only.size_bytes)
-        async with new_node(world, tmp_path) as ask:
-            assert "incomplete or damaged" in (await ask(2 * SILENCE_S)).obstacle
-
-    play(story)
-
-
-def test_a_new_node_waits_if_the_newest_backup_needs_a_missing_plugin(tmp_path: Path) -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        await put(world, b"1")
-        await world.nodes[0].stop_gracefully()
-        async with new_node(world, tmp_path, plugins=()) as ask:
-            obstacle = (await ask(2 * SILENCE_S)).obstacle
-        assert "cannot restore the newest backup" in obstacle and Stopwatch.fsm_name in obstacle
-
-    play(story)
-
-
-def test_a_stopped_cluster_does_not_vouch_for_one_with_a_newer_backup(tmp_path: Path) -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        await put(world, b"1")
-        await world.nodes[0].stop_gracefully()
-        own = stored(storage)[0]
-        storage.files[replace(own, cluster_id=OTHER, revision=own.revision + 1).name] = storage.files[own.name]
-        async with new_node(world, tmp_path) as ask:
-            assert "to make sure" in (await ask(5)).obstacle
-
-    play(story)
-
-
-def test_only_one_of_two_groups_that_found_a_cluster_at_once_restores() -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        await back_up(world, storage, b"1")
-        restored: list[SimulatedNode] = []
+@pytest.mark.simulation(seed=1)
+async def test_a_new_node_waits_while_a_member_of_the_old_cluster_runs(
+    world: World, tmp_path: Path, has_quorum: bool
+) -> None:
+    storage = await start_with_backups(world)
+    await back_up(world, storage, b"1")
+    for node in () if has_quorum else world.nodes[1:]:
+        await node.kill()
+    async with new_node(world, tmp_path) as ask:
+        assert "still writes to" in (await ask(2 * SILENCE_S)).obstacle
         for node in world.nodes:
-            await node.lose_disk()
+            await node.kill()
+        assert await ask(SILENCE_S + 5) == BackupVerdict(must_restore=True)
 
-        async def found(node: SimulatedNode) -> None:
-            world.clusters[world.namespace] = world.random.randbytes(16), (Member(node.peer_id, node.incarnation),)
-            if await restore_on(node):
-                restored.append(node)
-                node.start()
 
-        with trio.move_on_after(3 * SILENCE_S):
-            async with trio.open_nursery() as groups:
-                for node in world.nodes[:2]:
-                    groups.start_soon(found, node)
-        assert len(restored) == 1
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_an_outage_does_not_count_as_silence(world: World, tmp_path: Path) -> None:
+    storage = await start_with_backups(world)
+    await back_up(world, storage, b"1")
+    await world.nodes[0].kill()
+    async with new_node(world, tmp_path) as ask:
+        assert (await ask(SILENCE_S - 5)).obstacle
+        storage.is_down = True
+        assert "cannot be reached" in (await ask(SILENCE_S)).obstacle
+        storage.is_down = False
+        assert (await ask(SILENCE_S - 5)).obstacle
+        assert (await ask(10)).must_restore
 
-    play(story, replicas=3)
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_storage_counts_as_empty_only_if_it_shows_a_write(world: World, tmp_path: Path) -> None:
+    storage = world.backup_storage = MemoryBackupStorage()
+    listing = storage.list
+
+    async def nothing() -> catalog.Listing:
+        return {}
+
+    async with new_node(world, tmp_path) as ask:
+        storage.is_down = True
+        assert "cannot be reached" in (await ask(2 * SILENCE_S)).obstacle
+        storage.is_down, storage.list = False, nothing  # type: ignore[method-assign]
+        assert "does not show" in (await ask(2 * SILENCE_S)).obstacle
+        storage.list = listing  # type: ignore[method-assign]
+        assert await ask(2) == BackupVerdict()
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_new_node_waits_if_every_backup_is_damaged(world: World, tmp_path: Path) -> None:
+    storage = await start_with_backups(world)
+    only = await back_up(world, storage, b"1")
+    await world.nodes[0].stop_gracefully()
+    storage.files[only.name] = bytes(only.size_bytes)
+    async with new_node(world, tmp_path) as ask:
+        assert "incomplete or damaged" in (await ask(2 * SILENCE_S)).obstacle
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_new_node_waits_if_the_newest_backup_needs_a_missing_plugin(world: World, tmp_path: Path) -> None:
+    await start_with_backups(world)
+    await put(world, b"1")
+    await world.nodes[0].stop_gracefully()
+    async with new_node(world, tmp_path, plugins=()) as ask:
+        obstacle = (await ask(2 * SILENCE_S)).obstacle
+    assert "cannot restore the newest backup" in obstacle and Stopwatch.fsm_name in obstacle
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_stopped_cluster_does_not_vouch_for_one_with_a_newer_backup(world: World, tmp_path: Path) -> None:
+    storage = await start_with_backups(world)
+    await put(world, b"1")
+    await world.nodes[0].stop_gracefully()
+    own = stored(storage)[0]
+    storage.files[replace(own, cluster_id=OTHER, revision=own.revision + 1).name] = storage.files[own.name]
+    async with new_node(world, tmp_path) as ask:
+        assert "to make sure" in (await ask(5)).obstacle
+
+
+@pytest.mark.simulation(seed=1)
+async def test_only_one_of_two_groups_that_found_a_cluster_at_once_restores(world: World) -> None:
+    storage = await start_with_backups(world)
+    await back_up(world, storage, b"1")
+    restored: list[SimulatedNode] = []
+    for node in world.nodes:
+        await node.lose_disk()
+
+    async def found(node: SimulatedNode) -> None:
+        world.clusters[world.namespace] = world.random.randbytes(16), (Member(node.peer_id, node.incarnation),)
+        if await restore_on(node):
+            restored.append(node)
+            node.start()
+
+    with trio.move_on_after(3 * SILENCE_S):
+        async with trio.open_nursery() as groups:
+            for node in world.nodes[:2]:
+                groups.start_soon(found, node)
+    assert len(restored) == 1
 
 
 @pytest.mark.parametrize(("request_s", "later_s"), [(0.01, 0), (1, 4.5)])
-def test_only_one_of_two_nodes_that_begin_on_an_empty_folder_at_once_continues(
-    request_s: float, later_s: float
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_only_one_of_two_nodes_that_begin_on_an_empty_folder_at_once_continues(
+    world: World, request_s: float, later_s: float
 ) -> None:
-    async def story(world: World) -> None:
-        storage, node = MemoryBackupStorage(), world.nodes[0]
-        storage.delay_s = lambda: request_s
-        continued: list[int] = []
+    storage, node = MemoryBackupStorage(), world.nodes[0]
+    storage.delay_s = lambda: request_s
+    continued: list[int] = []
 
-        async def found(number: int) -> None:
-            await trio.sleep(number * later_s)
-            restorer = Restorer(storage, "", world.registry(None), node.clock, Random(number), run_at_once, "")
-            me, unused = Member(str(number), b""), cast(Any, None)
-            if await restorer.restore(me, bytes([number]), "host", unused, unused, lambda why: None, session_ttl_s=1):
-                continued.append(number)
+    async def found(number: int) -> None:
+        await trio.sleep(number * later_s)
+        restorer = Restorer(storage, "", world.registry(None), node.clock, Random(number), run_at_once, "")
+        me, unused = Member(str(number), b""), cast(Any, None)
+        if await restorer.restore(me, bytes([number]), "host", unused, unused, lambda why: None, session_ttl_s=1):
+            continued.append(number)
 
-        with trio.move_on_after(SILENCE_S + 20 * request_s):
-            async with trio.open_nursery() as groups:
-                for number in range(2):
-                    groups.start_soon(found, number)
-        assert len(continued) == 1
-
-    run_world(1, story, replicas=1)
+    with trio.move_on_after(SILENCE_S + 20 * request_s):
+        async with trio.open_nursery() as groups:
+            for number in range(2):
+                groups.start_soon(found, number)
+    assert len(continued) == 1
 
 
-def test_a_cluster_warns_of_another_one_under_its_url_and_spares_its_backups() -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        own = await back_up(world, storage, b"0")
-        theirs = replace(own, cluster_id=OTHER, revision=1)
-        storage.files |= {theirs.name: bytes(own.size_bytes), SIGN_FILE: Sign(OTHER).encode()}
-        await world.wait_until(lambda: f"another cluster, {OTHER}" in warnings(world.nodes[0]))
-        written = [await back_up(world, storage, b"%d" % number) for number in (1, 2)]
-        assert stored(storage) == [*written[::-1], theirs]
-
-    play(story)
-
-
-def test_only_a_restored_cluster_deletes_the_backups_of_another_one() -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        own = await back_up(world, storage, b"0")
-        theirs = replace(own, cluster_id=OTHER, revision=1)  # this cluster began empty, and has since overtaken it
-        storage.files[theirs.name] = bytes(own.size_bytes)
-        await back_up(world, storage, b"1")
-        assert theirs in stored(storage)
-        await restored_value(world)
-        await back_up(world, storage, b"2")
-        assert theirs not in stored(storage)
-
-    play(story)
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_cluster_warns_of_another_one_under_its_url_and_spares_its_backups(world: World) -> None:
+    storage = await start_with_backups(world)
+    own = await back_up(world, storage, b"0")
+    theirs = replace(own, cluster_id=OTHER, revision=1)
+    storage.files |= {theirs.name: bytes(own.size_bytes), SIGN_FILE: Sign(OTHER).encode()}
+    await world.wait_until(lambda: f"another cluster, {OTHER}" in warnings(world.nodes[0]))
+    written = [await back_up(world, storage, b"%d" % number) for number in (1, 2)]
+    assert stored(storage) == [*written[::-1], theirs]
 
 
-def test_a_superseded_cluster_warns_and_spares_the_newer_backups() -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        own = await back_up(world, storage, b"0")
-        theirs = [replace(own, cluster_id=OTHER, revision=(1 << 50) - number) for number in range(3)]
-        storage.files |= {one.name: bytes(own.size_bytes) for one in theirs}
-        await back_up(world, storage, b"1")
-        assert stored(storage)[:3] == theirs
-        assert all("would not restore this cluster" in warnings(node) for node in world.nodes)
-
-    play(story, replicas=3)
-
-
-def test_a_restored_cluster_spares_the_backups_of_its_successor() -> None:
-    async def story(world: World, storage: MemoryBackupStorage) -> None:
-        await back_up(world, storage, b"0")
-        assert await restored_value(world) == b"0"
-        own = await back_up(world, storage, b"1")
-        theirs = [replace(own, cluster_id=OTHER, revision=2 * own.revision - number) for number in range(3)]
-        storage.files |= {one.name: bytes(own.size_bytes) for one in theirs}
-        await back_up(world, storage, b"2")
-        assert stored(storage)[:3] == theirs
-
-    play(story)
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_only_a_restored_cluster_deletes_the_backups_of_another_one(world: World) -> None:
+    storage = await start_with_backups(world)
+    own = await back_up(world, storage, b"0")
+    theirs = replace(own, cluster_id=OTHER, revision=1)  # this cluster began empty, and has since overtaken it
+    storage.files[theirs.name] = bytes(own.size_bytes)
+    await back_up(world, storage, b"1")
+    assert theirs in stored(storage)
+    await restored_value(world)
+    await back_up(world, storage, b"2")
+    assert theirs not in stored(storage)
 
 
-def test_a_follower_warns_if_the_leader_lacks_the_option() -> None:
-    async def story(world: World) -> None:
-        world.start_all()
-        leader = await world.wait_for_leader()
-        follower = next(node for node in world.nodes if node is not leader)
-        await follower.kill()
-        world.backup_storage, world.backup_interval_s = MemoryBackupStorage(), INTERVAL_S
-        follower.start()
-        await world.wait_until(lambda: follower.is_up and "the leader does not write" in warnings(follower), 60)
+@pytest.mark.simulation(seed=1)
+async def test_a_superseded_cluster_warns_and_spares_the_newer_backups(world: World) -> None:
+    storage = await start_with_backups(world)
+    own = await back_up(world, storage, b"0")
+    theirs = [replace(own, cluster_id=OTHER, revision=(1 << 50) - number) for number in range(3)]
+    storage.files |= {one.name: bytes(own.size_bytes) for one in theirs}
+    await back_up(world, storage, b"1")
+    assert stored(storage)[:3] == theirs
+    assert all("would not restore this cluster" in warnings(node) for node in world.nodes)
 
-    run_world(1, story)
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_restored_cluster_spares_the_backups_of_its_successor(world: World) -> None:
+    storage = await start_with_backups(world)
+    await back_up(world, storage, b"0")
+    assert await restored_value(world) == b"0"
+    own = await back_up(world, storage, b"1")
+    theirs = [replace(own, cluster_id=OTHER, revision=2 * own.revision - number) for number in range(3)]
+    storage.files |= {one.name: bytes(own.size_bytes) for one in theirs}
+    await back_up(world, storage, b"2")
+    assert stored(storage)[:3] == theirs
+
+
+@pytest.mark.simulation(seed=1)
+async def test_a_follower_warns_if_the_leader_lacks_the_option(world: World) -> None:
+    world.start_all()
+    leader = await world.wait_for_leader()
+    follower = next(node for node in world.nodes if node is not leader)
+    await follower.kill()
+    world.backup_storage, world.backup_interval_s = MemoryBackupStorage(), INTERVAL_S
+    follower.start()
+    await world.wait_until(lambda: follower.is_up and "the leader does not write" in warnings(follower), 60)

@@ -18,7 +18,7 @@ from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.keys import Rank
 from tauraft.limits import SECOND_NS
 from tauraft.protocol.delegation import SESSION_GONE, WAIT_TIMED_OUT, KeepAliveFor, OpenFor, RunFor
-from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
+from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft_primitives.counters.messages import Add, Count
 from tauraft_primitives.locks.messages import Acquire, Info, Release
 
@@ -171,69 +171,63 @@ class Worker:
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 41))])
-def test_retries_take_effect_once_and_a_lock_never_has_two_holders(seed: int) -> None:
-    async def story(world: World) -> None:
-        world.snapshot_commands = 50
-        world.start_all()
-        await world.wait_for_leader()
-        site = Site(world)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(site.make_faults, 10)
-            for _ in range(4):
-                nursery.start_soon(Worker(site).work)
-        await trio.sleep(3)  # the last delayed attempts arrive, while the sessions are still alive
-        async with world.client() as client:
-            await client.opened()
-            lock = await client.query(Info("lock"))
-            assert (lock.holder, lock.waiters) == (None, ())
-            assert sorted(site.sums) == list(range(1, await client.query(Count("n")) + 1))
-        assert site.tokens == sorted(set(site.tokens))
-        assert len(site.tokens) >= 5
-        assert site.counts["retries"] >= 20
-        world.observe()
-
-    run_world(seed, story)
+@pytest.mark.simulation
+async def test_retries_take_effect_once_and_a_lock_never_has_two_holders(world: World, seed: int) -> None:
+    world.snapshot_commands = 50
+    world.start_all()
+    await world.wait_for_leader()
+    site = Site(world)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(site.make_faults, 10)
+        for _ in range(4):
+            nursery.start_soon(Worker(site).work)
+    await trio.sleep(3)  # the last delayed attempts arrive, while the sessions are still alive
+    async with world.client() as client:
+        await client.opened()
+        lock = await client.query(Info("lock"))
+        assert (lock.holder, lock.waiters) == (None, ())
+        assert sorted(site.sums) == list(range(1, await client.query(Count("n")) + 1))
+    assert site.tokens == sorted(set(site.tokens))
+    assert len(site.tokens) >= 5
+    assert site.counts["retries"] >= 20
+    world.observe()
 
 
-def test_the_leader_authorizes_a_forwarded_command_as_its_caller() -> None:
-    async def story(world: World) -> None:
-        asked: set[tuple[str, str, Rank, str]] = set()
+@pytest.mark.simulation(seed=1)
+async def test_the_leader_authorizes_a_forwarded_command_as_its_caller(world: World) -> None:
+    asked: set[tuple[str, str, Rank, str]] = set()
 
-        def install(node: SimulatedNode) -> None:
-            def authority(peer_id: str, rank: Rank, action: str, names: object = None) -> errors.Refused | None:
-                asked.add((node.peer_id, peer_id, rank, action))
-                return errors.Refused("not-authorized") if node is world.leader and rank is Rank.CLIENT else None
+    def install(node: SimulatedNode) -> None:
+        def authority(peer_id: str, rank: Rank, action: str, names: object = None) -> errors.Refused | None:
+            asked.add((node.peer_id, peer_id, rank, action))
+            return errors.Refused("not-authorized") if node is world.leader and rank is Rank.CLIENT else None
 
-            node.authority = authority
+        node.authority = authority
 
-        for node in world.nodes:
-            install(node)
-        world.start_all()
-        leader = await world.wait_for_leader()
-        follower = next(node for node in world.nodes if node is not leader)
-        async with world.client(home=follower) as gateway:
-            await gateway.opened()
-            with pytest.raises(errors.WaitTimeout):
-                await send(gateway, wrapped(Add("n")))
-            assert await gateway.query(Count("n")) == 0
-        assert (leader.peer_id, "web", Rank.CLIENT, "commands") in asked
-
-    run_world(1, story)
+    for node in world.nodes:
+        install(node)
+    world.start_all()
+    leader = await world.wait_for_leader()
+    follower = next(node for node in world.nodes if node is not leader)
+    async with world.client(home=follower) as gateway:
+        await gateway.opened()
+        with pytest.raises(errors.WaitTimeout):
+            await send(gateway, wrapped(Add("n")))
+        assert await gateway.query(Count("n")) == 0
+    assert (leader.peer_id, "web", Rank.CLIENT, "commands") in asked
 
 
-def test_a_session_in_an_idle_namespace_expires_on_time() -> None:
-    async def story(world: World) -> None:
-        world.other_namespaces = 1
-        world.start_all()
-        leader = await world.wait_for_leader()
-        assert leader.replica is not None
-        async with world.client(home=leader) as gateway:
-            await gateway.opened()
-            opening = OpenFor("web", Rank.CLIENT, bytes(32), 60 * SECOND_NS, None)
-            session = decode_answer(opening, await send(gateway, opening))
-            await trio.sleep(60 - 2 * MARGIN_S)
-            assert leader.replica.machine.sessions.get(session) is not None
-            await trio.sleep(4 * MARGIN_S)
-            assert leader.replica.machine.sessions.get(session) is None
-
-    run_world(1, story)
+@pytest.mark.simulation(seed=1)
+async def test_a_session_in_an_idle_namespace_expires_on_time(world: World) -> None:
+    world.other_namespaces = 1
+    world.start_all()
+    leader = await world.wait_for_leader()
+    assert leader.replica is not None
+    async with world.client(home=leader) as gateway:
+        await gateway.opened()
+        opening = OpenFor("web", Rank.CLIENT, bytes(32), 60 * SECOND_NS, None)
+        session = decode_answer(opening, await send(gateway, opening))
+        await trio.sleep(60 - 2 * MARGIN_S)
+        assert leader.replica.machine.sessions.get(session) is not None
+        await trio.sleep(4 * MARGIN_S)
+        assert leader.replica.machine.sessions.get(session) is None

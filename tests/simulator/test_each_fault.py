@@ -14,7 +14,7 @@ import trio
 
 from tauraft.errors import TauraftError
 from tauraft.fsm import FSM, Command, Context, Table, applies
-from tauraft.simulator.world import SimulatedClient, World, run_world
+from tauraft.simulator.world import SimulatedClient, World
 from tauraft_primitives.kv.messages import Get, Put
 from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.plans import HAZARDS
@@ -80,79 +80,75 @@ def test_a_far_member_that_was_away_catches_up_while_the_others_write_on() -> No
     play(2, rounds=2, only=("stay_away",), hazards=("far_member",))
 
 
-def test_after_the_faults_each_member_runs_the_newest_release_that_any_has_installed() -> None:
+@pytest.mark.simulation(seed=0)
+async def test_after_the_faults_each_member_runs_the_newest_release_that_any_has_installed(world: World) -> None:
     """A member that has the new version installed but still runs the old one would stop when the level rises.
 
     ``Nemesis.peace`` must therefore restart such a member. Chaos seed 73010 found this case.
     """
-
-    async def story(world: World) -> None:
-        nemesis = Nemesis(world, Random(0), releases=RELEASES)
-        world.start_all()
-        await world.wait_for_leader()
-        nemesis._install(world.nodes[1], 1)
-        await nemesis.peace()
-        assert [node.running_release for node in world.nodes] == [1, 1, 1]
-
-    run_world(0, story)
+    nemesis = Nemesis(world, Random(0), releases=RELEASES)
+    world.start_all()
+    await world.wait_for_leader()
+    nemesis._install(world.nodes[1], 1)
+    await nemesis.peace()
+    assert [node.running_release for node in world.nodes] == [1, 1, 1]
 
 
-def test_a_snapshot_installed_under_load_survives_kills_half_way(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.simulation(seed=0)
+async def test_a_snapshot_installed_under_load_survives_kills_half_way(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A returning follower receives a snapshot under write load, and crashes or loses power during the transfer."""
     monkeypatch.setattr(
         "tauraft.replica.snapshots.retention.KEPT_LOG_BYTES", 0
     )  # the retained log is then limited to twice the snapshot's size
     # Shrink the leader's log cache too. Otherwise the follower would catch up from it without a snapshot.
     monkeypatch.setattr("tauraft.core.log._CACHED_ENTRIES", 3)
+    world.snapshot_commands = 10
+    random = Random(world.seed)
+    written: dict[str, bytes] = {}
 
-    async def story(world: World) -> None:
-        world.snapshot_commands = 10
-        random = Random(world.seed)
-        written: dict[str, bytes] = {}
+    async def write(client: SimulatedClient) -> None:
+        number = 0
+        while True:
+            number += 1
+            key, value = f"k{number % 100}", random.randbytes(10_000)
+            try:
+                await client.submit(Put(key, value))
+                written[key] = value
+            except TauraftError:
+                pass
+            await trio.sleep(0.04)
 
-        async def write(client: SimulatedClient) -> None:
-            number = 0
-            while True:
-                number += 1
-                key, value = f"k{number % 100}", random.randbytes(10_000)
-                try:
-                    await client.submit(Put(key, value))
-                    written[key] = value
-                except TauraftError:
-                    pass
-                await trio.sleep(0.04)
-
-        world.start_all()
-        await world.wait_for_leader()
-        async with world.client(has_choice=True) as client, trio.open_nursery() as nursery:
-            await client.opened()
-            nursery.start_soon(write, client)
-            await trio.sleep(3)
-            leader = await world.wait_for_leader()
-            slow = next(node for node in world.nodes if node is not leader)
-            for _ in range(4):
-                await slow.cut_power()
-                await trio.sleep(12)  # until the entries that the follower needs are compacted
-                slow.start()
-                with trio.fail_after(30):
-                    while not any(name.startswith("tmp-") for name in _names(slow)):
-                        await trio.sleep(0.001)  # the whole transfer takes only milliseconds
-                slow.is_doomed = True
-                slow.disk.lose_power_after(random.randrange(6))
-                with trio.move_on_after(3):
-                    await slow.ended()
-                await (slow.cut_power() if random.random() < 0.5 else slow.kill())
-                slow.start()
-            nursery.cancel_scope.cancel()
-        async with world.client() as client:
-            await client.opened()
-            await client.submit(Put("last", b"word"))
-            entry = await client.query(Get("k1"))
-            assert entry is not None and entry.value == written["k1"]
-        await world.wait_until(lambda: len({node.replica and node.replica.applied_index for node in world.nodes}) == 1)
-        world.observe()
-
-    run_world(0, story)
+    world.start_all()
+    await world.wait_for_leader()
+    async with world.client(has_choice=True) as client, trio.open_nursery() as nursery:
+        await client.opened()
+        nursery.start_soon(write, client)
+        await trio.sleep(3)
+        leader = await world.wait_for_leader()
+        slow = next(node for node in world.nodes if node is not leader)
+        for _ in range(4):
+            await slow.cut_power()
+            await trio.sleep(12)  # until the entries that the follower needs are compacted
+            slow.start()
+            with trio.fail_after(30):
+                while not any(name.startswith("tmp-") for name in _names(slow)):
+                    await trio.sleep(0.001)  # the whole transfer takes only milliseconds
+            slow.is_doomed = True
+            slow.disk.lose_power_after(random.randrange(6))
+            with trio.move_on_after(3):
+                await slow.ended()
+            await (slow.cut_power() if random.random() < 0.5 else slow.kill())
+            slow.start()
+        nursery.cancel_scope.cancel()
+    async with world.client() as client:
+        await client.opened()
+        await client.submit(Put("last", b"word"))
+        entry = await client.query(Get("k1"))
+        assert entry is not None and entry.value == written["k1"]
+    await world.wait_until(lambda: len({node.replica and node.replica.applied_index for node in world.nodes}) == 1)
+    world.observe()
 
 
 def _names(node: object) -> list[str]:
@@ -160,28 +156,26 @@ def _names(node: object) -> list[str]:
     return list(disk.list_directory("/node/snapshots")) if disk.exists("/node/snapshots") else []
 
 
-def test_two_hundred_clients_that_connect_at_once_are_all_served() -> None:
-    async def story(world: World) -> None:
-        world.start_all()
-        served = []
+@pytest.mark.simulation(seed=1)
+async def test_two_hundred_clients_that_connect_at_once_are_all_served(world: World) -> None:
+    world.start_all()
+    served = []
 
-        async def serve(number: int) -> None:
-            async with world.client() as client:
-                await client.opened()
-                await client.submit(Put(f"k{number}", b"%d" % number))
-                entry = await client.query(Get(f"k{(number + 1) % 200}"))
-                assert entry is None or entry.value == b"%d" % ((number + 1) % 200)
-                served.append(number)
+    async def serve(number: int) -> None:
+        async with world.client() as client:
+            await client.opened()
+            await client.submit(Put(f"k{number}", b"%d" % number))
+            entry = await client.query(Get(f"k{(number + 1) % 200}"))
+            assert entry is None or entry.value == b"%d" % ((number + 1) % 200)
+            served.append(number)
 
-        with trio.fail_after(20):
-            async with trio.open_nursery() as nursery:
-                for number in range(200):
-                    nursery.start_soon(serve, number)
-        assert sorted(served) == list(range(200))
-        leader = await world.wait_for_leader()
-        assert leader.replica is not None and len(leader.replica.machine.sessions) == 200
-
-    run_world(1, story)
+    with trio.fail_after(20):
+        async with trio.open_nursery() as nursery:
+            for number in range(200):
+                nursery.start_soon(serve, number)
+    assert sorted(served) == list(range(200))
+    leader = await world.wait_for_leader()
+    assert leader.replica is not None and len(leader.replica.machine.sessions) == 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,33 +201,30 @@ class Alarms(FSM, name="test.alarms", version=1):
         self.rung[command.name] = self.rung.get(command.name, 0) + 1
 
 
-def test_timers_fire_once_whoever_leads_when_they_are_due() -> None:
+@pytest.mark.simulation(seed=3)
+async def test_timers_fire_once_whoever_leads_when_they_are_due(world: World) -> None:
     """Each leader proposes the timers that are due by its own clock, even a deposed leader that is still unaware."""
-
-    async def story(world: World) -> None:
-        world.plugins = (Alarms,)
-        world.start_all()
-        await world.wait_for_leader()
-        async with world.client(ttl_s=60) as client:  # longer than the client can be cut off
-            await client.opened()
-            names = [f"a{number}" for number in range(60)]
-            for number, name in enumerate(names):
-                await client.submit(Set(name, 2_000_000_000 + number * 200_000_000))
-            leaders = set()
-            for _ in range(6):
-                leader = await world.wait_for_leader()
-                leaders.add(leader.peer_id)
-                others = [node.peer_id for node in world.nodes if node is not leader]
-                world.network.partition([leader.peer_id], others)
-                await trio.sleep(2.5)
-                world.network.heal()
-            await trio.sleep(20)
-            await client.submit(Put("last", b"word"))
-        assert len(leaders) > 1
-        await world.wait_until(lambda: len({node.replica and node.replica.applied_index for node in world.nodes}) == 1)
-        for node in world.nodes:
-            assert node.replica is not None
-            (alarms,) = [fsm for fsm in node.replica.machine.active_fsms() if isinstance(fsm, Alarms)]
-            assert dict(alarms.rung.items()) == dict.fromkeys(names, 1)
-
-    run_world(3, story)
+    world.plugins = (Alarms,)
+    world.start_all()
+    await world.wait_for_leader()
+    async with world.client(ttl_s=60) as client:  # longer than the client can be cut off
+        await client.opened()
+        names = [f"a{number}" for number in range(60)]
+        for number, name in enumerate(names):
+            await client.submit(Set(name, 2_000_000_000 + number * 200_000_000))
+        leaders = set()
+        for _ in range(6):
+            leader = await world.wait_for_leader()
+            leaders.add(leader.peer_id)
+            others = [node.peer_id for node in world.nodes if node is not leader]
+            world.network.partition([leader.peer_id], others)
+            await trio.sleep(2.5)
+            world.network.heal()
+        await trio.sleep(20)
+        await client.submit(Put("last", b"word"))
+    assert len(leaders) > 1
+    await world.wait_until(lambda: len({node.replica and node.replica.applied_index for node in world.nodes}) == 1)
+    for node in world.nodes:
+        assert node.replica is not None
+        (alarms,) = [fsm for fsm in node.replica.machine.active_fsms() if isinstance(fsm, Alarms)]
+        assert dict(alarms.rung.items()) == dict.fromkeys(names, 1)

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from tauraft.errors import TauraftError
-from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
+from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft_primitives.locks.messages import Acquire, Release
 from tests.simulator.test_quiescence import are_quiescent, isolate, replica_of
 
@@ -63,23 +63,21 @@ async def cause_a_fault(world: World, embedded: Embedded) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-def test_faults_during_idleness_leave_locks_exclusive_and_no_session_behind(seed: int) -> None:
-    async def story(world: World) -> None:
-        world.other_namespaces = 1
-        world.start_all()
-        holders: list[SimulatedClient] = []
-        embedded: Embedded = defaultdict(list)
-        async with trio.open_nursery() as clients:
-            for _ in range(3):
-                clients.start_soon(use_the_lock_rarely, world, holders, embedded)
-            for _ in range(FAULTS):
-                await trio.sleep(world.random.uniform(0, 3 * TTL_S))
-                await cause_a_fault(world, embedded)
-                world.observe()
-            leader = await world.wait_for_leader()
-            await trio.sleep(TTL_S)
-            clients.cancel_scope.cancel()
-        await world.wait_until(lambda: not len(replica_of(leader).machine.sessions), 2 * TTL_S)
-        await world.wait_until(lambda: are_quiescent(world))
-
-    run_world(seed, story)
+@pytest.mark.simulation
+async def test_faults_during_idleness_leave_locks_exclusive_and_no_session_behind(world: World, seed: int) -> None:
+    world.other_namespaces = 1
+    world.start_all()
+    holders: list[SimulatedClient] = []
+    embedded: Embedded = defaultdict(list)
+    async with trio.open_nursery() as clients:
+        for _ in range(3):
+            clients.start_soon(use_the_lock_rarely, world, holders, embedded)
+        for _ in range(FAULTS):
+            await trio.sleep(world.random.uniform(0, 3 * TTL_S))
+            await cause_a_fault(world, embedded)
+            world.observe()
+        leader = await world.wait_for_leader()
+        await trio.sleep(TTL_S)
+        clients.cancel_scope.cancel()
+    await world.wait_until(lambda: not len(replica_of(leader).machine.sessions), 2 * TTL_S)
+    await world.wait_until(lambda: are_quiescent(world))

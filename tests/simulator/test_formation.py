@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from tauraft.formation.genesis import Genesis, Voter
+from tests.async_tests import Simulation
 from tests.simulator.chaos.checkers.one_cluster import OneCluster, TwoClusters
 from tests.simulator.forming import (
     NAMESPACE,
@@ -24,6 +25,11 @@ from tests.simulator.forming import (
     with_released_nodes,
 )
 from tests.simulator.released_formation import COMMIT, released_formation
+
+
+@pytest.fixture
+def forming() -> Simulation:
+    return Simulation(play)
 
 
 @pytest.mark.middle
@@ -79,23 +85,20 @@ def test_nodes_of_two_releases_form_one_cluster(seed: int, count: int) -> None:
     play(seed, count, with_released_nodes)
 
 
-def test_a_minority_does_not_form_a_second_cluster_after_it_has_forgotten_the_others() -> None:
+@pytest.mark.simulation(seed=0, count=5)
+async def test_a_minority_does_not_form_a_second_cluster_after_it_has_forgotten_the_others(forming: Forming) -> None:
     """Two of five nodes are a majority of ``expect=3``, and their restart makes them forget the three others."""
-
-    async def story(forming: Forming) -> None:
-        for name in forming.names:
-            forming.start(name, windows(forming, 3))
-        await trio.sleep(1)
-        forming.network.partition(forming.names[:2], forming.names[2:])
-        for name in forming.names[:2]:
-            forming.kill(name)
-            forming.start(name, windows(forming, 3), 0.1)
-        await trio.sleep(20)
-        assert forming.members == set(forming.names[2:])
-        forming.network.heal()
-        await forming.all_are_members()
-
-    play(0, 5, story)
+    for name in forming.names:
+        forming.start(name, windows(forming, 3))
+    await trio.sleep(1)
+    forming.network.partition(forming.names[:2], forming.names[2:])
+    for name in forming.names[:2]:
+        forming.kill(name)
+        forming.start(name, windows(forming, 3), 0.1)
+    await trio.sleep(20)
+    assert forming.members == set(forming.names[2:])
+    forming.network.heal()
+    await forming.all_are_members()
 
 
 def test_two_groups_of_expect_nodes_that_never_met_form_two_clusters() -> None:
@@ -112,20 +115,19 @@ def test_two_groups_of_expect_nodes_that_never_met_form_two_clusters() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_an_author_that_dies_with_its_genesis_begins_no_second_cluster_when_expected(seed: int) -> None:
+@pytest.mark.simulation(count=3)
+async def test_an_author_that_dies_with_its_genesis_begins_no_second_cluster_when_expected(
+    forming: Forming, seed: int
+) -> None:
     """A chosen genesis is final. The other nodes form that cluster, and its author rejoins it after a restart."""
-
-    async def story(forming: Forming) -> None:
-        for name in forming.names:
-            # The node with the lowest peer id proposes the genesis.
-            forming.start(name, windows(forming, 3), dies_with_genesis=name == forming.names[0])
-        while forming.disks[forming.names[0]].genesis is None:
-            await trio.sleep(0.01)
-        await trio.sleep(10)
-        forming.start(forming.names[0], windows(forming, 3))
-        await forming.all_are_members()
-
-    play(seed, 3, story)
+    for name in forming.names:
+        # The node with the lowest peer id proposes the genesis.
+        forming.start(name, windows(forming, 3), dies_with_genesis=name == forming.names[0])
+    while forming.disks[forming.names[0]].genesis is None:
+        await trio.sleep(0.01)
+    await trio.sleep(10)
+    forming.start(forming.names[0], windows(forming, 3))
+    await forming.all_are_members()
 
 
 def test_the_checker_sees_two_clusters() -> None:

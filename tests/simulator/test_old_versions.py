@@ -128,19 +128,17 @@ def test_after_a_power_cut_at_any_step_the_old_class_still_becomes_removable(ste
     run_world(list(STEPS).index(step), story, replicas=replicas)
 
 
-def test_a_damaged_newest_snapshot_has_a_fallback_that_needs_only_the_new_class() -> None:
-    async def story(world: World) -> None:
-        (node,) = await start_with_a_row(world)
-        await replica_of(node).compaction.take()
-        await upgrade(world, [node])
-        await until_removable(world, node)
-        await node.kill()
-        newest = snapshots_of(node)[0]
-        node.disk.flip(f"/node/snapshots/{newest.directory_name}/{newest.files[0].name}", 10)
-        await upgrade(world, [node], NEW)
-        await must_all_serve(world, [node])
-
-    run_world(0, story, replicas=1)
+@pytest.mark.simulation(seed=0, replicas=1)
+async def test_a_damaged_newest_snapshot_has_a_fallback_that_needs_only_the_new_class(world: World) -> None:
+    (node,) = await start_with_a_row(world)
+    await replica_of(node).compaction.take()
+    await upgrade(world, [node])
+    await until_removable(world, node)
+    await node.kill()
+    newest = snapshots_of(node)[0]
+    node.disk.flip(f"/node/snapshots/{newest.directory_name}/{newest.files[0].name}", 10)
+    await upgrade(world, [node], NEW)
+    await must_all_serve(world, [node])
 
 
 @pytest.mark.parametrize("leading", range(3))
@@ -161,97 +159,90 @@ def test_a_new_member_with_only_the_new_class_can_join_under_any_leader(leading:
 
 
 @pytest.mark.parametrize("plugins", [BOTH, NEW], ids=["both classes", "only the new class"])
-def test_a_learner_that_missed_the_upgrade_is_named_until_it_has_caught_up(plugins: Sequence[object]) -> None:
-    async def story(world: World) -> None:
-        voters, learner = await start_with_a_row(world), world.nodes[3]
-        await join(world, learner, (TallyV1,))
-        await learner.kill()
-        await upgrade(world, voters)
+@pytest.mark.simulation(seed=0, replicas=4)
+async def test_a_learner_that_missed_the_upgrade_is_named_until_it_has_caught_up(
+    world: World, plugins: Sequence[object]
+) -> None:
+    voters, learner = await start_with_a_row(world), world.nodes[3]
+    await join(world, learner, (TallyV1,))
+    await learner.kill()
+    await upgrade(world, voters)
+    await trio.sleep(10)
+    assert [needed_by(node) for node in voters] == 3 * [[learner.peer_id]]
+    await upgrade(world, [learner], plugins)
+    if plugins is NEW:
         await trio.sleep(10)
+        assert "until `tauraft status` says" in str(replica_of(learner).missing_plugin)
         assert [needed_by(node) for node in voters] == 3 * [[learner.peer_id]]
-        await upgrade(world, [learner], plugins)
-        if plugins is NEW:
-            await trio.sleep(10)
-            assert "until `tauraft status` says" in str(replica_of(learner).missing_plugin)
-            assert [needed_by(node) for node in voters] == 3 * [[learner.peer_id]]
-            await upgrade(world, [learner], NEW)  # it has stored the leader's snapshot meanwhile
-        await until_removable(world, voters[0])
-        await cut_power_and_start(world, world.nodes, NEW)
-        await must_all_serve(world, world.nodes)
-
-    run_world(0, story, replicas=4)
+        await upgrade(world, [learner], NEW)  # it has stored the leader's snapshot meanwhile
+    await until_removable(world, voters[0])
+    await cut_power_and_start(world, world.nodes, NEW)
+    await must_all_serve(world, world.nodes)
 
 
-def test_the_leader_keeps_the_old_entries_for_a_connected_member_that_is_behind() -> None:
-    async def story(world: World) -> None:
-        voters, learner = await start_with_a_row(world), world.nodes[3]
-        await join(world, learner, BOTH)
-        await upgrade(world, voters)
-        leader = await world.wait_for_leader()
-        await world.wait_until(lambda: replica_of(leader).is_connected(learner.peer_id))
-        learner.pause()
-        await world.wait_until(lambda: version_of(leader) == 2)
-        await trio.sleep(2)
-        assert len(snapshots_of(leader)) == 2
-        assert replica_of(leader).raft.log.first_index <= replica_of(learner).raft.log.last_index + 1
-        learner.resume()
-        await until_removable(world, leader)
-
-    run_world(0, story, replicas=4)
+@pytest.mark.simulation(seed=0, replicas=4)
+async def test_the_leader_keeps_the_old_entries_for_a_connected_member_that_is_behind(world: World) -> None:
+    voters, learner = await start_with_a_row(world), world.nodes[3]
+    await join(world, learner, BOTH)
+    await upgrade(world, voters)
+    leader = await world.wait_for_leader()
+    await world.wait_until(lambda: replica_of(leader).is_connected(learner.peer_id))
+    learner.pause()
+    await world.wait_until(lambda: version_of(leader) == 2)
+    await trio.sleep(2)
+    assert len(snapshots_of(leader)) == 2
+    assert replica_of(leader).raft.log.first_index <= replica_of(learner).raft.log.last_index + 1
+    learner.resume()
+    await until_removable(world, leader)
 
 
-def test_a_member_without_space_for_a_snapshot_is_named_until_it_has_taken_one() -> None:
-    async def story(world: World) -> None:
-        nodes = await start_with_a_row(world)
-        await upgrade(world, nodes)
-        await world.wait_until(lambda: len(snapshots_of(nodes[0])) == 1)
-        make_full(nodes[0])
-        await trio.sleep(8)
-        assert needed_by(nodes[1]) == [nodes[0].peer_id]
-        make_room(nodes[0])
-        await until_removable(world, nodes[1])
-
-    run_world(0, story)
+@pytest.mark.simulation(seed=0)
+async def test_a_member_without_space_for_a_snapshot_is_named_until_it_has_taken_one(world: World) -> None:
+    nodes = await start_with_a_row(world)
+    await upgrade(world, nodes)
+    await world.wait_until(lambda: len(snapshots_of(nodes[0])) == 1)
+    make_full(nodes[0])
+    await trio.sleep(8)
+    assert needed_by(nodes[1]) == [nodes[0].peer_id]
+    make_room(nodes[0])
+    await until_removable(world, nodes[1])
 
 
 @pytest.mark.parametrize("snapshots", [0, 1, 3])
-def test_a_cluster_that_an_earlier_release_upgraded_is_cleared_at_its_next_start(
-    snapshots: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.simulation(seed=0, replicas=1)
+async def test_a_cluster_that_an_earlier_release_upgraded_is_cleared_at_its_next_start(
+    world: World, snapshots: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story(world: World) -> None:
-        (node,) = world.nodes
-        node.newest_level = levels.KEEPS_SCHEMAS
-        with monkeypatch.context() as earlier_release:
-            earlier_release.setattr(OldVersions, "_update", lambda self: None)
-            earlier_release.setattr("tauraft.replica.snapshots.retention.LogRetention.compact_to", lambda *arguments: 0)
-            await start_with_a_row(world)
-            await upgrade(world, [node])
-            await world.wait_until(lambda: version_of(node) == 2)
-            for _ in range(snapshots):
-                await add(world)
-                await replica_of(node).compaction.take()
+    (node,) = world.nodes
+    node.newest_level = levels.KEEPS_SCHEMAS
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(OldVersions, "_update", lambda self: None)
+        earlier_release.setattr("tauraft.replica.snapshots.retention.LogRetention.compact_to", lambda *arguments: 0)
+        await start_with_a_row(world)
         await upgrade(world, [node])
-        await until_removable(world, node)
-        assert replica_of(node).raft.log.first_index > snapshots_of(node)[-1].meta.index
-        await cut_power_and_start(world, [node], NEW)
-        await must_all_serve(world, [node], 20 + 10 * snapshots)
-
-    run_world(0, story, replicas=1)
-
-
-def test_a_retired_plugin_can_be_removed_once_the_status_says_so() -> None:
-    async def story(world: World) -> None:
-        nodes = await start_with_a_row(world)
-        replica_of(await world.wait_for_leader()).propose_system(Retire(NAME))
-        await until_removable(world, nodes[0])
-        await cut_power_and_start(world, nodes, ())
-        await world.wait_until(lambda: all(node.replica and node.replica.upkeep.caught_up_at >= 0 for node in nodes))
-        assert [replica_of(node).missing_plugin for node in nodes] == 3 * [None]
-
-    run_world(0, story)
+        await world.wait_until(lambda: version_of(node) == 2)
+        for _ in range(snapshots):
+            await add(world)
+            await replica_of(node).compaction.take()
+    await upgrade(world, [node])
+    await until_removable(world, node)
+    assert replica_of(node).raft.log.first_index > snapshots_of(node)[-1].meta.index
+    await cut_power_and_start(world, [node], NEW)
+    await must_all_serve(world, [node], 20 + 10 * snapshots)
 
 
-def test_an_upgrade_that_failed_is_not_replayed_with_the_fixed_code() -> None:
+@pytest.mark.simulation(seed=0)
+async def test_a_retired_plugin_can_be_removed_once_the_status_says_so(world: World) -> None:
+    nodes = await start_with_a_row(world)
+    replica_of(await world.wait_for_leader()).propose_system(Retire(NAME))
+    await until_removable(world, nodes[0])
+    await cut_power_and_start(world, nodes, ())
+    await world.wait_until(lambda: all(node.replica and node.replica.upkeep.caught_up_at >= 0 for node in nodes))
+    assert [replica_of(node).missing_plugin for node in nodes] == 3 * [None]
+
+
+@pytest.mark.simulation(seed=0)
+async def test_an_upgrade_that_failed_is_not_replayed_with_the_fixed_code(world: World) -> None:
     class Broken(TallyV2, version=2):
         def upgrade(self, from_version: int, context: Context) -> None:
             raise KeyError("a")
@@ -259,34 +250,29 @@ def test_an_upgrade_that_failed_is_not_replayed_with_the_fixed_code() -> None:
     class Fixed(TallyV2, version=2):
         pass
 
-    async def story(world: World) -> None:
-        nodes = await start_with_a_row(world)
-        await upgrade(world, nodes, (TallyV1, Broken))
-        await trio.sleep(5)
-        leader = replica_of(await world.wait_for_leader())
-        leader.propose_system(Activate(NAME, 2, leader.registry.digest_of(NAME, 2)))  # as if its trial had passed
-        await world.wait_until(lambda: bool(leader.machine.system.trials[NAME].failure))
-        await trio.sleep(3)
-        await upgrade(world, nodes[:1], (TallyV1, Fixed))
-        await is_serving(world, nodes[0])
-        assert version_of(nodes[0]) == 1
-
-    run_world(0, story)
+    nodes = await start_with_a_row(world)
+    await upgrade(world, nodes, (TallyV1, Broken))
+    await trio.sleep(5)
+    leader = replica_of(await world.wait_for_leader())
+    leader.propose_system(Activate(NAME, 2, leader.registry.digest_of(NAME, 2)))  # as if its trial had passed
+    await world.wait_until(lambda: bool(leader.machine.system.trials[NAME].failure))
+    await trio.sleep(3)
+    await upgrade(world, nodes[:1], (TallyV1, Fixed))
+    await is_serving(world, nodes[0])
+    assert version_of(nodes[0]) == 1
 
 
-def test_once_the_old_class_is_gone_the_status_is_silent_and_a_restart_takes_no_snapshot() -> None:
-    async def story(world: World) -> None:
-        (node,) = await start_with_a_row(world)
-        assert needed_by(node) is None
-        await upgrade(world, [node])
-        await until_removable(world, node)
-        assert not [warning for warning in report.warnings(replica_of(node)) if NAME in warning]
-        before = snapshots_of(node)
-        await upgrade(world, [node], NEW)
-        await trio.sleep(5)
-        assert (needed_by(node), snapshots_of(node)) == (None, before)
-
-    run_world(0, story, replicas=1)
+@pytest.mark.simulation(seed=0, replicas=1)
+async def test_once_the_old_class_is_gone_the_status_is_silent_and_a_restart_takes_no_snapshot(world: World) -> None:
+    (node,) = await start_with_a_row(world)
+    assert needed_by(node) is None
+    await upgrade(world, [node])
+    await until_removable(world, node)
+    assert not [warning for warning in report.warnings(replica_of(node)) if NAME in warning]
+    before = snapshots_of(node)
+    await upgrade(world, [node], NEW)
+    await trio.sleep(5)
+    assert (needed_by(node), snapshots_of(node)) == (None, before)
 
 
 def test_health_frames_of_the_previous_release_clear_no_plugin() -> None:

@@ -120,13 +120,11 @@ def test_a_quiescent_replica_rarely_looks_for_work(monkeypatch: pytest.MonkeyPat
     run_world(1, story)
 
 
-def test_a_node_with_one_namespace_keeps_its_ordinary_heartbeats() -> None:
-    async def story(world: World) -> None:
-        world.start_all()
-        await trio.sleep(SETTLE_S)
-        assert not any(replica._pacer.is_quiescent for replica in replicas(world))
-
-    run_world(2, story)
+@pytest.mark.simulation(seed=2)
+async def test_a_node_with_one_namespace_keeps_its_ordinary_heartbeats(world: World) -> None:
+    world.start_all()
+    await trio.sleep(SETTLE_S)
+    assert not any(replica._pacer.is_quiescent for replica in replicas(world))
 
 
 async def kill(world: World, node: SimulatedNode) -> None:
@@ -145,63 +143,56 @@ async def pause(world: World, node: SimulatedNode) -> None:
 @pytest.mark.parametrize(
     ("fail", "within_s"), [(kill, 0.05), (cut_off, 2 * TIMING.election_s), (pause, 2 * TIMING.election_s)]
 )
-def test_the_followers_give_up_a_failed_leader_within_the_election_timeout(
-    seed: int, fail: Callable[[World, SimulatedNode], Awaitable[None]], within_s: float
+@pytest.mark.simulation
+async def test_the_followers_give_up_a_failed_leader_within_the_election_timeout(
+    world: World, seed: int, fail: Callable[[World, SimulatedNode], Awaitable[None]], within_s: float
 ) -> None:
-    async def story(world: World) -> None:
-        leader = await become_idle(world)
-        survivors = [replica_of(node) for node in followers_of(world, leader)]
-        old = replica_of(leader).me
-        await fail(world, leader)
-        assert await seconds_until(world, lambda: all(one.raft.leader != old for one in survivors)) <= within_s
-        await world.wait_until(lambda: any(one.is_leader for one in survivors), 4 * TIMING.election_s)
-
-    run_world(seed, story)
+    leader = await become_idle(world)
+    survivors = [replica_of(node) for node in followers_of(world, leader)]
+    old = replica_of(leader).me
+    await fail(world, leader)
+    assert await seconds_until(world, lambda: all(one.raft.leader != old for one in survivors)) <= within_s
+    await world.wait_until(lambda: any(one.is_leader for one in survivors), 4 * TIMING.election_s)
 
 
-def test_a_leader_that_is_cut_off_steps_down_within_two_election_timeouts() -> None:
-    async def story(world: World) -> None:
-        leader = await become_idle(world)
-        isolate(world, leader)
-        assert await seconds_until(world, lambda: not replica_of(leader).is_leader) <= 2 * TIMING.election_s + BEAT_S
-
-    run_world(3, story)
+@pytest.mark.simulation(seed=3)
+async def test_a_leader_that_is_cut_off_steps_down_within_two_election_timeouts(world: World) -> None:
+    leader = await become_idle(world)
+    isolate(world, leader)
+    assert await seconds_until(world, lambda: not replica_of(leader).is_leader) <= 2 * TIMING.election_s + BEAT_S
 
 
-def test_a_silent_follower_is_reported_and_the_namespaces_are_quiescent_again_after_it_returns() -> None:
-    async def story(world: World) -> None:
-        leader = await become_idle(world)
-        replica, away = replica_of(leader), followers_of(world, leader)[0]
-        term, member = replica.raft.term, replica_of(away).me
-        away.pause()
-        noticed_s = await seconds_until(
-            world, lambda: replica.health.members()[member].state is HealthState.UNREACHABLE
-        )
-        assert noticed_s <= replica.health.limits.silent_ns / 1e9 + 2 * BEAT_S
-        away.resume()
-        await world.wait_until(lambda: are_quiescent(world), 10)
-        assert replica.is_leader
-        assert replica.raft.term == term
-
-    run_world(4, story)
+@pytest.mark.simulation(seed=4)
+async def test_a_silent_follower_is_reported_and_the_namespaces_are_quiescent_again_after_it_returns(
+    world: World,
+) -> None:
+    leader = await become_idle(world)
+    replica, away = replica_of(leader), followers_of(world, leader)[0]
+    term, member = replica.raft.term, replica_of(away).me
+    away.pause()
+    noticed_s = await seconds_until(world, lambda: replica.health.members()[member].state is HealthState.UNREACHABLE)
+    assert noticed_s <= replica.health.limits.silent_ns / 1e9 + 2 * BEAT_S
+    away.resume()
+    await world.wait_until(lambda: are_quiescent(world), 10)
+    assert replica.is_leader
+    assert replica.raft.term == term
 
 
-def test_one_namespace_that_stops_answering_loses_its_leader_although_its_node_lives() -> None:
-    async def story(world: World) -> None:
-        leader = await become_idle(world)
-        term = replica_of(leader).raft.term
-        others = [one.raft.term for node in world.nodes for one in node.other_replicas]
-        replica_of(leader).raft.never_lead()
-        await world.wait_until(lambda: world.leader is not None, 4 * TIMING.election_s)
-        assert replica_of(await world.wait_for_leader()).raft.term > term
-        assert others == [one.raft.term for node in world.nodes for one in node.other_replicas]
-
-    run_world(5, story)
+@pytest.mark.simulation(seed=5)
+async def test_one_namespace_that_stops_answering_loses_its_leader_although_its_node_lives(world: World) -> None:
+    leader = await become_idle(world)
+    term = replica_of(leader).raft.term
+    others = [one.raft.term for node in world.nodes for one in node.other_replicas]
+    replica_of(leader).raft.never_lead()
+    await world.wait_until(lambda: world.leader is not None, 4 * TIMING.election_s)
+    assert replica_of(await world.wait_for_leader()).raft.term > term
+    assert others == [one.raft.term for node in world.nodes for one in node.other_replicas]
 
 
 @pytest.mark.parametrize("is_old_at_start", [True, False])
-def test_a_member_that_drops_the_new_frames_gets_ordinary_heartbeats_and_starts_no_election(
-    monkeypatch: pytest.MonkeyPatch, is_old_at_start: bool
+@pytest.mark.simulation(seed=6)
+async def test_a_member_that_drops_the_new_frames_gets_ordinary_heartbeats_and_starts_no_election(
+    world: World, monkeypatch: pytest.MonkeyPatch, is_old_at_start: bool
 ) -> None:
     old: list[SimulatedNode] = []
     take_frame = Coalescer.take_frame
@@ -211,123 +202,107 @@ def test_a_member_that_drops_the_new_frames_gets_ordinary_heartbeats_and_starts_
             take_frame(coalescer, *arguments)
 
     monkeypatch.setattr(Coalescer, "take_frame", take_unless_old)
-
-    async def story(world: World) -> None:
-        if is_old_at_start:
-            world.other_namespaces = 1
-            world.start_all()
-            leader = await world.wait_for_leader()
-            old.append(followers_of(world, leader)[0])
-        else:
-            leader = await become_idle(world)
-            old.append(followers_of(world, leader)[0])
-            await old[0].kill()
-            old[0].start()
-        await world.wait_until(lambda: old[0].is_up and all(one.raft.leader is not None for one in replicas(world)), 1)
-        changes = [one.leader_changes for one in replicas(world)]
-        await trio.sleep(SETTLE_S)
-        assert changes == [one.leader_changes for one in replicas(world)]
-        assert not replica_of(leader)._pacer.is_quiescent
-
-    run_world(6, story)
+    if is_old_at_start:
+        world.other_namespaces = 1
+        world.start_all()
+        leader = await world.wait_for_leader()
+        old.append(followers_of(world, leader)[0])
+    else:
+        leader = await become_idle(world)
+        old.append(followers_of(world, leader)[0])
+        await old[0].kill()
+        old[0].start()
+    await world.wait_until(lambda: old[0].is_up and all(one.raft.leader is not None for one in replicas(world)), 1)
+    changes = [one.leader_changes for one in replicas(world)]
+    await trio.sleep(SETTLE_S)
+    assert changes == [one.leader_changes for one in replicas(world)]
+    assert not replica_of(leader)._pacer.is_quiescent
 
 
-def test_a_short_stall_of_a_node_brings_no_ordinary_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.simulation(seed=12)
+async def test_a_short_stall_of_a_node_brings_no_ordinary_heartbeats(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     counts: Counter[str] = Counter()
     count_calls(monkeypatch, counts, Replica, "_tick_upkeep")
-
-    async def story(world: World) -> None:
-        await become_idle(world)
-        counts.clear()
-        for node in world.nodes:
-            node.pause()
-            await trio.sleep(TIMING.election_s / 2)
-            node.resume()
-            await trio.sleep(1)
-        assert not counts
-
-    run_world(12, story)
+    await become_idle(world)
+    counts.clear()
+    for node in world.nodes:
+        node.pause()
+        await trio.sleep(TIMING.election_s / 2)
+        node.resume()
+        await trio.sleep(1)
+    assert not counts
 
 
-def test_a_replica_that_drops_all_frames_causes_no_election_in_other_namespaces(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.simulation(seed=13)
+async def test_a_replica_that_drops_all_frames_causes_no_election_in_other_namespaces(
+    world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story(world: World) -> None:
-        leader = await become_idle(world, 5)
-        others = [one for node in world.nodes for one in node.other_replicas]
-        assert any(one.is_leader for one in leader.other_replicas)
-        changes = [one.leader_changes for one in others]
-        monkeypatch.setattr(replica_of(followers_of(world, leader)[0]), "_take_frame", lambda *arguments: None)
-        await trio.sleep(4 * TIMING.election_s)
-        assert changes == [one.leader_changes for one in others]
-
-    run_world(13, story)
+    leader = await become_idle(world, 5)
+    others = [one for node in world.nodes for one in node.other_replicas]
+    assert any(one.is_leader for one in leader.other_replicas)
+    changes = [one.leader_changes for one in others]
+    monkeypatch.setattr(replica_of(followers_of(world, leader)[0]), "_take_frame", lambda *arguments: None)
+    await trio.sleep(4 * TIMING.election_s)
+    assert changes == [one.leader_changes for one in others]
 
 
 @pytest.mark.parametrize("is_at_leader", [True, False])
-def test_the_first_calls_after_idleness_need_only_their_round_trips(is_at_leader: bool) -> None:
-    async def story(world: World) -> None:
-        leader = await become_idle(world)
-        client = await connect(world, leader if is_at_leader else followers_of(world, leader)[0])
-        for call in (lambda: client.query(Get("key")), lambda: client.submit(Put("key", b"value"))):
-            await trio.sleep(SETTLE_S)
-            assert are_quiescent(world)
-            with trio.fail_after(0.015):
-                await call()
-
-    run_world(7, story)
+@pytest.mark.simulation(seed=7)
+async def test_the_first_calls_after_idleness_need_only_their_round_trips(world: World, is_at_leader: bool) -> None:
+    leader = await become_idle(world)
+    client = await connect(world, leader if is_at_leader else followers_of(world, leader)[0])
+    for call in (lambda: client.query(Get("key")), lambda: client.submit(Put("key", b"value"))):
+        await trio.sleep(SETTLE_S)
+        assert are_quiescent(world)
+        with trio.fail_after(0.015):
+            await call()
 
 
 @pytest.mark.parametrize("is_leader_killed", [False, True])
-def test_a_ttl_ends_on_time_after_idleness(is_leader_killed: bool) -> None:
+@pytest.mark.simulation(seed=8)
+async def test_a_ttl_ends_on_time_after_idleness(world: World, is_leader_killed: bool) -> None:
     ttl_s = 15.0
-
-    async def story(world: World) -> None:
-        leader = await become_idle(world)
-        follower = followers_of(world, leader)[0]
-        client = await connect(world, follower)
-        await client.submit(Put("key", b"value", ttl=ttl_s))
-        written_s = trio.current_time()
-        await trio.sleep(ttl_s - 3)
-        assert are_quiescent(world)
-        if is_leader_killed:
-            await leader.kill()
-        await world.wait_until(lambda: replica_of(follower).answer(Get("key")) is None)
-        # The clocks drift by up to 1 %, and a new leader continues from the last heartbeat.
-        assert ttl_s * 0.98 <= trio.current_time() - written_s <= ttl_s * 1.02 + BEAT_S * is_leader_killed
-
-    run_world(8, story)
+    leader = await become_idle(world)
+    follower = followers_of(world, leader)[0]
+    client = await connect(world, follower)
+    await client.submit(Put("key", b"value", ttl=ttl_s))
+    written_s = trio.current_time()
+    await trio.sleep(ttl_s - 3)
+    assert are_quiescent(world)
+    if is_leader_killed:
+        await leader.kill()
+    await world.wait_until(lambda: replica_of(follower).answer(Get("key")) is None)
+    # The clocks drift by up to 1 %, and a new leader continues from the last heartbeat.
+    assert ttl_s * 0.98 <= trio.current_time() - written_s <= ttl_s * 1.02 + BEAT_S * is_leader_killed
 
 
-def test_a_quiescent_leader_that_was_paused_does_not_count_the_pause() -> None:
-    async def story(world: World) -> None:
-        leader = await become_idle(world)
-        before_ns = replica_of(leader).now_of_reads_ns(0)
-        for node in world.nodes:
-            node.pause()
-        await trio.sleep(60)
-        for node in world.nodes:
-            node.resume()
-        await trio.sleep(1)
-        now_ns = replica_of(await world.wait_for_leader()).now_of_reads_ns(0)
-        assert (now_ns - before_ns) / 1e9 <= 1.1 + TIMING.election_s
-
-    run_world(9, story)
+@pytest.mark.simulation(seed=9)
+async def test_a_quiescent_leader_that_was_paused_does_not_count_the_pause(world: World) -> None:
+    leader = await become_idle(world)
+    before_ns = replica_of(leader).now_of_reads_ns(0)
+    for node in world.nodes:
+        node.pause()
+    await trio.sleep(60)
+    for node in world.nodes:
+        node.resume()
+    await trio.sleep(1)
+    now_ns = replica_of(await world.wait_for_leader()).now_of_reads_ns(0)
+    assert (now_ns - before_ns) / 1e9 <= 1.1 + TIMING.election_s
 
 
-def test_a_brief_heartbeat_counts_only_from_the_leader_of_this_cluster_and_term() -> None:
-    async def story(world: World) -> None:
-        leader = await become_idle(world)
-        follower, other = followers_of(world, leader)
-        replica = replica_of(follower)
-        hear, now_ns = replica._quiescence.hear_heartbeat, follower.clock.monotonic_ns()
-        good = BriefHeartbeat(world.namespace, replica.cluster_id, replica.raft.term, 1, replica.raft.last_index, 0)
-        assert hear(leader.peer_id, good, now_ns) >= 0
-        assert hear(other.peer_id, good, now_ns) < 0
-        for wrong in ({"term": good.term - 1}, {"cluster_id": b"other"}, {"last_index": good.last_index + 1}):
-            assert hear(leader.peer_id, good._replace(**wrong), now_ns) < 0
-
-    run_world(10, story)
+@pytest.mark.simulation(seed=10)
+async def test_a_brief_heartbeat_counts_only_from_the_leader_of_this_cluster_and_term(world: World) -> None:
+    leader = await become_idle(world)
+    follower, other = followers_of(world, leader)
+    replica = replica_of(follower)
+    hear, now_ns = replica._quiescence.hear_heartbeat, follower.clock.monotonic_ns()
+    good = BriefHeartbeat(world.namespace, replica.cluster_id, replica.raft.term, 1, replica.raft.last_index, 0)
+    assert hear(leader.peer_id, good, now_ns) >= 0
+    assert hear(other.peer_id, good, now_ns) < 0
+    for wrong in ({"term": good.term - 1}, {"cluster_id": b"other"}, {"last_index": good.last_index + 1}):
+        assert hear(leader.peer_id, good._replace(**wrong), now_ns) < 0
 
 
 def test_malformed_coalesced_frames_are_dropped(caplog: pytest.LogCaptureFixture) -> None:

@@ -16,7 +16,7 @@ from tauraft.doctor.quota import quota_findings
 from tauraft.limits import KIB, MIB
 from tauraft.machine import MemoryRow
 from tauraft.replica.maintenance.quota_keeper import PROCESS_BYTES, capacity_bytes
-from tauraft.simulator.world import World, run_world
+from tauraft.simulator.world import World
 from tauraft.testing import MemoryCluster, SimulatedCluster
 from tauraft.types import TableUsage
 from tauraft_primitives.locks.messages import Break
@@ -58,18 +58,16 @@ def test_the_capacity_is_a_quarter_of_the_memory_and_less_on_a_small_node(memory
     assert capacity_bytes(MemoryRow(memory_mib * MIB, 1)) == capacity_mib * MIB
 
 
-def test_a_new_cluster_serves_at_once_although_it_first_sets_its_quota() -> None:
-    async def story(world: World) -> None:
-        (node,) = world.nodes
-        node.memory = memory_for(100)
-        world.start_all()
-        await world.wait_for_leader()
-        began_s = trio.current_time()
-        await world.wait_until(lambda: node.replica.upkeep.is_settled)
-        assert node.replica.machine.system.quota.size_bytes == 100 * MIB
-        assert trio.current_time() - began_s < 0.5
-
-    run_world(0, story, replicas=1)
+@pytest.mark.simulation(seed=0, replicas=1)
+async def test_a_new_cluster_serves_at_once_although_it_first_sets_its_quota(world: World) -> None:
+    (node,) = world.nodes
+    node.memory = memory_for(100)
+    world.start_all()
+    await world.wait_for_leader()
+    began_s = trio.current_time()
+    await world.wait_until(lambda: node.replica.upkeep.is_settled)
+    assert node.replica.machine.system.quota.size_bytes == 100 * MIB
+    assert trio.current_time() - began_s < 0.5
 
 
 def test_a_new_cluster_follows_its_smallest_member_until_an_operator_sets_a_size() -> None:
@@ -102,22 +100,20 @@ def test_namespaces_share_the_memory_and_a_share_grows_only_after_a_minute() -> 
         assert client.quota().quota_bytes == 100 * MIB
 
 
-def test_an_idle_namespace_notices_that_a_followers_share_has_changed() -> None:
-    async def story(world: World) -> None:
-        world.other_namespaces = 1
-        for node in world.nodes:
-            node.memory = memory_for(100)
-        world.start_all()
-        leader = await world.wait_for_leader()
-        replica, follower = leader.replica, world.nodes[leader.number - 1]
-        assert replica is not None and follower.replica is not None
-        pacer = follower.replica._pacer
-        await world.wait_until(lambda: pacer.is_quiescent)
-        follower.memory = memory_for(100, namespaces=2)
-        await world.wait_until(lambda: replica.machine.system.quotas[0].size_bytes == 50 * MIB, 3)
-        await world.wait_until(lambda: pacer.is_quiescent)
-
-    run_world(1, story)
+@pytest.mark.simulation(seed=1)
+async def test_an_idle_namespace_notices_that_a_followers_share_has_changed(world: World) -> None:
+    world.other_namespaces = 1
+    for node in world.nodes:
+        node.memory = memory_for(100)
+    world.start_all()
+    leader = await world.wait_for_leader()
+    replica, follower = leader.replica, world.nodes[leader.number - 1]
+    assert replica is not None and follower.replica is not None
+    pacer = follower.replica._pacer
+    await world.wait_until(lambda: pacer.is_quiescent)
+    follower.memory = memory_for(100, namespaces=2)
+    await world.wait_until(lambda: replica.machine.system.quotas[0].size_bytes == 50 * MIB, 3)
+    await world.wait_until(lambda: pacer.is_quiescent)
 
 
 def test_a_learner_lowers_the_quota_only_if_it_can_hold_the_state() -> None:

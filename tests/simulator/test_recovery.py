@@ -61,51 +61,45 @@ async def leave_unequal_survivors(world: World) -> tuple[SimulatedNode, Simulate
     return ahead, behind
 
 
-def test_only_the_survivor_with_the_best_log_may_be_recovered() -> None:
-    async def story(world: World) -> None:
-        ahead, behind = await leave_unequal_survivors(world)
-        with pytest.raises(Refused, match=f"{ahead.peer_id} has more of the log"):
-            await recover(behind)
-        assert (await recover(ahead))["survivors"] == [behind.peer_id]
-        assert "run `tauraft recover`" in behind.replica.unavailable_reason
-
-    run_world(1, story, replicas=5)
+@pytest.mark.simulation(seed=1, replicas=5)
+async def test_only_the_survivor_with_the_best_log_may_be_recovered(world: World) -> None:
+    ahead, behind = await leave_unequal_survivors(world)
+    with pytest.raises(Refused, match=f"{ahead.peer_id} has more of the log"):
+        await recover(behind)
+    assert (await recover(ahead))["survivors"] == [behind.peer_id]
+    assert "run `tauraft recover`" in behind.replica.unavailable_reason
 
 
-def test_a_member_that_is_cut_off_from_its_leader_is_not_recovered() -> None:
-    async def story(world: World) -> None:
-        leader, first, second, _, cut_off = await start(world)
-        for node in (leader, first, second):
-            world.network.cut(node.peer_id, cut_off.peer_id)
-        await trio.sleep(10)
-        assert cut_off.replica.raft.leader is None
-        with pytest.raises(Refused, match="the cluster has a leader"):
-            await recover(cut_off)
-
-    run_world(1, story, replicas=5)
+@pytest.mark.simulation(seed=1, replicas=5)
+async def test_a_member_that_is_cut_off_from_its_leader_is_not_recovered(world: World) -> None:
+    leader, first, second, _, cut_off = await start(world)
+    for node in (leader, first, second):
+        world.network.cut(node.peer_id, cut_off.peer_id)
+    await trio.sleep(10)
+    assert cut_off.replica.raft.leader is None
+    with pytest.raises(Refused, match="the cluster has a leader"):
+        await recover(cut_off)
 
 
-def test_a_majority_that_has_not_elected_a_leader_yet_is_not_recovered(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(world: World) -> None:
-        nodes = await start(world)
-        for node in nodes:
-            await node.kill()
-        monkeypatch.setattr(Replica, "frames_received", lambda *arguments: None)  # no vote arrives
-        world.start_all()
-        await trio.sleep(5)
-        with pytest.raises(Refused, match="a majority of the voters is running"):
-            await recover(nodes[0])
-
-    run_world(1, story)
+@pytest.mark.simulation(seed=1)
+async def test_a_majority_that_has_not_elected_a_leader_yet_is_not_recovered(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nodes = await start(world)
+    for node in nodes:
+        await node.kill()
+    monkeypatch.setattr(Replica, "frames_received", lambda *arguments: None)  # no vote arrives
+    world.start_all()
+    await trio.sleep(5)
+    with pytest.raises(Refused, match="a majority of the voters is running"):
+        await recover(nodes[0])
 
 
 @pytest.mark.parametrize("wrong", [{"successor": b"short"}, {"tokens_above": 1 << 63}, {"hold_off_s": float("nan")}])
-def test_an_argument_that_is_out_of_range_is_refused(wrong: dict[str, Any]) -> None:
-    async def story(world: World) -> None:
-        with pytest.raises(InvalidArgument):
-            await recover((await start(world))[0], **wrong)
-
-    run_world(1, story, replicas=1)
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_an_argument_that_is_out_of_range_is_refused(world: World, wrong: dict[str, Any]) -> None:
+    with pytest.raises(InvalidArgument):
+        await recover((await start(world))[0], **wrong)
 
 
 async def lose_three_of_five(world: World) -> list[SimulatedNode]:
@@ -124,56 +118,48 @@ async def try_to_recover(node: SimulatedNode) -> None:
 
 
 @pytest.mark.parametrize("delay_s", [0, 0.002, 1])
-def test_two_operators_do_not_recover_two_survivors_at_once(delay_s: float) -> None:
-    async def story(world: World) -> None:
-        first, second = await lose_three_of_five(world)
-        async with trio.open_nursery() as operators:
-            operators.start_soon(try_to_recover, first)
-            await trio.sleep(delay_s)
-            operators.start_soon(try_to_recover, second)
-        if not first.recoverer.is_requested and not second.recoverer.is_requested:
-            await try_to_recover(first)
-        assert first.recoverer.is_requested + second.recoverer.is_requested == 1
-
-    run_world(1, story, replicas=5)
-
-
-def test_a_survivor_is_not_recovered_while_a_silent_member_may_be_recovering() -> None:
-    async def story(world: World) -> None:
-        first, second = await lose_three_of_five(world)
+@pytest.mark.simulation(seed=1, replicas=5)
+async def test_two_operators_do_not_recover_two_survivors_at_once(world: World, delay_s: float) -> None:
+    first, second = await lose_three_of_five(world)
+    async with trio.open_nursery() as operators:
+        operators.start_soon(try_to_recover, first)
+        await trio.sleep(delay_s)
+        operators.start_soon(try_to_recover, second)
+    if not first.recoverer.is_requested and not second.recoverer.is_requested:
         await try_to_recover(first)
-        await first.kill()
-        with pytest.raises(Refused, match=f"a recovery of {first.peer_id} has begun"):
-            await recover(second)
-        await trio.sleep(300)
-        await try_to_recover(second)
-        assert second.recoverer.is_requested
-
-    run_world(1, story, replicas=5)
+    assert first.recoverer.is_requested + second.recoverer.is_requested == 1
 
 
-def test_a_survivor_may_be_recovered_at_once_after_the_recovery_of_another_has_failed() -> None:
-    async def story(world: World) -> None:
-        first, second = await lose_three_of_five(world)
-        await try_to_recover(first)
-        await first.kill()
-        first.start()
-        await trio.sleep(2)
-        await try_to_recover(second)
-        assert second.recoverer.is_requested
+@pytest.mark.simulation(seed=1, replicas=5)
+async def test_a_survivor_is_not_recovered_while_a_silent_member_may_be_recovering(world: World) -> None:
+    first, second = await lose_three_of_five(world)
+    await try_to_recover(first)
+    await first.kill()
+    with pytest.raises(Refused, match=f"a recovery of {first.peer_id} has begun"):
+        await recover(second)
+    await trio.sleep(300)
+    await try_to_recover(second)
+    assert second.recoverer.is_requested
 
-    run_world(1, story, replicas=5)
+
+@pytest.mark.simulation(seed=1, replicas=5)
+async def test_a_survivor_may_be_recovered_at_once_after_the_recovery_of_another_has_failed(world: World) -> None:
+    first, second = await lose_three_of_five(world)
+    await try_to_recover(first)
+    await first.kill()
+    first.start()
+    await trio.sleep(2)
+    await try_to_recover(second)
+    assert second.recoverer.is_requested
 
 
-def test_the_chaos_test_recovers_the_survivor_that_has_applied_most() -> None:
-    async def story(world: World) -> None:
-        ending = LostMajority(world, Random(3))
-        world.start_all()
-        await ending.restore(world)
-        await Nemesis(world, Random(0)).admit_all()
-        await ending.check_restored(world)
-
-    run_world(1, story, replicas=5)
+@pytest.mark.simulation(seed=1, replicas=5)
+async def test_the_chaos_test_recovers_the_survivor_that_has_applied_most(world: World) -> None:
+    ending = LostMajority(world, Random(3))
+    world.start_all()
+    await ending.restore(world)
+    await Nemesis(world, Random(0)).admit_all()
+    await ending.check_restored(world)
 
 
 def test_a_member_does_not_follow_the_recovery_of_a_shorter_log(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -191,20 +177,16 @@ def test_a_member_does_not_follow_the_recovery_of_a_shorter_log(monkeypatch: pyt
     run_world(1, story, replicas=5)
 
 
-def test_a_member_that_votes_but_answers_no_calls_does_not_count_as_lost() -> None:
-    async def story(world: World) -> None:
-        ahead, behind = await leave_unequal_survivors(world)
-        ahead.assemblies[world.namespace].stop_serving()  # as a member does that lacks a plugin
-        with pytest.raises(Refused, match=f"{ahead.peer_id} is running but does not answer"):
-            await recover(behind)
-
-    run_world(1, story, replicas=5)
+@pytest.mark.simulation(seed=1, replicas=5)
+async def test_a_member_that_votes_but_answers_no_calls_does_not_count_as_lost(world: World) -> None:
+    ahead, behind = await leave_unequal_survivors(world)
+    ahead.assemblies[world.namespace].stop_serving()  # as a member does that lacks a plugin
+    with pytest.raises(Refused, match=f"{ahead.peer_id} is running but does not answer"):
+        await recover(behind)
 
 
-def test_a_call_that_is_repeated_after_a_restart_reports_that_the_recovery_took_place() -> None:
-    async def story(world: World) -> None:
-        (node,) = await start(world)
-        with pytest.raises(Refused, match="the recovery has succeeded"):
-            await recover(node, successor=node.replica.cluster_id)
-
-    run_world(1, story, replicas=1)
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_call_that_is_repeated_after_a_restart_reports_that_the_recovery_took_place(world: World) -> None:
+    (node,) = await start(world)
+    with pytest.raises(Refused, match="the recovery has succeeded"):
+        await recover(node, successor=node.replica.cluster_id)

@@ -35,17 +35,22 @@ from tests.watch.roamer import Watched
 Story = Callable[[World, SimulatedNode, SimulatedNode, SimulatedNode], Awaitable[None]]
 
 
+async def start_members(world: World) -> tuple[SimulatedNode, SimulatedNode, SimulatedNode]:
+    """Start three members, and return the leader and its two followers."""
+    world.plugins = [TallyV1]
+    world.start_all()
+    leader = await world.wait_for_leader()
+    await trio.sleep(1)
+    second, third = (node for node in world.nodes if node is not leader)
+    return leader, second, third
+
+
 def play(story: Story, *, seed: int = 1, prepare: Callable[[World], object] = lambda world: None) -> None:
     """Run ``story(world, leader, here, third)`` on three running members."""
 
     async def whole(world: World) -> None:
-        world.plugins = [TallyV1]
         prepare(world)
-        world.start_all()
-        leader = await world.wait_for_leader()
-        await trio.sleep(1)
-        here, third = (node for node in world.nodes if node is not leader)
-        await story(world, leader, here, third)
+        await story(world, *await start_members(world))
 
     run_world(seed, whole)
 
@@ -100,84 +105,82 @@ FAULTS: dict[str, Callable[[World, SimulatedNode, SimulatedNode], object]] = {
     ["link down", "full disk of the leader"]
     + [pytest.param(fault, marks=pytest.mark.slow) for fault in ("sends nothing", "hears nothing", "full disk")],
 )
-def test_clients_keep_their_sessions_and_each_command_runs_once_there_and_back(fault: str) -> None:
-    async def story(world: World, leader: SimulatedNode, here: SimulatedNode, third: SimulatedNode) -> None:
-        here = leader if fault == "full disk of the leader" else here
-        sums: list[int] = []
-        revisions: list[int] = []
+@pytest.mark.simulation(seed=1)
+async def test_clients_keep_their_sessions_and_each_command_runs_once_there_and_back(world: World, fault: str) -> None:
+    leader, here, _ = await start_members(world)
+    here = leader if fault == "full disk of the leader" else here
+    sums: list[int] = []
+    revisions: list[int] = []
 
-        async def work(client: SimulatedClient) -> None:
-            for number in count():
-                sums.append(await client.submit(Add("sum")))
-                value = b"%d" % number + bytes(2_000)
-                revisions.append(await client.submit(Put("key", value)))
-                assert (await client.query(Get("key"))).value == value
-                watched.read()
-                await trio.sleep(0.5)
-
-        async with world.client(home=here) as inside, world.client(host=here) as beside, trio.open_nursery() as tasks:
-            await inside.opened()
-            await beside.opened()
-            watched = await watch(beside, "key")
-            tasks.start_soon(work, inside)
-            await trio.sleep(1)
-            FAULTS[fault](world, leader, here)
-            await world.wait_until(lambda: bool(through(here)), 20)
-            before = len(sums)
-            await trio.sleep(11)
-            assert len(sums) > before + 15 and not watched.subscription.is_cut_off
-            world.network.heal()
-            make_room(here)
-            await world.wait_until(lambda: not through(here), 15)
-            await trio.sleep(1.25)
-            tasks.cancel_scope.cancel()
-            assert not inside.is_past_deadline and not beside.is_past_deadline
+    async def work(client: SimulatedClient) -> None:
+        for number in count():
+            sums.append(await client.submit(Add("sum")))
+            value = b"%d" % number + bytes(2_000)
+            revisions.append(await client.submit(Put("key", value)))
+            assert (await client.query(Get("key"))).value == value
             watched.read()
-        assert sums == list(range(1, len(sums) + 1))
-        assert [frame.revision for frame in watched.seen][: len(revisions)] == revisions
+            await trio.sleep(0.5)
 
-    play(story)
+    async with world.client(home=here) as inside, world.client(host=here) as beside, trio.open_nursery() as tasks:
+        await inside.opened()
+        await beside.opened()
+        watched = await watch(beside, "key")
+        tasks.start_soon(work, inside)
+        await trio.sleep(1)
+        FAULTS[fault](world, leader, here)
+        await world.wait_until(lambda: bool(through(here)), 20)
+        before = len(sums)
+        await trio.sleep(11)
+        assert len(sums) > before + 15 and not watched.subscription.is_cut_off
+        world.network.heal()
+        make_room(here)
+        await world.wait_until(lambda: not through(here), 15)
+        await trio.sleep(1.25)
+        tasks.cancel_scope.cancel()
+        assert not inside.is_past_deadline and not beside.is_past_deadline
+        watched.read()
+    assert sums == list(range(1, len(sums) + 1))
+    assert [frame.revision for frame in watched.seen][: len(revisions)] == revisions
 
 
 @pytest.mark.parametrize("waits_for", ["keepalive", "read", "command"])
-def test_any_unanswered_request_reveals_a_member_that_knows_a_leader_but_is_behind(waits_for: str) -> None:
-    async def story(world: World, leader: SimulatedNode, here: SimulatedNode, third: SimulatedNode) -> None:
-        async with world.client(host=here, ttl_s=10 if waits_for == "keepalive" else 600) as client:
-            await client.opened()
-            await client.submit(Acquire("job"), waits=True)
-            await trio.sleep(1)
-            assert here.replica is not None
-            here.replica.applying.apply = lambda entries: None  # type: ignore[method-assign]
-            async with world.client(host=leader) as other:
-                await other.submit(Put("key", b"1"))
-            if waits_for == "read":
-                assert await client.query(Get("key"), timeout_s=4) is not None
-            elif waits_for == "command":
-                await client.submit(Put("key", b"2"), timeout_s=4)
-            else:
-                await trio.sleep(12)
-            assert through(here) and not client.is_past_deadline
+@pytest.mark.simulation(seed=1)
+async def test_any_unanswered_request_reveals_a_member_that_knows_a_leader_but_is_behind(
+    world: World, waits_for: str
+) -> None:
+    leader, here, _ = await start_members(world)
+    async with world.client(host=here, ttl_s=10 if waits_for == "keepalive" else 600) as client:
+        await client.opened()
+        await client.submit(Acquire("job"), waits=True)
+        await trio.sleep(1)
+        assert here.replica is not None
+        here.replica.applying.apply = lambda entries: None  # type: ignore[method-assign]
+        async with world.client(host=leader) as other:
+            await other.submit(Put("key", b"1"))
+        if waits_for == "read":
+            assert await client.query(Get("key"), timeout_s=4) is not None
+        elif waits_for == "command":
+            await client.submit(Put("key", b"2"), timeout_s=4)
+        else:
+            await trio.sleep(12)
+        assert through(here) and not client.is_past_deadline
 
-    play(story)
 
-
-def test_a_member_that_lacks_a_plugin_relays_that_plugin_s_commands() -> None:
-    async def story(world: World) -> None:
-        here = world.nodes[0]
-        await upgraded_without(world, here)
-        here.start()
-        await world.wait_until(lambda: here.replica is not None and here.replica.stopped.is_set())
-        async with world.client(host=here) as client:
-            await client.submit(Add("new"))
-            await client.submit(Put("key", b"1"))
-            assert (await ask_stale(client, Get("key"))).value == b"1"
-            for node in world.nodes[1:]:
-                await node.kill()
-            await world.wait_until(lambda: not through(here), 10)
-            with pytest.raises(errors.NoLeader):
-                await ask_stale(client, Get("key"))
-
-    run_world(1, story)
+@pytest.mark.simulation(seed=1)
+async def test_a_member_that_lacks_a_plugin_relays_that_plugin_s_commands(world: World) -> None:
+    here = world.nodes[0]
+    await upgraded_without(world, here)
+    here.start()
+    await world.wait_until(lambda: here.replica is not None and here.replica.stopped.is_set())
+    async with world.client(host=here) as client:
+        await client.submit(Add("new"))
+        await client.submit(Put("key", b"1"))
+        assert (await ask_stale(client, Get("key"))).value == b"1"
+        for node in world.nodes[1:]:
+            await node.kill()
+        await world.wait_until(lambda: not through(here), 10)
+        with pytest.raises(errors.NoLeader):
+            await ask_stale(client, Get("key"))
 
 
 def test_an_election_moves_no_client() -> None:
@@ -192,88 +195,82 @@ def test_an_election_moves_no_client() -> None:
         play(story, seed=seed)
 
 
-def test_clients_return_later_each_time_that_the_link_fails_again() -> None:
-    async def story(world: World, leader: SimulatedNode, here: SimulatedNode, third: SimulatedNode) -> None:
-        delays_s = []
-        for _ in range(3):
-            await cut_from_leader(world, leader, here)
-            world.network.heal()
-            healed_s = trio.current_time()
-            await world.wait_until(lambda: not through(here))
-            delays_s.append(trio.current_time() - healed_s)
-        assert delays_s[0] >= 5 and all(later > 1.5 * earlier for earlier, later in pairwise(delays_s))
-
-    play(story)
-
-
-def test_clients_move_on_when_the_other_member_fails_too() -> None:
-    async def story(world: World) -> None:
-        world.start_all()
-        leader = await world.wait_for_leader()
-        here = next(node for node in world.nodes if node is not leader)
-        async with world.client(host=here) as client:
-            await client.submit(Acquire("job"), waits=True)
-            await cut_from_leader(world, leader, here)
-            first = through(here)
-            await trio.sleep(2)
-            world.network.cut(here.peer_id, first)
-            await trio.sleep(10)
-            assert through(here) not in ("", first) and not client.is_past_deadline
-
-    run_world(1, story, replicas=5)
-
-
-def test_two_members_that_cannot_serve_do_not_relay_through_each_other() -> None:
-    async def story(world: World) -> None:
-        world.start_all()
-        leader = await world.wait_for_leader()
-        await trio.sleep(1)
-        near, far, *majority = sorted(world.nodes, key=lambda node: node is leader)
-        world.network.partition([far.peer_id], [node.peer_id for node in majority])
-        await cut_from_leader(world, leader, near)
-        await trio.sleep(5)
-        assert through(near) not in ("", far.peer_id) and not through(far)
-
-    run_world(1, story, replicas=5)
-
-
-def test_a_removed_member_relays_nothing() -> None:
-    async def story(world: World, leader: SimulatedNode, here: SimulatedNode, third: SimulatedNode) -> None:
+@pytest.mark.simulation(seed=1)
+async def test_clients_return_later_each_time_that_the_link_fails_again(world: World) -> None:
+    leader, here, _ = await start_members(world)
+    delays_s = []
+    for _ in range(3):
         await cut_from_leader(world, leader, here)
-        await leader.administration.call("remove_server", {"peer_id": here.peer_id})
-        await world.wait_until(lambda: not through(here), 5)
-
-    play(story)
-
-
-def test_the_status_and_stale_reads_come_from_the_member_itself_unless_the_client_has_seen_more() -> None:
-    async def story(world: World, leader: SimulatedNode, here: SimulatedNode, third: SimulatedNode) -> None:
-        async with world.client(host=here) as client:
-            await client.submit(Put("key", b"old"))
-            await cut_from_leader(world, leader, here)
-            await client.submit(Put("key", b"new"))
-            assert (await ask_stale(client, Get("key"))).value == b"new"
-            status = await call(client, "status")
-            assert status["peer_id"] == here.peer_id
-            assert any(f"forwards their requests to {third.peer_id}" in warning for warning in status["warnings"])
-            client.connector.session.seen_index = 0
-            assert (await ask_stale(client, Get("key"))).value == b"old"
-            await call(client, "transfer_leadership", to=third.peer_id)
-            assert world.leader is third
-
-    play(story)
+        world.network.heal()
+        healed_s = trio.current_time()
+        await world.wait_until(lambda: not through(here))
+        delays_s.append(trio.current_time() - healed_s)
+    assert delays_s[0] >= 5 and all(later > 1.5 * earlier for earlier, later in pairwise(delays_s))
 
 
-def test_a_relayed_client_gets_an_up_to_date_backup() -> None:
-    async def story(world: World, leader: SimulatedNode, here: SimulatedNode, third: SimulatedNode) -> None:
+@pytest.mark.simulation(seed=1, replicas=5)
+async def test_clients_move_on_when_the_other_member_fails_too(world: World) -> None:
+    world.start_all()
+    leader = await world.wait_for_leader()
+    here = next(node for node in world.nodes if node is not leader)
+    async with world.client(host=here) as client:
+        await client.submit(Acquire("job"), waits=True)
         await cut_from_leader(world, leader, here)
-        async with world.client(host=here) as client:
-            await client.opened()
-            backup = await call(client, "begin_backup")
-            assert backup["peer_id"] == third.peer_id
-            assert await call(client, "read_backup", id=backup["id"], offset=0, peer_id=backup["peer_id"])
+        first = through(here)
+        await trio.sleep(2)
+        world.network.cut(here.peer_id, first)
+        await trio.sleep(10)
+        assert through(here) not in ("", first) and not client.is_past_deadline
 
-    play(story)
+
+@pytest.mark.simulation(seed=1, replicas=5)
+async def test_two_members_that_cannot_serve_do_not_relay_through_each_other(world: World) -> None:
+    world.start_all()
+    leader = await world.wait_for_leader()
+    await trio.sleep(1)
+    near, far, *majority = sorted(world.nodes, key=lambda node: node is leader)
+    world.network.partition([far.peer_id], [node.peer_id for node in majority])
+    await cut_from_leader(world, leader, near)
+    await trio.sleep(5)
+    assert through(near) not in ("", far.peer_id) and not through(far)
+
+
+@pytest.mark.simulation(seed=1)
+async def test_a_removed_member_relays_nothing(world: World) -> None:
+    leader, here, _ = await start_members(world)
+    await cut_from_leader(world, leader, here)
+    await leader.administration.call("remove_server", {"peer_id": here.peer_id})
+    await world.wait_until(lambda: not through(here), 5)
+
+
+@pytest.mark.simulation(seed=1)
+async def test_the_status_and_stale_reads_come_from_the_member_itself_unless_the_client_has_seen_more(
+    world: World,
+) -> None:
+    leader, here, third = await start_members(world)
+    async with world.client(host=here) as client:
+        await client.submit(Put("key", b"old"))
+        await cut_from_leader(world, leader, here)
+        await client.submit(Put("key", b"new"))
+        assert (await ask_stale(client, Get("key"))).value == b"new"
+        status = await call(client, "status")
+        assert status["peer_id"] == here.peer_id
+        assert any(f"forwards their requests to {third.peer_id}" in warning for warning in status["warnings"])
+        client.connector.session.seen_index = 0
+        assert (await ask_stale(client, Get("key"))).value == b"old"
+        await call(client, "transfer_leadership", to=third.peer_id)
+        assert world.leader is third
+
+
+@pytest.mark.simulation(seed=1)
+async def test_a_relayed_client_gets_an_up_to_date_backup(world: World) -> None:
+    leader, here, third = await start_members(world)
+    await cut_from_leader(world, leader, here)
+    async with world.client(host=here) as client:
+        await client.opened()
+        backup = await call(client, "begin_backup")
+        assert backup["peer_id"] == third.peer_id
+        assert await call(client, "read_backup", id=backup["id"], offset=0, peer_id=backup["peer_id"])
 
 
 def test_waiting_for_a_leader_returns_the_one_that_the_relay_reaches() -> None:
@@ -336,36 +333,34 @@ def test_the_hooks_of_both_members_authorize_a_relayed_client_under_its_own_iden
 
 @pytest.mark.parametrize("opened", ["before", "during"])
 @pytest.mark.parametrize("dies", ["during", "after"])
-def test_the_session_of_a_dead_process_ends_long_before_its_ttl(opened: str, dies: str) -> None:
-    async def story(world: World, leader: SimulatedNode, here: SimulatedNode, third: SimulatedNode) -> None:
-        if opened == "during":
-            await cut_from_leader(world, leader, here)
-        async with world.client(host=here, ttl_s=600) as client, world.client(host=here, ttl_s=600) as bystander:
-            await client.opened()
-            await bystander.opened()
-            await cut_from_leader(world, leader, here)
-            await trio.sleep(1)
-            if dies == "after":
-                world.network.cut(client.name, here.peer_id)  # The client never reconnects to its own member.
-                world.network.heal(leader.peer_id, here.peer_id)
-                await world.wait_until(lambda: not through(here))
-            client.kill()
-            await world.wait_until(lambda: sessions(leader) == {bystander.connector.session.id}, 1.5)
+@pytest.mark.simulation(seed=1)
+async def test_the_session_of_a_dead_process_ends_long_before_its_ttl(world: World, opened: str, dies: str) -> None:
+    leader, here, _ = await start_members(world)
+    if opened == "during":
+        await cut_from_leader(world, leader, here)
+    async with world.client(host=here, ttl_s=600) as client, world.client(host=here, ttl_s=600) as bystander:
+        await client.opened()
+        await bystander.opened()
+        await cut_from_leader(world, leader, here)
+        await trio.sleep(1)
+        if dies == "after":
+            world.network.cut(client.name, here.peer_id)  # The client never reconnects to its own member.
+            world.network.heal(leader.peer_id, here.peer_id)
+            await world.wait_until(lambda: not through(here))
+        client.kill()
+        await world.wait_until(lambda: sessions(leader) == {bystander.connector.session.id}, 1.5)
 
-    play(story)
 
-
-def test_a_process_that_restarts_behind_a_broken_link_finds_its_old_lock_free() -> None:
-    async def story(world: World, leader: SimulatedNode, here: SimulatedNode, third: SimulatedNode) -> None:
-        async with world.client(home=here, ttl_s=600) as client:
-            await client.submit(Acquire("job"), waits=True)
-        world.network.cut(leader.peer_id, here.peer_id)
-        await here.kill()
-        here.start()
-        async with world.client(home=here) as client:
-            await client.submit(Acquire("job", patience=0.0), waits=True)
-
-    play(story)
+@pytest.mark.simulation(seed=1)
+async def test_a_process_that_restarts_behind_a_broken_link_finds_its_old_lock_free(world: World) -> None:
+    leader, here, _ = await start_members(world)
+    async with world.client(home=here, ttl_s=600) as client:
+        await client.submit(Acquire("job"), waits=True)
+    world.network.cut(leader.peer_id, here.peer_id)
+    await here.kill()
+    here.start()
+    async with world.client(home=here) as client:
+        await client.submit(Acquire("job", patience=0.0), waits=True)
 
 
 def test_a_member_that_does_not_know_the_relay_s_calls_serves_it_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -400,27 +395,26 @@ def test_only_a_member_closes_sessions_and_only_its_own(
     assert (closed, end.presence) == (closes or [], "")
 
 
-def test_types_are_compared_for_relayed_commands_and_for_local_stale_reads() -> None:
+@pytest.mark.simulation(seed=1)
+async def test_types_are_compared_for_relayed_commands_and_for_local_stale_reads(world: World) -> None:
     @dataclass(frozen=True)
     class OtherAdd(Command[str], fsm=Add.fsm, tag=Add.tag):
         name: str
 
-    async def story(world: World, leader: SimulatedNode, here: SimulatedNode, third: SimulatedNode) -> None:
-        await cut_from_leader(world, leader, here)
-        async with world.client(home=here) as client:
-            told: list[BaseException | None] = []
-            payload, types, session = encode_message(OtherAdd("sum")), types_of(OtherAdd), client.connector.session
-            session.ask(payload, consistency="stale", timeout_ns=10**10, done=lambda _, e: told.append(e), types=types)
-            session.submit(
-                payload,
-                waits=False,
-                timeout_ns=None,
-                plain_timeout_ns=10**10,
-                done=lambda _, e: told.append(e),
-                types=types,
-            )
-            await world.wait_until(lambda: len(told) == 2, 5)
-            assert through(here)
-            assert all("was int and is now str" in str(error) for error in told)
-
-    play(story)
+    leader, here, _ = await start_members(world)
+    await cut_from_leader(world, leader, here)
+    async with world.client(home=here) as client:
+        told: list[BaseException | None] = []
+        payload, types, session = encode_message(OtherAdd("sum")), types_of(OtherAdd), client.connector.session
+        session.ask(payload, consistency="stale", timeout_ns=10**10, done=lambda _, e: told.append(e), types=types)
+        session.submit(
+            payload,
+            waits=False,
+            timeout_ns=None,
+            plain_timeout_ns=10**10,
+            done=lambda _, e: told.append(e),
+            types=types,
+        )
+        await world.wait_until(lambda: len(told) == 2, 5)
+        assert through(here)
+        assert all("was int and is now str" in str(error) for error in told)

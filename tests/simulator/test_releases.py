@@ -15,7 +15,7 @@ from tauraft.errors import InvalidCommand, PluginMissing, TauraftError
 from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.fsm.payloads import encode_message
 from tauraft.protocol.system import Transaction
-from tauraft.simulator.world import World, run_world
+from tauraft.simulator.world import World
 from tests.primitives.harness import Harness
 
 NAME = "acme.notes"
@@ -51,36 +51,34 @@ class NewNotes(FSM, name=NAME, version=1):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_new_field_is_used_once_every_member_knows_it(seed: int) -> None:
-    async def story(world: World) -> None:
-        world.plugins = (OldNotes,)
-        world.start_all()
-        await world.wait_for_leader()
-        async with world.client(ttl_s=600, has_choice=True) as client:
-            await client.opened()
-            for count, node in enumerate(world.nodes, 1):
-                with pytest.raises(InvalidCommand):
-                    await client.submit(NewAdd("a", "new"))
-                await node.kill()
-                node.plugins = (NewNotes,)
-                node.start()
-                # Let an upgraded member lead and serve the client, because it can decode the field itself.
-                while (leader := await world.wait_for_leader()) is not node:
-                    with suppress(TauraftError):
-                        await leader.administration.call("transfer_leadership", {"to": node.peer_id})
-                    await trio.sleep(0.5)
-                await trio.sleep(1)
-                assert await client.submit(NewAdd("a"), timeout_s=30) == count, "without it, it is an old one"
-            while True:
-                try:
-                    assert await client.submit(NewAdd("a", "new")) == 3 + 4
-                except InvalidCommand:
-                    await trio.sleep(0.5)  # the last member has not yet reported which fields it can read
-                else:
-                    break
-        assert all(node.is_running for node in world.nodes)
-
-    run_world(seed, story)
+@pytest.mark.simulation
+async def test_a_new_field_is_used_once_every_member_knows_it(world: World, seed: int) -> None:
+    world.plugins = (OldNotes,)
+    world.start_all()
+    await world.wait_for_leader()
+    async with world.client(ttl_s=600, has_choice=True) as client:
+        await client.opened()
+        for count, node in enumerate(world.nodes, 1):
+            with pytest.raises(InvalidCommand):
+                await client.submit(NewAdd("a", "new"))
+            await node.kill()
+            node.plugins = (NewNotes,)
+            node.start()
+            # Let an upgraded member lead and serve the client, because it can decode the field itself.
+            while (leader := await world.wait_for_leader()) is not node:
+                with suppress(TauraftError):
+                    await leader.administration.call("transfer_leadership", {"to": node.peer_id})
+                await trio.sleep(0.5)
+            await trio.sleep(1)
+            assert await client.submit(NewAdd("a"), timeout_s=30) == count, "without it, it is an old one"
+        while True:
+            try:
+                assert await client.submit(NewAdd("a", "new")) == 3 + 4
+            except InvalidCommand:
+                await trio.sleep(0.5)  # the last member has not yet reported which fields it can read
+            else:
+                break
+    assert all(node.is_running for node in world.nodes)
 
 
 @pytest.mark.parametrize("is_part", [False, True])

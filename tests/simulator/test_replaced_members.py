@@ -11,9 +11,15 @@ import trio
 from tauraft.core import MembershipChange, Step, StepKind
 from tauraft.node.namespace import Namespace
 from tauraft.replica import Replica
+from tests.async_tests import Simulation
 from tests.simulator.two_clusters import SimulatedHost, SimulatedHosts, play
 
 FIRST, LATER = ("n0", "n1", "n2"), ("n3", "n4")
+
+
+@pytest.fixture
+def hosts() -> Simulation:
+    return Simulation(play)
 
 
 def namespace_of(host: SimulatedHost) -> Namespace:
@@ -56,86 +62,80 @@ async def replace_all_but(hosts: SimulatedHosts, away: SimulatedHost) -> None:
 
 @pytest.mark.parametrize("says_who", [True, False])
 @pytest.mark.parametrize("runs", [True, False])
-def test_who_was_away_while_all_others_were_replaced_finds_those_who_came(runs: bool, says_who: bool) -> None:
+@pytest.mark.simulation(seed=1, count=5)
+async def test_who_was_away_while_all_others_were_replaced_finds_those_who_came(
+    hosts: SimulatedHosts, runs: bool, says_who: bool
+) -> None:
     """If ``runs`` is true, the absent member is partitioned from the cluster. Otherwise it is switched off."""
-
-    async def story(hosts: SimulatedHosts) -> None:
-        hosts.says_who = says_who
-        await form(hosts)
-        away = hosts.by_name["n2"]
-        if runs:
-            hosts.network.partition(["n2"], ["n0", "n1", *LATER])
-        else:
-            await away.kill()
-        await replace_all_but(hosts, away)
-        if runs:
-            hosts.network.heal()
-        else:
-            away.start()
-        await hosts.until(lambda: away.cluster_id is not None and away.voters == hosts.by_name["n3"].voters)
-        assert await away.has("meanwhile")
-        await hosts.by_name["n4"].kill()
-        await hosts.by_name["n3"].write("with it alone")
-        assert "with it alone" in hosts.by_name["n3"].acknowledged, "it makes up a majority"
-
-    play(1, 5, story)
-
-
-def test_who_was_removed_meanwhile_finds_them_and_is_let_in_again() -> None:
-    async def story(hosts: SimulatedHosts) -> None:
-        hosts.says_who = False
-        await form(hosts)
-        away = hosts.by_name["n2"]
+    hosts.says_who = says_who
+    await form(hosts)
+    away = hosts.by_name["n2"]
+    if runs:
+        hosts.network.partition(["n2"], ["n0", "n1", *LATER])
+    else:
         await away.kill()
-        await replace_all_but(hosts, away)
-        administration = namespace_of(hosts.by_name["n3"]).administration
-        assert administration is not None
-        await administration.call("remove_server", {"peer_id": "n2"})
+    await replace_all_but(hosts, away)
+    if runs:
+        hosts.network.heal()
+    else:
         away.start()
-        await hosts.until(lambda: away.cluster_id is not None and len(away.voters) == 3)
-        assert await away.has("meanwhile")
+    await hosts.until(lambda: away.cluster_id is not None and away.voters == hosts.by_name["n3"].voters)
+    assert await away.has("meanwhile")
+    await hosts.by_name["n4"].kill()
+    await hosts.by_name["n3"].write("with it alone")
+    assert "with it alone" in hosts.by_name["n3"].acknowledged, "it makes up a majority"
 
-    play(1, 5, story)
+
+@pytest.mark.simulation(seed=1, count=5)
+async def test_who_was_removed_meanwhile_finds_them_and_is_let_in_again(hosts: SimulatedHosts) -> None:
+    hosts.says_who = False
+    await form(hosts)
+    away = hosts.by_name["n2"]
+    await away.kill()
+    await replace_all_but(hosts, away)
+    administration = namespace_of(hosts.by_name["n3"]).administration
+    assert administration is not None
+    await administration.call("remove_server", {"peer_id": "n2"})
+    away.start()
+    await hosts.until(lambda: away.cluster_id is not None and len(away.voters) == 3)
+    assert await away.has("meanwhile")
 
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("was_sent", [True, False])
-def test_a_removal_that_commits_only_after_a_restart_does_not_keep_the_member_out(was_sent: bool, seed: int) -> None:
+@pytest.mark.simulation(count=3)
+async def test_a_removal_that_commits_only_after_a_restart_does_not_keep_the_member_out(
+    hosts: SimulatedHosts, was_sent: bool, seed: int
+) -> None:
     """All nodes stop while the removal is in some logs but not committed. The next leader commits it."""
-
-    async def story(hosts: SimulatedHosts) -> None:
-        await form(hosts)
-        await trio.sleep(1)
-        by_name = sorted(hosts.by_name.values(), key=lambda host: not replica_of(host).is_leader)
-        leader, leaving, third = by_name
-        hosts.network.partition([leader.name], [third.name] if was_sent else [leaving.name, third.name])
-        removal = MembershipChange((Step(StepKind.REMOVE, replica_of(leaving).me),))
-        index = replica_of(leader).propose_change(removal)
-        while replica_of(leaving if was_sent else leader).raft.log.stable < index:
-            await trio.sleep(0.0001)
-        assert replica_of(leader).raft.commit < index
-        for host in by_name:
-            await host.kill()
-        hosts.network.heal()
-        leader.start()
-        leaving.start()
-        await hosts.until(lambda: len(leader.voters) == 2)
-        third.start()
-        await hosts.until(lambda: all(len(host.voters) == 3 for host in by_name))
-        await leaving.write("back")
-        assert "back" in leaving.acknowledged
-
-    play(seed, 3, story)
+    await form(hosts)
+    await trio.sleep(1)
+    by_name = sorted(hosts.by_name.values(), key=lambda host: not replica_of(host).is_leader)
+    leader, leaving, third = by_name
+    hosts.network.partition([leader.name], [third.name] if was_sent else [leaving.name, third.name])
+    removal = MembershipChange((Step(StepKind.REMOVE, replica_of(leaving).me),))
+    index = replica_of(leader).propose_change(removal)
+    while replica_of(leaving if was_sent else leader).raft.log.stable < index:
+        await trio.sleep(0.0001)
+    assert replica_of(leader).raft.commit < index
+    for host in by_name:
+        await host.kill()
+    hosts.network.heal()
+    leader.start()
+    leaving.start()
+    await hosts.until(lambda: len(leader.voters) == 2)
+    third.start()
+    await hosts.until(lambda: all(len(host.voters) == 3 for host in by_name))
+    await leaving.write("back")
+    assert "back" in leaving.acknowledged
 
 
-def test_a_member_that_is_removed_while_it_runs_stays_out() -> None:
-    async def story(hosts: SimulatedHosts) -> None:
-        await form(hosts)
-        leader, removed, _ = sorted(hosts.by_name.values(), key=lambda host: not replica_of(host).is_leader)
-        administration = namespace_of(leader).administration
-        assert administration is not None
-        await administration.call("remove_server", {"peer_id": removed.name})
-        await trio.sleep(20)
-        assert len(replica_of(leader).raft.membership.all_members()) == 2
-
-    play(1, 3, story)
+@pytest.mark.simulation(seed=1, count=3)
+async def test_a_member_that_is_removed_while_it_runs_stays_out(hosts: SimulatedHosts) -> None:
+    await form(hosts)
+    leader, removed, _ = sorted(hosts.by_name.values(), key=lambda host: not replica_of(host).is_leader)
+    administration = namespace_of(leader).administration
+    assert administration is not None
+    await administration.call("remove_server", {"peer_id": removed.name})
+    await trio.sleep(20)
+    assert len(replica_of(leader).raft.membership.all_members()) == 2

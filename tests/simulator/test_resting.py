@@ -5,10 +5,11 @@ Covers: SAFETY 48.
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from tauraft.protocol.system import Rest
-from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
+from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tests.simulator.test_idle import committed
 from tests.simulator.test_quiescence import followers_of, replica_of, seconds_until
 
@@ -35,40 +36,34 @@ def ask_for_a_rest(node: SimulatedNode, client: SimulatedClient) -> None:
     replica.propose_system(Rest(node.peer_id, ((client.connector.session.id, 1_000, replica.machine.revision),)))
 
 
-def test_the_keepalives_of_an_idle_session_are_logged() -> None:
-    async def story(world: World) -> None:
-        leader, client = await start(world)
-        before = replica_of(leader).raft.commit
-        await trio.sleep(3 * TTL_S)
-        logged = committed(leader, before)
-        assert set(logged) == {"KeepAlive", "entries"}
-        assert logged["KeepAlive"] >= 6, "a client renews its session at least twice within its TTL"
-        assert not client.is_past_deadline
-
-    run_world(1, story)
+@pytest.mark.simulation(seed=1)
+async def test_the_keepalives_of_an_idle_session_are_logged(world: World) -> None:
+    leader, client = await start(world)
+    before = replica_of(leader).raft.commit
+    await trio.sleep(3 * TTL_S)
+    logged = committed(leader, before)
+    assert set(logged) == {"KeepAlive", "entries"}
+    assert logged["KeepAlive"] >= 6, "a client renews its session at least twice within its TTL"
+    assert not client.is_past_deadline
 
 
-def test_a_new_leader_ends_the_rests_that_it_finds() -> None:
-    async def story(world: World) -> None:
-        leader, client = await start(world)
-        client.kill()
-        ask_for_a_rest(leader, client)
-        await trio.sleep(3 * TTL_S)
-        witness = followers_of(world, leader)[0]
-        assert exists(witness, client)
-        await leader.kill()
-        await world.wait_for_leader()
-        assert TTL_S * 0.98 <= await seconds_until(world, lambda: not exists(witness, client)) <= TTL_S + LATE_S
-
-    run_world(2, story)
+@pytest.mark.simulation(seed=2)
+async def test_a_new_leader_ends_the_rests_that_it_finds(world: World) -> None:
+    leader, client = await start(world)
+    client.kill()
+    ask_for_a_rest(leader, client)
+    await trio.sleep(3 * TTL_S)
+    witness = followers_of(world, leader)[0]
+    assert exists(witness, client)
+    await leader.kill()
+    await world.wait_for_leader()
+    assert TTL_S * 0.98 <= await seconds_until(world, lambda: not exists(witness, client)) <= TTL_S + LATE_S
 
 
-def test_a_forwarded_rest_only_renews_the_session() -> None:
-    async def story(world: World) -> None:
-        leader, client = await start(world)
-        client.kill()
-        await trio.sleep(1)
-        ask_for_a_rest(followers_of(world, leader)[0], client)
-        assert TTL_S * 0.98 <= await seconds_until(world, lambda: not exists(leader, client)) <= TTL_S + LATE_S
-
-    run_world(3, story)
+@pytest.mark.simulation(seed=3)
+async def test_a_forwarded_rest_only_renews_the_session(world: World) -> None:
+    leader, client = await start(world)
+    client.kill()
+    await trio.sleep(1)
+    ask_for_a_rest(followers_of(world, leader)[0], client)
+    assert TTL_S * 0.98 <= await seconds_until(world, lambda: not exists(leader, client)) <= TTL_S + LATE_S

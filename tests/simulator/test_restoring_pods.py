@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Iterator
 
 import pytest
 import trio
@@ -13,7 +13,7 @@ from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import SIGN_FILE, Sign
 from tauraft.node.backups.writer import SIGN_EVERY_S, SILENCE_S
 from tauraft.simulator.backup_storage import MemoryBackupStorage
-from tauraft.simulator.world import World, run_world
+from tauraft.simulator.world import World
 from tauraft_primitives.kv.messages import Get, Put
 from tests.simulator.chaos.pods import SERVICE, Pod, assembling_pods
 
@@ -54,115 +54,112 @@ class Deployment:
             return bytes((await client.query(Get("key"))).value)
 
 
-def play(story: Callable[[World, Deployment], Awaitable[None]], seed: int = 1) -> None:
+@pytest.fixture(autouse=True)
+def _assembled_pods() -> Iterator[None]:
     with assembling_pods():
-        run_world(seed, lambda world: story(world, Deployment(world)), replicas=1)
+        yield
 
 
 @pytest.mark.parametrize("max_voters", [1, 3])
-def test_a_node_that_voted_for_a_cluster_restores_it_after_it_has_stopped(max_voters: int) -> None:
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_node_that_voted_for_a_cluster_restores_it_after_it_has_stopped(world: World, max_voters: int) -> None:
     """The last node accepts the genesis, and is cut off before it learns the result. With 3 voters, it is one of them."""
+    deployment = Deployment(world)
+    world.max_voters = max_voters
+    *founders, late = deployment.start(3, expect=3)
 
-    async def story(world: World, deployment: Deployment) -> None:
-        world.max_voters = max_voters
-        *founders, late = deployment.start(3, expect=3)
+    def has_accepted() -> bool:
+        formation = late.namespace and late.namespace._formation
+        return bool(formation and formation._acceptor.record.accepted)
 
-        def has_accepted() -> bool:
-            formation = late.namespace and late.namespace._formation
-            return bool(formation and formation._acceptor.record.accepted)
+    with trio.fail_after(SILENCE_S):
+        while not has_accepted():
+            await trio.sleep(0.0002)
+    for founder in founders:
+        world.network.cut(founder.peer_id, late.peer_id, both_ways=False)
+    await deployment.until_ready(founders)
+    await deployment.put(founders[0], b"kept")
+    for founder in founders:
+        await founder.terminate()
+    assert deployment.sign.is_stopped and late.replica is None
 
-        with trio.fail_after(SILENCE_S):
-            while not has_accepted():
-                await trio.sleep(0.0002)
-        for founder in founders:
-            world.network.cut(founder.peer_id, late.peer_id, both_ways=False)
-        await deployment.until_ready(founders)
-        await deployment.put(founders[0], b"kept")
-        for founder in founders:
-            await founder.terminate()
-        assert deployment.sign.is_stopped and late.replica is None
-
-        await deployment.until_ready([late, *deployment.start(2, expect=3)])
-        assert await deployment.get(late) == b"kept"
-
-    play(story)
+    await deployment.until_ready([late, *deployment.start(2, expect=3)])
+    assert await deployment.get(late) == b"kept"
 
 
-def test_a_new_node_does_not_restore_while_a_survivor_of_a_stopped_cluster_is_recovered() -> None:
-    async def story(world: World, deployment: Deployment) -> None:
-        world.max_voters = 1
-        voter, survivor = deployment.start(2, expect=2)
-        await deployment.until_ready([voter, survivor])
-        await deployment.put(voter, b"kept")
-        assert voter.namespace is not None and survivor.namespace is not None
-        await voter.namespace.end()  # without leaving, as with on_close="stay"
-        await trio.sleep(SIGN_EVERY_S + 5)
-        assert deployment.sign.is_stopped
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_new_node_does_not_restore_while_a_survivor_of_a_stopped_cluster_is_recovered(world: World) -> None:
+    deployment = Deployment(world)
+    world.max_voters = 1
+    voter, survivor = deployment.start(2, expect=2)
+    await deployment.until_ready([voter, survivor])
+    await deployment.put(voter, b"kept")
+    assert voter.namespace is not None and survivor.namespace is not None
+    await voter.namespace.end()  # without leaving, as with on_close="stay"
+    await trio.sleep(SIGN_EVERY_S + 5)
+    assert deployment.sign.is_stopped
 
-        # The real recovery needs real files. It takes long if the state is large, or below cluster level 4.
-        survivor.namespace._recovery.run = trio.sleep_forever  # type: ignore[method-assign]
-        survivor.namespace._recovery.is_requested.set()
-        await trio.sleep(1)
-        (new,) = deployment.start(1, expect=1)
-        await trio.sleep(SILENCE_S + 10)
-        assert new.namespace is not None and new.replica is None
-        assert "still writes to" in new.namespace.unavailable_reason
-
-    play(story)
+    # The real recovery needs real files. It takes long if the state is large, or below cluster level 4.
+    survivor.namespace._recovery.run = trio.sleep_forever  # type: ignore[method-assign]
+    survivor.namespace._recovery.is_requested.set()
+    await trio.sleep(1)
+    (new,) = deployment.start(1, expect=1)
+    await trio.sleep(SILENCE_S + 10)
+    assert new.namespace is not None and new.replica is None
+    assert "still writes to" in new.namespace.unavailable_reason
 
 
 @pytest.mark.parametrize("is_confirmed", [False, True])
-def test_a_removed_member_writes_a_final_backup_unless_a_leader_has_confirmed_its_departure(is_confirmed: bool) -> None:
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_removed_member_writes_a_final_backup_unless_a_leader_has_confirmed_its_departure(
+    world: World, is_confirmed: bool
+) -> None:
     """Without that confirmation, a slow leader may stop before it has applied what the member has acknowledged."""
-
-    async def story(world: World, deployment: Deployment) -> None:
-        world.backup_interval_s = 3_600
-        pods = deployment.start(2, expect=2)
-        await deployment.until_ready(pods)
-        await trio.sleep(5)
-        follower, leader = sorted(pods, key=lambda pod: pod.replica.is_leader)
-        leader.replica.raft.pause_applying(not is_confirmed)
-        await deployment.put(follower, b"last")
-        if is_confirmed:
-            before = catalog.complete_backups(deployment.storage.sizes)
-            assert await follower.terminate() == ""
-            assert catalog.complete_backups(deployment.storage.sizes) == before
-            await leader.terminate()
-        else:
-            removal = MembershipChange((Step(StepKind.REMOVE, follower.replica.me),))
-            leader.replica.raft.change_membership(removal)
-            leader.replica.wake()
-            await world.wait_until(lambda: follower.replica.is_removed)
-            await leader.engine.perform(leader.namespace.end)
-            await leader.kill()
-            await world.wait_until(lambda: follower.replica.raft.leader is None)
-            assert await follower.terminate() == ""
-        [new] = deployment.start(1, expect=1)
-        await deployment.until_ready([new])
-        assert await deployment.get(new) == b"last"
-
-    play(story)
-
-
-def test_a_removed_member_writes_no_backup_into_the_storage_of_a_later_cluster() -> None:
-    async def story(world: World, deployment: Deployment) -> None:
-        pods = deployment.start(2, expect=2)
-        await deployment.until_ready(pods)
-        await trio.sleep(5)
-        overlooked, leader = sorted(pods, key=lambda pod: pod.replica.is_leader)
-        await deployment.put(overlooked, b"old")
-        leader.replica.raft.change_membership(MembershipChange((Step(StepKind.REMOVE, overlooked.replica.me),)))
-        leader.replica.wake()
-        await world.wait_until(lambda: overlooked.replica.is_removed and overlooked.replica.raft.leader is None)
+    deployment = Deployment(world)
+    world.backup_interval_s = 3_600
+    pods = deployment.start(2, expect=2)
+    await deployment.until_ready(pods)
+    await trio.sleep(5)
+    follower, leader = sorted(pods, key=lambda pod: pod.replica.is_leader)
+    leader.replica.raft.pause_applying(not is_confirmed)
+    await deployment.put(follower, b"last")
+    if is_confirmed:
+        before = catalog.complete_backups(deployment.storage.sizes)
+        assert await follower.terminate() == ""
+        assert catalog.complete_backups(deployment.storage.sizes) == before
         await leader.terminate()
-        deployment.storage.files.clear()
-        [new] = deployment.start(1, expect=1)
-        world.network.names[normal(SERVICE)] = (f"/memory/{new.peer_id}",)
-        await deployment.until_ready([new])
-        await deployment.put(new, b"new")
-        await new.terminate()
-        before = dict(deployment.storage.files)
-        assert await overlooked.terminate() == ""
-        assert deployment.storage.files == before
+    else:
+        removal = MembershipChange((Step(StepKind.REMOVE, follower.replica.me),))
+        leader.replica.raft.change_membership(removal)
+        leader.replica.wake()
+        await world.wait_until(lambda: follower.replica.is_removed)
+        await leader.engine.perform(leader.namespace.end)
+        await leader.kill()
+        await world.wait_until(lambda: follower.replica.raft.leader is None)
+        assert await follower.terminate() == ""
+    [new] = deployment.start(1, expect=1)
+    await deployment.until_ready([new])
+    assert await deployment.get(new) == b"last"
 
-    play(story)
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_removed_member_writes_no_backup_into_the_storage_of_a_later_cluster(world: World) -> None:
+    deployment = Deployment(world)
+    pods = deployment.start(2, expect=2)
+    await deployment.until_ready(pods)
+    await trio.sleep(5)
+    overlooked, leader = sorted(pods, key=lambda pod: pod.replica.is_leader)
+    await deployment.put(overlooked, b"old")
+    leader.replica.raft.change_membership(MembershipChange((Step(StepKind.REMOVE, overlooked.replica.me),)))
+    leader.replica.wake()
+    await world.wait_until(lambda: overlooked.replica.is_removed and overlooked.replica.raft.leader is None)
+    await leader.terminate()
+    deployment.storage.files.clear()
+    [new] = deployment.start(1, expect=1)
+    world.network.names[normal(SERVICE)] = (f"/memory/{new.peer_id}",)
+    await deployment.until_ready([new])
+    await deployment.put(new, b"new")
+    await new.terminate()
+    before = dict(deployment.storage.files)
+    assert await overlooked.terminate() == ""
+    assert deployment.storage.files == before

@@ -19,7 +19,7 @@ from tauraft.errors import TooLarge
 from tauraft.fsm import FSM, Command, Context, Query, Table, TableName, answers, applies
 from tauraft.handle import State
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_COMMAND_BYTES, MAX_KEY_BYTES, MAX_ROW_BYTES, MIB
-from tauraft.simulator.world import SimulatedClient, World, run_world
+from tauraft.simulator.world import SimulatedClient, World
 from tests.watch.roamer import Roamer
 
 NAME: Final = "test.store"
@@ -106,64 +106,60 @@ async def do_something(client: SimulatedClient, random: Random, model: dict[str,
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_any_admitted_command_can_be_applied_answered_stored_and_watched(seed: int) -> None:
-    async def story(world: World) -> None:
-        random, model = Random(seed), dict[str, bytes]()
-        world.plugins, world.snapshot_commands = (Store,), 8
-        world.start_all()
-        await world.wait_for_leader()
-        async with world.client(ttl_s=600) as client, Roamer(world, "watcher", 600) as watcher:
-            await client.opened()
-            await watcher.opened()
-            watched = await watcher.watch(
-                watch_request(ROWS, key=None, low=None, high=None, since_revision=None, with_state=True)
-            )
-            for number in range(12):
-                await do_something(client, random, model)
-                watched.read()
-                if number % 4 == 3:
-                    victim = random.choice(world.nodes)
-                    await victim.kill()
-                    victim.start()
-                    await world.wait_for_leader()
-            for node in world.nodes:
-                await node.kill()
-            for node in world.nodes:
-                node.start()
-            for name, value in model.items():
-                assert await client.query(Join((name,)), timeout_s=60) == value
-            seen: dict[str, bytes] = {}
-            for _ in range(100):
-                watched.read()
-                await trio.sleep(0.1)
-            for event in watched.seen:
-                if isinstance(event, State):
-                    seen = dict(event.rows)
-                else:
-                    seen |= {change.key: change.new for change in event.changes}
-            assert seen == model
-        assert all(node.is_running for node in world.nodes)
-
-    run_world(seed, story)
+@pytest.mark.simulation
+async def test_any_admitted_command_can_be_applied_answered_stored_and_watched(world: World, seed: int) -> None:
+    random, model = Random(seed), dict[str, bytes]()
+    world.plugins, world.snapshot_commands = (Store,), 8
+    world.start_all()
+    await world.wait_for_leader()
+    async with world.client(ttl_s=600) as client, Roamer(world, "watcher", 600) as watcher:
+        await client.opened()
+        await watcher.opened()
+        watched = await watcher.watch(
+            watch_request(ROWS, key=None, low=None, high=None, since_revision=None, with_state=True)
+        )
+        for number in range(12):
+            await do_something(client, random, model)
+            watched.read()
+            if number % 4 == 3:
+                victim = random.choice(world.nodes)
+                await victim.kill()
+                victim.start()
+                await world.wait_for_leader()
+        for node in world.nodes:
+            await node.kill()
+        for node in world.nodes:
+            node.start()
+        for name, value in model.items():
+            assert await client.query(Join((name,)), timeout_s=60) == value
+        seen: dict[str, bytes] = {}
+        for _ in range(100):
+            watched.read()
+            await trio.sleep(0.1)
+        for event in watched.seen:
+            if isinstance(event, State):
+                seen = dict(event.rows)
+            else:
+                seen |= {change.key: change.new for change in event.changes}
+        assert seen == model
+    assert all(node.is_running for node in world.nodes)
 
 
-def test_a_client_may_ask_for_more_at_once_than_fits_its_connection() -> None:
-    async def story(world: World) -> None:
-        world.plugins = (Store,)
-        world.start_all()
-        await world.wait_for_leader()
-        async with Roamer(world, "client", 600) as client:
-            await client.opened()
-            await client.submit(Keep("a", bytes(MIB)))
-            links, answered = client.links, []
+@pytest.mark.simulation(seed=1)
+async def test_a_client_may_ask_for_more_at_once_than_fits_its_connection(world: World) -> None:
+    world.plugins = (Store,)
+    world.start_all()
+    await world.wait_for_leader()
+    async with Roamer(world, "client", 600) as client:
+        await client.opened()
+        await client.submit(Keep("a", bytes(MIB)))
+        links, answered = client.links, []
 
-            async def ask() -> None:
-                answered.append(len(await client.query(Join(("a",) * 4), timeout_s=60)))
+        async def ask() -> None:
+            answered.append(len(await client.query(Join(("a",) * 4), timeout_s=60)))
 
-            async with trio.open_nursery() as nursery:
-                for _ in range(30):
-                    nursery.start_soon(ask)
-            assert answered == [4 * MIB] * 30
-            assert client.links == links, "its link was never given up"
-
-    run_world(1, story)
+        async with trio.open_nursery() as nursery:
+            for _ in range(30):
+                nursery.start_soon(ask)
+        assert answered == [4 * MIB] * 30
+        assert client.links == links, "its link was never given up"

@@ -22,20 +22,20 @@ async def time_of_put_s(client: SimulatedClient) -> float:
     return trio.current_time() - began_s
 
 
-def test_a_write_waits_for_a_slow_leader_and_for_a_slow_majority_but_not_for_one_slow_follower() -> None:
-    async def story(world: World) -> None:
-        world.start_all()
-        leader = await world.wait_for_leader()
-        one, other = [node for node in world.nodes if node is not leader]
-        async with world.client(has_choice=True) as client:
-            await client.opened()
-            for slow, waits in (([one], False), ([one, other], True), ([leader], True), ([], False)):
-                await trio.sleep(2)
-                for node in world.nodes:
-                    node.slow_disk((lambda: 0.4) if node in slow else None)
-                assert (await time_of_put_s(client) >= 0.4) is waits, [node.peer_id for node in slow]
-
-    run_world(0, story)
+@pytest.mark.simulation(seed=0)
+async def test_a_write_waits_for_a_slow_leader_and_for_a_slow_majority_but_not_for_one_slow_follower(
+    world: World,
+) -> None:
+    world.start_all()
+    leader = await world.wait_for_leader()
+    one, other = [node for node in world.nodes if node is not leader]
+    async with world.client(has_choice=True) as client:
+        await client.opened()
+        for slow, waits in (([one], False), ([one, other], True), ([leader], True), ([], False)):
+            await trio.sleep(2)
+            for node in world.nodes:
+                node.slow_disk((lambda: 0.4) if node in slow else None)
+            assert (await time_of_put_s(client) >= 0.4) is waits, [node.peer_id for node in slow]
 
 
 @asynccontextmanager
@@ -124,15 +124,13 @@ def test_a_slow_leader_stays_unless_a_majority_without_it_is_known_to_be_fast(
     assert caplog.text.count(NO_FAST_MAJORITY) == 1
 
 
-def test_an_operator_can_transfer_leadership_away_from_a_slow_leader_through_a_follower() -> None:
-    async def story(world: World) -> None:
-        async with busy_cluster(world, think_s=0.02) as (leader, successors):
-            leader.slow_disk(lambda: 0.4)
-            await trio.sleep(2)
-            assert not successors
-            follower = [node for node in world.nodes if node is not leader][-1]
-            await follower.administration.call("transfer_leadership", {"to": follower.peer_id})
-            await world.wait_until(lambda: bool(successors), 3)
-        assert successors == [follower.peer_id]
-
-    run_world(4, story)
+@pytest.mark.simulation(seed=4)
+async def test_an_operator_can_transfer_leadership_away_from_a_slow_leader_through_a_follower(world: World) -> None:
+    async with busy_cluster(world, think_s=0.02) as (leader, successors):
+        leader.slow_disk(lambda: 0.4)
+        await trio.sleep(2)
+        assert not successors
+        follower = [node for node in world.nodes if node is not leader][-1]
+        await follower.administration.call("transfer_leadership", {"to": follower.peer_id})
+        await world.wait_until(lambda: bool(successors), 3)
+    assert successors == [follower.peer_id]

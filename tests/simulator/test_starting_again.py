@@ -42,19 +42,17 @@ def test_those_that_start_again_elect_a_leader_without_waiting_out_a_time_out(re
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_member_that_starts_again_leaves_the_leader_alone(seed: int) -> None:
-    async def story(world: World) -> None:
-        world.start_all()
-        leader = await world.wait_for_leader()
-        assert leader.replica is not None
-        await trio.sleep(world.random.uniform(1, 5))
-        term = leader.replica.raft.term
-        for _ in range(5):
-            for node in world.nodes:
-                if node is not leader:
-                    await node.kill()
-                    node.start()
-                    await trio.sleep(world.random.uniform(0, 2))
-        assert leader.replica.is_leader and leader.replica.raft.term == term
-
-    run_world(seed, story)
+@pytest.mark.simulation
+async def test_a_member_that_starts_again_leaves_the_leader_alone(world: World, seed: int) -> None:
+    world.start_all()
+    leader = await world.wait_for_leader()
+    assert leader.replica is not None
+    await trio.sleep(world.random.uniform(1, 5))
+    term = leader.replica.raft.term
+    for _ in range(5):
+        for node in world.nodes:
+            if node is not leader:
+                await node.kill()
+                node.start()
+                await trio.sleep(world.random.uniform(0, 2))
+    assert leader.replica.is_leader and leader.replica.raft.term == term

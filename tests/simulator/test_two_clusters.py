@@ -11,59 +11,57 @@ import trio
 from tauraft.errors import TauraftError
 from tauraft_primitives.cron.messages import Declare, GetJob
 from tauraft_primitives.cron.specs import read_spec
+from tests.async_tests import Simulation
 from tests.simulator.two_clusters import SimulatedHost, SimulatedHosts, met, play
 
 
+@pytest.fixture
+def hosts() -> Simulation:
+    return Simulation(play)
+
+
 @pytest.mark.parametrize("seed", range(3))
-def test_of_two_that_nobody_has_written_to_one_joins_the_other(seed: int) -> None:
-    async def story(hosts: SimulatedHosts) -> None:
-        await hosts.formed_apart(["n0", "n1", "n2"], ["n3", "n4"])
-        stays = min(one for one in hosts.clusters() if one)
-        hosts.network.heal()
-        await hosts.until(lambda: hosts.clusters() == {stays})
-
-    play(seed, 5, story)
+@pytest.mark.simulation(count=5)
+async def test_of_two_that_nobody_has_written_to_one_joins_the_other(hosts: SimulatedHosts, seed: int) -> None:
+    await hosts.formed_apart(["n0", "n1", "n2"], ["n3", "n4"])
+    stays = min(one for one in hosts.clusters() if one)
+    hosts.network.heal()
+    await hosts.until(lambda: hosts.clusters() == {stays})
 
 
-def test_a_program_notices_nothing_of_it_and_its_declarations_come_along() -> None:
+@pytest.mark.simulation(seed=1, count=2)
+async def test_a_program_notices_nothing_of_it_and_its_declarations_come_along(hosts: SimulatedHosts) -> None:
     """A client declares a cron job in a cluster without data, and then writes while its node joins the other
     cluster.
     """
-
-    async def story(hosts: SimulatedHosts) -> None:
-        await hosts.formed_apart(["n0"], ["n1"])
-        moving = max(hosts.by_name.values(), key=lambda host: host.cluster_id or b"")
-        (staying,) = (host for host in hosts.by_name.values() if host is not moving)
-        await moving.submit(Declare("nightly", read_spec("0 3 * * *", "UTC")))
-        before = moving.session
-        hosts.network.heal()
-        await hosts.until(lambda: moving.cluster_id != staying.cluster_id and moving.namespace.replica is None)  # type: ignore[union-attr]
-        await moving.write("while it moves")
-        assert moving.acknowledged and moving.session is before
-        assert await staying.has("while it moves")
-        await hosts.until(lambda: len(hosts.clusters()) == 1)
-        assert await staying.ask(GetJob("nightly")) is not None
-
-    play(1, 2, story)
+    await hosts.formed_apart(["n0"], ["n1"])
+    moving = max(hosts.by_name.values(), key=lambda host: host.cluster_id or b"")
+    (staying,) = (host for host in hosts.by_name.values() if host is not moving)
+    await moving.submit(Declare("nightly", read_spec("0 3 * * *", "UTC")))
+    before = moving.session
+    hosts.network.heal()
+    await hosts.until(lambda: moving.cluster_id != staying.cluster_id and moving.namespace.replica is None)  # type: ignore[union-attr]
+    await moving.write("while it moves")
+    assert moving.acknowledged and moving.session is before
+    assert await staying.has("while it moves")
+    await hosts.until(lambda: len(hosts.clusters()) == 1)
+    assert await staying.ask(GetJob("nightly")) is not None
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_member_that_was_away_follows_the_others(seed: int) -> None:
+@pytest.mark.simulation(count=4)
+async def test_a_member_that_was_away_follows_the_others(hosts: SimulatedHosts, seed: int) -> None:
     """The member restarts with the old cluster's data, but that cluster no longer has enough members for a majority."""
-
-    async def story(hosts: SimulatedHosts) -> None:
-        await hosts.formed_apart(["n0", "n1", "n2"], ["n3"])
-        await hosts.until(lambda: len(hosts.by_name["n0"].voters) == 3)
-        await hosts.by_name["n3"].write("key")
-        away = hosts.by_name[hosts.random.choice(["n0", "n1", "n2"])]
-        await away.kill()
-        hosts.network.heal()
-        stays = hosts.by_name["n3"].cluster_id
-        await hosts.until(lambda: {host.cluster_id for host in hosts.by_name.values() if host is not away} == {stays})
-        away.start()
-        await hosts.until(lambda: hosts.clusters() == {stays})
-
-    play(seed, 4, story)
+    await hosts.formed_apart(["n0", "n1", "n2"], ["n3"])
+    await hosts.until(lambda: len(hosts.by_name["n0"].voters) == 3)
+    await hosts.by_name["n3"].write("key")
+    away = hosts.by_name[hosts.random.choice(["n0", "n1", "n2"])]
+    await away.kill()
+    hosts.network.heal()
+    stays = hosts.by_name["n3"].cluster_id
+    await hosts.until(lambda: {host.cluster_id for host in hosts.by_name.values() if host is not away} == {stays})
+    away.start()
+    await hosts.until(lambda: hosts.clusters() == {stays})
 
 
 @pytest.mark.middle
@@ -120,22 +118,22 @@ def test_people_who_heal_at_once_and_in_vain_leave_one_cluster_and_all_data(seed
 
 
 @pytest.mark.slow
-def test_two_that_were_apart_for_a_day_find_each_other_and_are_healed(tmp_path: Path) -> None:
-    async def story(hosts: SimulatedHosts) -> None:
-        one, other = hosts.by_name.values()
-        await hosts.formed_apart(["n0"], ["n1"])
-        for _ in range(24):
-            await one.write(f"one/{hosts.random.random()}")
-            await other.write(f"other/{hosts.random.random()}")
-            await trio.sleep(3_600)
-        hosts.network.heal()
-        await hosts.until(lambda: all(host.rivals for host in hosts.by_name.values()))
-        assert one.namespace is not None and one.namespace.replica is not None
-        assert one.namespace.administration is not None
-        replica = one.namespace.replica
-        await one.namespace.administration.call("heal", {"keep": replica.cluster_id.hex()})
-        await hosts.until(lambda: hosts.clusters() == {replica.cluster_id})
-        assert one.acknowledged <= await other.keys()
-        assert other.acknowledged <= other.archived(tmp_path)
-
-    play(1, 2, story, limit_s=100_000)
+@pytest.mark.simulation(seed=1, count=2, limit_s=100_000)
+async def test_two_that_were_apart_for_a_day_find_each_other_and_are_healed(
+    hosts: SimulatedHosts, tmp_path: Path
+) -> None:
+    one, other = hosts.by_name.values()
+    await hosts.formed_apart(["n0"], ["n1"])
+    for _ in range(24):
+        await one.write(f"one/{hosts.random.random()}")
+        await other.write(f"other/{hosts.random.random()}")
+        await trio.sleep(3_600)
+    hosts.network.heal()
+    await hosts.until(lambda: all(host.rivals for host in hosts.by_name.values()))
+    assert one.namespace is not None and one.namespace.replica is not None
+    assert one.namespace.administration is not None
+    replica = one.namespace.replica
+    await one.namespace.administration.call("heal", {"keep": replica.cluster_id.hex()})
+    await hosts.until(lambda: hosts.clusters() == {replica.cluster_id})
+    assert one.acknowledged <= await other.keys()
+    assert other.acknowledged <= other.archived(tmp_path)

@@ -108,44 +108,42 @@ def test_members_are_set_back_until_all_were_updated_and_not_afterwards(seed: in
     at_work(seed, act)
 
 
-def test_a_plugin_is_retired_while_the_cluster_works_and_members_start_without_it() -> None:
-    async def story(world: World) -> None:
+@pytest.mark.simulation(seed=3)
+async def test_a_plugin_is_retired_while_the_cluster_works_and_members_start_without_it(world: World) -> None:
+    for node in world.nodes:
+        install(node, FIRST)
+    world.start_all()
+
+    async def retire(name: str) -> None:
+        leader = await world.wait_for_leader()
+        assert leader.replica is not None
+        await leader.administration.call("retire_plugin", {"name": name})
+
+    async with world.client() as client:
+        await client.opened()
+        await client.submit(Add("a", 1))
+        with pytest.raises(Refused, match="nothing was done: the cluster stays at level 1") as refused:
+            for node in world.nodes[:2]:
+                await restart(world, node, NOW)
+            await retire("simulator.tally")
+        assert refused.value.code == "older-members"
+        await restart(world, world.nodes[2], NOW)
+        await world.wait_until(lambda: levels_of(world) == {levels.NEWEST})
+        with pytest.raises(Refused, match="comes with tauraft"):
+            await retire("tauraft.kv")
+        with pytest.raises(Refused, match=r"no plugin .acme\.none. is active"):
+            await retire("acme.none")
+        for _ in range(2):
+            await retire("simulator.tally")
+        await trio.sleep(5)
         for node in world.nodes:
-            install(node, FIRST)
-        world.start_all()
-
-        async def retire(name: str) -> None:
-            leader = await world.wait_for_leader()
-            assert leader.replica is not None
-            await leader.administration.call("retire_plugin", {"name": name})
-
-        async with world.client() as client:
-            await client.opened()
-            await client.submit(Add("a", 1))
-            with pytest.raises(Refused, match="nothing was done: the cluster stays at level 1") as refused:
-                for node in world.nodes[:2]:
-                    await restart(world, node, NOW)
-                await retire("simulator.tally")
-            assert refused.value.code == "older-members"
-            await restart(world, world.nodes[2], NOW)
-            await world.wait_until(lambda: levels_of(world) == {levels.NEWEST})
-            with pytest.raises(Refused, match="comes with tauraft"):
-                await retire("tauraft.kv")
-            with pytest.raises(Refused, match=r"no plugin .acme\.none. is active"):
-                await retire("acme.none")
-            for _ in range(2):
-                await retire("simulator.tally")
-            await trio.sleep(5)
-            for node in world.nodes:
-                assert node.replica is not None
-                names = {fsm.fsm_name for fsm in node.replica.machine.active_fsms()}
-                assert "simulator.tally" not in names, "members that have it do not bring it back"
-                await node.administration.call("snapshot", {})
-            for node in world.nodes:
-                await node.kill()
-                node.plugins = ()
-                node.start()
-                await caught_up(world, node)
-        world.observe()
-
-    run_world(3, story)
+            assert node.replica is not None
+            names = {fsm.fsm_name for fsm in node.replica.machine.active_fsms()}
+            assert "simulator.tally" not in names, "members that have it do not bring it back"
+            await node.administration.call("snapshot", {})
+        for node in world.nodes:
+            await node.kill()
+            node.plugins = ()
+            node.start()
+            await caught_up(world, node)
+    world.observe()

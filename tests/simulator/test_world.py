@@ -25,26 +25,24 @@ def test_a_world_in_which_time_stands_still_is_reported_with_its_seed() -> None:
         run_world(5, story)
 
 
-def test_a_process_that_is_stopped_does_nothing_and_knows_nothing_new_when_it_goes_on() -> None:
-    async def story(world: World) -> None:
-        world.start_all()
-        first = await world.wait_for_leader()
-        assert first.replica is not None
-        raft = first.replica.raft
-        term = raft.term
-        first.pause()
-        await trio.sleep(5)
-        assert raft.is_leader and raft.term == term
-        second = world.leader
-        assert second is not None and second is not first
-        first.resume()
-        await world.wait_until(lambda: not raft.is_leader, 1)
-        first.pause()
-        await first.kill()  # a paused process can be killed too
-        first.start()
-        await world.wait_until(lambda: first.is_up)
-
-    run_world(2, story)
+@pytest.mark.simulation(seed=2)
+async def test_a_process_that_is_stopped_does_nothing_and_knows_nothing_new_when_it_goes_on(world: World) -> None:
+    world.start_all()
+    first = await world.wait_for_leader()
+    assert first.replica is not None
+    raft = first.replica.raft
+    term = raft.term
+    first.pause()
+    await trio.sleep(5)
+    assert raft.is_leader and raft.term == term
+    second = world.leader
+    assert second is not None and second is not first
+    first.resume()
+    await world.wait_until(lambda: not raft.is_leader, 1)
+    first.pause()
+    await first.kill()  # a paused process can be killed too
+    first.start()
+    await world.wait_until(lambda: first.is_up)
 
 
 def test_a_run_that_fails_says_how_it_is_played_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,22 +90,20 @@ class Proposers(FSM, name="test.who", version=1):
         return context.proposer
 
 
-def test_an_entry_names_the_leader_that_proposed_it_whoever_forwarded_the_command() -> None:
-    async def story(world: World) -> None:
-        world.plugins = (Proposers,)
-        world.start_all()
-        said = []
-        async with world.client() as client:
-            await client.opened()
-            for _ in range(3):
-                leader = await world.wait_for_leader()
-                said.append(await client.submit(Who()))
-                assert said[-1] == leader.peer_id
-                others = [node.peer_id for node in world.nodes if node is not leader]
-                world.network.partition([leader.peer_id], others)
-                await world.wait_until(lambda was=leader: world.leader not in (was, None))  # type: ignore[misc]
-                world.network.heal()
-                await trio.sleep(1)
-        assert len(set(said)) > 1
-
-    run_world(1, story)
+@pytest.mark.simulation(seed=1)
+async def test_an_entry_names_the_leader_that_proposed_it_whoever_forwarded_the_command(world: World) -> None:
+    world.plugins = (Proposers,)
+    world.start_all()
+    said = []
+    async with world.client() as client:
+        await client.opened()
+        for _ in range(3):
+            leader = await world.wait_for_leader()
+            said.append(await client.submit(Who()))
+            assert said[-1] == leader.peer_id
+            others = [node.peer_id for node in world.nodes if node is not leader]
+            world.network.partition([leader.peer_id], others)
+            await world.wait_until(lambda was=leader: world.leader not in (was, None))  # type: ignore[misc]
+            world.network.heal()
+            await trio.sleep(1)
+    assert len(set(said)) > 1

@@ -233,30 +233,24 @@ def test_a_process_that_hangs_or_ends_costs_a_query_and_never_what_follows_histo
     trio.run(story)
 
 
-def test_who_asks_is_told_when_the_process_ends(desk: Desk) -> None:
+async def test_who_asks_is_told_when_the_process_ends(desk: Desk) -> None:
     async def ask() -> None:
         with pytest.raises(Unavailable, match="SQL process on this node exited"):
             await desk.ask(ENDLESS)
 
-    async def story() -> None:
-        await desk.ask("SELECT 1")
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(ask)
-            await trio.testing.wait_all_tasks_blocked(0.1)
-            os.kill(desk.processes[0].pid, signal.SIGKILL)
-
-    trio.run(story)
+    await desk.ask("SELECT 1")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(ask)
+        await trio.testing.wait_all_tasks_blocked(0.1)
+        os.kill(desk.processes[0].pid, signal.SIGKILL)
 
 
-def test_a_query_whose_asker_is_gone_is_stopped(desk: Desk) -> None:
-    async def story() -> None:
-        await desk.ask("SELECT 1")
-        with trio.move_on_after(0.2):
-            await desk.ask(ENDLESS)
-        assert await desk.ask("SELECT 1") == [(1,)]
-        assert len(desk.processes) == 1
-
-    trio.run(story)
+async def test_a_query_whose_asker_is_gone_is_stopped(desk: Desk) -> None:
+    await desk.ask("SELECT 1")
+    with trio.move_on_after(0.2):
+        await desk.ask(ENDLESS)
+    assert await desk.ask("SELECT 1") == [(1,)]
+    assert len(desk.processes) == 1
 
 
 @pytest.mark.middle

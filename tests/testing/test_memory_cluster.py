@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Coroutine
-from typing import Any
 
 import pytest
-import trio
 
 from tauraft import errors
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 from tauraft.testing.pytest_plugin import tauraft_cluster
 from tauraft_primitives.locks.messages import Acquire
+from tests.async_tests import on_both_backends
 
 __all__ = ["tauraft_cluster"]
 
@@ -100,22 +98,17 @@ def test_time_does_not_go_back_nor_on_when_closed() -> None:
         cluster.advance(1)
 
 
-@pytest.mark.parametrize("run", [asyncio.run, lambda main: trio.run(lambda: main)], ids=["asyncio", "trio"])
-def test_its_async_twin_moves_time_in_the_same_way(run: Callable[[Coroutine[Any, Any, None]], None]) -> None:
-    async def story() -> None:
-        async with AsyncMemoryCluster() as cluster:
-            await cluster.lock("l", ttl=5, renew=False).acquire()
-            await cluster.kv.put("k", b"v", ttl=30)
-            cluster.advance(31)
-            assert await cluster.kv.get("k") is None
-            assert (await cluster.lock("l").acquire(timeout=0)).token
-
-    run(story())
+@on_both_backends
+async def test_its_async_twin_moves_time_in_the_same_way() -> None:
+    async with AsyncMemoryCluster() as cluster:
+        await cluster.lock("l", ttl=5, renew=False).acquire()
+        await cluster.kv.put("k", b"v", ttl=30)
+        cluster.advance(31)
+        assert await cluster.kv.get("k") is None
+        assert (await cluster.lock("l").acquire(timeout=0)).token
 
 
-def test_one_that_ends_with_hundreds_of_locks_does_not_wait_for_time_to_pass() -> None:
-    async def story() -> None:
-        async with AsyncMemoryCluster() as cluster:
-            await asyncio.gather(*(cluster.lock(f"lock/{number}").acquire() for number in range(250)))
-
-    asyncio.run(story())
+@pytest.mark.backend("asyncio")
+async def test_one_that_ends_with_hundreds_of_locks_does_not_wait_for_time_to_pass() -> None:
+    async with AsyncMemoryCluster() as cluster:
+        await asyncio.gather(*(cluster.lock(f"lock/{number}").acquire() for number in range(250)))

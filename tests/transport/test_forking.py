@@ -32,19 +32,16 @@ def kept_by_a_child(ours: set[int]) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
-def test_a_child_keeps_no_local_socket_and_the_parent_goes_on(tmp_path: Path) -> None:
-    async def story() -> None:
-        before = open_sockets()
-        async with served(tmp_path) as (path, tasks):
-            stream = await connect_local(path, NAMESPACE, tasks)
-            ours = open_sockets() - before
-            assert len(ours) == 3, "the listener and both ends"
-            assert kept_by_a_child(ours) == 0
-            stream.send(b"still here")
-            assert await stream.receive() == [b"still here"]
-            await stream.aclose()
-
-    trio.run(story)
+async def test_a_child_keeps_no_local_socket_and_the_parent_goes_on(tmp_path: Path) -> None:
+    before = open_sockets()
+    async with served(tmp_path) as (path, tasks):
+        stream = await connect_local(path, NAMESPACE, tasks)
+        ours = open_sockets() - before
+        assert len(ours) == 3, "the listener and both ends"
+        assert kept_by_a_child(ours) == 0
+        stream.send(b"still here")
+        assert await stream.receive() == [b"still here"]
+        await stream.aclose()
 
 
 @pytest.mark.middle

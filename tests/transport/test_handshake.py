@@ -13,6 +13,7 @@ from tauraft.transport.libp2p.handshake_payload import BadHandshake, make_payloa
 from tauraft.transport.libp2p.identity import peer_id_of
 from tauraft.transport.libp2p.negotiation import NoAgreement, accept, read_exactly
 from tauraft.transport.secure_frames import BrokenRecord
+from tests.async_tests import run_on_virtual_clock
 
 SEED, OTHER_SEED, STATIC_KEY = bytes(range(32)), bytes(32), b"s" * 32
 MUXERS = ("/tauraft/mux/2", "/tauraft/mux/1")
@@ -55,10 +56,6 @@ async def both(dialler, listener, dialler_alters=lambda _, data: data, listener_
     return results
 
 
-def run(story):
-    return trio.run(story, clock=trio.testing.MockClock(autojump_threshold=0))
-
-
 def mutated(data, random):
     data = bytearray(data)
     for _ in range(random.randint(1, 3)):
@@ -73,18 +70,16 @@ def ours():
     return Noise(SEED, MUXERS).secure_outbound, Noise(OTHER_SEED, ()).secure_inbound
 
 
-def test_both_sides_learn_the_identity_and_the_muxers_and_can_send_more_than_one_message_holds():
-    async def story():
-        dialler, listener = await both(*ours())
-        assert (dialler.remote_peer, dialler.remote_muxers) == (peer_id_of(OTHER_SEED), ())
-        assert (listener.remote_peer, listener.remote_muxers) == (peer_id_of(SEED), MUXERS)
-        data = Random(0).randbytes(200_000)
-        await dialler.write(data)
-        await dialler.close()
-        assert await read_exactly(listener, len(data)) == data
-        assert await listener.read() == b""
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_both_sides_learn_the_identity_and_the_muxers_and_can_send_more_than_one_message_holds():
+    dialler, listener = await both(*ours())
+    assert (dialler.remote_peer, dialler.remote_muxers) == (peer_id_of(OTHER_SEED), ())
+    assert (listener.remote_peer, listener.remote_muxers) == (peer_id_of(SEED), MUXERS)
+    data = Random(0).randbytes(200_000)
+    await dialler.write(data)
+    await dialler.close()
+    assert await read_exactly(listener, len(data)) == data
+    assert await listener.read() == b""
 
 
 def test_a_payload_vouches_only_for_the_noise_key_that_was_signed():
@@ -97,8 +92,8 @@ def test_a_peer_cannot_present_the_payload_that_it_saw_from_another():
     impostor = Noise(OTHER_SEED, MUXERS)
     impostor._payload = Noise(SEED, MUXERS)._payload
     dialler, listener = ours()
-    assert run(lambda: both(impostor.secure_outbound, listener))[1] is None
-    assert run(lambda: both(dialler, impostor.secure_inbound))[0] is None
+    assert run_on_virtual_clock(lambda: both(impostor.secure_outbound, listener))[1] is None
+    assert run_on_virtual_clock(lambda: both(dialler, impostor.secure_inbound))[0] is None
 
 
 @pytest.mark.parametrize(
@@ -131,18 +126,16 @@ def test_a_handshake_whose_message_was_changed_never_gives_the_listener_a_sessio
         return len(changed).to_bytes(2) + changed
 
     for _ in range(60):
-        assert run(lambda: both(*ours(), **{f"{side}_alters": alter}))[1] is None
+        assert run_on_virtual_clock(lambda: both(*ours(), **{f"{side}_alters": alter}))[1] is None
 
 
-def test_a_message_that_is_replayed_after_the_handshake_is_refused():
-    async def story():
-        dialler, listener = await both(*ours(), dialler_alters=lambda count, data: data * (2 if count == 3 else 1))
-        await dialler.write(b"once")
-        assert await listener.read() == b"once"
-        with pytest.raises(BrokenRecord):
-            await listener.read()
-
-    run(story)
+@pytest.mark.virtual_clock
+async def test_a_message_that_is_replayed_after_the_handshake_is_refused():
+    dialler, listener = await both(*ours(), dialler_alters=lambda count, data: data * (2 if count == 3 else 1))
+    await dialler.write(b"once")
+    assert await listener.read() == b"once"
+    with pytest.raises(BrokenRecord):
+        await listener.read()
 
 
 def test_a_damaged_negotiation_ends_with_an_agreement_or_its_own_error():
@@ -158,5 +151,5 @@ def test_a_damaged_negotiation_ends_with_an_agreement_or_its_own_error():
             except NoAgreement:
                 outcomes.add(None)
 
-    run(story)
+    run_on_virtual_clock(story)
     assert outcomes == {"/noise", None}

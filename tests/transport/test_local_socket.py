@@ -49,24 +49,21 @@ async def served(
         tasks.cancel_scope.cancel()
 
 
-def test_requests_and_answers(tmp_path: Path) -> None:
-    async def story() -> None:
-        async with served(tmp_path) as (path, tasks):
-            stream = await connect_local(path, NAMESPACE, tasks)
-            assert stream.is_local
-            assert stream.peer_id == "own-peer-id"
-            assert stream.peer_pid == os.getpid()
-            frames = [bytes([number % 256]) * number for number in range(500)] + [bytes(8 << 20), b""]
-            for frame in frames:
-                stream.send(frame)
-            assert await receive_count(stream, len(frames)) == frames
-            await stream.aclose()
-
-    trio.run(story)
+async def test_requests_and_answers(tmp_path: Path) -> None:
+    async with served(tmp_path) as (path, tasks):
+        stream = await connect_local(path, NAMESPACE, tasks)
+        assert stream.is_local
+        assert stream.peer_id == "own-peer-id"
+        assert stream.peer_pid == os.getpid()
+        frames = [bytes([number % 256]) * number for number in range(500)] + [bytes(8 << 20), b""]
+        for frame in frames:
+            stream.send(frame)
+        assert await receive_count(stream, len(frames)) == frames
+        await stream.aclose()
 
 
 @pytest.mark.parametrize(("client", "server", "agreed"), [((2, 1), (1,), 1), ((1,), (2, 1), 1), ((2, 1), (2, 1), 2)])
-def test_two_processes_agree_on_the_newest_protocol_that_both_speak(
+async def test_two_processes_agree_on_the_newest_protocol_that_both_speak(
     client: tuple[int, ...], server: tuple[int, ...], agreed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(local_socket, "PROTOCOLS", server)
@@ -74,89 +71,70 @@ def test_two_processes_agree_on_the_newest_protocol_that_both_speak(
     async def tell(stream: LocalStream, namespace: str) -> None:
         stream.send(b"%d" % stream.protocol)
 
-    async def story() -> None:
-        async with served(tmp_path, tell) as (path, tasks):
-            stream = await connect_local(path, NAMESPACE, tasks, protocols=client)
-            assert await receive_count(stream, 1) == [b"%d" % stream.protocol] == [b"%d" % agreed]
-
-    trio.run(story)
+    async with served(tmp_path, tell) as (path, tasks):
+        stream = await connect_local(path, NAMESPACE, tasks, protocols=client)
+        assert await receive_count(stream, 1) == [b"%d" % stream.protocol] == [b"%d" % agreed]
 
 
-def test_cancelled_receives_lose_nothing(tmp_path: Path) -> None:
-    async def story() -> None:
-        async with served(tmp_path) as (path, tasks):
-            stream = await connect_local(path, NAMESPACE, tasks)
-            received: list[bytes] = []
-            for number in range(300):
-                stream.send(b"%d" % number)
-                with anyio.move_on_after(0.0002):
-                    received += await stream.receive()
-            received += await receive_count(stream, 300 - len(received))
-            assert received == [b"%d" % number for number in range(300)]
-
-    trio.run(story)
+async def test_cancelled_receives_lose_nothing(tmp_path: Path) -> None:
+    async with served(tmp_path) as (path, tasks):
+        stream = await connect_local(path, NAMESPACE, tasks)
+        received: list[bytes] = []
+        for number in range(300):
+            stream.send(b"%d" % number)
+            with anyio.move_on_after(0.0002):
+                received += await stream.receive()
+        received += await receive_count(stream, 300 - len(received))
+        assert received == [b"%d" % number for number in range(300)]
 
 
-def test_what_was_sent_before_the_end_arrives(tmp_path: Path) -> None:
+async def test_what_was_sent_before_the_end_arrives(tmp_path: Path) -> None:
     async def leave(stream: LocalStream, namespace: str) -> None:
         for number in range(1000):
             stream.send(b"%d" % number + bytes(1000))
 
-    async def story() -> None:
-        async with served(tmp_path, leave) as (path, tasks):
-            stream = await connect_local(path, NAMESPACE, tasks)
-            assert len(await receive_count(stream, 1000)) == 1000
-            with pytest.raises(StreamClosed):
-                await stream.receive()
-
-    trio.run(story)
+    async with served(tmp_path, leave) as (path, tasks):
+        stream = await connect_local(path, NAMESPACE, tasks)
+        assert len(await receive_count(stream, 1000)) == 1000
+        with pytest.raises(StreamClosed):
+            await stream.receive()
 
 
-def test_a_path_over_the_kernels_limit(tmp_path: Path) -> None:
-    async def story() -> None:
-        directory = tmp_path / ("d" * 100) / ("e" * 100)
-        directory.mkdir(parents=True)
-        async with served(directory) as (path, tasks):
-            stream = await connect_local(path, NAMESPACE, tasks)
-            stream.send(b"far away")
-            assert await receive_count(stream, 1) == [b"far away"]
-
-    trio.run(story)
+async def test_a_path_over_the_kernels_limit(tmp_path: Path) -> None:
+    directory = tmp_path / ("d" * 100) / ("e" * 100)
+    directory.mkdir(parents=True)
+    async with served(directory) as (path, tasks):
+        stream = await connect_local(path, NAMESPACE, tasks)
+        stream.send(b"far away")
+        assert await receive_count(stream, 1) == [b"far away"]
 
 
-def test_another_user_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story() -> None:
-        async with served(tmp_path) as (path, tasks):
-            monkeypatch.setattr(local_socket, "peer_credentials", lambda sock: (os.geteuid() + 1, 1))
-            with pytest.raises(DataDirectoryError, match="sudo -u"):
-                await connect_local(path, NAMESPACE, tasks)
-            raw = socket.socket(socket.AF_UNIX)
-            raw.setblocking(False)
-            raw.connect(path)
-            await anyio.wait_readable(raw)
-            assert raw.recv(1) == b""
-            raw.close()
-
-    trio.run(story)
+async def test_another_user_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with served(tmp_path) as (path, tasks):
+        monkeypatch.setattr(local_socket, "peer_credentials", lambda sock: (os.geteuid() + 1, 1))
+        with pytest.raises(DataDirectoryError, match="sudo -u"):
+            await connect_local(path, NAMESPACE, tasks)
+        raw = socket.socket(socket.AF_UNIX)
+        raw.setblocking(False)
+        raw.connect(path)
+        await anyio.wait_readable(raw)
+        assert raw.recv(1) == b""
+        raw.close()
 
 
-def test_a_socket_that_a_cleaner_has_removed_is_there_again_and_nobodys_connection_ends(
+async def test_a_socket_that_a_cleaner_has_removed_is_there_again_and_nobodys_connection_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(local_socket, "LOOK_EVERY_S", 0.01)
-
-    async def story() -> None:
-        async with served(tmp_path) as (path, tasks):
-            before = await connect_local(path, NAMESPACE, tasks)
-            os.unlink(path)
-            with anyio.fail_after(10):
-                while not os.path.exists(path):
-                    await anyio.sleep(0.01)
-            for stream in (before, await connect_local(path, NAMESPACE, tasks)):
-                stream.send(b"here")
-                assert await receive_count(stream, 1) == [b"here"]
-
-    trio.run(story)
+    async with served(tmp_path) as (path, tasks):
+        before = await connect_local(path, NAMESPACE, tasks)
+        os.unlink(path)
+        with anyio.fail_after(10):
+            while not os.path.exists(path):
+                await anyio.sleep(0.01)
+        for stream in (before, await connect_local(path, NAMESPACE, tasks)):
+            stream.send(b"here")
+            assert await receive_count(stream, 1) == [b"here"]
 
 
 def test_a_node_whose_directory_was_removed_acknowledges_nothing_more(
@@ -195,38 +173,32 @@ def test_a_file_of_that_name_is_left_alone(tmp_path: Path) -> None:
     assert (tmp_path / "socket").read_text() == "not a socket"
 
 
-def test_a_socket_left_by_a_dead_process_is_replaced_and_nobody_there_is_said(tmp_path: Path) -> None:
-    async def story() -> None:
-        stale = socket.socket(socket.AF_UNIX)
-        stale.bind(str(tmp_path / "socket"))
-        stale.close()
-        async with anyio.create_task_group() as tasks:
-            with pytest.raises(PeerUnreachable):
-                await connect_local(str(tmp_path / "socket"), NAMESPACE, tasks)
-        async with served(tmp_path) as (path, tasks):
-            await connect_local(path, NAMESPACE, tasks)
-            with pytest.raises(PeerUnreachable, match="does not serve"):
-                await connect_local(path, "/raft/other", tasks)
-
-    trio.run(story)
+async def test_a_socket_left_by_a_dead_process_is_replaced_and_nobody_there_is_said(tmp_path: Path) -> None:
+    stale = socket.socket(socket.AF_UNIX)
+    stale.bind(str(tmp_path / "socket"))
+    stale.close()
+    async with anyio.create_task_group() as tasks:
+        with pytest.raises(PeerUnreachable):
+            await connect_local(str(tmp_path / "socket"), NAMESPACE, tasks)
+    async with served(tmp_path) as (path, tasks):
+        await connect_local(path, NAMESPACE, tasks)
+        with pytest.raises(PeerUnreachable, match="does not serve"):
+            await connect_local(path, "/raft/other", tasks)
 
 
-def test_a_reader_that_does_not_read_overloads_only_its_sender(tmp_path: Path) -> None:
+async def test_a_reader_that_does_not_read_overloads_only_its_sender(tmp_path: Path) -> None:
     async def never_read(stream: LocalStream, namespace: str) -> None:
         await anyio.sleep_forever()
 
-    async def story() -> None:
-        async with served(tmp_path, never_read) as (path, tasks):
-            stream = await connect_local(path, NAMESPACE, tasks)
+    async with served(tmp_path, never_read) as (path, tasks):
+        stream = await connect_local(path, NAMESPACE, tasks)
 
-            def send_twice_what_fits() -> None:
-                for _ in range(2 * MAX_QUEUED_BYTES // 1_000_000):
-                    stream.send(bytes(1_000_000))
+        def send_twice_what_fits() -> None:
+            for _ in range(2 * MAX_QUEUED_BYTES // 1_000_000):
+                stream.send(bytes(1_000_000))
 
-            with pytest.raises(StreamOverloaded):
-                send_twice_what_fits()
-
-    trio.run(story)
+        with pytest.raises(StreamOverloaded):
+            send_twice_what_fits()
 
 
 def greeting(value: object) -> bytes:
@@ -248,53 +220,45 @@ def greeting(value: object) -> bytes:
         b"\xff" * 16,
     ],
 )
-def test_whatever_another_process_says_in_its_greeting_the_others_are_served(words: bytes, tmp_path: Path) -> None:
+async def test_whatever_another_process_says_in_its_greeting_the_others_are_served(
+    words: bytes, tmp_path: Path
+) -> None:
     def look_at_plugins(namespace: str, wants: Wants) -> None:
         set(wants.get("plugins", ()))
 
-    async def story() -> None:
-        async with served(tmp_path, refuse=look_at_plugins) as (path, tasks):
-            with socket.socket(socket.AF_UNIX) as sock:
-                sock.connect(path)
-                sock.setblocking(False)
-                sock.send(words)
-                with trio.fail_after(5):
-                    await trio.lowlevel.wait_readable(sock)
-                assert sock.recv(100) == b""
-            stream = await connect_local(path, NAMESPACE, tasks)
-            stream.send(b"there?")
-            assert await receive_count(stream, 1) == [b"there?"]
-
-    trio.run(story)
+    async with served(tmp_path, refuse=look_at_plugins) as (path, tasks):
+        with socket.socket(socket.AF_UNIX) as sock:
+            sock.connect(path)
+            sock.setblocking(False)
+            sock.send(words)
+            with trio.fail_after(5):
+                await trio.lowlevel.wait_readable(sock)
+            assert sock.recv(100) == b""
+        stream = await connect_local(path, NAMESPACE, tasks)
+        stream.send(b"there?")
+        assert await receive_count(stream, 1) == [b"there?"]
 
 
-def test_connections_without_a_greeting_keep_nobody_out(tmp_path: Path) -> None:
-    async def story() -> None:
-        async with served(tmp_path) as (path, tasks):
-            mute = []
-            for _ in range(MAX_UNAUTHENTICATED + 8):
-                mute.append(socket.socket(socket.AF_UNIX))
-                mute[-1].connect(path)
-                await trio.sleep(0)
-            stream = await connect_local(path, NAMESPACE, tasks)
-            stream.send(b"there?")
-            assert await receive_count(stream, 1) == [b"there?"]
-            for sock in mute:
-                sock.close()
-
-    trio.run(story)
+async def test_connections_without_a_greeting_keep_nobody_out(tmp_path: Path) -> None:
+    async with served(tmp_path) as (path, tasks):
+        mute = []
+        for _ in range(MAX_UNAUTHENTICATED + 8):
+            mute.append(socket.socket(socket.AF_UNIX))
+            mute[-1].connect(path)
+            await trio.sleep(0)
+        stream = await connect_local(path, NAMESPACE, tasks)
+        stream.send(b"there?")
+        assert await receive_count(stream, 1) == [b"there?"]
+        for sock in mute:
+            sock.close()
 
 
-def test_a_frame_that_is_read_together_with_the_greeting_is_delivered() -> None:
+async def test_a_frame_that_is_read_together_with_the_greeting_is_delivered() -> None:
     """A node that is still starting sends the reason why it is not ready directly after its greeting."""
-
-    async def story() -> None:
-        here, there = socket.socketpair()
-        with here, there:
-            here.setblocking(False)
-            there.sendall(greeting(["fields"]) + packed(b"the reason"))
-            stream = LocalStream(here, "peer", 1)
-            assert await stream.receive_hello() == ["fields"]
-            assert await stream.receive() == [b"the reason"]
-
-    trio.run(story)
+    here, there = socket.socketpair()
+    with here, there:
+        here.setblocking(False)
+        there.sendall(greeting(["fields"]) + packed(b"the reason"))
+        stream = LocalStream(here, "peer", 1)
+        assert await stream.receive_hello() == ["fields"]
+        assert await stream.receive() == [b"the reason"]

@@ -89,7 +89,7 @@ def test_two_nodes_agree_on_the_newest_protocol_that_both_speak(
 # Taking over the socket after the handshake.
 
 
-def test_what_comes_right_behind_the_last_word_of_the_agreement_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_what_comes_right_behind_the_last_word_of_the_agreement_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """The dialler starts sending at once, so its first records often arrive together with its confirmation."""
     slowly = agreement._read_part
 
@@ -99,19 +99,15 @@ def test_what_comes_right_behind_the_last_word_of_the_agreement_is_read(monkeypa
         return await slowly(session)
 
     monkeypatch.setattr(agreement, "_read_part", read_late)
-
-    async def story() -> None:
-        async with AsyncExitStack() as stack:
-            pair = await start_pair(Libp2pHarness(encryption_keys=[KEY]), stack)
-            pair.b.serve(NAMESPACE, echo)
-            stream = await pair.a.connect(NAMESPACE, peer_id=pair.b.peer_id)
-            stream.send(b"all is there")
-            assert await receive_count(stream, 1) == [b"all is there"]
-
-    trio.run(story)
+    async with AsyncExitStack() as stack:
+        pair = await start_pair(Libp2pHarness(encryption_keys=[KEY]), stack)
+        pair.b.serve(NAMESPACE, echo)
+        stream = await pair.a.connect(NAMESPACE, peer_id=pair.b.peer_id)
+        stream.send(b"all is there")
+        assert await receive_count(stream, 1) == [b"all is there"]
 
 
-def test_each_connection_has_its_own_keys_derived_from_both_secrets() -> None:
+async def test_each_connection_has_its_own_keys_derived_from_both_secrets() -> None:
     """The two secrets are the sending key that is exchanged inside the Noise session, and the shared cluster key."""
 
     class Session:
@@ -144,36 +140,30 @@ def test_each_connection_has_its_own_keys_derived_from_both_secrets() -> None:
                 nursery.start_soon(agree, end)
         return [found[True], found[False]]
 
-    async def story() -> None:
-        for ring in (None, KeyRing([KEY])):
-            dialler, listener = await connect(ring)
-            assert listener.opener.feed(dialler.sealer.seal(b"one way")) == b"one way"
-            assert dialler.opener.feed(listener.sealer.seal(b"the other")) == b"the other"
-            assert not dialler.by_socket and not listener.by_socket, "one of them has no socket to hand over"
-            recorded = dialler.sealer.seal(b"recorded")
-            for other in (*await connect(ring), dialler):
-                with pytest.raises(BrokenRecord):
-                    other.opener.feed(recorded)
-        given, shared = bytes(32), bytes([1]) * 32
-        assert len({mix(given, b""), mix(given, shared), mix(shared, given), mix(shared, b"")}) == 4
-
-    trio.run(story)
+    for ring in (None, KeyRing([KEY])):
+        dialler, listener = await connect(ring)
+        assert listener.opener.feed(dialler.sealer.seal(b"one way")) == b"one way"
+        assert dialler.opener.feed(listener.sealer.seal(b"the other")) == b"the other"
+        assert not dialler.by_socket and not listener.by_socket, "one of them has no socket to hand over"
+        recorded = dialler.sealer.seal(b"recorded")
+        for other in (*await connect(ring), dialler):
+            with pytest.raises(BrokenRecord):
+                other.opener.feed(recorded)
+    given, shared = bytes(32), bytes([1]) * 32
+    assert len({mix(given, b""), mix(given, shared), mix(shared, given), mix(shared, b"")}) == 4
 
 
-def test_nodes_listen_on_one_port_and_have_one_connection() -> None:
-    async def story() -> None:
-        before = listening()
-        async with Libp2pHarness().start("a") as a, Libp2pHarness().start("b") as b:
-            assert len(listening() - before) == 2
-            b.serve(NAMESPACE, echo)
-            for _ in range(5):
-                await a.connect(NAMESPACE, addresses=b.addresses)
-            pair = Pair(a, b)
-            pair.channel_a.set_members({b.peer_id: b.addresses})
-            await until(lambda: pair.channel_a.is_connected(b.peer_id), "the channel has a stream too")
-            assert len(carriers_of(a)) == len(carriers_of(b)) == 1
-
-    trio.run(story)
+async def test_nodes_listen_on_one_port_and_have_one_connection() -> None:
+    before = listening()
+    async with Libp2pHarness().start("a") as a, Libp2pHarness().start("b") as b:
+        assert len(listening() - before) == 2
+        b.serve(NAMESPACE, echo)
+        for _ in range(5):
+            await a.connect(NAMESPACE, addresses=b.addresses)
+        pair = Pair(a, b)
+        pair.channel_a.set_members({b.peer_id: b.addresses})
+        await until(lambda: pair.channel_a.is_connected(b.peer_id), "the channel has a stream too")
+        assert len(carriers_of(a)) == len(carriers_of(b)) == 1
 
 
 def listening() -> set[tuple[str, int]]:
@@ -247,85 +237,75 @@ def test_a_connection_through_a_relay_carries_all_that_a_direct_one_does() -> No
 # Reconnects.
 
 
-def test_frames_keep_their_order_and_come_once_while_connections_break() -> None:
-    async def story() -> None:
-        async with AsyncExitStack() as stack:
-            pair = await start_pair(Libp2pHarness(), stack)
-            number = 0
-            for turn in range(6):
-                for _ in range(400):
-                    size = 40_000 if number % 50 == 0 else 300
-                    pair.channel_a.send(pair.b.peer_id, number.to_bytes(4, "big") + bytes(size))
-                    number += 1
-                    if number % 7 == 0:
-                        await trio.lowlevel.checkpoint()
-                for carrier in carriers_of((pair.a, pair.b)[turn % 2]):
-                    carrier.end("cut in the test")
-                await until(pair.is_connected, "they are connected again")
-            last = number.to_bytes(4, "big")
+async def test_frames_keep_their_order_and_come_once_while_connections_break() -> None:
+    async with AsyncExitStack() as stack:
+        pair = await start_pair(Libp2pHarness(), stack)
+        number = 0
+        for turn in range(6):
+            for _ in range(400):
+                size = 40_000 if number % 50 == 0 else 300
+                pair.channel_a.send(pair.b.peer_id, number.to_bytes(4, "big") + bytes(size))
+                number += 1
+                if number % 7 == 0:
+                    await trio.lowlevel.checkpoint()
+            for carrier in carriers_of((pair.a, pair.b)[turn % 2]):
+                carrier.end("cut in the test")
+            await until(pair.is_connected, "they are connected again")
+        last = number.to_bytes(4, "big")
 
-            def last_has_come() -> bool:
-                pair.channel_a.send(pair.b.peer_id, last)
-                return last in pair.sink_b.of(pair.a.peer_id)
+        def last_has_come() -> bool:
+            pair.channel_a.send(pair.b.peer_id, last)
+            return last in pair.sink_b.of(pair.a.peer_id)
 
-            await until(last_has_come, "the last arrives")
-            seen = [int.from_bytes(frame[:4], "big") for frame in pair.sink_b.of(pair.a.peer_id) if frame != last]
-            assert seen == sorted(set(seen)), "reordered, or delivered twice"
-            assert len(seen) > number * 0.3
-            lengths = {len(frame) for frame in pair.sink_b.of(pair.a.peer_id)}
-            assert lengths <= {4, 304, 40_004}, "torn"
-
-    trio.run(story)
+        await until(last_has_come, "the last arrives")
+        seen = [int.from_bytes(frame[:4], "big") for frame in pair.sink_b.of(pair.a.peer_id) if frame != last]
+        assert seen == sorted(set(seen)), "reordered, or delivered twice"
+        assert len(seen) > number * 0.3
+        lengths = {len(frame) for frame in pair.sink_b.of(pair.a.peer_id)}
+        assert lengths <= {4, 304, 40_004}, "torn"
 
 
-def test_a_connection_that_died_without_a_word_is_given_up_though_the_peer_is_heard_on_another() -> None:
+async def test_a_connection_that_died_without_a_word_is_given_up_though_the_peer_is_heard_on_another() -> None:
     """This happens when a peer's address changes: it connects from the new address, and the old connection is dead."""
-
-    async def story() -> None:
-        async with AsyncExitStack() as stack:
-            a, b = [await stack.enter_async_context(Libp2pHarness().start(name)) for name in "ab"]
-            pair = Pair(a, b)
-            pair.channel_a.set_members({b.peer_id: b.addresses})
-            await until(lambda: pair.channel_a.is_connected(b.peer_id), "a has a way to b")
-            (first,) = carriers_of(a)
-            await b._host.dial(a.peer_id, split_address(a.addresses[0])[0])  # type: ignore[attr-defined]
-            await until(lambda: len(carriers_of(a)) == 2, "a has the other one too")
-            for _ in range(4):  # simulate four ping intervals without incoming data
-                first.beat()
-            assert first.end_reason
-            await until(lambda: pair.channel_a.is_connected(b.peer_id), "a has a way again")
-            assert pair.channel_a.send(b.peer_id, b"by the other")
-            await pair.sink_b.until(lambda: pair.sink_b.of(a.peer_id) == [b"by the other"], "it arrives")
-
-    trio.run(story)
+    async with AsyncExitStack() as stack:
+        a, b = [await stack.enter_async_context(Libp2pHarness().start(name)) for name in "ab"]
+        pair = Pair(a, b)
+        pair.channel_a.set_members({b.peer_id: b.addresses})
+        await until(lambda: pair.channel_a.is_connected(b.peer_id), "a has a way to b")
+        (first,) = carriers_of(a)
+        await b._host.dial(a.peer_id, split_address(a.addresses[0])[0])  # type: ignore[attr-defined]
+        await until(lambda: len(carriers_of(a)) == 2, "a has the other one too")
+        for _ in range(4):  # simulate four ping intervals without incoming data
+            first.beat()
+        assert first.end_reason
+        await until(lambda: pair.channel_a.is_connected(b.peer_id), "a has a way again")
+        assert pair.channel_a.send(b.peer_id, b"by the other")
+        await pair.sink_b.until(lambda: pair.sink_b.of(a.peer_id) == [b"by the other"], "it arrives")
 
 
 # Many namespaces, and high latency.
 
 
-def test_a_thousand_namespaces_share_a_connection_and_each_hears_its_own() -> None:
-    async def story() -> None:
-        async with Libp2pHarness().start("a") as a, Libp2pHarness().start("b") as b:
-            sinks = {f"/raft/n{number}": RecordingSink() for number in range(1_000)}
-            channels = {}
-            for namespace, sink in sinks.items():
-                b.open_channel(namespace, sink)
-                channels[namespace] = a.open_channel(namespace, RecordingSink())
-                channels[namespace].set_members({b.peer_id: b.addresses})
-            await until(lambda: all(one.is_connected(b.peer_id) for one in channels.values()), "all connect")
-            for namespace, channel in channels.items():
-                assert channel.send(b.peer_id, namespace.encode())
-            await until(lambda: all(sink.frames for sink in sinks.values()), "each hears its frame")
-            assert all(sink.frames == [(a.peer_id, namespace.encode())] for namespace, sink in sinks.items())
-            (carrier,) = carriers_of(a)
-            await trio.testing.wait_all_tasks_blocked()
-            sent = carrier._sealer._number
-            for _ in range(5):
-                carrier.beat()
-                await trio.testing.wait_all_tasks_blocked(0.002)
-            assert carrier._sealer._number - sent <= 5, "and while they are idle one question a beat is for all of them"
-
-    trio.run(story)
+async def test_a_thousand_namespaces_share_a_connection_and_each_hears_its_own() -> None:
+    async with Libp2pHarness().start("a") as a, Libp2pHarness().start("b") as b:
+        sinks = {f"/raft/n{number}": RecordingSink() for number in range(1_000)}
+        channels = {}
+        for namespace, sink in sinks.items():
+            b.open_channel(namespace, sink)
+            channels[namespace] = a.open_channel(namespace, RecordingSink())
+            channels[namespace].set_members({b.peer_id: b.addresses})
+        await until(lambda: all(one.is_connected(b.peer_id) for one in channels.values()), "all connect")
+        for namespace, channel in channels.items():
+            assert channel.send(b.peer_id, namespace.encode())
+        await until(lambda: all(sink.frames for sink in sinks.values()), "each hears its frame")
+        assert all(sink.frames == [(a.peer_id, namespace.encode())] for namespace, sink in sinks.items())
+        (carrier,) = carriers_of(a)
+        await trio.testing.wait_all_tasks_blocked()
+        sent = carrier._sealer._number
+        for _ in range(5):
+            carrier.beat()
+            await trio.testing.wait_all_tasks_blocked(0.002)
+        assert carrier._sealer._number - sent <= 5, "and while they are idle one question a beat is for all of them"
 
 
 @asynccontextmanager
@@ -363,32 +343,26 @@ async def far_away(port: int, one_way_s: float) -> AsyncIterator[int]:
         nursery.cancel_scope.cancel()
 
 
-def test_between_distant_nodes_as_much_is_under_way_as_the_distance_asks_for() -> None:
-    async def story() -> None:
-        async with Libp2pHarness().start("a") as a, Libp2pHarness().start("b") as b:
-            b.serve(NAMESPACE, echo)
-            port = int(b.addresses[0].split("/")[4])
-            async with far_away(port, 0.025) as distant:
-                stream = await a.connect(NAMESPACE, addresses=[f"/ip4/127.0.0.1/tcp/{distant}"])
-                for end in (*carriers_of(a), *carriers_of(b)):
-                    assert 0.05 * 128e6 <= end.window_bytes < 0.2 * 128e6
-                began = trio.current_time()
-                for _ in range(4):
-                    while not stream.has_room:
-                        await trio.sleep(0.01)
-                    stream.send(bytes(8 << 20))
-                await receive_count(stream, 4)
-                # With a window of only 256 KiB, each direction would take 6.4 s.
-                assert trio.current_time() - began < 5
-
-    trio.run(story)
+async def test_between_distant_nodes_as_much_is_under_way_as_the_distance_asks_for() -> None:
+    async with Libp2pHarness().start("a") as a, Libp2pHarness().start("b") as b:
+        b.serve(NAMESPACE, echo)
+        port = int(b.addresses[0].split("/")[4])
+        async with far_away(port, 0.025) as distant:
+            stream = await a.connect(NAMESPACE, addresses=[f"/ip4/127.0.0.1/tcp/{distant}"])
+            for end in (*carriers_of(a), *carriers_of(b)):
+                assert 0.05 * 128e6 <= end.window_bytes < 0.2 * 128e6
+            began = trio.current_time()
+            for _ in range(4):
+                while not stream.has_room:
+                    await trio.sleep(0.01)
+                stream.send(bytes(8 << 20))
+            await receive_count(stream, 4)
+            # With a window of only 256 KiB, each direction would take 6.4 s.
+            assert trio.current_time() - began < 5
 
 
-def test_a_port_where_nobody_speaks_is_no_other_release() -> None:
-    async def story() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as mute:
-            async with Libp2pHarness().start("a") as a:
-                with pytest.raises(PeerUnreachable, match="did not answer"):
-                    await a.connect(NAMESPACE, addresses=[f"/ip4/127.0.0.1/tcp/{mute.getsockname()[1]}"])
-
-    trio.run(story)
+async def test_a_port_where_nobody_speaks_is_no_other_release() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as mute:
+        async with Libp2pHarness().start("a") as a:
+            with pytest.raises(PeerUnreachable, match="did not answer"):
+                await a.connect(NAMESPACE, addresses=[f"/ip4/127.0.0.1/tcp/{mute.getsockname()[1]}"])

@@ -71,73 +71,59 @@ def test_a_client_with_many_connections_leaves_places_for_members_and_for_other_
     assert 0 < len([record for record in caplog.records if "too many connections" in record.message]) <= LINES_A_MINUTE
 
 
-def test_an_idle_connection_is_closed_before_a_newer_one(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_idle_connection_is_closed_before_a_newer_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(muxer, "MAX_CONNECTIONS", 2)
     monkeypatch.setattr(muxer, "PING_INTERVAL_S", 0.02)
     monkeypatch.setattr(carrier, "SILENCE_S", 1_000)
-
-    async def story() -> None:
-        harness = Libp2pHarness(encryption_keys=[KEY])
-        async with harness.start("node") as node, harness.start("busy") as busy, harness.start("new") as new:
-            node.serve(NAMESPACE, echo)
-            async with client_host() as spare:
-                await dial(spare, node)
-                await answers(busy, node)
-                await until(lambda: all(one.is_idle for one in carriers_of(node)), "both connections are idle")
-                monkeypatch.setattr(muxer, "PING_INTERVAL_S", 1_000)
-                await answers(busy, node)
-                await answers(new, node)
-                assert set(node.connected_peers()) == {busy.peer_id, new.peer_id}
-
-    trio.run(story)
+    harness = Libp2pHarness(encryption_keys=[KEY])
+    async with harness.start("node") as node, harness.start("busy") as busy, harness.start("new") as new:
+        node.serve(NAMESPACE, echo)
+        async with client_host() as spare:
+            await dial(spare, node)
+            await answers(busy, node)
+            await until(lambda: all(one.is_idle for one in carriers_of(node)), "both connections are idle")
+            monkeypatch.setattr(muxer, "PING_INTERVAL_S", 1_000)
+            await answers(busy, node)
+            await answers(new, node)
+            assert set(node.connected_peers()) == {busy.peer_id, new.peer_id}
 
 
-def test_members_get_streams_where_clients_have_taken_them_all(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_members_get_streams_where_clients_have_taken_them_all(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(muxer, "MAX_STREAMS", PLACES)
-
-    async def story() -> None:
-        harness = Libp2pHarness(encryption_keys=[KEY])
-        async with harness.start("node") as node, harness.start("member") as member, harness.start("client") as client:
-            node.serve(NAMESPACE, echo)
-            node.open_channel(NAMESPACE, RecordingSink()).set_members({member.peer_id: ()})
-            for _ in range(PLACES):
-                await member.connect(NAMESPACE, addresses=node.addresses)
-            for _ in range(PLACES):
-                await client.connect(NAMESPACE, addresses=node.addresses)
-            with pytest.raises(PeerUnreachable):
-                await client.connect(NAMESPACE, addresses=node.addresses)
-            await answers(member, node)
-
-    trio.run(story)
+    harness = Libp2pHarness(encryption_keys=[KEY])
+    async with harness.start("node") as node, harness.start("member") as member, harness.start("client") as client:
+        node.serve(NAMESPACE, echo)
+        node.open_channel(NAMESPACE, RecordingSink()).set_members({member.peer_id: ()})
+        for _ in range(PLACES):
+            await member.connect(NAMESPACE, addresses=node.addresses)
+        for _ in range(PLACES):
+            await client.connect(NAMESPACE, addresses=node.addresses)
+        with pytest.raises(PeerUnreachable):
+            await client.connect(NAMESPACE, addresses=node.addresses)
+        await answers(member, node)
 
 
-def test_where_each_connection_is_another_peers_the_host_with_most_of_them_makes_way(
+async def test_where_each_connection_is_another_peers_the_host_with_most_of_them_makes_way(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(muxer, "MAX_CONNECTIONS", PLACES)
-
-    async def story() -> None:
-        harness = Libp2pHarness(encryption_keys=[KEY])
-        async with harness.start("node") as node, harness.start("elsewhere") as elsewhere:
-            node.serve(NAMESPACE, echo)
+    harness = Libp2pHarness(encryption_keys=[KEY])
+    async with harness.start("node") as node, harness.start("elsewhere") as elsewhere:
+        node.serve(NAMESPACE, echo)
+        await answers(elsewhere, node)
+        carriers_of(node)[0].remote_address = ("10.0.0.9", 1)
+        async with AsyncExitStack() as stack:
+            leaked = [await stack.enter_async_context(client_host()) for _ in range(PLACES)]
+            for one in leaked:
+                await dial(one, node)
+            await until(lambda: not leaked[-1].muxer.carriers(), "the last one is refused")
+            assert all(one.muxer.carriers() for one in leaked[:-1]), "who was there before stays"
             await answers(elsewhere, node)
-            carriers_of(node)[0].remote_address = ("10.0.0.9", 1)
-            async with AsyncExitStack() as stack:
-                leaked = [await stack.enter_async_context(client_host()) for _ in range(PLACES)]
-                for one in leaked:
-                    await dial(one, node)
-                await until(lambda: not leaked[-1].muxer.carriers(), "the last one is refused")
-                assert all(one.muxer.carriers() for one in leaked[:-1]), "who was there before stays"
-                await answers(elsewhere, node)
-                assert len(carriers_of(elsewhere)) == 1
-                async with harness.start("member") as member:
-                    node.open_channel(NAMESPACE, RecordingSink()).set_members({member.peer_id: ()})
-                    await answers(member, node)
-                    assert len(carriers_of(member)) == 1, (
-                        "the newest there, of the host with most of them, and a member"
-                    )
-
-    trio.run(story)
+            assert len(carriers_of(elsewhere)) == 1
+            async with harness.start("member") as member:
+                node.open_channel(NAMESPACE, RecordingSink()).set_members({member.peer_id: ()})
+                await answers(member, node)
+                assert len(carriers_of(member)) == 1, "the newest there, of the host with most of them, and a member"
 
 
 def test_the_last_descriptors_are_for_the_disk_and_those_before_them_for_newcomers() -> None:
@@ -155,21 +141,18 @@ def test_the_last_descriptors_are_for_the_disk_and_those_before_them_for_newcome
         assert is_among_the_last(sock)
 
 
-def test_applications_of_the_host_leave_descriptors_for_connections_from_others(tmp_path: Path) -> None:
-    async def story() -> None:
-        async with served(tmp_path) as (path, tasks):
-            taken: list[socket.socket] = []
-            listener = socket.create_server(("127.0.0.1", 0))
-            listener.setblocking(False)
-            tasks.start_soon(accept_each, listener, taken.append)
-            held = []
-            with descriptors(256), pytest.raises(PeerUnreachable):
-                while True:
-                    held.append(await connect_local(path, LOCAL_NAMESPACE, tasks))
-            with descriptors(256), socket.create_connection(listener.getsockname()):
-                await until(lambda: bool(taken), "there is one left for it")
-            for stream in held:
-                await stream.aclose()
-            taken[0].close()
-
-    trio.run(story)
+async def test_applications_of_the_host_leave_descriptors_for_connections_from_others(tmp_path: Path) -> None:
+    async with served(tmp_path) as (path, tasks):
+        taken: list[socket.socket] = []
+        listener = socket.create_server(("127.0.0.1", 0))
+        listener.setblocking(False)
+        tasks.start_soon(accept_each, listener, taken.append)
+        held = []
+        with descriptors(256), pytest.raises(PeerUnreachable):
+            while True:
+                held.append(await connect_local(path, LOCAL_NAMESPACE, tasks))
+        with descriptors(256), socket.create_connection(listener.getsockname()):
+            await until(lambda: bool(taken), "there is one left for it")
+        for stream in held:
+            await stream.aclose()
+        taken[0].close()

@@ -131,89 +131,79 @@ def test_keys_of_different_ranks_are_no_keyring() -> None:
         ring(OLD, NEW.derive(Rank.CLIENT))
 
 
-def test_streams_say_the_rank_of_their_peer_and_it_is_admitted_by_that() -> None:
-    async def story() -> None:
-        async with AsyncExitStack() as stack:
-            member = await stack.enter_async_context(Libp2pHarness(encryption_keys=[OLD.secret]).start("node"))
-            seen: list[Rank] = []
-            asked: list[tuple[str, Rank]] = []
+async def test_streams_say_the_rank_of_their_peer_and_it_is_admitted_by_that() -> None:
+    async with AsyncExitStack() as stack:
+        member = await stack.enter_async_context(Libp2pHarness(encryption_keys=[OLD.secret]).start("node"))
+        seen: list[Rank] = []
+        asked: list[tuple[str, Rank]] = []
 
-            async def serve(stream: MessageStream) -> None:
-                seen.append(stream.rank)
+        async def serve(stream: MessageStream) -> None:
+            seen.append(stream.rank)
 
-            def admit(peer_id: str, namespace: str, action: str, rank: Rank) -> bool:
-                asked.append((action, rank))
-                return rank is not Rank.CLIENT or len(seen) < 3
+        def admit(peer_id: str, namespace: str, action: str, rank: Rank) -> bool:
+            asked.append((action, rank))
+            return rank is not Rank.CLIENT or len(seen) < 3
 
-            member._admit = admit
-            member.serve(NAMESPACE, serve)
-            for rank in RANKS:
-                keys = [OLD.derive(rank).encode()]
-                peer = await stack.enter_async_context(Libp2pHarness(encryption_keys=keys).start(rank.word))
-                stream = await peer.connect(NAMESPACE, addresses=member.addresses)
-                assert stream.rank is Rank.MEMBER
-            await until(lambda: len(seen) == 3, "all three are served")
-            assert seen == list(RANKS)
-            assert asked == [("commands", rank) for rank in RANKS]
-            with pytest.raises(NotAdmitted):
-                await peer.connect(NAMESPACE, addresses=member.addresses)
-
-    trio.run(story)
+        member._admit = admit
+        member.serve(NAMESPACE, serve)
+        for rank in RANKS:
+            keys = [OLD.derive(rank).encode()]
+            peer = await stack.enter_async_context(Libp2pHarness(encryption_keys=keys).start(rank.word))
+            stream = await peer.connect(NAMESPACE, addresses=member.addresses)
+            assert stream.rank is Rank.MEMBER
+        await until(lambda: len(seen) == 3, "all three are served")
+        assert seen == list(RANKS)
+        assert asked == [("commands", rank) for rank in RANKS]
+        with pytest.raises(NotAdmitted):
+            await peer.connect(NAMESPACE, addresses=member.addresses)
 
 
-def test_connections_end_with_the_key_that_they_were_agreed_on_with() -> None:
-    async def story() -> None:
-        async with AsyncExitStack() as stack:
-            a, b = [
-                await stack.enter_async_context(Libp2pHarness(encryption_keys=[OLD.secret]).start(name))
-                for name in "ab"
-            ]
-            ended: list[str] = []
+async def test_connections_end_with_the_key_that_they_were_agreed_on_with() -> None:
+    async with AsyncExitStack() as stack:
+        a, b = [
+            await stack.enter_async_context(Libp2pHarness(encryption_keys=[OLD.secret]).start(name)) for name in "ab"
+        ]
+        ended: list[str] = []
 
-            async def serve(stream: MessageStream) -> None:
-                with suppress(StreamClosed):
-                    await stream.receive()
-                ended.append(stream.peer_id)
+        async def serve(stream: MessageStream) -> None:
+            with suppress(StreamClosed):
+                await stream.receive()
+            ended.append(stream.peer_id)
 
-            b.serve(NAMESPACE, serve)
+        b.serve(NAMESPACE, serve)
+        await a.connect(NAMESPACE, addresses=b.addresses)
+        for one in (a, b):
+            one.use_keys([OLD.secret, NEW.secret])
+        await trio.testing.wait_all_tasks_blocked(0.05)
+        assert not ended, "both still have its key"
+        b.use_keys([NEW.secret])
+        await until(lambda: ended == [a.peer_id], "the connection has ended")
+        assert (await a.connect(NAMESPACE, addresses=b.addresses)).peer_id == b.peer_id
+        a.use_keys([OLD.secret])
+        await until(lambda: len(ended) == 2, "so has the next")
+        with pytest.raises(WrongKey):
             await a.connect(NAMESPACE, addresses=b.addresses)
-            for one in (a, b):
-                one.use_keys([OLD.secret, NEW.secret])
-            await trio.testing.wait_all_tasks_blocked(0.05)
-            assert not ended, "both still have its key"
-            b.use_keys([NEW.secret])
-            await until(lambda: ended == [a.peer_id], "the connection has ended")
-            assert (await a.connect(NAMESPACE, addresses=b.addresses)).peer_id == b.peer_id
-            a.use_keys([OLD.secret])
-            await until(lambda: len(ended) == 2, "so has the next")
-            with pytest.raises(WrongKey):
-                await a.connect(NAMESPACE, addresses=b.addresses)
-
-    trio.run(story)
 
 
-def test_members_connections_do_not_end_all_at_once() -> None:
+@pytest.mark.virtual_clock
+async def test_members_connections_do_not_end_all_at_once() -> None:
     """Followers that lost their connections to the leader at the same time would elect a new leader."""
+    ended: dict[str, float] = {}
 
-    async def story() -> None:
-        ended: dict[str, float] = {}
+    class Old:
+        key_name = OLD.name
 
-        class Old:
-            key_name = OLD.name
+        def __init__(self, peer_id: str) -> None:
+            self.peer_id = peer_id
 
-            def __init__(self, peer_id: str) -> None:
-                self.peer_id = peer_id
+        def end(self, reason: str) -> None:
+            ended[self.peer_id] = trio.current_time()
 
-            def end(self, reason: str) -> None:
-                ended[self.peer_id] = trio.current_time()
-
-        muxer = Muxer(ring(OLD), lambda stream: None, lambda peer_id, error: None, lambda peer_id: peer_id != "client")
-        muxer._carriers = {name: [Old(name)] for name in ("a", "b", "client", "c")}  # type: ignore[misc]
-        began_s = trio.current_time()
-        await muxer.use_keys(ring(NEW), Random(1))
-        assert next(iter(ended.items())) == ("client", began_s)
-        moments = sorted(ended.values())
-        assert len(ended) == 4 and min(b - a for a, b in pairwise(moments)) > 0.2
-        assert moments[-1] <= began_s + SPREAD_S
-
-    trio.run(story, clock=trio.testing.MockClock(autojump_threshold=0))
+    muxer = Muxer(ring(OLD), lambda stream: None, lambda peer_id, error: None, lambda peer_id: peer_id != "client")
+    muxer._carriers = {name: [Old(name)] for name in ("a", "b", "client", "c")}  # type: ignore[misc]
+    began_s = trio.current_time()
+    await muxer.use_keys(ring(NEW), Random(1))
+    assert next(iter(ended.items())) == ("client", began_s)
+    moments = sorted(ended.values())
+    assert len(ended) == 4 and min(b - a for a, b in pairwise(moments)) > 0.2
+    assert moments[-1] <= began_s + SPREAD_S

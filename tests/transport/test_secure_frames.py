@@ -6,7 +6,6 @@ from contextlib import AsyncExitStack
 from functools import partial
 
 import pytest
-import trio
 
 from tauraft.errors import WrongKey
 from tauraft.testing.transport_suite import NAMESPACE, Pair, echo, receive_count
@@ -144,41 +143,35 @@ def test_a_ring_does_not_show_its_keys() -> None:
 
 
 @pytest.mark.parametrize("others", [(OTHER,), ()], ids=["another key", "no key"])
-def test_both_sides_are_told_of_a_wrong_key(others: tuple[bytes, ...]) -> None:
-    async def story() -> None:
-        async with AsyncExitStack() as stack:
-            a = await stack.enter_async_context(Libp2pHarness(encryption_keys=[OLD]).start("a"))
-            b = await stack.enter_async_context(Libp2pHarness(encryption_keys=others).start("b"))
-            told: dict[str, list[str]] = {"a": [], "b": []}
+async def test_both_sides_are_told_of_a_wrong_key(others: tuple[bytes, ...]) -> None:
+    async with AsyncExitStack() as stack:
+        a = await stack.enter_async_context(Libp2pHarness(encryption_keys=[OLD]).start("a"))
+        b = await stack.enter_async_context(Libp2pHarness(encryption_keys=others).start("b"))
+        told: dict[str, list[str]] = {"a": [], "b": []}
 
-            def tell(name: str, peer_id: str, error: Exception) -> None:
-                if isinstance(error, WrongKey):
-                    told[name].append(peer_id)
+        def tell(name: str, peer_id: str, error: Exception) -> None:
+            if isinstance(error, WrongKey):
+                told[name].append(peer_id)
 
-            a.on_problem(partial(tell, "a"))
-            b.on_problem(partial(tell, "b"))
-            b.serve(NAMESPACE, echo)
-            with pytest.raises(WrongKey):
-                await a.connect(NAMESPACE, addresses=b.addresses)
-            await until(lambda: told["a"] == [b.peer_id] and told["b"] == [a.peer_id], "both are told")
-            # The channel for Raft's frames cannot connect either.
-            pair = Pair(a, b)
-            pair.channel_a.set_members({b.peer_id: b.addresses})
-            await until(lambda: len(told["a"]) > 1 and len(told["b"]) > 1, "both are told again")
-            assert not pair.channel_a.is_connected(b.peer_id)
-
-    trio.run(story)
+        a.on_problem(partial(tell, "a"))
+        b.on_problem(partial(tell, "b"))
+        b.serve(NAMESPACE, echo)
+        with pytest.raises(WrongKey):
+            await a.connect(NAMESPACE, addresses=b.addresses)
+        await until(lambda: told["a"] == [b.peer_id] and told["b"] == [a.peer_id], "both are told")
+        # The channel for Raft's frames cannot connect either.
+        pair = Pair(a, b)
+        pair.channel_a.set_members({b.peer_id: b.addresses})
+        await until(lambda: len(told["a"]) > 1 and len(told["b"]) > 1, "both are told again")
+        assert not pair.channel_a.is_connected(b.peer_id)
 
 
-def test_a_ring_is_walked_through_a_cluster() -> None:
-    async def story() -> None:
-        async with AsyncExitStack() as stack:
-            a = await stack.enter_async_context(Libp2pHarness(encryption_keys=[OLD, NEW]).start("a"))
-            b = await stack.enter_async_context(Libp2pHarness(encryption_keys=[NEW, OLD]).start("b"))
-            b.serve(NAMESPACE, echo)
-            stream = await a.connect(NAMESPACE, addresses=b.addresses)
-            stream.send(b"both know both")
-            assert await receive_count(stream, 1) == [b"both know both"]
-            await Pair(a, b).connect()
-
-    trio.run(story)
+async def test_a_ring_is_walked_through_a_cluster() -> None:
+    async with AsyncExitStack() as stack:
+        a = await stack.enter_async_context(Libp2pHarness(encryption_keys=[OLD, NEW]).start("a"))
+        b = await stack.enter_async_context(Libp2pHarness(encryption_keys=[NEW, OLD]).start("b"))
+        b.serve(NAMESPACE, echo)
+        stream = await a.connect(NAMESPACE, addresses=b.addresses)
+        stream.send(b"both know both")
+        assert await receive_count(stream, 1) == [b"both know both"]
+        await Pair(a, b).connect()

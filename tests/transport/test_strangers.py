@@ -103,33 +103,27 @@ def port_of(node: Transport) -> tuple[str, int]:
 
 
 @pytest.mark.parametrize("what", WORDS)
-def test_whatever_a_stranger_says_on_a_stream_the_node_goes_on(what: str) -> None:
-    async def story() -> None:
-        async with node_and_client() as (node, client):
-            async with stranger_at(node) as muxed:
-                stream = muxed.open_stream()
-                await stream.write(WORDS[what])
-                await until_end(stream)
-            await answers(client, node)
-
-    trio.run(story)
+async def test_whatever_a_stranger_says_on_a_stream_the_node_goes_on(what: str) -> None:
+    async with node_and_client() as (node, client):
+        async with stranger_at(node) as muxed:
+            stream = muxed.open_stream()
+            await stream.write(WORDS[what])
+            await until_end(stream)
+        await answers(client, node)
 
 
 @pytest.mark.parametrize(
     "what",
     [*WORDS.values(), bytes(64), Random(1).randbytes(64), line(b"/multistream/1.0.0") + line(b"/noise") + bytes(64)],
 )
-def test_whatever_a_stranger_says_on_a_connection_the_node_goes_on(what: bytes) -> None:
-    async def story() -> None:
-        async with node_and_client(KEY) as (node, client):
-            with socket.create_connection(port_of(node)) as sock:
-                sock.sendall(what)
-                sock.shutdown(socket.SHUT_WR)
-                sock.setblocking(False)
-                await until(lambda: has_ended(sock), "it is closed")
-            await answers(client, node)
-
-    trio.run(story)
+async def test_whatever_a_stranger_says_on_a_connection_the_node_goes_on(what: bytes) -> None:
+    async with node_and_client(KEY) as (node, client):
+        with socket.create_connection(port_of(node)) as sock:
+            sock.sendall(what)
+            sock.shutdown(socket.SHUT_WR)
+            sock.setblocking(False)
+            await until(lambda: has_ended(sock), "it is closed")
+        await answers(client, node)
 
 
 def test_who_proposes_one_protocol_after_another_is_soon_given_up(caplog: pytest.LogCaptureFixture) -> None:
@@ -162,51 +156,40 @@ def test_who_proposes_one_protocol_after_another_is_soon_given_up(caplog: pytest
     assert "a stream from" not in caplog.text
 
 
-def test_a_handler_that_fails_ends_its_stream_alone() -> None:
-    async def story() -> None:
-        async with node_and_client() as (node, client):
+async def test_a_handler_that_fails_ends_its_stream_alone() -> None:
+    async with node_and_client() as (node, client):
 
-            async def fails(stream: object) -> None:
-                raise ValueError("what a peer sent was not foreseen")
+        async def fails(stream: object) -> None:
+            raise ValueError("what a peer sent was not foreseen")
 
-            node._host.accept("/test/fails", fails)  # type: ignore[attr-defined]
-            async with stranger_at(node) as carrier:
-                stream = carrier.open_stream()
-                await propose(stream, "/test/fails")
-                await until_end(stream)
-                assert not carrier.end_reason
-            await answers(client, node)
-
-    trio.run(story)
+        node._host.accept("/test/fails", fails)  # type: ignore[attr-defined]
+        async with stranger_at(node) as carrier:
+            stream = carrier.open_stream()
+            await propose(stream, "/test/fails")
+            await until_end(stream)
+            assert not carrier.end_reason
+        await answers(client, node)
 
 
-def test_a_stranger_who_says_much_is_cut_off() -> None:
+async def test_a_stranger_who_says_much_is_cut_off() -> None:
     """Flow control alone is not enough, because a stranger can ignore its credit and the node buffers what it sends."""
-
-    async def story() -> None:
-        async with node_and_client() as (node, client):
-            async with stranger_at(node) as muxed:
-                await say_much(muxed)
-            await answers(client, node)
-
-    trio.run(story)
+    async with node_and_client() as (node, client):
+        async with stranger_at(node) as muxed:
+            await say_much(muxed)
+        await answers(client, node)
 
 
-def test_a_stranger_whom_the_node_has_dialled_is_cut_off_too() -> None:
+async def test_a_stranger_whom_the_node_has_dialled_is_cut_off_too() -> None:
     """A stranger may be listening at the former address of a member."""
-
-    async def story() -> None:
-        async with node_and_client() as (node, client):
-            host = PeerHost(os.urandom(32), ["/ip4/127.0.0.1/tcp/0"])
-            await host.start()
-            with pytest.raises(PeerUnreachable):
-                await node.connect(NAMESPACE, peer_id=host.peer_id, addresses=host.listen_addresses())
-            (carrier,) = host.muxer.carriers()
-            await say_much(carrier)
-            await host.stop()
-            await answers(client, node)
-
-    trio.run(story)
+    async with node_and_client() as (node, client):
+        host = PeerHost(os.urandom(32), ["/ip4/127.0.0.1/tcp/0"])
+        await host.start()
+        with pytest.raises(PeerUnreachable):
+            await node.connect(NAMESPACE, peer_id=host.peer_id, addresses=host.listen_addresses())
+        (carrier,) = host.muxer.carriers()
+        await say_much(carrier)
+        await host.stop()
+        await answers(client, node)
 
 
 async def say_much(muxed: Carrier) -> None:
@@ -220,7 +203,7 @@ async def say_much(muxed: Carrier) -> None:
 
 
 @pytest.mark.parametrize("kind", [Kind.MESSAGE, Kind.PART], ids=["whole frames", "halves of frames"])
-def test_who_is_known_and_sends_what_nobody_reads_is_cut_off_and_the_others_are_served(
+async def test_who_is_known_and_sends_what_nobody_reads_is_cut_off_and_the_others_are_served(
     kind: Kind, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The peer is disconnected even though it stays within its flow control credit."""
@@ -229,26 +212,23 @@ def test_who_is_known_and_sends_what_nobody_reads_is_cut_off_and_the_others_are_
     async def never_read(stream: MessageStream) -> None:
         await trio.sleep_forever()
 
-    async def story() -> None:
-        async with node_and_client(KEY) as (node, client):
-            node.serve("/raft/deaf", never_read)
-            await answers(client, node)
-            async with Libp2pHarness(encryption_keys=[KEY]).start("greedy") as greedy:
-                streams = [await greedy.connect("/raft/deaf", addresses=node.addresses) for _ in range(8)]
-                (carrier,) = carriers_of(greedy)
-                for stream in streams:
-                    for _ in range(16):
-                        carrier.add(stream._stream.number, kind, bytes(60_000))  # type: ignore[attr-defined]
-                carrier.flush()
-                with trio.fail_after(5):
-                    while not carrier.end_reason:
-                        await trio.sleep(0.01)
-            await answers(client, node)
-
-    trio.run(story)
+    async with node_and_client(KEY) as (node, client):
+        node.serve("/raft/deaf", never_read)
+        await answers(client, node)
+        async with Libp2pHarness(encryption_keys=[KEY]).start("greedy") as greedy:
+            streams = [await greedy.connect("/raft/deaf", addresses=node.addresses) for _ in range(8)]
+            (carrier,) = carriers_of(greedy)
+            for stream in streams:
+                for _ in range(16):
+                    carrier.add(stream._stream.number, kind, bytes(60_000))  # type: ignore[attr-defined]
+            carrier.flush()
+            with trio.fail_after(5):
+                while not carrier.end_reason:
+                    await trio.sleep(0.01)
+        await answers(client, node)
 
 
-def test_what_waits_for_a_client_that_reads_nothing_is_bounded_over_all_its_streams(
+async def test_what_waits_for_a_client_that_reads_nothing_is_bounded_over_all_its_streams(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     most = 16 << 20
@@ -260,127 +240,103 @@ def test_what_waits_for_a_client_that_reads_nothing_is_bounded_over_all_its_stre
                 stream.send(bytes(100_000))
         await trio.sleep_forever()
 
-    async def story() -> None:
-        async with node_and_client(KEY) as (node, client), Libp2pHarness(encryption_keys=[KEY]).start("deaf") as deaf:
-            node.serve("/raft/giving", give)
-            for _ in range(8):
-                await deaf.connect("/raft/giving", addresses=node.addresses)
-            await trio.testing.wait_all_tasks_blocked()
-            assert sum(carrier.unsent_bytes for carrier in carriers_of(node)) <= most
-            large = await client.connect(NAMESPACE, addresses=node.addresses)
-            large.send(bytes(5_000_000))
-            assert await receive_count(large, 1) == [bytes(5_000_000)], "others get theirs"
-
-    trio.run(story)
+    async with node_and_client(KEY) as (node, client), Libp2pHarness(encryption_keys=[KEY]).start("deaf") as deaf:
+        node.serve("/raft/giving", give)
+        for _ in range(8):
+            await deaf.connect("/raft/giving", addresses=node.addresses)
+        await trio.testing.wait_all_tasks_blocked()
+        assert sum(carrier.unsent_bytes for carrier in carriers_of(node)) <= most
+        large = await client.connect(NAMESPACE, addresses=node.addresses)
+        large.send(bytes(5_000_000))
+        assert await receive_count(large, 1) == [bytes(5_000_000)], "others get theirs"
 
 
-def test_what_waits_for_a_member_s_log_takes_no_room_from_answers() -> None:
+async def test_what_waits_for_a_member_s_log_takes_no_room_from_answers() -> None:
     """A slow member has a replication backlog, and an application in its process is a client of this node."""
+    async with node_and_client(KEY) as (node, member):
+        served: list[MessageStream] = []
 
-    async def story() -> None:
-        async with node_and_client(KEY) as (node, member):
-            served: list[MessageStream] = []
+        async def keep(stream: MessageStream) -> None:
+            served.append(stream)
+            await trio.sleep_forever()
 
-            async def keep(stream: MessageStream) -> None:
-                served.append(stream)
-                await trio.sleep_forever()
-
-            node.serve("/raft/served", keep)
-            await member.connect("/raft/served", addresses=node.addresses)
-            member.open_channel(NAMESPACE, RecordingSink()).set_members({node.peer_id: node.addresses})
-            channel = node.open_channel(NAMESPACE, RecordingSink())
-            channel.set_members({member.peer_id: member.addresses})
-            await until(lambda: bool(served) and channel.is_connected(member.peer_id), "both are there")
-            for _ in range(4):
-                assert channel.send(member.peer_id, bytes(6 << 20))
-            served[0].send(b"an answer")
-
-    trio.run(story)
+        node.serve("/raft/served", keep)
+        await member.connect("/raft/served", addresses=node.addresses)
+        member.open_channel(NAMESPACE, RecordingSink()).set_members({node.peer_id: node.addresses})
+        channel = node.open_channel(NAMESPACE, RecordingSink())
+        channel.set_members({member.peer_id: member.addresses})
+        await until(lambda: bool(served) and channel.is_connected(member.peer_id), "both are there")
+        for _ in range(4):
+            assert channel.send(member.peer_id, bytes(6 << 20))
+        served[0].send(b"an answer")
 
 
-def test_a_stranger_has_a_few_streams_and_whoever_proves_a_key_has_many() -> None:
-    async def story() -> None:
-        async with node_and_client() as (node, client):
-            async with stranger_at(node) as muxed:
-                streams = [muxed.open_stream() for _ in range(UNAUTHENTICATED_STREAMS + 1)]
-                for stream in streams:
-                    await stream.write(line(b"/multistream/1.0.0"))
-                await until_end(streams[-1], patience_s=1.5)  # the other streams time out only after 2 s
-            open_ones = [
-                await client.connect(NAMESPACE, addresses=node.addresses) for _ in range(3 * UNAUTHENTICATED_STREAMS)
-            ]
-            for number, stream in enumerate(open_ones):
-                stream.send(b"%d" % number)
-                assert await receive_count(stream, 1) == [b"%d" % number]
-
-    trio.run(story)
+async def test_a_stranger_has_a_few_streams_and_whoever_proves_a_key_has_many() -> None:
+    async with node_and_client() as (node, client):
+        async with stranger_at(node) as muxed:
+            streams = [muxed.open_stream() for _ in range(UNAUTHENTICATED_STREAMS + 1)]
+            for stream in streams:
+                await stream.write(line(b"/multistream/1.0.0"))
+            await until_end(streams[-1], patience_s=1.5)  # the other streams time out only after 2 s
+        open_ones = [
+            await client.connect(NAMESPACE, addresses=node.addresses) for _ in range(3 * UNAUTHENTICATED_STREAMS)
+        ]
+        for number, stream in enumerate(open_ones):
+            stream.send(b"%d" % number)
+            assert await receive_count(stream, 1) == [b"%d" % number]
 
 
-def test_who_has_no_key_gets_no_stream_from_a_node_that_has_one() -> None:
-    async def story() -> None:
-        async with node_and_client(KEY) as (node, client):
-            with pytest.raises(WrongKey):
-                async with stranger_at(node):
-                    pass
-            assert not node.connected_peers()
-            await answers(client, node)
-
-    trio.run(story)
+async def test_who_has_no_key_gets_no_stream_from_a_node_that_has_one() -> None:
+    async with node_and_client(KEY) as (node, client):
+        with pytest.raises(WrongKey):
+            async with stranger_at(node):
+                pass
+        assert not node.connected_peers()
+        await answers(client, node)
 
 
-def test_silent_connections_are_closed_and_do_not_block_other_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silent_connections_are_closed_and_do_not_block_other_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guarded_tcp, "UNAUTHENTICATED_S", 0.5)
+    async with node_and_client(KEY) as (node, client):
+        known = await client.connect(NAMESPACE, addresses=node.addresses)
+        mute = [socket.create_connection(port_of(node)) for _ in range(MAX_UNAUTHENTICATED + 8)]
+        for sock in mute:
+            sock.setblocking(False)
+        async with Libp2pHarness(encryption_keys=[KEY]).start("newcomer") as newcomer:
+            await answers(newcomer, node)
 
-    async def story() -> None:
-        async with node_and_client(KEY) as (node, client):
-            known = await client.connect(NAMESPACE, addresses=node.addresses)
-            mute = [socket.create_connection(port_of(node)) for _ in range(MAX_UNAUTHENTICATED + 8)]
-            for sock in mute:
-                sock.setblocking(False)
-            async with Libp2pHarness(encryption_keys=[KEY]).start("newcomer") as newcomer:
-                await answers(newcomer, node)
+        def are_closed() -> bool:
+            return all(has_ended(sock) for sock in mute)
 
-            def are_closed() -> bool:
-                return all(has_ended(sock) for sock in mute)
-
-            await until(are_closed, "they are given up")
-            known.send(b"still here")
-            assert await receive_count(known, 1) == [b"still here"], "who is known stays"
-            for sock in mute:
-                sock.close()
-
-    trio.run(story)
+        await until(are_closed, "they are given up")
+        known.send(b"still here")
+        assert await receive_count(known, 1) == [b"still here"], "who is known stays"
+        for sock in mute:
+            sock.close()
 
 
-def test_when_the_places_of_strangers_are_taken_the_longest_there_makes_way() -> None:
-    async def story() -> None:
-        async with node_and_client(KEY) as (node, _):
-            mute = [socket.create_connection(port_of(node)) for _ in range(MAX_UNAUTHENTICATED + 8)]
-            for sock in mute:
-                sock.setblocking(False)
-            await until(lambda: all(map(has_ended, mute[:8])), "the first are closed at once")
-            assert not any(map(has_ended, mute[8:]))
-            for sock in mute:
-                sock.close()
-
-    trio.run(story)
+async def test_when_the_places_of_strangers_are_taken_the_longest_there_makes_way() -> None:
+    async with node_and_client(KEY) as (node, _):
+        mute = [socket.create_connection(port_of(node)) for _ in range(MAX_UNAUTHENTICATED + 8)]
+        for sock in mute:
+            sock.setblocking(False)
+        await until(lambda: all(map(has_ended, mute[:8])), "the first are closed at once")
+        assert not any(map(has_ended, mute[8:]))
+        for sock in mute:
+            sock.close()
 
 
-def test_who_opens_connection_after_connection_takes_no_places_of_others() -> None:
+async def test_who_opens_connection_after_connection_takes_no_places_of_others() -> None:
     """Otherwise a flood of connections would evict every distant peer before it could finish its handshake."""
-
-    async def story() -> None:
-        async with node_and_client(KEY) as (node, _):
-            far = socket.create_connection(port_of(node), source_address=("127.0.0.2", 0))
-            flood = [socket.create_connection(port_of(node)) for _ in range(2 * MAX_UNAUTHENTICATED)]
-            for sock in (far, *flood):
-                sock.setblocking(False)
-            await until(lambda: all(map(has_ended, flood[:MAX_UNAUTHENTICATED])), "his own make way")
-            assert not has_ended(far)
-            for sock in (far, *flood):
-                sock.close()
-
-    trio.run(story)
+    async with node_and_client(KEY) as (node, _):
+        far = socket.create_connection(port_of(node), source_address=("127.0.0.2", 0))
+        flood = [socket.create_connection(port_of(node)) for _ in range(2 * MAX_UNAUTHENTICATED)]
+        for sock in (far, *flood):
+            sock.setblocking(False)
+        await until(lambda: all(map(has_ended, flood[:MAX_UNAUTHENTICATED])), "his own make way")
+        assert not has_ended(far)
+        for sock in (far, *flood):
+            sock.close()
 
 
 def test_addresses_that_one_host_may_take_as_it_likes_are_of_one_origin() -> None:
@@ -389,49 +345,43 @@ def test_addresses_that_one_host_may_take_as_it_likes_are_of_one_origin() -> Non
     assert origin_of("10.0.0.1") == origin_of("::ffff:10.0.0.1") != origin_of("::ffff:10.0.0.2")
 
 
-def test_strangers_begin_handshakes_in_turn_and_who_has_the_key_does_not_wait_for_them(
+async def test_strangers_begin_handshakes_in_turn_and_who_has_the_key_does_not_wait_for_them(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A handshake costs the node milliseconds of CPU time, and costs a stranger almost nothing."""
     monkeypatch.setattr(guarded_tcp, "HANDSHAKES_PER_S", 0.1)
     monkeypatch.setattr(guarded_tcp, "HANDSHAKES_AT_ONCE", 1)
-
-    async def story() -> None:
-        async with node_and_client(KEY) as (node, client):
-            with pytest.raises(WrongKey):
-                async with stranger_at(node):
-                    pass
-            with pytest.raises(PeerUnreachable, match="did not answer"):
-                async with stranger_at(node):
-                    pass
-            await answers(client, node)
-
-    trio.run(story)
+    async with node_and_client(KEY) as (node, client):
+        with pytest.raises(WrongKey):
+            async with stranger_at(node):
+                pass
+        with pytest.raises(PeerUnreachable, match="did not answer"):
+            async with stranger_at(node):
+                pass
+        await answers(client, node)
 
 
-def test_turns_come_at_their_pace_a_few_at_once_after_a_rest_and_whoever_gives_up_takes_none() -> None:
-    async def story() -> None:
-        pace, began, moments = Pace(per_s=10, at_once=3), trio.current_time(), list[float]()
+@pytest.mark.virtual_clock
+async def test_turns_come_at_their_pace_a_few_at_once_after_a_rest_and_whoever_gives_up_takes_none() -> None:
+    pace, began, moments = Pace(per_s=10, at_once=3), trio.current_time(), list[float]()
 
-        async def one() -> None:
-            await pace.wait()
-            moments.append(round(trio.current_time() - began, 3))
+    async def one() -> None:
+        await pace.wait()
+        moments.append(round(trio.current_time() - began, 3))
 
-        for _ in range(3):
-            await one()
-        with trio.move_on_after(0.05):
-            async with trio.open_nursery() as impatient:
-                for _ in range(20):
-                    impatient.start_soon(pace.wait)
-        for _ in range(2):
-            await one()
-        assert moments == [0, 0, 0, 0.1, 0.2]
-        await trio.sleep(10)
-        for _ in range(4):
-            await one()
-        assert moments[5:] == [10.2, 10.2, 10.2, 10.3]
-
-    trio.run(story, clock=trio.testing.MockClock(autojump_threshold=0))
+    for _ in range(3):
+        await one()
+    with trio.move_on_after(0.05):
+        async with trio.open_nursery() as impatient:
+            for _ in range(20):
+                impatient.start_soon(pace.wait)
+    for _ in range(2):
+        await one()
+    assert moments == [0, 0, 0, 0.1, 0.2]
+    await trio.sleep(10)
+    for _ in range(4):
+        await one()
+    assert moments[5:] == [10.2, 10.2, 10.2, 10.3]
 
 
 def has_ended(sock: socket.socket) -> bool:
@@ -453,33 +403,30 @@ def descriptors(limit: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_without_descriptors_connections_wait_and_the_last_ones_are_kept_for_the_disk() -> None:
-    async def story() -> None:
-        taken: list[socket.socket] = []
-        listener = socket.create_server(("127.0.0.1", 0))
-        listener.setblocking(False)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(accept_each, listener, taken.append)
-            calls = [socket.socket() for _ in range(3)]
-            first_free = os.dup(0)
-            os.close(first_free)
-            with descriptors(first_free):
-                calls[0].connect(listener.getsockname())
-                await trio.sleep(0.05)
-                assert not taken, "there is no descriptor for it"
-            await until(lambda: len(taken) == 1, "it waited")
-            with descriptors(first_free + 8):
-                calls[1].connect(listener.getsockname())
-                with trio.fail_after(5):
-                    await trio.lowlevel.wait_readable(calls[1])
-                assert calls[1].recv(1) == b"", "refused, though there are some left"
-            calls[2].connect(listener.getsockname())
-            await until(lambda: len(taken) == 2, "the next is taken")
-            nursery.cancel_scope.cancel()
-        for sock in (*taken, *calls):
-            sock.close()
-
-    trio.run(story)
+async def test_without_descriptors_connections_wait_and_the_last_ones_are_kept_for_the_disk() -> None:
+    taken: list[socket.socket] = []
+    listener = socket.create_server(("127.0.0.1", 0))
+    listener.setblocking(False)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(accept_each, listener, taken.append)
+        calls = [socket.socket() for _ in range(3)]
+        first_free = os.dup(0)
+        os.close(first_free)
+        with descriptors(first_free):
+            calls[0].connect(listener.getsockname())
+            await trio.sleep(0.05)
+            assert not taken, "there is no descriptor for it"
+        await until(lambda: len(taken) == 1, "it waited")
+        with descriptors(first_free + 8):
+            calls[1].connect(listener.getsockname())
+            with trio.fail_after(5):
+                await trio.lowlevel.wait_readable(calls[1])
+            assert calls[1].recv(1) == b"", "refused, though there are some left"
+        calls[2].connect(listener.getsockname())
+        await until(lambda: len(taken) == 2, "the next is taken")
+        nursery.cancel_scope.cancel()
+    for sock in (*taken, *calls):
+        sock.close()
 
 
 def test_what_others_name_as_a_peer_or_an_address_and_is_none_is_reached_nowhere(
@@ -506,33 +453,26 @@ def test_what_others_name_as_a_peer_or_an_address_and_is_none_is_reached_nowhere
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
-def test_of_the_addresses_that_a_peer_tells_only_those_are_known_that_are_some() -> None:
+async def test_of_the_addresses_that_a_peer_tells_only_those_are_known_that_are_some() -> None:
     class Talker(Libp2pTransport):
         addresses = ("", "/ip4/x/tcp/1", "/ip4/10.0.0.1/tcp/1", "/dns/a b/tcp/1", "nonsense")  # type: ignore[assignment]
 
-    async def story() -> None:
-        async with (
-            Libp2pHarness(encryption_keys=[KEY]).start("node") as node,
-            Talker(private_key("talker"), random=Random(1), encryption_keys=[KEY]) as talker,
-        ):
-            node.serve(NAMESPACE, echo)
-            await answers(talker, node)
-            assert node.known_addresses(talker.peer_id) == (f"/ip4/10.0.0.1/tcp/1/p2p/{talker.peer_id}",)
-
-    trio.run(story)
+    async with (
+        Libp2pHarness(encryption_keys=[KEY]).start("node") as node,
+        Talker(private_key("talker"), random=Random(1), encryption_keys=[KEY]) as talker,
+    ):
+        node.serve(NAMESPACE, echo)
+        await answers(talker, node)
+        assert node.known_addresses(talker.peer_id) == (f"/ip4/10.0.0.1/tcp/1/p2p/{talker.peer_id}",)
 
 
-def test_the_librarys_own_protocols_are_not_served() -> None:
+async def test_the_librarys_own_protocols_are_not_served() -> None:
     """Serving libp2p's identify and ping protocols would let any peer send input to the node and use its memory."""
-
-    async def story() -> None:
-        async with node_and_client() as (node, _), stranger_at(node) as carrier:
-            for protocol in ("/ipfs/id/1.0.0", "/ipfs/ping/1.0.0"):
-                stream = carrier.open_stream()
-                await propose(stream, protocol)
-                assert not await is_accepted(stream, protocol)
-
-    trio.run(story)
+    async with node_and_client() as (node, _), stranger_at(node) as carrier:
+        for protocol in ("/ipfs/id/1.0.0", "/ipfs/ping/1.0.0"):
+            stream = carrier.open_stream()
+            await propose(stream, protocol)
+            assert not await is_accepted(stream, protocol)
 
 
 def test_of_peers_that_come_and_go_the_last_are_known_and_members_always(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -570,14 +510,11 @@ def test_peers_cannot_flood_the_log_and_after_a_minute_they_are_heard_of_again(
         trio.run(later, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_nothing_is_kept_of_who_has_left() -> None:
-    async def story() -> None:
-        async with node_and_client() as (node, client):
-            await answers(client, node)
-            for carrier in carriers_of(client):
-                carrier.end("it leaves")
-            muxer = node._host.muxer  # type: ignore[attr-defined]
-            await until(lambda: not muxer._taken, "its streams are seen to")
-            assert not muxer._carriers and not muxer._unread_bytes
-
-    trio.run(story)
+async def test_nothing_is_kept_of_who_has_left() -> None:
+    async with node_and_client() as (node, client):
+        await answers(client, node)
+        for carrier in carriers_of(client):
+            carrier.end("it leaves")
+        muxer = node._host.muxer  # type: ignore[attr-defined]
+        await until(lambda: not muxer._taken, "its streams are seen to")
+        assert not muxer._carriers and not muxer._unread_bytes

@@ -8,22 +8,19 @@ import trio.testing
 from tauraft.transport.libp2p.stream_scheduler import TASKS_AT_ONCE, StreamScheduler
 
 
-def test_connections_take_turns_and_a_few_tasks_run_in_a_pass() -> None:
-    async def story() -> None:
-        scheduler, run = StreamScheduler(), list[str]()
-        for _ in range(10 * TASKS_AT_ONCE):
-            scheduler.add("flood", lambda: run.append("flood"))
-        scheduler.add("other", lambda: run.append("other"))
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(scheduler.run)
-            for _ in range(3):
-                await trio.lowlevel.checkpoint()
-            assert 0 < len(run) <= 3 * TASKS_AT_ONCE and run[1] == "other"
-            await trio.testing.wait_all_tasks_blocked()
-            assert len(run) == 10 * TASKS_AT_ONCE + 1
-            scheduler.add("later", lambda: run.append("later"))
-            await trio.testing.wait_all_tasks_blocked()
-            assert run[-1] == "later"
-            nursery.cancel_scope.cancel()
-
-    trio.run(story)
+async def test_connections_take_turns_and_a_few_tasks_run_in_a_pass() -> None:
+    scheduler, run = StreamScheduler(), list[str]()
+    for _ in range(10 * TASKS_AT_ONCE):
+        scheduler.add("flood", lambda: run.append("flood"))
+    scheduler.add("other", lambda: run.append("other"))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(scheduler.run)
+        for _ in range(3):
+            await trio.lowlevel.checkpoint()
+        assert 0 < len(run) <= 3 * TASKS_AT_ONCE and run[1] == "other"
+        await trio.testing.wait_all_tasks_blocked()
+        assert len(run) == 10 * TASKS_AT_ONCE + 1
+        scheduler.add("later", lambda: run.append("later"))
+        await trio.testing.wait_all_tasks_blocked()
+        assert run[-1] == "later"
+        nursery.cancel_scope.cancel()

@@ -195,21 +195,18 @@ def test_a_large_entry_is_not_matched_with_each_of_its_watchers_while_it_is_appl
     assert run(partial(story, 50)) < 2 * run(partial(story, 5))
 
 
-def test_bookmarks_reach_every_idle_watcher_in_batches() -> None:
-    async def story() -> None:
-        served, watchers = Served(), 2 * TOLD_AT_ONCE + 1
-        watch_tenants(served, watchers)
-        served.write(Pin("unwatched", ""))
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(served.service.run)
-            await trio.testing.wait_all_tasks_blocked()
-            served.service.bookmark()
-            assert served.messages == TOLD_AT_ONCE
-            await trio.testing.wait_all_tasks_blocked()
-            nursery.cancel_scope.cancel()
-        assert served.messages == len(served.received) == watchers
-
-    trio.run(story)
+async def test_bookmarks_reach_every_idle_watcher_in_batches() -> None:
+    served, watchers = Served(), 2 * TOLD_AT_ONCE + 1
+    watch_tenants(served, watchers)
+    served.write(Pin("unwatched", ""))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(served.service.run)
+        await trio.testing.wait_all_tasks_blocked()
+        served.service.bookmark()
+        assert served.messages == TOLD_AT_ONCE
+        await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    assert served.messages == len(served.received) == watchers
 
 
 def test_a_blocked_watcher_goes_on_when_the_watch_that_filled_its_connection_ends(

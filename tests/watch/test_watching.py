@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from typing import Any
 
@@ -28,6 +28,7 @@ from tauraft.machine.registry import Registry
 from tauraft.protocol import Events, Response, ToClient, Watch, Watching, WatchStart, encode_records
 from tauraft.protocol.system import Activate
 from tauraft.service.watch_service import TOLD_AT_ONCE, WatchService, _Link, _Watcher
+from tests.async_tests import on_both_backends
 from tests.service.machine_replica import MachineHost, MachineReplica
 from tests.watch.board import BOARD, NOTES, AsyncBoard, Board, Clear, Note, Pin, PinMany
 
@@ -47,18 +48,6 @@ def cluster(host: MachineHost) -> Iterator[Primitives]:
 
 def awaited(host: MachineHost) -> AsyncPrimitives:
     return AsyncPrimitives(NAMESPACE, AsyncCaller(host.open, timeout=5, session_ttl=10, label="test"))
-
-
-def either_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    @pytest.mark.parametrize("loop", ["asyncio", "trio"])
-    def run(host: MachineHost, loop: str) -> None:
-        if loop == "asyncio":
-            asyncio.run(test(host))  # type: ignore[arg-type]
-        else:
-            trio.run(test, host)
-
-    run.__name__ = test.__name__
-    return run
 
 
 class Shelf(FSM, name="acme.shelf"):
@@ -352,29 +341,26 @@ class Deaf:
     def close(self) -> None: ...
 
 
-def test_a_watch_goes_on_at_a_replica_that_has_yet_to_apply_what_made_its_table() -> None:
-    async def story() -> None:
-        replica, told, confirmed = MachineReplica([Board]), list[ToClient](), list[Callable[[int | None], object]]()
-        applied, replica.machine = (
-            replica.machine,
-            Machine(replica.registry),
-        )  # as after a takeover: the new machine has not applied the log yet
-        replica.read_index = confirmed.append  # type: ignore[method-assign]
+async def test_a_watch_goes_on_at_a_replica_that_has_yet_to_apply_what_made_its_table() -> None:
+    replica, told, confirmed = MachineReplica([Board]), list[ToClient](), list[Callable[[int | None], object]]()
+    applied, replica.machine = (
+        replica.machine,
+        Machine(replica.registry),
+    )  # as after a takeover: the new machine has not applied the log yet
+    replica.read_index = confirmed.append  # type: ignore[method-assign]
 
-        class End:
-            is_closed = False
-            deliver = staticmethod(told.append)
+    class End:
+        is_closed = False
+        deliver = staticmethod(told.append)
 
-        service = WatchService(replica)
-        service.watch(End(), Watch(1, NOTES.full, b"", b"", WatchStart.CURSOR, b"c", 1, WINDOW_BYTES))
-        service.confirm()
-        assert told == []
-        replica.machine = applied
-        [done] = confirmed
-        done(replica.applied_index)
-        assert [type(message) for message in told] == [Response, Watching]
-
-    trio.run(story)
+    service = WatchService(replica)
+    service.watch(End(), Watch(1, NOTES.full, b"", b"", WatchStart.CURSOR, b"c", 1, WINDOW_BYTES))
+    service.confirm()
+    assert told == []
+    replica.machine = applied
+    [done] = confirmed
+    done(replica.applied_index)
+    assert [type(message) for message in told] == [Response, Watching]
 
 
 def test_of_a_link_that_breaks_inside_a_frame_the_whole_ones_before_it_are_not_asked_for_again() -> None:
@@ -412,7 +398,7 @@ def test_a_watch_is_refused_in_a_forked_child(cluster: Primitives) -> None:
         assert isinstance(watch.next(5), Frame)
 
 
-@either_loop
+@on_both_backends
 async def test_a_third_partys_handle_watches(host: MachineHost) -> None:
     async with awaited(host) as cluster:
         board = AsyncBoard(cluster)
@@ -427,44 +413,39 @@ async def test_a_third_partys_handle_watches(host: MachineHost) -> None:
                 await watch.next(0.01)
 
 
-def test_cancelled_at_every_step_of_next_nothing_is_lost(host: MachineHost) -> None:
-    async def story() -> None:
-        async with awaited(host) as cluster, cluster.watch(NOTES) as watch:
-            revisions, seen = [], []
+@pytest.mark.backend("asyncio")
+async def test_cancelled_at_every_step_of_next_nothing_is_lost(host: MachineHost) -> None:
+    async with awaited(host) as cluster, cluster.watch(NOTES) as watch:
+        revisions, seen = [], []
 
-            async def take() -> None:
-                seen.append((await watch.next()).revision)
+        async def take() -> None:
+            seen.append((await watch.next()).revision)
 
-            for steps in range(60):
-                task = asyncio.create_task(take())
-                for _ in range(steps % 5):
-                    await asyncio.sleep(0)
-                revisions.append(await cluster.submit(Pin("a", str(steps))))
-                for _ in range(steps % 7):
-                    await asyncio.sleep(0)
-                task.cancel()
-                try:
-                    await task
-                except asyncio.CancelledError:
-                    pass
-            while len(seen) < len(revisions):
-                seen.append((await watch.next(5)).revision)
-            assert seen == revisions
-
-    asyncio.run(story())
+        for steps in range(60):
+            task = asyncio.create_task(take())
+            for _ in range(steps % 5):
+                await asyncio.sleep(0)
+            revisions.append(await cluster.submit(Pin("a", str(steps))))
+            for _ in range(steps % 7):
+                await asyncio.sleep(0)
+            task.cancel()
+            try:
+                await task
+            except asyncio.CancelledError:
+                pass
+        while len(seen) < len(revisions):
+            seen.append((await watch.next(5)).revision)
+        assert seen == revisions
 
 
-def test_cancelled_while_entering_nothing_stays_subscribed(host: MachineHost) -> None:
-    async def story() -> None:
-        async with awaited(host) as cluster:
-            for steps in range(20):
-                with trio.move_on_after(steps * 0.0002):
-                    async with cluster.watch(NOTES):
-                        await trio.sleep_forever()
-            await cluster.submit(Pin("a", "x"))
-            assert host.service._watches._all() == []
-
-    trio.run(story)
+async def test_cancelled_while_entering_nothing_stays_subscribed(host: MachineHost) -> None:
+    async with awaited(host) as cluster:
+        for steps in range(20):
+            with trio.move_on_after(steps * 0.0002):
+                async with cluster.watch(NOTES):
+                    await trio.sleep_forever()
+        await cluster.submit(Pin("a", "x"))
+        assert host.service._watches._all() == []
 
 
 class Deafened:

@@ -125,156 +125,147 @@ def test_reconnected_a_hundred_times_on_other_nodes_a_watch_has_no_gap_and_no_du
         run_world(seed, story)
 
 
-def test_a_slow_watcher_costs_bounded_memory_on_both_sides() -> None:
-    async def story(world: World) -> None:
-        world.plugins = [Board]
-        world.start_all()
-        await world.wait_for_leader()
+@pytest.mark.simulation(seed=1)
+async def test_a_slow_watcher_costs_bounded_memory_on_both_sides(world: World) -> None:
+    world.plugins = [Board]
+    world.start_all()
+    await world.wait_for_leader()
+    for node in world.nodes:
+        assert node.replica is not None
+        node.replica.machine.change_log._max_bytes = 1 << 20
+    async with world.client() as writer, Roamer(world, "roamer", 10.0) as roamer:
+        await writer.opened()
+        await roamer.opened()
+        slow = await roamer.watch(request())
+        slow.is_reading = False
+        text = "x" * 20_000
+        for number in range(400):
+            last = await writer.submit(Pin(f"{number % 10}", text))
+            if number % 100 == 50:
+                await roamer.cut()
+            slow.read()
+        await trio.sleep(5)
+        slow.read()
+        assert slow.most_buffered <= WINDOW_BYTES + (64 << 10) + len(text) * 2
         for node in world.nodes:
             assert node.replica is not None
-            node.replica.machine.change_log._max_bytes = 1 << 20
-        async with world.client() as writer, Roamer(world, "roamer", 10.0) as roamer:
-            await writer.opened()
-            await roamer.opened()
-            slow = await roamer.watch(request())
-            slow.is_reading = False
-            text = "x" * 20_000
-            for number in range(400):
-                last = await writer.submit(Pin(f"{number % 10}", text))
-                if number % 100 == 50:
-                    await roamer.cut()
-                slow.read()
-            await trio.sleep(5)
+            assert node.replica.machine.change_log._bytes <= 1 << 20
+        slow.is_reading = True
+        for _ in range(100):
             slow.read()
-            assert slow.most_buffered <= WINDOW_BYTES + (64 << 10) + len(text) * 2
-            for node in world.nodes:
-                assert node.replica is not None
-                assert node.replica.machine.change_log._bytes <= 1 << 20
-            slow.is_reading = True
-            for _ in range(100):
-                slow.read()
-                await trio.sleep(0.1)
-            *frames, state = slow.seen
-            assert isinstance(state, State)
-            assert state.revision >= last
-            assert len(state.rows) == 10
-            assert frames and all(isinstance(frame, Frame) for frame in frames)
-            later = await writer.submit(Pin("later", "x"))
-            await trio.sleep(1)
-            slow.read()
-            assert slow.seen[-1].revision == later
-
-    run_world(1, story)
+            await trio.sleep(0.1)
+        *frames, state = slow.seen
+        assert isinstance(state, State)
+        assert state.revision >= last
+        assert len(state.rows) == 10
+        assert frames and all(isinstance(frame, Frame) for frame in frames)
+        later = await writer.submit(Pin("later", "x"))
+        await trio.sleep(1)
+        slow.read()
+        assert slow.seen[-1].revision == later
 
 
-def test_a_replica_that_lags_behind_the_cursor_waits_rather_than_resyncs() -> None:
-    async def story(world: World) -> None:
-        world.plugins = [Board]
-        world.start_all()
-        leader = await world.wait_for_leader()
-        followers = [node for node in world.nodes if node is not leader]
-        async with world.client() as writer, Roamer(world, "roamer", 60.0) as roamer:
-            await writer.opened()
-            await roamer.opened()
-            while roamer.attached_to != leader.peer_id:
-                await roamer.cut()
-                await trio.sleep(0.5)
-            watched = await roamer.watch(request())
-            lagging = world.nodes[(roamer.links + 1) % 3]
-            assert lagging in followers
-            # This partition separates the lagging node from its peers, while the roamer can still reach it.
-            others = [node.peer_id for node in world.nodes if node is not lagging]
-            world.network.partition([lagging.peer_id, "roamer"], [*others, "client-1"])
-            world.network.heal()
-            await writer.submit(Pin("a", "one"))
-            await trio.sleep(1)
-            watched.read()
-            assert len(watched.seen) == 1
-            world.network.partition([lagging.peer_id, "roamer"], [*others, "client-1"])
-            await writer.submit(Pin("a", "two"), timeout_s=30)
+@pytest.mark.simulation(seed=3)
+async def test_a_replica_that_lags_behind_the_cursor_waits_rather_than_resyncs(world: World) -> None:
+    world.plugins = [Board]
+    world.start_all()
+    leader = await world.wait_for_leader()
+    followers = [node for node in world.nodes if node is not leader]
+    async with world.client() as writer, Roamer(world, "roamer", 60.0) as roamer:
+        await writer.opened()
+        await roamer.opened()
+        while roamer.attached_to != leader.peer_id:
             await roamer.cut()
-            await trio.sleep(3)
-            watched.read()
-            assert len(watched.seen) == 1
-            world.network.heal()
-            await trio.sleep(10)
-            watched.read()
-            assert [type(frame) for frame in watched.seen] == [Frame, Frame]
-
-    run_world(3, story)
-
-
-def test_a_snapshot_that_is_installed_tells_the_state_to_whoever_watches_there() -> None:
-    async def story(world: World) -> None:
-        world.plugins = [Board]
-        world.snapshot_commands = 40
-        world.start_all()
-        leader = await world.wait_for_leader()
-        async with world.client() as writer, Roamer(world, "roamer", 600.0) as roamer:
-            await writer.opened()
-            await roamer.opened()
-            while roamer.attached_to == leader.peer_id:
-                await roamer.cut()
-                await trio.sleep(0.5)
-            watched = await roamer.watch(request())
-            absent = next(node for node in world.nodes if node.peer_id == roamer.attached_to)
-            roamer.stays_with = absent.peer_id
-            await writer.submit(Pin("before", "x"))
-            await trio.sleep(1)
-            assert absent.replica is not None
-            # Loading its own snapshot also restarts the node's change log.
-            has_own_snapshot = absent.replica._log.snapshot.index > 0
-            await absent.kill()
-            for number in range(700):  # more entries than the leader retains, so it must send a snapshot
-                last = await writer.submit(Pin(f"{number:03}", "y"), timeout_s=30)
-            absent.start()
-            await trio.sleep(20)
-            assert absent.replica is not None
-            assert absent.replica.machine.change_log.restarts == 1 + has_own_snapshot
-            later = await writer.submit(Pin("later", "x"))
-            await trio.sleep(2)
-            watched.read()
-            first, state, *rest = watched.seen
-            assert isinstance(first, Frame)
-            assert isinstance(state, State)
-            assert first.revision < state.revision
-            assert state.revision >= last - 40
-            told = [key for key, _ in state.rows]
-            told += [change.key for frame in rest if isinstance(frame, Frame) for change in frame.changes]
-            assert sorted(told) == sorted(["before", *[f"{n:03}" for n in range(700)], "later"])
-            assert rest[-1].revision == later
-
-    run_world(5, story)
+            await trio.sleep(0.5)
+        watched = await roamer.watch(request())
+        lagging = world.nodes[(roamer.links + 1) % 3]
+        assert lagging in followers
+        # This partition separates the lagging node from its peers, while the roamer can still reach it.
+        others = [node.peer_id for node in world.nodes if node is not lagging]
+        world.network.partition([lagging.peer_id, "roamer"], [*others, "client-1"])
+        world.network.heal()
+        await writer.submit(Pin("a", "one"))
+        await trio.sleep(1)
+        watched.read()
+        assert len(watched.seen) == 1
+        world.network.partition([lagging.peer_id, "roamer"], [*others, "client-1"])
+        await writer.submit(Pin("a", "two"), timeout_s=30)
+        await roamer.cut()
+        await trio.sleep(3)
+        watched.read()
+        assert len(watched.seen) == 1
+        world.network.heal()
+        await trio.sleep(10)
+        watched.read()
+        assert [type(frame) for frame in watched.seen] == [Frame, Frame]
 
 
-def test_rows_that_were_wrong_on_one_replica_are_told_again_when_they_are_put_right() -> None:
+@pytest.mark.simulation(seed=5)
+async def test_a_snapshot_that_is_installed_tells_the_state_to_whoever_watches_there(world: World) -> None:
+    world.plugins = [Board]
+    world.snapshot_commands = 40
+    world.start_all()
+    leader = await world.wait_for_leader()
+    async with world.client() as writer, Roamer(world, "roamer", 600.0) as roamer:
+        await writer.opened()
+        await roamer.opened()
+        while roamer.attached_to == leader.peer_id:
+            await roamer.cut()
+            await trio.sleep(0.5)
+        watched = await roamer.watch(request())
+        absent = next(node for node in world.nodes if node.peer_id == roamer.attached_to)
+        roamer.stays_with = absent.peer_id
+        await writer.submit(Pin("before", "x"))
+        await trio.sleep(1)
+        assert absent.replica is not None
+        # Loading its own snapshot also restarts the node's change log.
+        has_own_snapshot = absent.replica._log.snapshot.index > 0
+        await absent.kill()
+        for number in range(700):  # more entries than the leader retains, so it must send a snapshot
+            last = await writer.submit(Pin(f"{number:03}", "y"), timeout_s=30)
+        absent.start()
+        await trio.sleep(20)
+        assert absent.replica is not None
+        assert absent.replica.machine.change_log.restarts == 1 + has_own_snapshot
+        later = await writer.submit(Pin("later", "x"))
+        await trio.sleep(2)
+        watched.read()
+        first, state, *rest = watched.seen
+        assert isinstance(first, Frame)
+        assert isinstance(state, State)
+        assert first.revision < state.revision
+        assert state.revision >= last - 40
+        told = [key for key, _ in state.rows]
+        told += [change.key for frame in rest if isinstance(frame, Frame) for change in frame.changes]
+        assert sorted(told) == sorted(["before", *[f"{n:03}" for n in range(700)], "later"])
+        assert rest[-1].revision == later
+
+
+@pytest.mark.simulation(seed=3)
+async def test_rows_that_were_wrong_on_one_replica_are_told_again_when_they_are_put_right(world: World) -> None:
     """No command runs between the wrong and the repaired state, so both have the same revision."""
-
-    async def story(world: World) -> None:
-        world.plugins = [Board]
-        world.start_all()
-        leader = await world.wait_for_leader()
-        node = next(node for node in world.nodes if node is not leader)
-        await world.wait_until(lambda: node.is_up)
-        assert node.replica is not None
-        tables, applying = node.replica.machine.tables, node.replica.applying
-        async with world.client(home=leader) as writer, Roamer(world, "roamer", 10.0) as roamer:
-            roamer.stays_with = node.peer_id
-            await writer.opened()
-            await roamer.opened()
-            revision = await writer.submit(Pin("a", "right"))
-            await caught_up(world, world.nodes)
-            tables.begin()
-            tables.writer = "acme.board"
-            tables[TABLE]["a"] = Note("wrong", 0, 0)
-            tables.commit()
-            watched = await roamer.watch(request(with_state=True))
-            applying.renew("acme.board")
-            await world.wait_until(lambda: not applying.is_renewing)
-            await trio.sleep(1)
-            watched.read()
-            texts = [[note.text for _, note in state.rows] for state in watched.seen if isinstance(state, State)]
-            assert texts == [["wrong"], ["right"]]
-            assert {state.revision for state in watched.seen} == {revision}
-
-    run_world(3, story)
+    world.plugins = [Board]
+    world.start_all()
+    leader = await world.wait_for_leader()
+    node = next(node for node in world.nodes if node is not leader)
+    await world.wait_until(lambda: node.is_up)
+    assert node.replica is not None
+    tables, applying = node.replica.machine.tables, node.replica.applying
+    async with world.client(home=leader) as writer, Roamer(world, "roamer", 10.0) as roamer:
+        roamer.stays_with = node.peer_id
+        await writer.opened()
+        await roamer.opened()
+        revision = await writer.submit(Pin("a", "right"))
+        await caught_up(world, world.nodes)
+        tables.begin()
+        tables.writer = "acme.board"
+        tables[TABLE]["a"] = Note("wrong", 0, 0)
+        tables.commit()
+        watched = await roamer.watch(request(with_state=True))
+        applying.renew("acme.board")
+        await world.wait_until(lambda: not applying.is_renewing)
+        await trio.sleep(1)
+        watched.read()
+        texts = [[note.text for _, note in state.rows] for state in watched.seen if isinstance(state, State)]
+        assert texts == [["wrong"], ["right"]]
+        assert {state.revision for state in watched.seen} == {revision}

@@ -252,11 +252,8 @@ def test_a_read_is_fresh_even_if_it_repeats_a_request_id(api: Served) -> None:
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-def test_an_async_cluster_is_served_too(backend: str) -> None:
-    async def story() -> None:
-        async with tauraft.AsyncCluster("/raft/api", storage="memory", encryption_key=KEY.secret) as cluster:
-            with serving(cluster) as api:
-                await anyio.to_thread.run_sync(api.ok, "POST", "/counters/n/add")
-            assert await cluster.counter("n").get() == 1
-
-    anyio.run(story, backend=backend)
+async def test_an_async_cluster_is_served_too(backend: str) -> None:
+    async with tauraft.AsyncCluster("/raft/api", storage="memory", encryption_key=KEY.secret) as cluster:
+        with serving(cluster) as api:
+            await anyio.to_thread.run_sync(api.ok, "POST", "/counters/n/add")
+        assert await cluster.counter("n").get() == 1

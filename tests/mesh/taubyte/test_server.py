@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Awaitable, Callable
-from functools import partial, wraps
+from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
+import pytest
 import trio
 import trio.testing
 
@@ -14,6 +15,7 @@ from tauraft.keys import Key, Rank
 from tauraft.limits import MAX_UNAUTHENTICATED, MAX_VALUE_BYTES
 from tauraft.mesh.taubyte import server
 from tauraft.transport.libp2p.guarded_tcp import Gate, GuardedStream
+from tests.async_tests import async_fixture
 from tests.mesh.taubyte.peer import answer_in, header, request, sealed, unsealed
 
 KEY = bytes(32)
@@ -58,24 +60,17 @@ class Bench:
         return await is_success(await self.open(peer_id, command()))
 
 
-def on_a_bench(test: Callable[[Bench], Awaitable[None]]) -> Callable[[], None]:
-    async def main() -> None:
-        async with trio.open_nursery() as nursery:
-            bench = Bench(nursery)
-            try:
-                with trio.fail_after(60):
-                    await test(bench)
-            finally:
-                nursery.cancel_scope.cancel()
-                for sock in bench.sockets:
-                    sock.close()
-
-    @wraps(test, assigned=("__name__", "__qualname__"))
-    def run() -> None:
-        trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0.01))
-
-    del run.__wrapped__  # otherwise pytest would look for a fixture named bench
-    return run
+@async_fixture
+async def bench() -> AsyncIterator[Bench]:
+    async with trio.open_nursery() as nursery:
+        bench = Bench(nursery)
+        try:
+            with trio.fail_after(60):
+                yield bench
+        finally:
+            nursery.cancel_scope.cancel()
+            for sock in bench.sockets:
+                sock.close()
 
 
 def command(size_bytes: int = 1, key: bytes = KEY) -> bytes:
@@ -94,7 +89,7 @@ def is_open(stream: trio.SocketStream) -> bool:
     return not stream.socket.is_readable()
 
 
-@on_a_bench
+@pytest.mark.virtual_clock(autojump_threshold=0.01)
 async def test_a_request_may_arrive_in_single_bytes(bench: Bench) -> None:
     stream = await bench.open("peer")
     for byte in command():
@@ -103,19 +98,19 @@ async def test_a_request_may_arrive_in_single_bytes(bench: Bench) -> None:
     assert await is_success(stream)
 
 
-@on_a_bench
+@pytest.mark.virtual_clock(autojump_threshold=0.01)
 async def test_a_truncated_request_is_not_run(bench: Bench) -> None:
     stream = await bench.open("peer", command()[:-1])
     await stream.send_eof()
     assert (await received(stream), bench.started) == (b"", 0)
 
 
-@on_a_bench
+@pytest.mark.virtual_clock(autojump_threshold=0.01)
 async def test_a_huge_request_is_refused_before_its_body_is_sent(bench: Bench) -> None:
     assert answer_in(await received(await bench.open("peer", header(2**62))))["code"] == "too-large"
 
 
-@on_a_bench
+@pytest.mark.virtual_clock(autojump_threshold=0.01)
 async def test_a_slow_sender_is_cut_off_even_if_it_is_known_and_makes_progress(bench: Bench) -> None:
     assert await bench.is_served("known")
     for peer_id in "stranger", "known":
@@ -127,7 +122,7 @@ async def test_a_slow_sender_is_cut_off_even_if_it_is_known_and_makes_progress(b
         assert not is_open(stream)
 
 
-@on_a_bench
+@pytest.mark.virtual_clock(autojump_threshold=0.01)
 async def test_a_peer_that_does_not_read_its_answer_is_cut_off(bench: Bench) -> None:
     bench.answer = {"value": bytes(4 * MAX_VALUE_BYTES)}
     stream = await bench.open("peer", command())
@@ -135,7 +130,7 @@ async def test_a_peer_that_does_not_read_its_answer_is_cut_off(bench: Bench) -> 
     assert len(await received(stream)) < 4 * MAX_VALUE_BYTES
 
 
-@on_a_bench
+@pytest.mark.virtual_clock(autojump_threshold=0.01)
 async def test_silent_strangers_evict_each_other_but_lock_nobody_out(bench: Bench) -> None:
     assert await bench.is_served("known")
     frame = command()
@@ -147,7 +142,7 @@ async def test_silent_strangers_evict_each_other_but_lock_nobody_out(bench: Benc
     assert await bench.is_served("newcomer")
 
 
-@on_a_bench
+@pytest.mark.virtual_clock(autojump_threshold=0.01)
 async def test_a_peer_is_a_stranger_again_after_a_wrong_key(bench: Bench) -> None:
     assert await bench.is_served("peer")
     assert answer_in(await received(await bench.open("peer", command(key=b"w" * 32))))["code"] == "wrong-key"
@@ -155,7 +150,7 @@ async def test_a_peer_is_a_stranger_again_after_a_wrong_key(bench: Bench) -> Non
     assert not is_open(silent[0])
 
 
-@on_a_bench
+@pytest.mark.virtual_clock(autojump_threshold=0.01)
 async def test_only_a_few_strangers_may_send_large_requests_at_once(bench: Bench) -> None:
     streams = [await bench.open("stranger", header(10**6)) for _ in range(server.MAX_LARGE_UNAUTHENTICATED + 1)]
     assert answer_in(await received(streams.pop()))["code"] == "overloaded"
@@ -163,7 +158,7 @@ async def test_only_a_few_strangers_may_send_large_requests_at_once(bench: Bench
     assert await bench.is_served("newcomer")
 
 
-@on_a_bench
+@pytest.mark.virtual_clock(autojump_threshold=0.01)
 async def test_the_excess_requests_of_a_peer_wait_and_leave_capacity_for_others(bench: Bench) -> None:
     bench.may_finish = trio.Event()
     streams = [await bench.open("busy", command()) for _ in range(server.MAX_RUNNING + 1)]
@@ -174,7 +169,7 @@ async def test_the_excess_requests_of_a_peer_wait_and_leave_capacity_for_others(
     assert all([await is_success(stream) for stream in streams])
 
 
-@on_a_bench
+@pytest.mark.virtual_clock(autojump_threshold=0.01)
 async def test_a_request_that_gets_no_turn_is_refused_and_not_run(bench: Bench) -> None:
     bench.may_finish = trio.Event()
     streams = [await bench.open(f"peer {number}", command()) for number in range(server.MAX_RUNNING + 1)]

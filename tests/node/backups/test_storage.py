@@ -45,20 +45,17 @@ def broken() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("scheme", ["file", "memory"])
-def test_each_namespace_has_its_own_files(tmp_path: Path, scheme: str) -> None:
-    async def story() -> None:
-        one, nested = (FsspecStorage(f"{scheme}://{tmp_path}/", name) for name in ("/raft/a", "/raft/a/b"))
-        assert await one.list() == {} and await read_sign(one) is None
-        await one.write("x.tar", [b"ab", b"c"])
-        await nested.write("y.tar", [b"d"])
-        pieces: list[bytes] = []
-        assert await one.read("x.tar", pieces.append) and pieces == [b"abc"]
-        assert (await one.list(), await nested.list()) == ({"x.tar": 3}, {"y.tar": 1})
-        for _ in range(2):
-            await one.delete("x.tar")
-        assert not await one.read("x.tar", pieces.append)
-
-    trio.run(story)
+async def test_each_namespace_has_its_own_files(tmp_path: Path, scheme: str) -> None:
+    one, nested = (FsspecStorage(f"{scheme}://{tmp_path}/", name) for name in ("/raft/a", "/raft/a/b"))
+    assert await one.list() == {} and await read_sign(one) is None
+    await one.write("x.tar", [b"ab", b"c"])
+    await nested.write("y.tar", [b"d"])
+    pieces: list[bytes] = []
+    assert await one.read("x.tar", pieces.append) and pieces == [b"abc"]
+    assert (await one.list(), await nested.list()) == ({"x.tar": 3}, {"y.tar": 1})
+    for _ in range(2):
+        await one.delete("x.tar")
+    assert not await one.read("x.tar", pieces.append)
 
 
 def test_a_local_folder_is_private(tmp_path: Path) -> None:
