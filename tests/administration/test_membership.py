@@ -9,6 +9,7 @@ from tauraft.errors import NotLeader, Refused
 from tauraft.machine.tables import MemoryRow
 from tauraft.simulator.world import World
 from tauraft_primitives.kv.messages import Put
+from tests.simulator.helpers import serves
 
 
 @pytest.mark.simulation(seed=1)
@@ -32,13 +33,6 @@ async def test_a_change_that_the_next_leader_overwrote_is_not_reported_as_done(w
             await client.submit(Put("k", b"v"))
         world.network.heal()
     assert len(new.replica.raft.membership.voters) == 3
-
-
-async def serves(world: World) -> None:
-    with trio.fail_after(30):
-        async with world.client() as client:
-            await client.opened()
-            await client.submit(Put("k", b"v"))
 
 
 @pytest.mark.simulation(seed=1, replicas=2)

@@ -7,8 +7,8 @@ import pytest
 from tauraft.administration import report
 from tauraft.doctor.findings import examination
 from tauraft.simulator.world import World
-from tests.replica.test_divergence import Write, is_suspended_everywhere, start_biased
-from tests.replica.test_plugin_upgrades import NAME, Picky, Tally, Wise
+from tests.replica.biased_plugin import Write, is_suspended_everywhere, start_biased
+from tests.replica.tally_versions import NAME, Picky, Tally, Wise
 
 
 @pytest.mark.parametrize(

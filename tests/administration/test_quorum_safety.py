@@ -16,8 +16,7 @@ from tauraft.errors import InvalidCommand, Refused
 from tauraft.facade.status import status_of
 from tauraft.replica.health import states as health
 from tauraft.simulator.world import SimulatedNode, World, run_world
-from tests.administration.test_membership import serves
-from tests.administration.test_transfer import started
+from tests.simulator.helpers import serves, started
 
 # One letter describes each member. The members are called "0", "1" and so on.
 KINDS: dict[str, dict[str, Any]] = {

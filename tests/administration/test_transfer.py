@@ -8,6 +8,7 @@ import trio
 from tauraft.errors import Refused, TauraftError, Unavailable
 from tauraft.names import peer_id_named
 from tauraft.simulator.world import SimulatedNode, World
+from tests.simulator.helpers import started
 
 ALIASES = {
     "12D3KooWaaa111": ("web", "host1"),
@@ -15,14 +16,6 @@ ALIASES = {
     "12D3KooWccc332": ("tauraft up", "host2"),
     "12D3KooWddd444": ("", ""),
 }
-
-
-async def started(world: World) -> list[SimulatedNode]:
-    """Start all nodes, and return them with the leader first."""
-    world.start_all()
-    leader = await world.wait_for_leader()
-    await trio.sleep(1)
-    return sorted(world.nodes, key=lambda node: node is not leader)
 
 
 @pytest.mark.parametrize("name", ["12D3KooWaaa111", "aaa111", "...aaa111", "web", "host1"])

@@ -9,7 +9,7 @@ import threading
 
 import pytest
 
-from tests.cli.test_commands import Shell, shell as shell
+from tests.cli.shell import Shell, shell as shell
 from tools.quick_python import QuickPython
 
 pytestmark = pytest.mark.middle

@@ -25,7 +25,7 @@ from tauraft_primitives.cron.messages import Begin, Finish, Output, Register, Se
 from tauraft_primitives.cron.options import Changes
 from tests.cluster.conftest import processes as processes
 from tests.cluster.harness import Processes
-from tests.cluster.test_two_releases import of_tree, tree_of
+from tests.cluster.release_trees import of_tree, tree_of
 
 YEARLY = "0 0 1 1 *"
 # For each option, a value on the command line and what it means. None of them is the default.

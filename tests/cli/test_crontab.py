@@ -17,9 +17,9 @@ from tauraft.cli.main import main
 from tauraft_plugins.cron.crontab import parse
 from tauraft_plugins.cron.crontab_names import job_names
 from tauraft_primitives.cron.messages import TickRow
-from tests.cli.test_commands import NAMESPACE, Shell, shell as shell
+from tests.cli.shell import NAMESPACE, Shell, shell as shell
 from tests.polling import wait_until
-from tests.primitives.test_cron_child import is_alive
+from tests.processes import is_alive
 from tools.quick_python import QuickPython
 
 Check = Callable[..., tuple[object, str, str]]

@@ -12,10 +12,10 @@ import psutil
 import pytest
 
 from tauraft.cli.demo import Verdict, story
-from tests.cli.test_lock import is_alive
 from tests.docs.outputs import ANY_NUMBER, matches, shown_outputs
 from tests.docs.pages import ROOT
 from tests.polling import wait_until
+from tests.processes import is_alive
 
 
 @pytest.mark.middle

@@ -6,7 +6,7 @@ from click.testing import CliRunner
 
 from tauraft.testing import MemoryCluster
 from tauraft_plugins.elections.cli import election
-from tests.cli.test_listing import cluster as cluster
+from tests.cli.memory_cluster import cluster as cluster
 
 
 def test_the_delay_of_an_election_is_shown_and_ended(cluster: MemoryCluster) -> None:

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
 
-from tauraft.cli import Target, listing
+from tauraft.cli import listing
 from tauraft.testing import MemoryCluster
 from tauraft_plugins.cron.cli import cron
 from tauraft_plugins.elections.cli import election
 from tauraft_plugins.groups.cli import group
 from tauraft_plugins.locks.cli import lock
 from tauraft_plugins.queues.cli import queue
+from tests.cli.memory_cluster import cluster
+
+__all__ = ["cluster"]
 
 COUNT = 7
 LISTS: dict[str, tuple[Any, list[str], str, Callable[[MemoryCluster, str], Any]]] = {
@@ -26,18 +28,6 @@ LISTS: dict[str, tuple[Any, list[str], str, Callable[[MemoryCluster, str], Any]]
     "members": (group, ["members", "g"], "id", lambda cluster, name: cluster.group("g").join(id=name)),
     "queues": (queue, ["list"], "name", lambda cluster, name: cluster.queue(name).put(b"item")),
 }
-
-
-@pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryCluster]:
-    with MemoryCluster() as made:
-
-        @contextmanager
-        def client(self: Target, **_: Any) -> Iterator[MemoryCluster]:
-            yield made
-
-        monkeypatch.setattr(Target, "client", client)
-        yield made
 
 
 @pytest.mark.parametrize("field", LISTS)

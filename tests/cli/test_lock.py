@@ -10,23 +10,16 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import psutil
 import pytest
 
-from tests.cli.test_commands import Shell, shell as shell
+from tests.cli.shell import Shell, shell as shell
 from tests.polling import wait_until
+from tests.processes import is_alive
 from tools.quick_python import QuickPython
 
 pytestmark = pytest.mark.middle
 
 SAY_AND_SLEEP = "import os, time; print(os.getpid(), flush=True); time.sleep(60)"
-
-
-def is_alive(pid: int) -> bool:
-    try:
-        return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
-    except psutil.NoSuchProcess:
-        return False
 
 
 class UnderLock:

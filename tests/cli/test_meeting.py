@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.cli.test_commands import NAMESPACE, Shell, shell as shell
+from tests.cli.shell import NAMESPACE, Shell, shell as shell
 from tests.polling import wait_until
 from tools.quick_python import QuickPython
 

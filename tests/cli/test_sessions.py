@@ -11,7 +11,7 @@ from tauraft.cli.sessions import session
 from tauraft.facade.delegate import Delegate
 from tauraft.keys import Rank
 from tauraft.testing import MemoryCluster
-from tests.cli.test_listing import cluster as cluster
+from tests.cli.memory_cluster import cluster as cluster
 
 
 def test_a_listed_session_can_be_ended(cluster: MemoryCluster) -> None:

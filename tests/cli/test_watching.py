@@ -20,10 +20,9 @@ from tauraft_plugins.groups.cli import MemberLines
 from tauraft_plugins.queues.cli import ItemLines
 from tauraft_primitives.groups.messages import MEMBERS, Join, LeaveGroup, members_of
 from tauraft_primitives.queues.messages import ITEMS, Enqueue, Pop, items_of
-from tests.facade.test_election_facade import end_session
-from tests.facade.test_facade import blocking
-from tests.facade.test_holds import InThread
-from tests.facade.test_queue_facade import waiters
+from tests.facade.concurrency import InThread
+from tests.facade.facades import blocking, end_session
+from tests.facade.inspection import waiters
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 

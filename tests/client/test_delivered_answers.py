@@ -5,7 +5,7 @@ A real session talks to a real command service and state machine, on a mock cloc
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -14,67 +14,19 @@ import trio
 
 from tauraft import errors
 from tauraft.client.acknowledging import FEW_OUTSTANDING
-from tauraft.client.session import State
 from tauraft.client.waiters import NEVER
 from tauraft.fsm.payloads import encode_answer, encode_message
 from tauraft.limits import MAX_OUTSTANDING
-from tauraft.machine.batch import Item
 from tauraft.protocol import system
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT, ACKNOWLEDGEMENT_ANSWER
 from tauraft.replica.service_interface import Suspension
-from tauraft.service.command_service import CommandService
 from tauraft.testing import SimulatedCluster
 from tests.async_tests import async_fixture, run_on_virtual_clock
+from tests.client.reordering_session import Shop
 from tests.client.seats import GAVE_UP, SESSION_ENDED, Book, BookNow, Note, Outcomes, Seats, WaitForEver
-from tests.service.machine_replica import MachineReplica
-from tests.service.memory_replica import clock
-from tests.service.test_session_over_service import Result, World
+from tests.service.connected_session import Result
 
 WAITS = pytest.mark.parametrize("waits", [0, 1, FEW_OUTSTANDING + 1])
-
-
-class UnfairReplica(MachineReplica):
-    """Puts the system's commands before those of sessions, as a leader's queue may, and can lose proposals."""
-
-    lose_proposals = 0
-    acknowledgements = 0
-
-    def propose(self, items: Sequence[Item]) -> None:
-        if self.lose_proposals:
-            self.lose_proposals -= 1
-            return
-        self.acknowledgements += sum(item.payload == ACKNOWLEDGEMENT for item in items)
-        super().propose(items)
-        self._log.sort(key=lambda item: item.session != 0)
-
-
-class Shop(World):
-    def __init__(self, break_at: int | None) -> None:
-        super().__init__(break_at)
-        self.replica: Any = UnfairReplica([Seats], clock)
-        self.dialer.service = self.service = CommandService(self.replica, clock, call=self.replica.call)
-
-    @property
-    def seats(self) -> dict[int, str]:
-        return dict(self.replica.answer(Outcomes(), clock()))
-
-    async def answered(self, seat: int) -> Result:
-        """Book a seat. The answer reaches the session, and the caller does not take it yet."""
-        result = self.begin(Book(seat))
-        await result.value()
-        return result
-
-    async def close(self) -> None:
-        closed = trio.Event()
-        self.session.close(closed.set)
-        await closed.wait()
-        assert self.session.state is State.CLOSED and not self.replica.machine.sessions
-
-    async def kill(self) -> None:
-        self.dialer.is_down = True
-        self.dialer.cut()
-        await trio.sleep(30)
-        assert not self.replica.machine.sessions
 
 
 @asynccontextmanager

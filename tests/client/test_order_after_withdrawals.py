@@ -18,10 +18,10 @@ from tauraft.client.waiters import NEVER, Request
 from tauraft.fsm.payloads import encode_message
 from tauraft.protocol import Ask
 from tauraft.service.command_service import RETRY_NS
+from tests.client.reordering_session import Shop
 from tests.client.seats import GAVE_UP, Book, Outcomes, WaitForEver
-from tests.client.test_delivered_answers import Shop
+from tests.service.connected_session import Result
 from tests.service.memory_replica import S
-from tests.service.test_session_over_service import Result
 
 
 @asynccontextmanager

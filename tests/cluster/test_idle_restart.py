@@ -7,8 +7,8 @@ import time
 import pytest
 
 from tests.cluster.harness import Processes, Worker, WorkerError
-from tests.cluster.test_killed_nodes import voters
-from tests.cluster.test_two_releases import lead
+from tests.cluster.release_trees import lead
+from tests.cluster.voters import voters
 from tests.polling import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]

@@ -5,16 +5,14 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
-from tests.cluster.harness import ROOT, Processes, Worker, WorkerError
+from tests.cluster.harness import ROOT, Processes, WorkerError
+from tests.cluster.voters import voters
 from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle
 
-ROLES = "[m.role for m in cluster.members()]"
 POOL = """
 import sys, threading
 sys.path.insert(0, sys.argv[1])
@@ -28,13 +26,6 @@ with tauraft.Cluster("/raft/test", data_dir=sys.argv[2], preset="local") as clus
     stop.set()
     worker.join()
 """
-
-
-def voters(processes: Processes, count: int = 3, **options: Any) -> list[Worker]:
-    """Start ``count`` members, wait until all of them are voters, and return them with the leader first."""
-    started = processes.nodes(count, **options)
-    wait_until(lambda: started[0].ask(ROLES) == ["voter"] * count, "all founders become voters")
-    return sorted(started, key=lambda node: not node.ask("cluster.is_leader"))
 
 
 def test_after_a_kill_of_the_leader_another_leads_nothing_is_lost_and_it_comes_back_as_a_follower(

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.harness import ROOT, Processes, WorkerError
-from tests.cluster.test_two_releases import ORDERS, of_tree, tree_of, with_release
+from tests.cluster.release_trees import ORDERS, of_tree, tree_of, with_release
 from tests.polling import wait_until
 from tests.released.releases import RELEASES
 

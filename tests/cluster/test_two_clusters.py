@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from tests.cluster.command_line import NAMESPACE, tauraft
 from tests.cluster.harness import Processes, Worker, WorkerError
-from tests.cluster.test_ways_back import NAMESPACE, tauraft
 from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle

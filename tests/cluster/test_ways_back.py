@@ -2,25 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import time
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from tests.cluster.command_line import NAMESPACE, tauraft
 from tests.cluster.harness import Processes, Worker, WorkerError
 
 pytestmark = pytest.mark.middle
-NAMESPACE = "/raft/test"
-
-
-def tauraft(processes: Processes, *arguments: str, directory: str) -> Any:
-    """Run a command with ``--json``, and return its parsed output, or the error message if it fails."""
-    done = processes.tauraft(directory, *arguments)
-    if done.returncode:
-        return json.loads(done.stderr.splitlines()[-1])["error"]["message"]
-    return json.loads(done.stdout)
 
 
 def fill(node: Worker) -> None:

@@ -10,12 +10,10 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-import click
-
 import tauraft
-from tauraft.cli.main import root
 from tauraft.machine import change_log
 from tauraft.testing import MemoryCluster, SimulatedCluster
+from tests.docs.command_lines import why_wrong
 from tests.docs.pages import PAGES, ROOT, named, snippets
 
 SOURCES = [
@@ -41,29 +39,6 @@ def texts(path: Path) -> Iterator[str]:
         elif isinstance(node, ast.JoinedStr):
             yield "".join(str(part.value) if isinstance(part, ast.Constant) else "X" for part in node.values)
     yield from re.findall(r"#.*", source)
-
-
-def why_wrong(line: str) -> str | None:
-    """Return the first subcommand or option in ``line`` that tauraft does not know, or None.
-
-    A line looks like ``kv put K V``, ``counter add|get`` or ``lock run NAME -- COMMAND``.
-    """
-    commands: list[click.Command] = [root]
-    known = {option for parameter in root.params for option in parameter.opts}
-    for word in line.split():
-        if word == "--":
-            break
-        if word.startswith("-"):
-            if word.strip("[]") not in known:
-                return word
-        elif isinstance(commands[0], click.Group) and re.fullmatch(r"[a-z][a-z|-]*", word):
-            context = click.Context(commands[0])
-            found = [commands[0].get_command(context, name) for name in word.split("|")]
-            if None in found:
-                return word
-            commands = [command for command in found if command is not None]
-            known |= {option for command in commands for parameter in command.params for option in parameter.opts}
-    return None
 
 
 def named_in(pattern: str) -> Iterator[tuple[str, str]]:

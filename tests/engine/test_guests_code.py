@@ -23,7 +23,7 @@ from tauraft.engine.bridge import SignalState
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.logs import get_logger, handled_apart
 from tauraft_plugins.fencing.fsm import HOLDERS
-from tests.facade.test_facade import blocking
+from tests.facade.facades import blocking
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 

@@ -20,9 +20,9 @@ from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron.messages import Assigned, Plan, Policy, Put, Trigger
 from tauraft_primitives.cron.specs import read_spec
 from tests.examples.conftest import EXAMPLES
+from tests.primitives.cron_jobs import START, Runner, declare
 from tests.primitives.cron_stories import begin
 from tests.primitives.harness import Harness
-from tests.primitives.test_cron import START, Runner, declare
 
 STEP_S = 300
 STEPS = 80  # a little over six hours

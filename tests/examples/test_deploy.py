@@ -12,11 +12,9 @@ import socket
 import subprocess
 import sys
 import tomllib
-from collections.abc import Iterator
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
@@ -27,37 +25,18 @@ from tauraft.facade.caller_core import CLOSE_TIMEOUT_S, STANDBYS_TIMEOUT_S
 from tauraft.limits import FINAL_BACKUP_S
 from tauraft.machine import MemoryRow
 from tauraft.replica.maintenance.quota_keeper import capacity_bytes
-from tests.docs.test_what_is_named import why_wrong
+from tests.docs.command_lines import why_wrong
 from tests.examples.conftest import EXAMPLES
+from tests.examples.deployment_files import DEPLOY, kubernetes, started, text_of
 from tests.hosts.manifest import read_manifest
 
 ROOT = EXAMPLES.parent
-DEPLOY = EXAMPLES / "deploy"
 FILES = sorted(file for file in DEPLOY.rglob("*") if file.is_file() and "__pycache__" not in file.parts)
 DOCKERFILES = {
     "Dockerfile": '"/src[http]"',
     "app/Dockerfile": '"/src[fsspec]" gunicorn s3fs',
 }  # with what each installs
 NUMBERS = set(re.findall(r"`(tauraft_\w+)`", (EXAMPLES.parent / "docs" / "monitoring.md").read_text(encoding="utf-8")))
-
-
-def text_of(name: str) -> str:
-    return (DEPLOY / name).read_text(encoding="utf-8")
-
-
-def kubernetes(name: str = "kubernetes.yaml") -> dict[str, Any]:
-    return {one["kind"]: one for one in yaml.safe_load_all(text_of(name))}
-
-
-def started() -> Iterator[tuple[str, list[str]]]:
-    """Yield the name of each deployment file, with the arguments that the file passes to `tauraft`."""
-    unit = text_of("tauraft.service").replace("\\\n", " ")
-    (line,) = re.findall(r"^ExecStart=(.*)$", unit, flags=re.MULTILINE)
-    yield "tauraft.service", shlex.split(line)[1:]
-    for service in yaml.safe_load(text_of("compose.yaml"))["services"].values():
-        yield "compose.yaml", shlex.split(service["command"])
-    (container,) = kubernetes()["StatefulSet"]["spec"]["template"]["spec"]["containers"]
-    yield "kubernetes.yaml", [word for argument in container["args"] for word in argument.split("=", 1)]
 
 
 def test_what_they_start_is_a_command_with_options_that_there_are() -> None:

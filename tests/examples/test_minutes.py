@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.examples.minutes import PLACES, Answer, judge_answers, judge_orders, judge_parcels, judge_runs, play
-from tests.examples.test_uwsgi import why_not
+from tests.examples.uwsgi_support import why_not
 
 
 @pytest.mark.slow

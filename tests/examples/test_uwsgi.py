@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import platform
-import shutil
 import signal
 import socket
 import subprocess
@@ -17,6 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from tests.examples.uwsgi_support import why_not
 
 PATIENCE_S = 90.0
 # If a thread of the master holds the GIL when uWSGI forks, the worker waits for the GIL forever, in uWSGI's own code.
@@ -38,18 +38,6 @@ def application(environ, start_response):
         return [b"forked"]
     return [b"done"]
 """
-
-
-def why_not() -> str:
-    """Return why uWSGI cannot be tested here, or "" if it can.
-
-    uWSGI embeds its own Python, whose version must match the one that the installed C extensions were built for.
-    """
-    if shutil.which("uwsgi") is None:
-        return "uWSGI is not installed"
-    told = subprocess.run(["uwsgi", "--plugin", "python3", "--python-version"], capture_output=True, text=True).stdout
-    same = platform.python_version().rpartition(".")[0]
-    return "" if told.strip().startswith(same) else f"uWSGI has Python {told.strip()}, and this is {same}"
 
 
 def free_port() -> int:

@@ -14,7 +14,7 @@ from tauraft.handle import AsyncBackgroundWork, AsyncHolder, BackgroundWork, Hol
 from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import Get, Put
-from tests.facade.test_facade import blocking
+from tests.facade.facades import blocking
 from tests.service.machine_replica import MachineHost
 
 WHOLE_LIFE = ["start", "closing", "stop", "wait"]

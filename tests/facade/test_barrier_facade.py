@@ -18,9 +18,8 @@ from tauraft.types import Owner
 from tauraft_plugins.barriers import tauraft_fsms
 from tauraft_plugins.rates.fsm import Rates
 from tests.async_tests import on_both_backends
-from tests.facade.test_election_facade import all_of, end_session
-from tests.facade.test_facade import awaited, blocking
-from tests.facade.test_holds import InThread
+from tests.facade.concurrency import InThread, all_of
+from tests.facade.facades import awaited, blocking, end_session
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 

@@ -22,7 +22,7 @@ from tauraft.plugin_finder import find_plugins
 from tauraft.protocol.system import Withdraw
 from tauraft_primitives.locks.messages import AwaitRecall
 from tests.client.seats import Note, Seats, WaitForEver
-from tests.facade.test_facade import awaited
+from tests.facade.facades import awaited
 from tests.facade.waits import KINDS, Wait
 from tests.service.machine_replica import MachineHost, MachineReplica
 

@@ -7,7 +7,7 @@ import asyncio
 import trio
 
 from tests.client.seats import GAVE_UP, Book, Outcomes, Seats
-from tests.facade.test_facade import awaited, blocking
+from tests.facade.facades import awaited, blocking
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 

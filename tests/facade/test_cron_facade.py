@@ -19,7 +19,8 @@ from tauraft.testing import MemoryCluster
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron.messages import Begin, Finish
 from tests.async_tests import on_both_backends
-from tests.facade.test_facade import awaited, blocking
+from tests.facade.facades import awaited, blocking
+from tests.facade.inspection import states
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
@@ -40,10 +41,6 @@ def host() -> MachineHost:
 def run(request: pytest.FixtureRequest) -> Callable[[Callable[[], Coroutine[Any, Any, None]]], None]:
     """Return a function that runs an async scenario. The test runs once with asyncio and once with trio."""
     return trio.run if request.param == "trio" else lambda story: asyncio.run(story())
-
-
-def states(cluster: Any, job: str = "job") -> list[str]:
-    return [row.state for row in cluster.schedules.history(job)]
 
 
 # ---- blocking ----

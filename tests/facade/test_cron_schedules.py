@@ -17,8 +17,8 @@ from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 from tauraft_plugins.cron import firing
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron import _blocking, _blocking_runs, runs
-from tests.facade.test_cron_facade import states
-from tests.facade.test_facade import blocking
+from tests.facade.facades import blocking
+from tests.facade.inspection import states
 from tests.polling import until, wait_until
 from tests.service.machine_replica import MachineHost
 

@@ -18,10 +18,10 @@ from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron import _blocking_callbacks, _blocking_runner, _blocking_runs, child
 from tauraft_primitives.cron.messages import Begin, Subscribe, Supervise
-from tests.facade.test_cron_facade import states
-from tests.facade.test_facade import blocking
+from tests.facade.facades import blocking
+from tests.facade.inspection import states
 from tests.polling import wait_until
-from tests.primitives.test_cron_child import is_alive
+from tests.processes import is_alive
 from tests.service.machine_replica import MachineHost
 
 LONG_S = 600  # a test that waits this long has failed

@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 import pytest
-import trio
 
 import tauraft
 from tauraft import errors
 from tauraft.facade._blocking.primitives import Primitives
-from tauraft.protocol.system import Close
 from tauraft.replica.service_interface import LeaderInfo
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
 from tests.async_tests import on_both_backends
-from tests.facade.test_facade import awaited, blocking
-from tests.facade.test_holds import InThread
+from tests.facade.concurrency import InThread, all_of
+from tests.facade.facades import awaited, blocking, end_session
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
@@ -43,17 +40,6 @@ def other(host: MachineHost, cluster: Primitives) -> Iterator[Primitives]:
 
 def is_waiting(cluster: Primitives, name: str = "x", count: int = 1) -> Callable[[], bool]:
     return lambda: len(cluster.election(name).info().candidates) == count
-
-
-def end_session(host: MachineHost, of: Any) -> None:
-    """Make the cluster end the session of the facade ``of``, as it does when the session expires."""
-    session = of.session.id
-
-    def end(_: None) -> None:
-        assert host.replica is not None
-        host.replica.propose([host.replica._system(Close(session))])
-
-    of._caller.engine.post(end, None)
 
 
 def test_one_leads_the_next_waits_and_each_token_is_greater(cluster: Primitives, other: Primitives) -> None:
@@ -318,19 +304,6 @@ async def test_transfer_from_another_task_cuts_the_body_first(
 
         await all_of(lead, stand, hand_over)
     assert story == ["leads", "has ended", "the next"]
-
-
-async def all_of(*tasks: Callable[[], Awaitable[None]]) -> None:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        async with trio.open_nursery() as nursery:
-            for task in tasks:
-                nursery.start_soon(task)
-    else:
-        async with asyncio.TaskGroup() as group:
-            for task in tasks:
-                group.create_task(task())  # type: ignore[arg-type]
 
 
 def raft_leader_is(host: MachineHost, cluster: Any, peer_id: str) -> None:

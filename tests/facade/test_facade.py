@@ -15,9 +15,7 @@ import pytest
 import trio
 
 from tauraft import errors
-from tauraft.facade._blocking.caller import Caller
 from tauraft.facade._blocking.primitives import Primitives
-from tauraft.facade.caller import AsyncCaller
 from tauraft.facade.primitives import AsyncPrimitives
 from tauraft.testing import MemoryCluster
 from tauraft_plugins.fencing.fsm import Fencing
@@ -26,23 +24,14 @@ from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.fencing.messages import CheckHold
 from tauraft_primitives.kv.messages import Put
 from tests.async_tests import on_both_backends
+from tests.facade.facades import awaited, blocking
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
-
-NAMESPACE = "/raft/test"
 
 
 @pytest.fixture
 def host() -> MachineHost:
     return MachineHost([KeyValue, Locks, Fencing])
-
-
-def blocking(host: MachineHost, session_ttl: float = 10) -> Primitives:
-    return Primitives(NAMESPACE, Caller(host.open, timeout=5, session_ttl=session_ttl, label="test"))
-
-
-def awaited(host: MachineHost, session_ttl: float = 10) -> AsyncPrimitives:
-    return AsyncPrimitives(NAMESPACE, AsyncCaller(host.open, timeout=5, session_ttl=session_ttl, label="test"))
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ from tauraft.facade._blocking.primitives import Primitives
 from tauraft.fsm import FSM
 from tauraft_primitives.counters.messages import Add
 from tauraft_primitives.kv.messages import KEYS, Get
-from tests.facade.test_facade import blocking
+from tests.facade.facades import blocking
 from tests.service.machine_replica import MachineHost
 
 # Values for required parameters, by name. If a new method has a parameter that is missing here, the test fails.

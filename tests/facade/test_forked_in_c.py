@@ -24,7 +24,7 @@ from tauraft.engine import engine
 from tauraft.facade._blocking.cluster import Cluster
 from tauraft.forks import keep_from_children
 from tauraft.storage import presence
-from tests.storage.test_data_dir import prepare
+from tests.storage.data_directories import prepare
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the C library is found by another name")
 

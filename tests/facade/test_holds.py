@@ -24,7 +24,8 @@ from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.locks.messages import Acquire, Break, GiveBack, QueuePosition
 from tauraft_primitives.partitions.messages import AwaitCall
-from tests.facade.test_facade import awaited, blocking
+from tests.facade.concurrency import InThread
+from tests.facade.facades import awaited, blocking
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
@@ -44,30 +45,6 @@ def cluster(host: MachineHost) -> Iterator[Primitives]:
 def other(host: MachineHost, cluster: Primitives) -> Iterator[Primitives]:
     with blocking(host) as other:
         yield other
-
-
-class InThread(threading.Thread):
-    """Runs a blocking call in a thread, and keeps its result or exception."""
-
-    def __init__(self, call: Callable[[], Any]) -> None:
-        super().__init__(daemon=True)
-        self._call = call
-        self.result: Any = None
-        self.error: BaseException | None = None
-        self.start()
-
-    def run(self) -> None:
-        try:
-            self.result = self._call()
-        except BaseException as error:
-            self.error = error
-
-    def value(self) -> Any:
-        self.join(10)
-        assert not self.is_alive(), "it still waits"
-        if self.error is not None:
-            raise self.error
-        return self.result
 
 
 # ---- several locks at once ----

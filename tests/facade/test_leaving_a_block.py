@@ -16,8 +16,8 @@ from tauraft.machine.batch import Item
 from tauraft_plugins.elections.fsm import Elections
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.locks.messages import Release
-from tests.facade.test_facade import blocking
-from tests.facade.test_holds import InThread
+from tests.facade.concurrency import InThread
+from tests.facade.facades import blocking
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost, MachineReplica
 

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 import trio
 
-from tests.facade.test_cancellation import KINDS, host, is_free, take_and_give_back
-from tests.facade.test_facade import awaited, blocking
+from tests.facade.facades import awaited, blocking
+from tests.facade.kinds_of_holds import KINDS, host, is_free, take_and_give_back
 from tests.service.machine_replica import MachineHost
 
 __all__ = ["host"]

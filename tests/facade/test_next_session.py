@@ -14,9 +14,8 @@ from tauraft.facade._blocking.primitives import Primitives, Session
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tests.async_tests import on_both_backends
-from tests.facade.test_election_facade import end_session
-from tests.facade.test_facade import NAMESPACE, awaited, blocking
-from tests.facade.test_holds import InThread
+from tests.facade.concurrency import InThread
+from tests.facade.facades import NAMESPACE, awaited, blocking, end_session
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 

@@ -29,7 +29,8 @@ from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.queues.messages import Claimed, GiveBack, Nack, TakeItems
 from tests.async_tests import on_both_backends
-from tests.facade.test_facade import awaited, blocking
+from tests.facade.facades import awaited, blocking
+from tests.facade.inspection import waiters
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
@@ -43,11 +44,6 @@ def host() -> MachineHost:
 def cluster(host: MachineHost) -> Iterator[Primitives]:
     with blocking(host) as cluster:
         yield cluster
-
-
-def waiters(host: MachineHost) -> int:
-    assert host.replica is not None
-    return len(host.replica.machine._fsms["tauraft.queues"].waiters)  # type: ignore[attr-defined]
 
 
 def claims(host: MachineHost) -> int:

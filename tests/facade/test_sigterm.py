@@ -15,8 +15,8 @@ from tauraft.facade._blocking.primitives import Primitives
 from tauraft.facade.caller import AsyncCaller
 from tauraft.facade.primitives import AsyncPrimitives
 from tests.async_tests import on_both_backends
-from tests.facade.test_facade import NAMESPACE
-from tests.facade.test_holds import InThread
+from tests.facade.concurrency import InThread
+from tests.facade.facades import NAMESPACE
 from tests.service.machine_replica import MachineHost
 
 

@@ -18,7 +18,7 @@ from tauraft.facade._blocking.primitives import Primitives
 from tauraft.fsm import Command
 from tauraft.testing import MemoryCluster
 from tauraft_primitives.queues.messages import MAX_HEADERS_BYTES
-from tests.facade.test_holds import InThread
+from tests.facade.concurrency import InThread
 from tests.polling import wait_until
 
 

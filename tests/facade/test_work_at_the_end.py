@@ -22,7 +22,7 @@ from tauraft_plugins.elections.fsm import Elections
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_plugins.partitions.fsm import Partitions
 from tauraft_plugins.queues.fsm import Queues
-from tests.facade.test_facade import awaited, blocking
+from tests.facade.facades import awaited, blocking
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 

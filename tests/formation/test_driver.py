@@ -22,44 +22,10 @@ from tauraft.limits import MAX_MET
 from tauraft.simulator.world import deterministic_scheduling
 from tauraft.transport.memory import MemoryNetwork, MemoryTransport
 from tests.async_tests import run_on_virtual_clock
+from tests.formation.fakes import Replica, Store
 
 NAMESPACE = "/raft/a"
 REPORT = messages.PeerReport("b", 1, (), 1.0, messages.State.MEMBER, b"c" * 16)
-
-
-class Store:
-    def __init__(self) -> None:
-        self.genesis: Genesis | None = None
-        self.acceptor = AcceptorRecord()
-
-    def load_genesis(self) -> Genesis | None:
-        return self.genesis
-
-    def save_genesis(self, genesis: Genesis) -> None:
-        self.genesis = genesis
-
-    def load_acceptor(self) -> AcceptorRecord:
-        return self.acceptor
-
-    def save_acceptor(self, record: AcceptorRecord) -> None:
-        self.acceptor = record
-
-
-class Replica:
-    """A fake replica that accepts every join request, as a leader does."""
-
-    def __init__(self, genesis: Genesis, release: Any = messages) -> None:
-        self.genesis, self._messages = genesis, release
-
-    def leader(self) -> messages.KnownPeer | None:
-        return None
-
-    async def is_pristine(self) -> bool | None:
-        return None
-
-    async def join(self, request: messages.JoinRequest) -> messages.JoinAccepted:
-        accepted: messages.JoinAccepted = self._messages.JoinAccepted(self.genesis, ())
-        return accepted
 
 
 class Leaderless(Replica):

@@ -16,7 +16,7 @@ from tauraft.fsm.sizes import row_size
 from tauraft.fsm.tables import MANY_ROWS, MODULUS, PROGRESS_ROWS, row_hash
 from tauraft.limits import MAX_KEY_BYTES, MAX_ROW_BYTES
 from tests.fsm.generated_types import Case, Generator
-from tests.fsm.test_tables import all_rows, make, write
+from tests.fsm.sample_tables import all_rows, make, write
 
 
 @dataclass(frozen=True, slots=True)

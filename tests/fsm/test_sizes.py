@@ -15,7 +15,7 @@ import pytest
 from tauraft.fsm.loading import load_rows
 from tauraft.fsm.sizes import row_size
 from tauraft.fsm.tables import Growth, Table, TableSet
-from tests.fsm.test_tables import make, write
+from tests.fsm.sample_tables import make, write
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,24 +19,7 @@ from tauraft.errors import TooLarge
 from tauraft.fsm.loading import load_rows
 from tauraft.fsm.tables import ABSENT, Table, TableSet
 from tauraft.limits import MAX_KEY_BYTES, MAX_ROW_BYTES
-
-
-def make(key_hint: Any = str, row_hint: Any = int) -> tuple[TableSet, Table[Any, Any]]:
-    tables = TableSet()
-    table: Table[Any, Any] = Table("acme", "rows", key_hint, row_hint)
-    tables.add(table)
-    tables.writer = "acme"
-    return tables, table
-
-
-def write(tables: TableSet, table: Table[Any, Any], rows: dict[Any, Any]) -> None:
-    tables.begin()
-    table.update(rows)
-    tables.commit()
-
-
-def all_rows(view: Any, size: int) -> list[tuple[str, Any, Any]]:
-    return [row for rows in view.rows(size) for row in rows]
+from tests.fsm.sample_tables import all_rows, make, write
 
 
 def test_a_rolled_back_command_leaves_no_trace() -> None:

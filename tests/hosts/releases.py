@@ -30,7 +30,7 @@ from typing import Any, Final, NamedTuple
 
 from tauraft.machine.levels import NEWEST
 from tests.cluster.harness import ROOT, Worker
-from tests.cluster.test_two_releases import ORDERS, SOURCES, of_tree, tree_of
+from tests.cluster.release_trees import ORDERS, SOURCES, of_tree, tree_of
 from tests.hosts.callers import NAMESPACE
 from tests.hosts.network import Host, Hosts
 from tests.polling import wait_until

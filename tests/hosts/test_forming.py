@@ -5,23 +5,17 @@ from __future__ import annotations
 import re
 import time
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.cluster.harness import ROOT, Worker
-from tests.hosts.network import Host, Hosts
+from tests.cluster.harness import ROOT
+from tests.hosts.network import Hosts
+from tests.hosts.starting import KEY, begin
 from tests.polling import wait_until
 
 pytestmark = [pytest.mark.middle, pytest.mark.slow]
 
-KEY = "5c" * 32
 MEMBERS = "sorted(member.host for member in cluster.members())"
-
-
-def begin(host: Host, **options: Any) -> Worker:
-    host.environment["TAURAFT_ENCRYPTION_KEY"] = KEY
-    return host.begin(**{"listen": ["0.0.0.0:4001"], "expect": 3, "data_dir": str(host.directory / "data"), **options})
 
 
 @pytest.mark.parametrize(

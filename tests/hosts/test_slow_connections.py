@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.hosts.network import Hosts
-from tests.hosts.test_forming import begin
+from tests.hosts.starting import begin
 from tests.polling import wait_until
 
 pytestmark = pytest.mark.middle

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final, Literal, TypeAlias, get_args
 
 from tests.cluster.harness import Worker
-from tests.examples.test_deploy import started
+from tests.examples.deployment_files import started
 from tests.hosts.entering import enter_network
 from tests.hosts.network import Host, Hosts
 

@@ -15,9 +15,8 @@ pytest.importorskip("apscheduler", reason="needs the package apscheduler")
 from tauraft import errors
 from tauraft_plugins.fencing.fsm import HOLDERS
 from tests.docs.pages import DOCS, snippets
-from tests.facade.test_election_facade import end_session
-from tests.facade.test_facade import blocking
-from tests.facade.test_holds import InThread
+from tests.facade.concurrency import InThread
+from tests.facade.facades import blocking, end_session
 from tests.service.machine_replica import MachineHost
 
 

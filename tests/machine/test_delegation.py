@@ -18,9 +18,6 @@ from tauraft.protocol.delegation import (
     SECRET_PREFIX_BYTES,
     SESSION_GONE,
     WAIT_TIMED_OUT,
-    CloseFor,
-    KeepAliveFor,
-    OpenFor,
     RunFor,
 )
 from tauraft.protocol.system import Open, SetQuota, Transaction
@@ -32,46 +29,10 @@ from tauraft_primitives.counters.messages import Add, Count
 from tauraft_primitives.kv.messages import Expire, Get, GrantLease, Put, PutIf
 from tauraft_primitives.locks.messages import Acquire, Info, Release
 from tauraft_primitives.queues.messages import Ack, Enqueue, Length, TakeItems
+from tests.machine.delegated_callers import SECRET, Caller, code_of, holder
 from tests.primitives.harness import SECOND_NS, Harness, Reply, SessionOf
 
-SECRET = b"s" * 32
 WINDOW_S = REQUEST_ID_NS / SECOND_NS
-
-
-class Caller:
-    """A caller that sends each request through the gateway of its choice."""
-
-    def __init__(self, session: int = 0, secret: bytes = b"", rank: Rank = Rank.CLIENT, peer: str = "http") -> None:
-        self.session, self.secret, self.rank, self.peer = session, secret, rank, peer
-
-    @classmethod
-    def open(cls, gateway: SessionOf, secret: bytes = SECRET, ttl_s: int = 1000, rank: Rank = Rank.CLIENT) -> Caller:
-        opened = gateway.run(OpenFor("http", rank, sha256(secret).digest(), ttl_s * SECOND_NS, None))
-        return cls(opened.value, secret, rank)
-
-    def run(self, gateway: SessionOf, command: Command[Any], request_id: str = "", wait_s: int = 0) -> Reply[Any]:
-        commands = (encode_message(command),)
-        wrapped = RunFor(self.peer, self.rank, commands, self.session, self.secret, request_id, wait_s * SECOND_NS)
-        reply: Reply[Any] = gateway.run(wrapped)
-        reply.message = command
-        return reply
-
-    def keep_alive(self, gateway: SessionOf) -> Reply[int]:
-        return gateway.run(KeepAliveFor(self.peer, self.rank, self.session, self.secret))
-
-    def close(self, gateway: SessionOf) -> Reply[None]:
-        return gateway.run(CloseFor(self.peer, self.rank, self.session, self.secret))
-
-
-def code_of(reply: Reply[Any]) -> str:
-    with pytest.raises(errors.TauraftError) as raised:
-        _ = reply.value
-    return raised.value.code
-
-
-def holder(replica: Harness) -> int | None:
-    owner = replica.query(Info("lock")).holder
-    return None if owner is None else owner.session
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import Activate, Transaction
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import Put, PutIf, Transact
-from tests.machine.test_delegation import Caller, code_of
+from tests.machine.delegated_callers import Caller, code_of
 from tests.primitives.harness import Harness, Reply, SessionOf
 
 NAME = "test.shop"

@@ -22,7 +22,7 @@ from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_plugins.queues.fsm import Queues
 from tauraft_primitives.kv.messages import Delete, Put
 from tauraft_primitives.queues.messages import Enqueue, Pop
-from tests.machine.test_quota import Hold, Things, is_refused, transaction, used
+from tests.machine.quota_plugin import Hold, Things, is_refused, transaction, used
 from tests.primitives.harness import Harness, SessionOf
 
 NAME = "test.diary"

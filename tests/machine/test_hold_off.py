@@ -45,7 +45,7 @@ from tauraft_primitives.partitions.messages import JoinWorkers
 from tauraft_primitives.queues.messages import Enqueue, TakeItems
 from tauraft_primitives.rwlocks.messages import AcquireRw
 from tauraft_primitives.semaphores.messages import AcquirePermits
-from tests.machine.test_delegation import Caller, code_of
+from tests.machine.delegated_callers import Caller, code_of
 from tests.primitives.harness import SECOND_NS, Harness
 
 WHO = Owner(0, "peer", "host", 1, None)

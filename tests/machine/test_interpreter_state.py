@@ -14,8 +14,8 @@ import pytest
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Command, Context, Table, Ticket, applies
 from tauraft.fsm.payloads import encode_message
+from tests.deep_stack import below
 from tests.primitives.harness import Harness
-from tests.replica.test_plugin_failures import below
 
 NAME = "test.interpreter"
 Nested = tuple[tuple[tuple[tuple[int]]]]  # decoding this needs more stack than the rest of a command does

@@ -3,87 +3,24 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import count
-from typing import Any
 
 import msgpack
 import pytest
 
 from tauraft.core import SnapshotMeta
 from tauraft.errors import QuotaExceeded
-from tauraft.fsm import FSM, Command, Context, Table, Ticket, applies, reserve_commands, withdraws
-from tauraft.fsm.payloads import encode_message
+from tauraft.fsm import FSM, Context, applies, reserve_commands
 from tauraft.limits import KIB, MIB
 from tauraft.machine import Machine, Registry, levels
 from tauraft.names import SYSTEM
-from tauraft.protocol.system import Activate, AdaptQuota, Retire, SetQuota, Transaction
+from tauraft.protocol.system import Activate, AdaptQuota, Retire, SetQuota
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import Delete, Get, Put
-from tests.primitives.harness import SECOND_NS, Harness, SessionOf
+from tests.machine.quota_plugin import NAME, HandOver, Hold, Store, Things, Wait, is_refused, transaction, used
+from tests.primitives.harness import Harness, SessionOf
 
-NAME = "test.store"
 QUOTA = 64 * KIB
-
-
-@dataclass(frozen=True, slots=True)
-class Store(Command[None], fsm=NAME):
-    name: str
-    size: int
-    after_s: int = 0
-    fails: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Hold(Command[None], fsm=NAME):
-    name: str
-    size: int
-
-
-@dataclass(frozen=True, slots=True)
-class Wait(Command[None], fsm=NAME):
-    pass
-
-
-@dataclass(frozen=True, slots=True)
-class HandOver(Command[None], fsm=NAME):
-    pass
-
-
-class Things(FSM, name=NAME, version=1):
-    things: Table[str, tuple[bytes, ...]]
-    waiters: Table[int, Ticket[None]]
-
-    @applies(Store)
-    def store(self, command: Store, context: Context) -> None:
-        if command.after_s:
-            context.schedule("later", context.now_ns + command.after_s * SECOND_NS, Store(command.name, command.size))
-            return
-        self.things[command.name] = (bytes(command.size), *[b"x"] * 20)
-        for ticket in self.waiters.values():
-            context.answer(ticket, None)
-        if command.fails:
-            raise ValueError("as asked")
-
-    @applies(Hold, uses_reserve=True)
-    def hold(self, command: Hold, context: Context) -> None:
-        self.things[command.name] = (bytes(command.size),)
-
-    @applies(Wait, uses_reserve=True)
-    def wait(self, command: Wait, context: Context) -> Ticket[None]:
-        ticket = self.waiters[context.revision] = context.wait(Wait)
-        return ticket
-
-    @withdraws(Wait)
-    def withdraw(self, command: Wait, ticket: Ticket[None], context: Context) -> None:
-        self.waiters.pop(ticket.revision, None)
-        self.things["withdrawn"] = ()
-
-    @applies(HandOver, uses_reserve=True)
-    def hand_over(self, command: HandOver, context: Context) -> None:
-        self.things["granted"] = (bytes(2 * KIB),)
-        for ticket in self.waiters.values():
-            context.answer(ticket, None)
 
 
 class LargerThings(Things, version=2):
@@ -96,10 +33,6 @@ class FailingThings(Things, version=2):
     def upgrade(self, from_version: int, context: Context) -> None:
         self.things.clear()
         raise ValueError("as asked")
-
-
-def used(replica: Harness) -> int:
-    return replica.machine.tables.size_bytes()
 
 
 def filled(*fsms: type[FSM]) -> tuple[Harness, SessionOf]:
@@ -117,22 +50,10 @@ def filled(*fsms: type[FSM]) -> tuple[Harness, SessionOf]:
     return replica, session
 
 
-def is_refused(session: SessionOf, command: Command[Any]) -> bool:
-    try:
-        _ = session.run(command).value
-    except QuotaExceeded:
-        return True
-    return False
-
-
 def use_up_the_reserve(session: SessionOf) -> None:
     names = map(str, count())
     for size in (MIB, 64 * KIB, 4 * KIB, 0):
         assert any(is_refused(session, Hold(next(names), size)) for _ in range(50))
-
-
-def transaction(*parts: Command[Any]) -> Transaction:
-    return Transaction(tuple(map(encode_message, parts)))
 
 
 def test_a_refused_command_changes_no_row_sets_no_timer_and_answers_no_waiter() -> None:

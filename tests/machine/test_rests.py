@@ -8,7 +8,7 @@ from tauraft.keys import Rank
 from tauraft.limits import REST_NS
 from tauraft.machine.sessions import Session
 from tauraft.protocol.system import EndRest, KeepAlive, Rest
-from tests.machine.test_apply import Desk, Note, Take
+from tests.machine.desk_plugin import Desk, Note, Take
 from tests.primitives.harness import SECOND_NS, Harness, SessionOf
 
 TTL_S = 10

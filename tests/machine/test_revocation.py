@@ -15,7 +15,7 @@ from tauraft.protocol.operators import ListSessions, RevokeSession
 from tauraft.protocol.system import EndRest, KeepAlive, Rest, Transaction
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.locks.messages import Acquire, Info
-from tests.machine.test_delegation import SECRET, Caller, code_of, holder
+from tests.machine.delegated_callers import SECRET, Caller, code_of, holder
 from tests.primitives.harness import SECOND_NS, Harness, SessionOf
 
 

@@ -20,7 +20,7 @@ from tauraft_plugins.counters.fsm import Counters
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.counters.messages import Add
 from tauraft_primitives.locks.messages import Acquire, Info
-from tests.machine.test_delegation import Caller
+from tests.machine.delegated_callers import Caller
 from tests.primitives.harness import SECOND_NS, Harness, Reply, SessionOf
 
 

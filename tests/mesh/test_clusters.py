@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -17,47 +15,15 @@ from tauraft.errors import DataDirectoryError, InvalidOption, Refused, Shutdown,
 from tauraft.hookspecs import hookimpl
 from tauraft.keys import Key, Rank
 from tests.cluster.harness import Processes
+from tests.mesh.clusters import NAMESPACE, TIMEOUT_S, anyio_backend, founder, hosts, member, started
 from tests.mesh.hosts import connect, host_in_thread, stock_host
 from tests.polling import until
 
+__all__ = ["anyio_backend"]
+
 pytestmark = [pytest.mark.middle, pytest.mark.anyio]
 
-NAMESPACE = "/raft/mesh"
 KEY = bytes(range(32))
-TIMEOUT_S = 60
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "trio"
-
-
-def member(host: Any, directory: Path, namespace: str = NAMESPACE, **options: Any) -> tauraft.AsyncCluster:
-    data_dir = directory / f"{str(host.get_id())[-8:]}{namespace.replace('/', '-')}"
-    return tauraft.AsyncCluster(namespace, **{"host": host, "data_dir": data_dir, "preset": "local", **options})
-
-
-def founder(host: Any, directory: Path, namespace: str = NAMESPACE, **options: Any) -> tauraft.AsyncCluster:
-    return member(host, directory, namespace, force_bootstrap=True, **options)
-
-
-@asynccontextmanager
-async def started(*clusters: tauraft.AsyncCluster) -> AsyncIterator[tuple[tauraft.AsyncCluster, ...]]:
-    try:
-        async with trio.open_nursery() as nursery:
-            for cluster in clusters:
-                nursery.start_soon(cluster.start, TIMEOUT_S)
-        yield clusters
-    finally:
-        async with trio.open_nursery() as nursery:
-            for cluster in reversed(clusters):
-                nursery.start_soon(cluster.close)
-
-
-@asynccontextmanager
-async def hosts(names: str) -> AsyncIterator[list[Any]]:
-    async with AsyncExitStack() as stack:
-        yield [await stack.enter_async_context(stock_host(name)) for name in names]
 
 
 def runs_tasks_of_tauraft(host: Any) -> bool:

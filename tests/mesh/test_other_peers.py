@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import tauraft
+from tests.mesh.clusters import NAMESPACE, TIMEOUT_S, anyio_backend, founder, hosts, member, started
 from tests.mesh.hosts import LOOPBACK, connect, stock_host
-from tests.mesh.test_clusters import NAMESPACE, TIMEOUT_S, anyio_backend, founder, hosts, member, started
 from tests.polling import until
 
 __all__ = ["anyio_backend"]

@@ -13,7 +13,7 @@ from tauraft.replica.maintenance.old_versions import OldVersions
 from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.snapshot_store import SnapshotStore
 from tests.polling import wait_until
-from tests.simulator.test_upgrades import BOTH, NAME, Add, TallyV1, TallyV2
+from tests.simulator.plugin_upgrades import BOTH, NAME, Add, TallyV1, TallyV2
 
 pytestmark = pytest.mark.middle
 

@@ -7,7 +7,7 @@ import pytest
 from tauraft.engine import memory_limit
 from tauraft.limits import MIB
 from tauraft.replica.maintenance import quota_keeper
-from tests.node.test_tokens_and_ids import Host
+from tests.node.single_host import Host
 
 pytestmark = pytest.mark.middle
 

@@ -24,9 +24,8 @@ from tauraft.handle import Frame
 from tauraft.http import serve
 from tauraft.plugin_finder import find_plugins
 from tauraft.testing import MemoryCluster
-from tests.facade.test_election_facade import end_session
-from tests.facade.test_facade import awaited, blocking
-from tests.facade.test_holds import InThread
+from tests.facade.concurrency import InThread
+from tests.facade.facades import awaited, blocking, end_session
 from tests.http.console.visitors import Visitor
 from tests.polling import wait_until
 from tests.project.public_imports import private_imports

@@ -17,9 +17,9 @@ from tauraft_primitives.cron.messages import (
     Trigger,
     micros,
 )
+from tests.primitives.cron_jobs import Runner, declare, done, states
 from tests.primitives.cron_stories import begin
 from tests.primitives.harness import Harness
-from tests.primitives.test_cron import Runner, declare, done, states
 
 
 def running(**policy):

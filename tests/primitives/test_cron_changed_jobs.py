@@ -6,9 +6,9 @@ import pytest
 
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron.messages import AwaitCancel, Begin, Cancel, Delete, Pause, Stopped, Trigger
+from tests.primitives.cron_jobs import Runner, declare, done, states
 from tests.primitives.cron_stories import Listener, begin, found, put
 from tests.primitives.harness import Harness
-from tests.primitives.test_cron import Runner, declare, done, states
 
 
 def test_a_run_for_all_processes_never_gets_the_arguments_of_another_function():

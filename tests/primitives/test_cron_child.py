@@ -24,6 +24,7 @@ from tauraft.handle import Signal, Supervisor
 from tauraft_primitives.cron import child
 from tauraft_primitives.cron.child import Child, Forked, Outcome
 from tests.polling import wait_until
+from tests.processes import is_alive
 
 pytestmark = pytest.mark.middle
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has subreapers")
@@ -61,13 +62,6 @@ def program(text: str) -> subprocess.CompletedProcess[str]:
     env = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
     command = [sys.executable, "-W", "error", "-c", PROGRAM + text]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, env=env)
-
-
-def is_alive(pid: int) -> bool:
-    try:
-        return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
-    except psutil.NoSuchProcess:
-        return False
 
 
 def start_daemon() -> int:

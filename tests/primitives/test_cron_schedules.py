@@ -25,9 +25,9 @@ from tauraft_primitives.cron.messages import (
 )
 from tauraft_primitives.cron.specs import read_spec
 from tests.counting import Counter
+from tests.primitives.cron_jobs import START, Runner, declare, done, offsets, states
 from tests.primitives.cron_stories import begin, found, put
 from tests.primitives.harness import Harness
-from tests.primitives.test_cron import START, Runner, declare, done, offsets, states
 
 
 def after(seconds):

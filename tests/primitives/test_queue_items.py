@@ -14,7 +14,7 @@ from tauraft_plugins.queues.cli import what_became
 from tauraft_plugins.queues.fsm import Queues
 from tauraft_primitives.queues.messages import CANCELLED, Enqueue, ItemRow, Nack, Purge, Redrive, TakeItems
 from tests.primitives.harness import Harness
-from tests.primitives.test_queues import claim, put, state_of, wait_for_claim
+from tests.primitives.queue_commands import claim, put, state_of, wait_for_claim
 
 FINISHED = ["acked", "cancelled", "expired", "purged"]
 

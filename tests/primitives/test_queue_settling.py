@@ -9,7 +9,7 @@ from tauraft_plugins.queues import fsm
 from tauraft_plugins.queues.fsm import Queues
 from tauraft_primitives.queues.messages import AckMany, Bury, Dead, Length, Nack, Peek, TakeItems, TimeLeft
 from tests.primitives.harness import Harness, SessionOf
-from tests.primitives.test_queues import put
+from tests.primitives.queue_commands import put
 
 
 def new_claim(session: SessionOf, queue: str = "q", visibility: float = 30, **options: str) -> int:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import json
-import subprocess
 import sys
 from importlib import metadata
 from pathlib import Path
@@ -12,15 +11,9 @@ from pathlib import Path
 import pytest
 
 import tauraft
+from tests.project.fresh_process import SOURCES, in_fresh_process
 
 HEAVY = {"anyio", "cryptography", "duckdb", "noise", "pyarrow", "rich", "trio"}
-ROOT = Path(tauraft.__file__).parent.parent
-SOURCES = {
-    "tauraft": ROOT,
-    "tauraft_plugins": ROOT / "plugins",
-    "tauraft_primitives": ROOT / "primitives",
-    "tauraft_integrations": ROOT / "integrations",
-}
 
 # Each module is imported in its own forked process. The parent has already imported the third-party modules, because
 # they take seconds to import and cannot hide an import cycle in tauraft.
@@ -55,20 +48,6 @@ def every_module() -> list[str]:
             if parts[-1] != "__main__":
                 found.append(".".join(parts[:-1] if parts[-1] == "__init__" else parts))
     return found
-
-
-def in_fresh_process(code: str, given: str = "") -> str:
-    # Ignore the warnings that third-party imports and forking cause. They are not the subject of these tests.
-    finished = subprocess.run(
-        [sys.executable, "-W", "ignore", "-c", code],
-        input=given,
-        capture_output=True,
-        text=True,
-        check=False,
-        env={"PATH": "/usr/bin:/bin", "PYTHONPATH": ":".join(map(str, SOURCES.values()))},
-    )
-    assert finished.returncode == 0, finished.stderr
-    return finished.stdout
 
 
 @pytest.mark.parametrize(

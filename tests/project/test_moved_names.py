@@ -12,7 +12,7 @@ import pytest
 import tauraft
 from tauraft import events, types
 from tauraft_primitives.queues.messages import Nack
-from tests.project.test_imports import in_fresh_process
+from tests.project.fresh_process import in_fresh_process
 
 # Written by release 0.3.0.
 PICKLED = base64.b64decode(

@@ -7,28 +7,21 @@ and its route must accept ``details``, without which the server omits the field 
 
 from __future__ import annotations
 
-import gzip
-import json
 import re
 import sys
 from collections.abc import Iterator
 from copy import deepcopy
-from functools import cache
 from typing import Any
 
 import pytest
 
 from tauraft.http.contributions import endpoints_of
 from tauraft.http.openapi import describe
-from tests.released.releases import LEVELS, PLACE
+from tests.released.recorded_openapi import recorded
+from tests.released.releases import LEVELS
 
 WITH_API = [release for release, level in LEVELS.items() if level >= 3]
 PROSE = ("description", "title")
-
-
-@cache
-def recorded(release: str) -> Any:
-    return json.loads(gzip.decompress((PLACE / release / "openapi.json.gz").read_bytes()))
 
 
 def operations(description: Any) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from tauraft.replica.snapshots import retention
 from tauraft.replica.snapshots.retention import LogRetention
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Put
-from tests.replica.test_divergence import Write, biased
+from tests.replica.biased_plugin import Write, biased
 
 MIB = 1 << 20
 

@@ -8,16 +8,12 @@ system state, all replicas stop serving.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-
 import msgpack
 import pytest
 import trio
 
 from tauraft.core.messages import Member
 from tauraft.errors import DataDirectoryError, PluginSuspended, Refused, Suspended
-from tauraft.fsm import FSM, Command, Context, Query, Table, answers, applies
 from tauraft.machine.divergence import (
     ROWS_BETWEEN,
     Checkpoints,
@@ -33,6 +29,7 @@ from tauraft.storage.member_record import load_member
 from tauraft_primitives.kv.messages import Get, Put
 from tauraft_primitives.locks.messages import Acquire, Grant, Release
 from tests.primitives.harness import SECOND_NS, Harness
+from tests.replica.biased_plugin import Read, Write, biased, is_suspended_everywhere, start_biased
 
 A, B, C, D, E = (Member(name, 1) for name in "ABCDE")
 
@@ -212,34 +209,6 @@ def test_who_could_decide_is_not_waited_for_without_end() -> None:
 # ---- what a checkpoint covers ----
 
 
-@dataclass(frozen=True, slots=True)
-class Write(Command[int], fsm="test.biased"):
-    value: int
-
-
-@dataclass(frozen=True, slots=True)
-class Read(Query[int], fsm="test.biased"):
-    pass
-
-
-def biased(bias: int, answer_bias: int = 0) -> type[FSM]:
-    """Return a plugin that adds the biases to its writes and answers, so replicas with different biases diverge."""
-
-    class Biased(FSM, name="test.biased", version=1):
-        values: Table[str, int]
-
-        @applies(Write)
-        def write(self, command: Write, context: Context) -> int:
-            self.values["last"] = command.value + (bias if command.value else 0)
-            return command.value + answer_bias
-
-        @answers(Read)
-        def read(self, query: Read) -> int:
-            return self.values.get("last", -1)
-
-    return Biased
-
-
 @pytest.mark.parametrize(
     ("one", "other", "are_equal"), [((0,), (0,), True), ((0,), (1,), False), ((0,), (0, 1), False)]
 )
@@ -258,14 +227,6 @@ def test_the_checkpoints_of_equal_entries_are_equal_where_states_and_answers_are
 
 
 # ---- in a cluster ----
-
-
-def start_biased(world: World, biases: Sequence[int]) -> None:
-    """Start each node with the plugin of its bias. The nodes are allowed to stop."""
-    for node, bias in zip(world.nodes, biases, strict=True):
-        node.plugins = (biased(bias),)
-    world.may_stop = lambda node, error: True
-    world.start_all()
 
 
 def has_halted(node: SimulatedNode) -> bool:
@@ -305,13 +266,6 @@ async def test_a_replica_whose_system_state_diverges_halts_permanently(world: Wo
 def values_of(node: SimulatedNode) -> dict[str, int]:
     assert node.replica is not None
     return dict(node.replica.machine.tables["test.biased/values"])
-
-
-async def is_suspended_everywhere(world: World) -> None:
-    def says(node: SimulatedNode) -> bool:
-        return node.replica is not None and bool(node.replica.machine.system.manifest["test.biased"].suspended)
-
-    await world.wait_until(lambda: all(map(says, world.nodes)))
 
 
 @pytest.mark.parametrize("leads", [False, True])

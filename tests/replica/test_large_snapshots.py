@@ -24,7 +24,7 @@ from tests.simulator.chaos.runs import play
 from tests.simulator.helpers import ask_stale
 from tests.watch.board import Board, Pin
 from tests.watch.roamer import Roamer
-from tests.watch.test_watching_in_the_world import caught_up, request
+from tests.watch.simulated_watches import caught_up, request
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -15,10 +15,10 @@ from tauraft.errors import CommandFailed, InvalidCommand, Refused
 from tauraft.fsm import FSM, Command, Context, Query, Table, Ticket, answers, applies, session_ended, withdraws
 from tauraft.protocol.system import Activate
 from tauraft.testing import MemoryCluster
+from tests.deep_stack import below
 from tests.primitives.harness import Harness
 
 NAME = "test.clumsy"
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,11 +138,6 @@ class Clumsy(FSM, name=NAME, version=1):
     @answers(Leave)
     def leave(self, query: Leave) -> int:
         raise SystemExit(1)
-
-
-def below(frames: int, run: Callable[[], T]) -> T:
-    """Call ``run`` with ``frames`` additional frames on the stack."""
-    return run() if frames == 0 else below(frames - 1, run)
 
 
 @pytest.mark.parametrize("how", EVERYTHING)

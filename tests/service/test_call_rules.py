@@ -16,9 +16,9 @@ from tauraft.protocol.calls import CALLS, COMPARE_TYPES, RELAY_CALLS, is_lineari
 from tauraft.service.connections import LocalConnection
 from tauraft.simulator.world import World
 from tests.async_tests import run_on_virtual_clock
+from tests.service.connected_session import Result, attached, world
 from tests.service.memory_replica import S
-from tests.service.test_client_limits import Heard
-from tests.service.test_session_over_service import Result, attached, world
+from tests.service.recording_client import Heard
 
 ADMINISTRATION_CALLS = CALLS.keys() - RELAY_CALLS - {COMPARE_TYPES}
 

@@ -23,12 +23,10 @@ from tauraft.protocol import (
     Call,
     Failed,
     Hello,
-    LeaderIs,
     Open,
     Opened,
     Response,
     Submit,
-    ToClient,
     Welcome,
     decode_to_client,
     encode,
@@ -38,23 +36,9 @@ from tauraft.service import command_service
 from tauraft.transport.transport import StreamClosed
 from tests.async_tests import run_on_virtual_clock
 from tests.primitives.harness import SECOND_NS, Harness
+from tests.service.connected_session import attached, world
 from tests.service.memory_replica import Add, Count, Give, Take
-from tests.service.test_session_over_service import attached, world
-
-
-class Heard:
-    """A connection's client side that records the messages it receives."""
-
-    def __init__(self) -> None:
-        self.messages: list[ToClient] = []
-        self.closed = ""
-
-    def received(self, message: ToClient) -> None:
-        if not isinstance(message, LeaderIs):
-            self.messages.append(message)
-
-    def link_closed(self, reason: str) -> None:
-        self.closed = reason
+from tests.service.recording_client import Heard
 
 
 @pytest.mark.parametrize("ttl_ns", [1, SECOND_NS - 1, 3_601 * SECOND_NS, 1 << 62])

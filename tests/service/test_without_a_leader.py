@@ -20,8 +20,8 @@ from tauraft.node.namespace import Namespace
 from tauraft.protocol import Failed, Hello, LeaderIs, Link, LinkUser, Open, decode_to_client, encode
 from tauraft.replica.service_interface import LeaderInfo, Suspension
 from tests.async_tests import run_on_virtual_clock
+from tests.service.connected_session import Result, World, attached, world
 from tests.service.memory_replica import Add, Count, S
-from tests.service.test_session_over_service import Result, World, attached, world
 
 WAITING = "waiting: 1 of 3 members running (host2, host3 not reachable)"
 

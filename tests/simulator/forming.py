@@ -27,7 +27,7 @@ from tauraft.discovery.static import StaticDiscoverer
 from tauraft.formation.decide import Options
 from tauraft.simulator.world import deterministic_scheduling
 from tauraft.transport.memory import MemoryNetwork
-from tests.formation.test_driver import Replica, Store
+from tests.formation.fakes import Replica, Store
 from tests.simulator import two_clusters
 from tests.simulator.chaos.checkers.one_cluster import OneCluster
 from tests.simulator.released_formation import released_formation

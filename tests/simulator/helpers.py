@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 import trio
 
 from tauraft.fsm.payloads import decode_answer, encode_message
-from tauraft.simulator.world import SimulatedClient, SimulatedNode
+from tauraft.machine.batch import decode_batch
+from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
+from tauraft_primitives.kv.messages import Put
 
 
 async def ask_stale(client: SimulatedClient, query: Any) -> Any:
@@ -32,3 +35,28 @@ def make_full(node: SimulatedNode) -> None:
 
 def make_room(node: SimulatedNode) -> None:
     node.disk.set_capacity(1 << 40)
+
+
+async def serves(world: World) -> None:
+    with trio.fail_after(30):
+        async with world.client() as client:
+            await client.opened()
+            await client.submit(Put("k", b"v"))
+
+
+async def started(world: World) -> list[SimulatedNode]:
+    """Start all nodes, and return them with the leader first."""
+    world.start_all()
+    leader = await world.wait_for_leader()
+    await trio.sleep(1)
+    return sorted(world.nodes, key=lambda node: node is not leader)
+
+
+def committed(node: SimulatedNode, after: int) -> Counter[str]:
+    """Count the committed messages after index ``after`` by tag. The key "entries" has the number of log entries."""
+    replica = node.replica
+    assert replica is not None
+    log = replica.raft.log
+    entries = log.entries(after + 1, log.commit + 1, 1 << 30)
+    items = [item for entry in entries for item in decode_batch(entry.data).items]
+    return Counter(replica.decode(item[-1]).tag for item in items) + Counter({"entries": len(entries)})

@@ -11,7 +11,7 @@ import trio
 from tauraft.errors import TauraftError
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft_primitives.locks.messages import Acquire, Release
-from tests.simulator.test_quiescence import are_quiescent, isolate, replica_of
+from tests.simulator.idle_clusters import are_quiescent, isolate, replica_of
 
 TTL_S = 3.0
 FAULTS = 8

@@ -2,29 +2,17 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 import pytest
 import trio
 
 from tauraft.commands import Put
-from tauraft.machine.batch import decode_batch
-from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
+from tauraft.simulator.world import SimulatedClient, World
 from tauraft_primitives.locks.messages import Acquire
+from tests.simulator.helpers import committed
 
 MANY = 1_000
 TTL_S = 10.0
 MINUTE_S = 60.0
-
-
-def committed(node: SimulatedNode, after: int) -> Counter[str]:
-    """Count the committed messages after index ``after`` by tag. The key "entries" has the number of log entries."""
-    replica = node.replica
-    assert replica is not None
-    log = replica.raft.log
-    entries = log.entries(after + 1, log.commit + 1, 1 << 30)
-    items = [item for entry in entries for item in decode_batch(entry.data).items]
-    return Counter(replica.decode(item[-1]).tag for item in items) + Counter({"entries": len(entries)})
 
 
 @pytest.mark.simulation(seed=11)

@@ -19,7 +19,7 @@ from tauraft.replica.maintenance.old_versions import OldVersions
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft.storage.snapshot_store import Manifest, SnapshotStore
 from tests.simulator.helpers import make_full, make_room
-from tests.simulator.test_upgrades import BOTH, NAME, Add, TallyV1, TallyV2, is_serving, restart_with, version_of
+from tests.simulator.plugin_upgrades import BOTH, NAME, Add, TallyV1, TallyV2, is_serving, restart_with, version_of
 
 NEW = (TallyV2,)  # it is not a subclass of the old version
 

@@ -8,8 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from itertools import count, permutations
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
 
@@ -17,20 +16,9 @@ from tauraft.simulator import world
 from tauraft.storage.segment_log import SegmentLog
 from tauraft.testing import SimulatedCluster
 from tests.counting import Counter
+from tests.simulator.counted_operations import Operation, getting, make_links_alike, putting
 
-Operation: TypeAlias = Callable[[], object]
-
-ONE_WAY_S = 0.0002  # the same delay on every link, so that each operation takes the same path
 CALLS = 40  # few enough to end before the next snapshot, which simulated nodes take very often
-
-
-def putting(client: Any) -> Operation:
-    numbers = count()
-    return lambda: client.kv.put(f"k{next(numbers) % 10}", bytes(100))
-
-
-def getting(client: Any) -> Operation:
-    return lambda: client.kv.get("k0")
 
 
 def locking(client: Any) -> Operation:
@@ -59,15 +47,6 @@ def test_an_operation_enters_few_functions(begin: Callable[[Any], Operation], mo
             for _ in range(CALLS):
                 operation()
     assert counter.calls / CALLS <= most  # an average, because one follower handles several writes in one batch
-
-
-def make_links_alike(cluster: SimulatedCluster) -> None:
-    async def set_delays() -> None:
-        names = [*(node.peer_id for node in cluster.world.nodes), "client-0"]
-        for one, other in permutations(names, 2):
-            cluster.world.network.set_faults(one, other, delay_s=(ONE_WAY_S, ONE_WAY_S))
-
-    cluster._do(set_delays)
 
 
 @contextmanager

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
@@ -16,24 +16,10 @@ from tauraft.replica.idle.quiescence import RECHECK_NS
 from tauraft.simulator.world import TIMING, SimulatedClient, SimulatedNode, World, run_world
 from tauraft.transport.memory import MemoryChannel
 from tauraft_primitives.kv.messages import Get
+from tests.simulator.idle_clusters import are_quiescent, followers_of, isolate, replica_of, replicas, seconds_until
 
 BEAT_S = 2 * TIMING.heartbeat_s
 SETTLE_S = 9.0  # two keepalives, and some heartbeats after them
-
-
-def replica_of(node: SimulatedNode) -> Replica:
-    assert node.replica is not None
-    return node.replica
-
-
-def replicas(world: World) -> Iterator[Replica]:
-    for node in world.nodes:
-        if node.is_up:
-            yield from (replica_of(node), *node.other_replicas)
-
-
-def are_quiescent(world: World) -> bool:
-    return all(replica._pacer.is_quiescent for replica in replicas(world))
 
 
 async def become_idle(world: World, others: int = 1) -> SimulatedNode:
@@ -50,20 +36,6 @@ async def connect(world: World, home: SimulatedNode) -> SimulatedClient:
     client = await world.client(home=home).__aenter__()
     await client.opened()
     return client
-
-
-def followers_of(world: World, leader: SimulatedNode) -> list[SimulatedNode]:
-    return [node for node in world.nodes if node is not leader]
-
-
-def isolate(world: World, node: SimulatedNode) -> None:
-    world.network.partition([node.peer_id], [other.peer_id for other in followers_of(world, node)])
-
-
-async def seconds_until(world: World, condition: Callable[[], bool]) -> float:
-    began_s = trio.current_time()
-    await world.wait_until(condition)
-    return trio.current_time() - began_s
 
 
 def count_calls(monkeypatch: pytest.MonkeyPatch, counts: Counter[str], owner: type, name: str) -> None:

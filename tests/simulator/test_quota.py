@@ -20,7 +20,7 @@ from tauraft.simulator.world import World
 from tauraft.testing import MemoryCluster, SimulatedCluster
 from tauraft.types import TableUsage
 from tauraft_primitives.locks.messages import Break
-from tests.machine.test_quota import Hold, Things
+from tests.machine.quota_plugin import Hold, Things
 
 
 def memory_for(capacity_mib: int, namespaces: int = 1) -> MemoryRow:

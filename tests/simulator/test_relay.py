@@ -29,7 +29,7 @@ from tauraft.testing import SimulatedCluster
 from tauraft_primitives.kv.messages import KEYS, Get, Put
 from tauraft_primitives.locks.messages import Acquire
 from tests.simulator.helpers import ask_stale, make_full, make_room
-from tests.simulator.test_upgrades import Add, TallyV1, upgraded_without
+from tests.simulator.plugin_upgrades import Add, TallyV1, upgraded_without
 from tests.watch.roamer import Watched
 
 Story = Callable[[World, SimulatedNode, SimulatedNode, SimulatedNode], Awaitable[None]]

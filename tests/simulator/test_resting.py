@@ -10,8 +10,8 @@ import trio
 
 from tauraft.protocol.system import Rest
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
-from tests.simulator.test_idle import committed
-from tests.simulator.test_quiescence import followers_of, replica_of, seconds_until
+from tests.simulator.helpers import committed
+from tests.simulator.idle_clusters import followers_of, replica_of, seconds_until
 
 TTL_S = 3.0
 LATE_S = 0.5  # allows for clock drift, and for the heartbeat that tells a follower that the session has ended

@@ -13,7 +13,7 @@ import pytest
 from tauraft.errors import Unavailable
 from tauraft.replica.proposing.deferred_sends import UNATTENDED_NS, WITHHELD_NS
 from tauraft.testing import SimulatedCluster
-from tests.simulator.test_python_calls import ONE_WAY_S, getting, make_links_alike, putting
+from tests.simulator.counted_operations import ONE_WAY_S, getting, make_links_alike, putting
 
 WITHHELD_S = WITHHELD_NS / 1e9
 WAYS_S = 10 * ONE_WAY_S

@@ -16,7 +16,7 @@ from tauraft.sql import history, lines, recorder
 from tauraft.sql.database import Database, Question
 from tauraft.sql.history import HistoryEnd, HistoryFiles
 from tauraft_primitives.kv.messages import Delete, DeleteRange, Put
-from tests.sql.test_recorder import Desk, desk_at
+from tests.sql.recorded_machine import Desk, desk_at
 
 KEYS = 80
 VALUE = b"\xff" * 100_000

@@ -23,12 +23,7 @@ from tauraft.storage.data_dir import (
     state_directory,
 )
 from tauraft.storage.file_system import RealFileSystem, read_checked, write_checked
-
-MACHINE = "0123456789abcdef"
-
-
-def prepare(path: Path, machine_id: str = MACHINE) -> DataDirectory:
-    return DataDirectory.prepare(path, machine_id)
+from tests.storage.data_directories import MACHINE, prepare
 
 
 def contents(path: Path) -> dict[str, bytes | None]:

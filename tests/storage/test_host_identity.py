@@ -12,7 +12,7 @@ from tauraft.cli.main import root
 from tauraft.errors import DataDirectoryError
 from tauraft.storage import data_dir, host_identity as machine
 from tauraft.storage.data_dir import read_machine_id
-from tests.storage.test_data_dir import prepare
+from tests.storage.data_directories import prepare
 
 
 def run_node(path: Path, machine_id: str) -> None:

@@ -21,7 +21,7 @@ from tauraft.storage import data_dir, processes
 from tauraft.storage.data_dir import make_state_directory, read_machine_id, state_directory
 from tauraft.storage.user_key import user_key
 from tauraft.storage.volume import take_back
-from tests.storage.test_data_dir import prepare
+from tests.storage.data_directories import prepare
 
 
 def mount_for_a_group(volume: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from tauraft.storage.data_dir import why_holder_is_away
 from tauraft.storage.processes import locks
-from tests.storage.test_data_dir import prepare
+from tests.storage.data_directories import prepare
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells who has a lock")

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from tauraft.transport.local_socket import connect_local
-from tests.transport.test_local_socket import NAMESPACE, served
+from tests.transport.local_server import NAMESPACE, served
 
 
 def open_sockets() -> set[int]:

@@ -1,6 +1,5 @@
 """Our Noise handshake and its parsers, with input from peers that misbehave."""
 
-from contextlib import suppress
 from random import Random
 
 import pytest
@@ -14,46 +13,9 @@ from tauraft.transport.libp2p.identity import peer_id_of
 from tauraft.transport.libp2p.negotiation import NoAgreement, accept, read_exactly
 from tauraft.transport.secure_frames import BrokenRecord
 from tests.async_tests import run_on_virtual_clock
+from tests.transport.handshakes import MUXERS, OTHER_SEED, SEED, STATIC_KEY, Pipe, both
 
-SEED, OTHER_SEED, STATIC_KEY = bytes(range(32)), bytes(32), b"s" * 32
-MUXERS = ("/tauraft/mux/2", "/tauraft/mux/1")
 PAYLOAD = make_payload(Ed25519PrivateKey.from_private_bytes(SEED), STATIC_KEY, MUXERS)
-
-
-class Pipe:
-    """One end of an in-memory connection. ``alter`` may change each write, given its sequence number and its bytes."""
-
-    def __init__(self, stream, alter=lambda number, data: data):
-        self._stream, self._alter, self._written = stream, alter, 0
-
-    async def read(self, n=None):
-        return bytes(await self._stream.receive_some(n))
-
-    async def write(self, data):
-        self._written += 1
-        with suppress(trio.BrokenResourceError):
-            await self._stream.send_all(self._alter(self._written, bytes(data)))
-
-    def get_remote_address(self):
-        return None
-
-    async def close(self):
-        await self._stream.aclose()
-
-
-async def both(dialler, listener, dialler_alters=lambda _, data: data, listener_alters=lambda _, data: data):
-    """Run two sides against each other. Return their results, with None for a side that refused or timed out."""
-    results = [None, None]
-
-    async def side(place, function, pipe):
-        with trio.move_on_after(10), suppress(BadHandshake):
-            results[place] = await function(pipe)
-
-    left, right = trio.testing.memory_stream_pair()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(side, 0, dialler, Pipe(left, dialler_alters))
-        nursery.start_soon(side, 1, listener, Pipe(right, listener_alters))
-    return results
 
 
 def mutated(data, random):

@@ -24,8 +24,8 @@ from tauraft.transport.sockets import accept_each, is_among_the_last
 from tauraft.transport.transport import PeerUnreachable, Transport
 from tests.polling import until
 from tests.transport.harnesses import Libp2pHarness
-from tests.transport.test_local_socket import NAMESPACE as LOCAL_NAMESPACE, served
-from tests.transport.test_strangers import KEY, answers, carriers_of, descriptors
+from tests.transport.local_server import NAMESPACE as LOCAL_NAMESPACE, served
+from tests.transport.probes import KEY, answers, carriers_of, descriptors
 
 PLACES = 4
 

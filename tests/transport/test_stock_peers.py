@@ -22,8 +22,8 @@ from tauraft.transport.libp2p.identity import peer_id_of
 from tauraft.transport.libp2p.negotiation import read_exactly
 from tauraft.transport.transport import PeerUnreachable
 from tests.polling import until
+from tests.transport.handshakes import MUXERS, OTHER_SEED, SEED, both
 from tests.transport.harnesses import Libp2pHarness
-from tests.transport.test_handshake import MUXERS, OTHER_SEED, SEED, both
 
 
 def stock_noise(keys):

@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import logging
 import os
-import resource
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from random import Random
 from typing import Any
 
@@ -39,8 +38,7 @@ from tauraft.transport.transport import (
 )
 from tests.polling import until
 from tests.transport.harnesses import Libp2pHarness, private_key
-
-KEY = bytes(range(32))
+from tests.transport.probes import KEY, answers, carriers_of, descriptors
 
 
 def line(text: bytes) -> bytes:
@@ -81,21 +79,10 @@ async def node_and_client(*keys: bytes) -> AsyncIterator[tuple[Transport, Transp
         yield node, client
 
 
-async def answers(client: Transport, node: Transport) -> None:
-    stream = await client.connect(NAMESPACE, addresses=node.addresses)
-    stream.send(b"there?")
-    assert await receive_count(stream, 1) == [b"there?"]
-    await stream.aclose()
-
-
 async def until_end(stream: Any, patience_s: float = 5.0) -> None:
     with trio.fail_after(patience_s), suppress(StreamClosed):
         while await stream.read(100):
             pass
-
-
-def carriers_of(node: Any) -> list[Carrier]:
-    return list(node._host.muxer.carriers())
 
 
 def port_of(node: Transport) -> tuple[str, int]:
@@ -391,16 +378,6 @@ def has_ended(sock: socket.socket) -> bool:
         return False
     except ConnectionError:
         return True
-
-
-@contextmanager
-def descriptors(limit: int) -> Iterator[None]:
-    before = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, before[1]))
-    try:
-        yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
 async def test_without_descriptors_connections_wait_and_the_last_ones_are_kept_for_the_disk() -> None:

@@ -5,28 +5,23 @@ Covers: SAFETY 30.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from random import Random
 from typing import Any
 
 import pytest
 import trio
 
-from tauraft.client.watch import WINDOW_BYTES, WatchRequest, watch_request
+from tauraft.client.watch import WINDOW_BYTES
 from tauraft.errors import TauraftError
 from tauraft.fsm.tables import ABSENT
 from tauraft.handle import Frame, RowChange, State
 from tauraft.machine.change_log import RevisionChanges
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
-from tests.watch.board import NOTES, Board, Clear, Note, Pin, PinMany
+from tests.watch.board import Board, Clear, Note, Pin, PinMany
 from tests.watch.roamer import Roamer
+from tests.watch.simulated_watches import caught_up, request
 
 TABLE = "acme.board/notes"
-
-
-def request(**options: Any) -> WatchRequest:
-    given: dict[str, Any] = {"key": None, "low": None, "high": None, "since_revision": None, "with_state": False}
-    return watch_request(NOTES, **(given | options))
 
 
 def expected(node: SimulatedNode, after: int, low: str = "", high: str = "\U0010ffff") -> list[Frame[str, Note]]:
@@ -65,14 +60,6 @@ async def write(client: SimulatedClient, random: Random, size: int = 20) -> None
         await client.submit(command, timeout_s=20)
     except TauraftError:
         pass
-
-
-async def caught_up(world: World, nodes: Sequence[SimulatedNode]) -> None:
-    def level() -> bool:
-        indexes = {node.replica.applied_index if node.replica else -1 for node in nodes}
-        return len(indexes) == 1 and -1 not in indexes
-
-    await world.wait_until(level, 60)
 
 
 @pytest.mark.middle

@@ -13,7 +13,7 @@ from tauraft_plugins.cron import routes
 from tauraft_plugins.cron.job_options import DEFAULTS, options_of
 from tauraft_primitives.cron.messages import Begin, Finish, Output, Register, Serve
 from tests.http.api.served import Served, new_cluster, serving
-from tests.released.test_openapi import recorded
+from tests.released.recorded_openapi import recorded
 
 YEARLY = "0 0 1 1 *"
 OPTIONS: dict[str, Any] = {

@@ -9,8 +9,8 @@ import pytest
 
 from tauraft.http import Call, Event, route
 from tauraft.http.endpoints import Endpoint
+from tests.http.api.endpoint_plugin import Offering
 from tests.http.api.served import new_cluster, serving
-from tests.http.api.test_plugins import Offering
 
 
 @dataclass(frozen=True)

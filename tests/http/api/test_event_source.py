@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 import tauraft
+from tests.http.api.reference_clients import Members
 from tests.http.api.served import CLIENT, KEY
-from tests.http.api.test_typescript import Members
 from tests.http.nodes import NAMESPACE, PATIENCE_S, Nodes
 from tests.polling import wait_until
 

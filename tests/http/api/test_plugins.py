@@ -13,8 +13,9 @@ import pytest
 
 import tauraft
 from tauraft.fsm import FSM, Command, Context, Query, Table, answers, applies
-from tauraft.http import Call, Route, expose, route
+from tauraft.http import Call, expose, route
 from tauraft.http.contributions import endpoints_of
+from tests.http.api.endpoint_plugin import Offering
 from tests.http.api.served import OPERATOR, Served, new_cluster, serving
 
 
@@ -73,15 +74,6 @@ async def pay_twice(call: Call, account: str) -> Decimal:
 @route("GET", "/acme.till/bug")
 async def crash(call: Call) -> None:
     raise KeyError("a secret")
-
-
-class Offering:
-    def __init__(self, routes: Any) -> None:
-        self.routes = routes
-
-    @tauraft.hookimpl
-    def tauraft_http_routes(self) -> list[Route]:
-        return self.routes
 
 
 @pytest.fixture(scope="module")

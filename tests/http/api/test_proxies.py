@@ -16,8 +16,8 @@ import pytest
 
 from tauraft.http.routes import PROXY_WAIT_S
 from tests.http.api.proxies import running_proxies
+from tests.http.api.reference_clients import ROOT, Journal, Members, build_client
 from tests.http.api.served import CLIENT, KEY, Served, finish, serving
-from tests.http.api.test_typescript import ROOT, Journal, Members, build_client
 from tests.http.nodes import PATIENCE_S, Nodes
 from tests.polling import wait_until
 

@@ -3,7 +3,7 @@
 from tauraft.http import Call, Route, route
 from tauraft.http.contributions import endpoints_of
 from tauraft.http.openapi import describe
-from tests.http.api.test_plugins import Offering
+from tests.http.api.endpoint_plugin import Offering
 
 
 def named_get_key(path: str) -> Route:
