@@ -338,7 +338,9 @@ class Connector:
         left, self._attempt = self._attempt, attempt
         self._has_failed_over |= left is not None and left.is_closed
         connect = partial(self._connect_spare, nursery=nursery)
-        spare = Spare(attempt, left, connect, self._random, is_starting=not self._has_failed_over)
+        spare = Spare(
+            attempt, left, connect, self._random, is_starting=not self._has_failed_over, slack_s=self._slack_s
+        )
         attempt.use()
         self.session.link_up(attempt.link)
         if self.dialer.has_choice:
@@ -367,6 +369,10 @@ class Connector:
                 return
             if trio.current_time() >= attach_by_s and not self._is_settled():
                 return
+
+    def _slack_s(self) -> float:
+        """Return the seconds until the session has only a quarter of its TTL left, which still suffices for a move."""
+        return (self.session.deadline_ns - self.session.ttl_ns // 4 - self._clock()) / 1e9
 
     def _is_settled(self) -> bool:
         return self.session.is_attached or self.session.state in (State.LOST, State.CLOSED)

@@ -4,8 +4,9 @@ If a thousand clients had to dial when the leader fails, their sessions would ex
 With a spare link, each only sends one message to attach its session. The spare link also reports a new leader while the
 old one hangs, seconds before the silent connection is given up.
 
-The spare link goes to the leader if the current link does not, because that is where the client moves next. All other
-dialling happens while the session is served, so it is spread over some seconds and backs off when it fails.
+The spare link goes to the leader if the current link does not, because that is where the client moves next. The current
+member normally serves the session meanwhile, so dials are spread over some seconds and back off when they fail. A member
+that lags behind knows the leader but renews no session, so a session that is about to expire does not wait for its turn.
 """
 
 from __future__ import annotations
@@ -32,13 +33,16 @@ FIRST_SPARE_S: Final = 1.5
 # with each dial that did not last.
 SPREAD_S: Final = 4.0
 LONGEST_SPREAD_S: Final = 32.0
+# A member that has reported a new leader gets this long to renew a session that is about to expire.
+RENEWAL_GRACE_S: Final = 0.3
 
 
 class Spare:
     """The spare link that accompanies the link ``current``. It is maintained while ``keep`` runs.
 
     ``connect`` dials a member, or any other if that one does not answer. ``changed`` is set when either link closes or
-    reports a change. ``left`` is the link that the client used before ``current``, if any.
+    reports a change. ``left`` is the link that the client used before ``current``, if any. ``slack_s`` returns the time
+    until the session is about to expire, unless it is renewed meanwhile.
     """
 
     def __init__(
@@ -49,10 +53,11 @@ class Spare:
         random: Random,
         *,
         is_starting: bool,
+        slack_s: Callable[[], float],
     ) -> None:
         self.changed = trio.Event()
         self._current, self._connect, self._random = current, connect, random
-        self._is_starting = is_starting
+        self._is_starting, self._slack_s = is_starting, slack_s
         self._attempt: Attempt | None = None
         self._scope = trio.CancelScope()
         self._waiting = trio.CancelScope()
@@ -81,13 +86,22 @@ class Spare:
         with self._scope:
             while True:
                 began_s = trio.current_time()
-                with trio.CancelScope() as self._waiting:
-                    await trio.sleep(self._delay_s())
+                with trio.CancelScope() as self._waiting, trio.move_on_after(self._delay_s()):
+                    await self._until_urgent()
                 if trio.current_time() - began_s > LONGEST_SPREAD_S:
                     self._dials = 0
                 if not self._waiting.cancel_called:
                     self._dials += 1
                     self._consider(await self._connect(self._next_member()))
+
+    async def _until_urgent(self) -> None:
+        """Wait until the session is about to expire, if the leader has not been dialled yet. Otherwise wait forever."""
+        if self._dials or not self._must_dial_leader():
+            await trio.sleep_forever()
+        while True:
+            await trio.sleep(max(RENEWAL_GRACE_S, self._slack_s()))
+            if self._slack_s() < RENEWAL_GRACE_S:
+                return
 
     def _on_change(self) -> None:
         spare = self._attempt
