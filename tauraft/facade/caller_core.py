@@ -179,7 +179,8 @@ class CallerCore(OfThisProcess):
         self.bodies = CancellableBlocks(self.post_if_open)
         self.work = InFlightWork(self.post_if_open)
         self._takes_no_work = False
-        self._takers: set[Reply] = set()  # calls that are waiting for work, such as a queue item
+        # The calls that are waiting for work, such as a queue item. Their order keeps seeded runs reproducible.
+        self._takers: dict[Reply, None] = {}
         self._closing: trio.Event | None = None
         self._starting = trio.CancelScope()  # cancels ``_say_what_it_waits_for``
         self.namespace = "the cluster"
@@ -491,7 +492,7 @@ class CallerCore(OfThisProcess):
         Called when the cluster object begins to close.
         """
         self._takes_no_work = True
-        takers, self._takers = self._takers, set()
+        takers, self._takers = self._takers, {}
         for reply in takers:
             if not reply.is_done:
                 self._abandon(reply)
@@ -503,7 +504,7 @@ class CallerCore(OfThisProcess):
         )
 
     def _abandon(self, reply: Reply) -> None:
-        self._takers.discard(reply)
+        self._takers.pop(reply, None)
         if isinstance(reply.held, Submission):
             reply.session.abandon(reply.held)
         elif isinstance(reply.held, Request):
@@ -709,10 +710,10 @@ class CallerCore(OfThisProcess):
             if takes_work:
                 if self._takes_no_work:
                     raise self._no_more_work()
-                self._takers.add(reply)
+                self._takers[reply] = None
 
                 def done(data: Any, error: BaseException | None) -> None:
-                    self._takers.discard(reply)
+                    self._takers.pop(reply, None)
                     reply.complete(data, error)
 
             remind = None
