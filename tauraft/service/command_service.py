@@ -8,17 +8,15 @@ When the replica applies an entry (``applied``), each answer goes to the connect
 stores no answers. If an answer is lost, the client asks again, and the service reads the answer from the replicated
 state.
 
-The service tracks four kinds of unfinished work:
+The service decides which connection may use which session, and when to propose. Four kinds of unfinished work have
+owners of their own:
 
-- Commands that have no answer yet.
-- Sessions that are being opened or closed.
-- Keepalives.
-- Queries that are waiting for a read index from the leader.
+- Commands that have no answer yet (``pending_commands``).
+- Sessions that are being opened or closed (``session_changes``).
+- Keepalives (``keepalives``).
+- Queries that are waiting for a read index from the leader (``requests``).
 
 Each kind has a limit. At the limit, the client gets ``Overloaded``; a request is never accepted and then dropped.
-
-An unanswered command is kept in ``_pending``, and is proposed again periodically and whenever a leader is elected. A
-command may be applied and still have no answer, for example because it waits for a lock. It then moves to ``_tickets``.
 
 When a client on this host disconnects and its process is proven to have exited, its sessions are closed at once (see
 ``dead_processes``). While this replica cannot serve requests, ``relay`` forwards the messages of this host's clients to
@@ -36,17 +34,9 @@ from typing import Any, Final
 import trio
 
 from tauraft import errors
-from tauraft.fsm.payloads import encode_message
 from tauraft.limits import (
     BYTES_A_SLICE,
-    MAX_PENDING,
-    MAX_PENDING_BYTES,
-    MAX_SESSION_TTL_S,
-    MAX_SESSIONS,
-    MAX_UNANSWERED,
-    MAX_UNANSWERED_BYTES,
     MESSAGES_A_SLICE,
-    MIN_SESSION_TTL_S,
 )
 from tauraft.logs import get_logger
 from tauraft.machine import Item, Outcome, SessionEvent, StoredState
@@ -73,12 +63,10 @@ from tauraft.protocol import (
     MemberAddress,
     Moved,
     Open,
-    Opened,
     RenewNow,
     Submit,
     ToReplica,
     Unwatch,
-    Waiting,
     Watch,
     Welcome,
     Withdraw,
@@ -91,11 +79,12 @@ from tauraft.protocol.delegation import split_watcher
 from tauraft.replica import Authority, LeaderInfo, ServedReplica, Suspension, refusal, watch_refusal
 from tauraft.service.connections import ClientConnection, LocalConnection, StreamConnection, failure
 from tauraft.service.dead_processes import DeadProcesses
-from tauraft.service.fair_limit import FairLimit, too_many
 from tauraft.service.keepalives import KeepAlives
 from tauraft.service.no_leader_notices import ReasonTeller
+from tauraft.service.pending_commands import SWEEP_NS, PendingCommands
 from tauraft.service.relay.relay import Relay
 from tauraft.service.requests import Administer, Requests, plain
+from tauraft.service.session_changes import SessionChanges, system_item
 from tauraft.service.type_checks import compare_types, misfit
 from tauraft.service.watch_service import WatchService
 from tauraft.transport.peer_log import PeerLog
@@ -103,50 +92,13 @@ from tauraft.transport.transport import MessageStream, StreamClosed, offer_to
 
 logger = get_logger("tauraft.command_service")
 
-MILLISECOND_NS: Final = 1_000_000
 NEVER: Final = 1 << 62
-SWEEP_NS: Final = 100 * MILLISECOND_NS  # how often unanswered submissions are checked
-SWEPT_AT_ONCE: Final = 500  # checking this many takes about 2 ms
-OVERDUE_AFTER_TRIES: Final = 3  # a command is checked for the third time after 0.7 s
-RETRY_NS: Final = 2000 * MILLISECOND_NS  # a forwarded command may have been lost
 # Up to this much input from one client is handled directly in the task that received it. Larger bursts are left to the
 # client's own task.
 FRAMES_AT_ONCE: Final = 16
 BYTES_AT_ONCE: Final = 64 << 10
 ALONE_AFTER: Final = 8  # after this many consecutive sends by one client, stop waiting for other clients to batch with
-MAX_SESSIONS_OF_A_LINK: Final = 1024
-MAX_OPENING: Final = 4_096
 ROOM_PAUSE_S: Final = 0.02
-
-Key = tuple[int, int]
-
-
-class _Pending:
-    """A command or withdrawal whose answer a client is waiting for."""
-
-    __slots__ = ("end", "is_proposed", "item", "kind", "next_try_ns", "tries")
-
-    def __init__(self, end: ClientConnection, item: Item, is_withdrawal: bool, now: int) -> None:
-        self.end = end
-        self.item = item
-        self.kind = Withdraw if is_withdrawal else Submit
-        self.is_proposed = False
-        self.tries = 0
-        self.next_try_ns = now + SWEEP_NS
-
-
-class _Changing:
-    """A request to open or close a session, which is proposed repeatedly until it has been applied.
-
-    ``next_try_ns`` is ``NEVER`` until the first proposal.
-    """
-
-    __slots__ = ("end", "item", "next_try_ns")
-
-    def __init__(self, end: ClientConnection | None, item: Item, next_try_ns: int) -> None:
-        self.end = end
-        self.item = item
-        self.next_try_ns = next_try_ns
 
 
 class CommandService:
@@ -187,22 +139,15 @@ class CommandService:
         self._authority = authority
         self._replica, self.peer_id, self._administer = replica, replica.peer_id, call
         self._clock = clock
-        self._commands = FairLimit(MAX_PENDING, MAX_PENDING_BYTES)
-        self._opening = FairLimit(MAX_OPENING)
         self._incoming: deque[tuple[ClientConnection, ToReplica]] = deque()
         # Connections in order of arrival, each with an increasing number. The order keeps seeded runs reproducible.
         self._ends: dict[ClientConnection, int] = {}
         self._last_end = 0
         self._by_session: dict[int, ClientConnection] = {}  # the newest connection of each session
-        self._last_ended: dict[
-            ClientConnection, int
-        ] = {}  # for each connection, the last session that ended while attached to it
-        self._pending: dict[Key, _Pending] = {}
-        self._tickets: dict[Key, _Pending] = {}
-        self._keys_of: dict[int, dict[Key, None]] = {}  # by session: its keys in ``_pending`` and ``_tickets``
-        self._opens: dict[bytes, _Changing] = {}
-        self._nonces_of: dict[ClientConnection, dict[bytes, None]] = {}  # by connection: its keys in ``_opens``
-        self._closes: dict[int, _Changing] = {}
+        # For each connection, the last session that ended while attached to it.
+        self._last_ended: dict[ClientConnection, int] = {}
+        self._commands = PendingCommands(replica, clock, self._sweep_soon)
+        self._changes = SessionChanges(clock, self._ends, self._propose_soon)
         self._to_propose: list[Item] = []
         self._keepalives = KeepAlives(
             clock,
@@ -225,7 +170,7 @@ class CommandService:
             replica,
             has_ended,
             is_linked=self._by_session.__contains__,
-            close=lambda one: self._propose_close(None, one),
+            close=lambda one: self._changes.close(None, one),
         )
         self._watching_sessions = trio.CancelScope()
         self._failure: Exception | None = None
@@ -296,7 +241,7 @@ class CommandService:
 
         Return False to leave them to ``serve_stream``, which handles large bursts, backpressure and malformed frames.
         """
-        if len(frames) > FRAMES_AT_ONCE or sum(map(len, frames)) > BYTES_AT_ONCE or self._has_too_much(end):
+        if len(frames) > FRAMES_AT_ONCE or sum(map(len, frames)) > BYTES_AT_ONCE or self._commands.has_too_much(end):
             return False
         try:
             messages = [decode_to_replica(frame) for frame in frames]
@@ -318,14 +263,10 @@ class CommandService:
 
         Whatever the client sends in the meantime fills its connection's buffers, not this node's memory.
         """
-        while self._has_too_much(end):
+        while self._commands.has_too_much(end):
             if self._replica.leader is None:
                 return  # stale reads can still be answered; commands beyond the quota are refused
             await trio.sleep(ROOM_PAUSE_S)
-
-    def _has_too_much(self, end: ClientConnection) -> bool:
-        commands = self._commands
-        return commands.of(end) > MAX_UNANSWERED or commands.bytes_of(end) > MAX_UNANSWERED_BYTES
 
     def _start(self, task: Callable[[], Awaitable[object]]) -> None:
         if self._nursery is not None:  # otherwise the service and its connections are closing
@@ -366,12 +307,8 @@ class CommandService:
         alone = [session for session in end.sessions if self._by_session.get(session) is end]
         for session in alone:
             del self._by_session[session]
-        for session in end.sessions:
-            for key in list(self._keys_of.get(session, ())):
-                if (self._pending.get(key) or self._tickets[key]).end is end:
-                    self._drop(key)
-        for nonce in list(self._nonces_of.get(end, ())):
-            self._stop_opening(nonce)
+        self._commands.forget(end)
+        self._changes.forget(end)
         return alone
 
     # ---- calls of the relay (RelayHost) ----
@@ -382,7 +319,7 @@ class CommandService:
 
     def stop_serving_here(self, why: str) -> None:
         self._watching_sessions.cancel()
-        self._closes.clear()
+        self._changes.cancel_closes()
         for end in [end for end in self._ends if not end.is_closed]:
             end.turn_away(why)
 
@@ -479,6 +416,11 @@ class CommandService:
         self._to_propose += items
         self._flush()
 
+    def _propose_soon(self, item: Item) -> None:
+        self._to_propose.append(item)
+        self._sweep_soon()
+        self._wake.set()
+
     def _propose(self, items: list[Item]) -> None:
         try:
             self._replica.propose(items)
@@ -490,10 +432,7 @@ class CommandService:
                 for some in by_session.values():  # other sessions may still be within their quota
                     self._propose(some)
                 return
-            for item in items:
-                pending = self._pending.get((item.session, item.sequence))
-                if pending is not None:
-                    pending.is_proposed = False
+            self._commands.not_proposed(items)
             self._sweep_soon()
         except (errors.NoLeader, errors.Suspended):
             self._sweep_soon()  # the commands stay pending, and are proposed again later
@@ -502,21 +441,8 @@ class CommandService:
                 for item in items:  # propose them one by one, to find the refused command
                     self._propose([item])
                 return
-            key = (items[0].session, items[0].sequence)
-            pending = self._drop(key)
-            if pending is not None:
-                told: errors.TauraftError = error
-                if pending.tries:
-                    told = errors.Unavailable(
-                        f"a retry of the command was refused: {error}; the first attempt may still take effect",
-                        outcome="unknown",
-                    )
-                pending.end.deliver(failure(0, *key, error=told))
-            # If the refused command opens a session, tell its client. The cause may be an older member that cannot read
-            # the command yet, so the request is retried later.
-            for opening in self._opens.values():
-                if opening.item is items[0] and opening.end is not None:
-                    self._refuse_session(opening.end, error)
+            self._commands.refused(items[0], error)
+            self._changes.refused(items[0], error)
 
     async def _keep_time(self) -> None:
         keepalives = self._keepalives
@@ -543,35 +469,16 @@ class CommandService:
             self._timer.set()
 
     def _sweep(self, now: int) -> None:
-        """Recheck the unanswered commands that are due.
-
-        Each may have been answered by now, may have begun to wait (for a lock, say), or may have been lost on its way
-        to the leader and need proposing again.
-        """
-        items = []
-        is_overdue = self._requests.sweep()
-        due = [(key, pending) for key, pending in self._pending.items() if pending.next_try_ns <= now]
-        for key, pending in due[:SWEPT_AT_ONCE]:
-            # Answering one command can close its connection, which drops that connection's other commands.
-            if self._pending.get(key) is not pending or not self._look(key, pending):
-                continue
-            pending.tries += 1
-            is_overdue |= pending.tries >= OVERDUE_AFTER_TRIES
-            pending.next_try_ns = now + min(RETRY_NS, SWEEP_NS << min(pending.tries, 8))
-            if not pending.is_proposed or pending.tries % 4 == 0:
-                pending.is_proposed = True
-                items.append(pending.item)
-        for changing in [*self._opens.values(), *self._closes.values()]:
-            if changing.next_try_ns <= now:
-                changing.next_try_ns = now + RETRY_NS
-                items.append(changing.item)
-                is_overdue = True
-        if is_overdue:
+        """Recheck the unfinished work, and propose again whatever may have been lost on its way to the leader."""
+        are_reads_overdue = self._requests.sweep()
+        commands = self._commands.sweep(now)
+        changes = self._changes.sweep(now)
+        if are_reads_overdue or commands.is_overdue or changes:
             self._suspect_trouble()
         is_reading = self._requests.is_waiting or self._watches.is_confirming
-        busy = self._pending or self._opens or self._closes or is_reading
-        self._sweep_at = now + (SWEEP_NS if len(due) <= SWEPT_AT_ONCE else SWEEP_NS // 10) if busy else NEVER
-        self._to_propose += items
+        busy = self._commands.pending or self._changes.opens or self._changes.closes or is_reading
+        self._sweep_at = now + (SWEEP_NS // 10 if commands.has_more else SWEEP_NS) if busy else NEVER
+        self._to_propose += commands.items + changes
         self._flush()
 
     # ---- messages of clients ----
@@ -625,51 +532,14 @@ class CommandService:
                     self._nursery.start_soon(self._welcome, end)
 
     def _open(self, end: ClientConnection, message: Open) -> None:
-        asked = self._opens.get(message.nonce)
-        if asked is not None and asked.end is not None and self._ends[asked.end] >= self._ends[end]:
-            return  # the session is already being opened
-        if not MIN_SESSION_TTL_S <= message.ttl_ns / 1e9 <= MAX_SESSION_TTL_S:
-            wrong = errors.InvalidArgument(
-                f"session_ttl must be from {MIN_SESSION_TTL_S:g} to {MAX_SESSION_TTL_S:g} s, got "
-                f"{message.ttl_ns / 1e9:g} s; no session was opened",
-                option="session_ttl",
-            )
-            self._refuse_session(end, wrong)
+        opening = self._changes.accept_open(end, message)
+        if opening is None:
             return
-        if len(end.sessions) >= MAX_SESSIONS_OF_A_LINK or not self._opening.try_acquire(end):
-            end.fail("the client has opened too many sessions")
-            return
-        self._stop_opening(message.nonce)  # the client has abandoned the connection of its earlier request
-        hello = end.hello
-        command = system.Open(
-            message.nonce, message.secret_hash, message.ttl_ns, end.peer_id, hello.host, hello.pid, hello.label or None,
-            end.presence, end.rank,
-        )  # fmt: skip
-        opening = self._opens[message.nonce] = _Changing(end, _system_item(command), NEVER)
-        self._nonces_of.setdefault(end, {})[message.nonce] = None
         self._keepalives.session_opens(message.ttl_ns)
         if end.is_of_host:
-            self._dead_processes.when_over(lambda: self._propose_open(message.nonce, opening))
+            self._dead_processes.when_over(lambda: self._changes.propose_open(message.nonce, opening))
         else:
-            self._propose_open(message.nonce, opening)
-
-    def _refuse_session(self, end: ClientConnection, error: errors.TauraftError) -> None:
-        end.deliver(failure(0, 0, 0, error=error))
-
-    def _stop_opening(self, nonce: bytes) -> ClientConnection | None:
-        """Stop tracking the request to open a session, and return the connection that made it."""
-        opening = self._opens.pop(nonce, None)
-        if opening is None or opening.end is None:
-            return None
-        self._opening.release(opening.end)
-        del self._nonces_of[opening.end][nonce]
-        if not self._nonces_of[opening.end]:
-            del self._nonces_of[opening.end]
-        return opening.end
-
-    def _propose_open(self, nonce: bytes, opening: _Changing) -> None:
-        if self._opens.get(nonce) is opening:  # its client is still waiting
-            self._propose_change(opening)
+            self._changes.propose_open(message.nonce, opening)
 
     def _attach(self, end: ClientConnection, message: Attach) -> None:
         if message.seen_index <= self._replica.applied_index:
@@ -733,7 +603,9 @@ class CommandService:
             None,
             message.kept,
         )
-        self._accept_submission(end, item, is_withdrawal=False)
+        if self._commands.accept(end, (message.session, message.sequence), item, is_withdrawal=False):
+            self._to_propose.append(item)
+            self._sweep_soon()
 
     def _is_new(self, message: Submit) -> bool:
         """Return whether a command can still be refused, because the cluster has not applied an earlier copy of it."""
@@ -750,69 +622,10 @@ class CommandService:
     def _withdraw(self, end: ClientConnection, message: Withdraw) -> None:
         if not self._is_attached(end, message.session):
             return
-        item = _system_item(system.Withdraw(message.session, message.sequence, message.acked_below))
-        self._accept_submission(end, item, is_withdrawal=True, key=(message.session, message.sequence))
-
-    def _accept_submission(
-        self, end: ClientConnection, item: Item, *, is_withdrawal: bool, key: Key | None = None
-    ) -> None:
-        key = key or (item.session, item.sequence)
-        self._drop(key)
-        pending = _Pending(end, item, is_withdrawal, self._clock())
-        suspension = self._replica.suspension
-        if suspension is not None:
-            end.deliver(failure(0, *key, error=suspension.error()))
-            return
-        if not self._commands.try_acquire(end, len(item.payload)):
-            end.deliver(failure(0, *key, error=too_many(self._commands.of(end), "commands")))
-            return
-        self._pending[key] = pending
-        self._keys_of.setdefault(key[0], {})[key] = None
-        if self._look(key, pending):
-            pending.is_proposed = True
+        item = system_item(system.Withdraw(message.session, message.sequence, message.acked_below))
+        if self._commands.accept(end, (message.session, message.sequence), item, is_withdrawal=True):
             self._to_propose.append(item)
             self._sweep_soon()
-
-    def _look(self, key: Key, pending: _Pending) -> bool:
-        """Answer a command from the applied state if possible. Return True if it still has to be proposed."""
-        try:
-            stored = self._replica.stored(*key)
-        except errors.SessionLost:
-            self._drop(key)
-            pending.end.deliver(Gone(key[0]))
-            return False
-        if stored is StoredState.UNKNOWN:
-            return True
-        if isinstance(stored, Outcome):
-            if pending.kind is Withdraw and stored.kind is AnswerKind.VALUE:
-                return True
-            self._drop(key)
-            pending.end.deliver(Answer(*key, self._replica.applied_index, stored.kind, stored.data))
-            return False
-        if stored is StoredState.WAITING and pending.kind is Submit:
-            del self._pending[key]
-            self._tickets[key] = pending
-            pending.end.deliver(Waiting(*key, self._replica.applied_index))
-            return False
-        if stored is StoredState.POSTPONED and pending.kind is Submit:
-            # Do not report that it waits. The client would assume that it has run, and was found to be blocked.
-            pending.next_try_ns = self._clock() + RETRY_NS
-            self._sweep_soon()
-            return False
-        if stored is StoredState.ACKNOWLEDGED:
-            self._drop(key)  # its client has acknowledged the answer
-            return False
-        return True
-
-    def _drop(self, key: Key) -> _Pending | None:
-        pending = self._pending.pop(key, None) or self._tickets.pop(key, None)
-        if pending is not None:
-            self._commands.release(pending.end, len(pending.item.payload))
-            keys = self._keys_of[key[0]]
-            del keys[key]
-            if not keys:
-                del self._keys_of[key[0]]
-        return pending
 
     def _keep_alive(self, end: ClientConnection, message: KeepAlive) -> None:
         if self._is_attached(end, message.session):
@@ -820,17 +633,7 @@ class CommandService:
 
     def _close(self, end: ClientConnection, message: Close) -> None:
         if self._is_attached(end, message.session):
-            self._propose_close(end, message.session)
-
-    def _propose_close(self, end: ClientConnection | None, session: int) -> None:
-        closing = self._closes[session] = _Changing(end, _system_item(system.Close(session)), NEVER)
-        self._propose_change(closing)
-
-    def _propose_change(self, change: _Changing) -> None:
-        change.next_try_ns = self._clock() + RETRY_NS
-        self._to_propose.append(change.item)
-        self._sweep_soon()
-        self._wake.set()
+            self._changes.close(end, message.session)
 
     # ---- watches and other requests of clients ----
 
@@ -844,7 +647,7 @@ class CommandService:
 
     def _call(self, end: ClientConnection, call: Call) -> None:
         if call.method in RELAY_CALLS and self.relay is not None:
-            end.deliver(self.relay.answer(end, call, self._close_once))
+            end.deliver(self.relay.answer(end, call, self._changes.close_once))
         elif call.method == COMPARE_TYPES:
             reply = compare_types(self._replica, end, call)
             if end in self._relayed:
@@ -855,29 +658,13 @@ class CommandService:
         else:
             self._requests.call(end, call, self._start)
 
-    def _close_once(self, session: int) -> None:
-        if session not in self._closes:
-            self._propose_close(None, session)
-
     # ---- calls of the replica (ReplicaListener) ----
 
     def applied(self, index: int, outcomes: Sequence[Outcome], events: Sequence[SessionEvent]) -> None:
-        pending_of, tickets = self._pending, self._tickets
-        # Hold each answer back until we know whether the next is for the same client, so that they can share a write.
-        last: tuple[ClientConnection, Answer] | None = None
-        for outcome in outcomes:
-            key = (outcome.session, outcome.sequence)
-            pending = pending_of.get(key) or tickets.get(key)
-            if pending is None:
-                continue
-            if pending.kind is Withdraw and outcome.kind is AnswerKind.VALUE:
-                continue  # the grant was applied first; the pending withdrawal will undo it
-            self._drop(key)
-            if last is not None:
-                last[0].deliver(last[1], is_followed=last[0] is pending.end)
-            last = pending.end, Answer(outcome.session, outcome.sequence, index, outcome.kind, outcome.data)
-        if last is not None:
-            last[0].deliver(last[1])
+        commands = self._commands
+        tickets = commands.tickets  # read first, so that waits still count below if ``_look_again`` rechecks them
+        if commands.pending or tickets:
+            commands.answer(index, outcomes)
         for event in events:
             if event.kind == "announced":
                 self._tell_members()
@@ -902,10 +689,7 @@ class CommandService:
             except errors.SessionLost:
                 self._session_event(self._replica.applied_index, SessionEvent("ended", session))
                 self._watch_process_of(session)  # the session may only have been revoked
-        self._pending |= self._tickets
-        self._tickets = {}
-        for pending in self._pending.values():
-            pending.next_try_ns = 0
+        self._commands.recheck_all()
         self._sweep_soon()
 
     def _session_event(self, index: int, event: SessionEvent) -> None:
@@ -918,32 +702,22 @@ class CommandService:
             if end is not None:
                 end.deliver(RenewNow())
         elif event.kind == "opened":
-            asker = self._stop_opening(event.nonce)
-            if asker is not None:
-                asker.deliver(Opened(event.nonce, event.session, index))
+            self._changes.opened(event.nonce, event.session, index)
         elif event.kind == "refused":
-            opening = self._opens.get(event.nonce)  # the request is repeated until other sessions have ended
-            if opening is not None and opening.end is not None:
-                full = errors.Overloaded(
-                    f"too many sessions: the cluster allows {MAX_SESSIONS}, and one peer or host may use at most "
-                    "half of those that others leave free; this client waits until a session ends"
-                )
-                self._refuse_session(opening.end, full)
+            self._changes.cluster_is_full(event.nonce)
         else:
             # A revoked session's client is told that the session is gone, although its locks are freed only later.
-            closing = None
+            asker = None
             if event.kind != "revoked":
-                closing = self._closes.pop(event.session, None)
+                asker = self._changes.ended(event.session)
                 self._dead_processes.session_ended(event.session)
             if end is not None:
-                for key in list(self._keys_of.get(event.session, ())):
-                    self._drop(key)
+                self._commands.drop_session(event.session)
                 del self._by_session[event.session]
                 end.sessions.discard(event.session)
                 self._last_ended[end] = event.session
                 if event.kind == "revoked":
                     self._watch_process_of(event.session)
-            asker = closing.end if closing is not None else None
             if asker is not None:
                 asker.deliver(Closed(event.session))
             elif end is not None:
@@ -966,12 +740,7 @@ class CommandService:
         self._timer.set()
         if leader is not None:
             # Commands that were forwarded to the previous leader may have been lost with it.
-            for pending in self._pending.values():
-                pending.is_proposed = True
-                pending.tries += 1
-                self._to_propose.append(pending.item)
-            changes = (*self._closes.values(), *self._opens.values())
-            self._to_propose += [change.item for change in changes if change.next_try_ns != NEVER]
+            self._to_propose += self._commands.retry_all() + self._changes.retry_all()
             self._wake.set()
 
 
@@ -990,7 +759,3 @@ def _is_served(message: ToReplica, suspension: Suspension) -> bool:
         case Call():
             return is_served_while_suspended(message.method)
     return False
-
-
-def _system_item(command: Any) -> Item:
-    return Item(0, 0, 0, 0, encode_message(command))

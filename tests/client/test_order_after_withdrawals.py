@@ -17,7 +17,7 @@ from tauraft.client.requests import Requests
 from tauraft.client.waiters import NEVER, Request
 from tauraft.fsm.payloads import encode_message
 from tauraft.protocol import Ask
-from tauraft.service.command_service import RETRY_NS
+from tauraft.service.pending_commands import RETRY_NS
 from tests.client.reordering_session import Shop
 from tests.client.seats import GAVE_UP, Book, Outcomes, WaitForEver
 from tests.service.connected_session import Result

@@ -187,7 +187,7 @@ def test_an_acknowledgement_that_the_replica_cannot_accept_is_sent_again(rig: Ri
     def refuse() -> None:
         replica = rig.host.replica
         ack, replica.delayed = replica.delayed[0], None
-        pending = rig.host.service._drop((ack.session, ack.sequence))
+        pending = rig.host.service._commands._drop((ack.session, ack.sequence))
         pending.end.deliver(failure(0, ack.session, ack.sequence, error=refusal))
 
     rig.in_engine(refuse)

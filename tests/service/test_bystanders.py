@@ -56,9 +56,9 @@ def test_an_action_costs_the_same_beside_ten_times_as_many_waiting_clients(actio
         service = CommandService(replica, clock, call=replica.call)
         clients = [Client(service, replica, session) for session in range(1, count + 1)]
         service._turn()
-        assert len(service._tickets) == len(service._pending) == len(service._opens) == count
+        assert len(service._commands.tickets) == len(service._commands.pending) == len(service._changes.opens) == count
         counted = lines_of(partial(act, service, clients[0]))
-        assert len(service._tickets) == len(service._pending) == count - dropped
+        assert len(service._commands.tickets) == len(service._commands.pending) == count - dropped
         return counted
 
     assert trio.run(lines, 100) == trio.run(lines, 10)

@@ -32,7 +32,7 @@ from tauraft.protocol import (
     encode,
     system as system,
 )
-from tauraft.service import command_service
+from tauraft.service import pending_commands
 from tauraft.transport.transport import StreamClosed
 from tests.async_tests import run_on_virtual_clock
 from tests.primitives.harness import SECOND_NS, Harness
@@ -52,7 +52,7 @@ async def test_a_session_that_would_last_too_long_or_too_short_is_refused_with_t
         assert isinstance(failed, Failed)
         error = errors.decode(failed.error)
         assert isinstance(error, errors.InvalidArgument) and "1 to 3600 s" in str(error)
-        assert not here.service._opens
+        assert not here.service._changes.opens
 
 
 @pytest.mark.virtual_clock
@@ -217,7 +217,7 @@ class Greedy(Flood):
 @pytest.mark.parametrize("bound", ["MAX_UNANSWERED", "MAX_UNANSWERED_BYTES"])
 def test_of_who_has_much_unanswered_no_more_is_read(bound: str, monkeypatch: pytest.MonkeyPatch) -> None:
     most = 100 * (len(encode_message(Take("lock"))) if bound.endswith("BYTES") else 1)
-    monkeypatch.setattr(command_service, bound, most)
+    monkeypatch.setattr(pending_commands, bound, most)
 
     async def story() -> None:
         async with world() as here, trio.open_nursery() as nursery:
@@ -304,7 +304,7 @@ def test_a_request_that_fails_again_and_again_is_in_the_log_once(
 
 @pytest.mark.virtual_clock
 async def test_thousands_of_unanswered_commands_are_looked_at_some_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(command_service, "SWEPT_AT_ONCE", 10)
+    monkeypatch.setattr(pending_commands, "SWEPT_AT_ONCE", 10)
     async with world() as here:
         await attached(here)
         here.replica.lose_proposals = 1

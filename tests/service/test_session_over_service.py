@@ -190,13 +190,13 @@ async def test_an_answer_that_a_snapshot_brought_is_given() -> None:
     async with world() as here:
         first = await here.do(Take("lock"))
         waiter = here.begin(Take("lock"))
-        while not here.service._tickets:
+        while not here.service._commands.tickets:
             await trio.sleep(0.01)
         del here.replica.held["lock"]
         here.replica.install_snapshot(lambda outcomes: here.replica._next("lock", outcomes))
         with trio.fail_after(1):
             assert await waiter.value() >= first
-        assert not here.service._tickets and not here.service._pending
+        assert not here.service._commands.tickets and not here.service._commands.pending
 
 
 @pytest.mark.virtual_clock
@@ -204,13 +204,13 @@ async def test_the_end_of_a_session_that_a_snapshot_brought_is_told() -> None:
     async with world() as here:
         await here.do(Take("lock"))
         waiter = here.begin(Take("lock"))
-        while not here.service._tickets:
+        while not here.service._commands.tickets:
             await trio.sleep(0.01)
         here.replica.install_snapshot(lambda outcomes: here.replica.sessions.clear())
         with trio.fail_after(1), pytest.raises(errors.SessionLost):
             await waiter.value()
         assert here.session.state is State.LOST
-        assert not here.service._tickets and not here.service._pending
+        assert not here.service._commands.tickets and not here.service._commands.pending
 
 
 @pytest.mark.virtual_clock
@@ -239,7 +239,7 @@ async def test_more_than_a_replica_takes_at_once_is_sent_as_there_is_room() -> N
         results = [here.begin(Add(name), waits=False) for _ in range(20)]
         given_up = here.begin(Add("never"), timeout=1, waits=False)
         await trio.sleep(2)
-        assert len(here.service._pending) == 3
+        assert len(here.service._commands.pending) == 3
         with pytest.raises(errors.Unavailable) as caught:
             await given_up.value()
         assert caught.value.outcome == "not-applied"
@@ -656,7 +656,7 @@ async def test_what_comes_late_over_an_older_link_takes_no_answer_away() -> None
         here.dialer.cut()
         waiter = here.begin(Take("lock"))
         plain = here.begin(Add("a"))
-        while not here.service._tickets:
+        while not here.service._commands.tickets:
             await trio.sleep(0.01)
         for result in (waiter, plain):
             submission = result.submission

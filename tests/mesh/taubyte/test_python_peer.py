@@ -181,7 +181,7 @@ def test_the_gateway_opens_its_session_when_needed_and_replaces_a_lost_one(peer:
         assert in_engine(sessions) == []
         assert is_written()
         [first] = in_engine(sessions)
-        in_engine(lambda namespace: namespace.service._close_once(first))
+        in_engine(lambda namespace: namespace.service._changes.close_once(first))
         wait_until(lambda: first not in in_engine(sessions), "the session ends")
         assert is_written()
         assert len(in_engine(sessions)) == 1
