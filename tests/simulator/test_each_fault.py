@@ -15,11 +15,14 @@ import trio
 from tauraft.errors import TauraftError
 from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.simulator.world import SimulatedClient, World
-from tauraft_primitives.kv.messages import Get, Put
+from tauraft_primitives.kv.messages import Get, Put, Transact
 from tests.simulator.chaos.faults import Nemesis
+from tests.simulator.chaos.hazards import Hazards
 from tests.simulator.chaos.plans import HAZARDS
+from tests.simulator.chaos.reach import Mechanism, counting
 from tests.simulator.chaos.runs import play
 from tests.simulator.chaos.tally import RELEASES
+from tests.simulator.chaos.unruly import Swallow, Tell
 
 pytestmark = pytest.mark.middle
 
@@ -60,6 +63,20 @@ FAULTS: dict[str, tuple[int, int]] = {
 # Pairs of (hazard, seed). With seed 1, go_to_the_limits requests an answer above the size limit. With seed 10, it sends
 # several large commands at once while there is no leader.
 HAZARD_RUNS = [*((name, 1) for name in HAZARDS if name != "far_member"), ("go_to_the_limits", 10)]
+LIMITS_OF_SEEDS = {
+    1: Mechanism(
+        "an answer above the limit was refused",
+        Hazards,
+        "_answered",
+        lambda call: isinstance(call.arguments[2], Tell | Transact) and call.result is None,
+    ),
+    10: Mechanism(
+        "a large command was answered",
+        Hazards,
+        "_answered",
+        lambda call: isinstance(call.arguments[2], Swallow) and call.result is not None,
+    ),
+}
 
 
 @pytest.mark.slow
@@ -67,17 +84,23 @@ HAZARD_RUNS = [*((name, 1) for name in HAZARDS if name != "far_member"), ("go_to
 def test_a_fault_by_itself_breaks_no_promise(fault: str) -> None:
     seed, rounds = FAULTS[fault]
     outcome = play(seed, rounds=rounds, only=(fault,))
+    assert any(done.endswith(f" {fault}") for done in outcome.faults), outcome.faults
     assert outcome.acknowledged > 10, "the workload hardly worked"
 
 
 @pytest.mark.parametrize(("hazard", "seed"), HAZARD_RUNS)
 def test_what_some_clients_do_costs_nobody_else_anything(hazard: str, seed: int) -> None:
-    outcome = play(seed, rounds=1, only=("flap",), hazards=(hazard,))
+    expected = [LIMITS_OF_SEEDS[seed]] if hazard == "go_to_the_limits" else []
+    with counting(expected) as reached:
+        outcome = play(seed, rounds=1, only=("flap",), hazards=(hazard,))
+    assert [one.name for one in expected if not reached[one.name]] == [], "find a seed in which this happens"
     assert outcome.acknowledged > 10, "the others hardly worked"
 
 
 def test_a_far_member_that_was_away_catches_up_while_the_others_write_on() -> None:
-    play(2, rounds=2, only=("stay_away",), hazards=("far_member",))
+    outcome = play(2, rounds=2, only=("stay_away",), hazards=("far_member",))
+    assert outcome.reached["snapshot installed from the leader"], "no member was away long enough to need a snapshot"
+    assert outcome.acknowledged > 10, "the others hardly worked"
 
 
 @pytest.mark.simulation(seed=0)

@@ -6,6 +6,7 @@ Covers: SAFETY 10, SAFETY 11.
 from __future__ import annotations
 
 import subprocess
+from importlib import import_module
 
 import pytest
 import trio
@@ -13,6 +14,7 @@ import trio
 from tauraft.formation.genesis import Genesis, Voter
 from tests.async_tests import Simulation
 from tests.simulator.chaos.checkers.one_cluster import OneCluster, TwoClusters
+from tests.simulator.chaos.reach import Mechanism, counting
 from tests.simulator.forming import (
     NAMESPACE,
     Forming,
@@ -32,17 +34,18 @@ def forming() -> Simulation:
     return Simulation(play)
 
 
+async def with_different_windows(forming: Forming) -> None:
+    gap_s = forming.random.choice((0.0, 0.0, 0.2, 1.0))
+    for name in forming.names:
+        forming.start(name, windows(forming), forming.random.uniform(0, gap_s))
+    await forming.all_are_members()
+
+
 @pytest.mark.middle
 @pytest.mark.parametrize("count", [1, 2, 3, 5, 20])
 @pytest.mark.parametrize("seed", range(4))
 def test_nodes_with_different_discovery_windows_form_one_cluster(seed: int, count: int) -> None:
-    async def story(forming: Forming) -> None:
-        gap_s = forming.random.choice((0.0, 0.0, 0.2, 1.0))
-        for name in forming.names:
-            forming.start(name, windows(forming), forming.random.uniform(0, gap_s))
-        await forming.all_are_members()
-
-    play(seed, count, story)
+    play(seed, count, with_different_windows)
 
 
 def test_two_founders_that_hold_each_other_to_be_late_do_not_wait_for_ever() -> None:
@@ -50,7 +53,10 @@ def test_two_founders_that_hold_each_other_to_be_late_do_not_wait_for_ever() -> 
 
     The remaining nodes have promised to follow one of the two, so the other would wait for their promises forever.
     """
-    test_nodes_with_different_discovery_windows_form_one_cluster(137, 9)
+    yielding = Mechanism("yielded", import_module("tauraft.formation.decide"), "_rival", lambda call: call.result)
+    with counting([yielding]) as reached:
+        play(137, 9, with_different_windows)
+    assert reached["yielded"], "no founder had to yield to a rival; find a seed in which one does"
 
 
 @pytest.mark.middle

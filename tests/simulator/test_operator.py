@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from tauraft.core import Member, Membership
+from tauraft.errors import Refused
 from tauraft.simulator.world import SeedFailed, SimulatedNode
 from tests.simulator.chaos.checkers.quorum import (
     SLOW_STALL_S,
@@ -144,5 +145,26 @@ def test_the_advice_to_remove_a_member_that_has_been_alive_is_harmful() -> None:
 
 
 def test_a_learner_that_may_be_stopped_is_not_made_a_voter() -> None:
-    """In this seed, one operator gets permission to stop a new learner, and another then tries to promote it."""
-    play(10068)
+    """A learner that knows no leader permits its own stop, so only the learner can record the reservation."""
+
+    async def script(site: Site) -> None:
+        world, voters = site.world, [node.peer_id for node in site.hosts]
+        learner = site.add_host(is_far=False)
+
+        def is_ready() -> bool:
+            return learner.replica is not None and learner.replica.health.own().is_ready
+
+        await world.wait_until(is_ready)
+        world.network.partition([learner.peer_id], voters)
+        await learner.kill()
+        learner.start()
+        await world.wait_until(lambda: learner.replica is not None)
+        verdict = await learner.administration.call("can_stop", {"reserve": True})
+        assert verdict["can_stop"] and learner.replica.leader is None
+        world.network.heal()
+        await world.wait_until(is_ready)
+        await trio.sleep(3)  # the leader learns that the learner is healthy again
+        with pytest.raises(Refused, match="is about to be stopped"):
+            await world.leader.administration.call("add_voter", {"peer_id": learner.peer_id})
+
+    run_site(0, script)

@@ -8,14 +8,15 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from itertools import count
+from itertools import count, groupby
 
 import pytest
 
+from tauraft.replica.maintenance.periodic import Upkeep
 from tests.simulator.chaos.batches import play_all
 from tests.simulator.chaos.mechanisms import NAMES
 from tests.simulator.chaos.plans import draw_plan
-from tests.simulator.chaos.reach import never_reached, table
+from tests.simulator.chaos.reach import Mechanism, counting, never_reached, table
 from tests.simulator.chaos.runs import play
 
 QUICK_SEEDS = range(13)  # a guard of SAFETY 53 needs a seed in which the shadow meets a rewritten row
@@ -26,7 +27,13 @@ SEEDS_OF_CI = range(200)
 @pytest.mark.timeout(400)
 def test_the_first_seeds_break_no_promise() -> None:
     # A guard of SAFETY 15 needs a run in which an old leader returns. It comes first, so that the guard ends early.
-    play(1, rounds=3, only=("bring_old_leader_back",), hazards=())
+    winners: list[str] = []
+    with counting(
+        [Mechanism("won", Upkeep, "begin_leading", lambda call: winners.append(call.arguments[0]._replica.peer_id))]
+    ):
+        play(1, rounds=3, only=("bring_old_leader_back",), hazards=())
+    leaders = [leader for leader, _ in groupby(winners)]
+    assert len(set(leaders)) < len(leaders), "no leader returned after another had replaced it"
     outcomes = [play(seed) for seed in QUICK_SEEDS]
     assert sum(outcome.acknowledged for outcome in outcomes) > 15 * len(outcomes), "the workload hardly worked"
     assert sum(outcome.counted for outcome in outcomes) > 0
