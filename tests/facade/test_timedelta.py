@@ -51,6 +51,7 @@ def durations():
         (kind, name, parameter.name): parameter.annotation
         for kind, name, function in public_functions()
         if inspect.isroutine(function)
+        and callable(function)  # a cached property counts as a routine
         and getattr(function, "__module__", "").startswith("tauraft")
         and name not in CALLBACKS
         for parameter in inspect.signature(function).parameters.values()
