@@ -28,6 +28,7 @@ class Renewals:
         self.due_ns = NEVER  # The next keepalive is sent at this time.
         self.unanswered: dict[int, int] = {}  # The send time of each unanswered keepalive, by serial number.
         self._serial = 0
+        self._is_retrying = False  # A keepalive has fallen due since the last confirmation, and may not have been sent.
 
     def begin(self, opened_ns: int, now_ns: int) -> bool:
         """Set the first deadline of a new session. ``opened_ns`` is when the client first asked to open the session.
@@ -46,6 +47,11 @@ class Renewals:
     def try_again_soon(self, now_ns: int) -> None:
         """Schedule an early retry, in case the keepalive that is being sent gets no answer."""
         self.due_ns = now_ns + self.ttl_ns // 6
+        self._is_retrying = True
+
+    def is_owed(self, now_ns: int) -> bool:
+        """Return whether a keepalive is due or unconfirmed, so that a newly attached session must send one at once."""
+        return self._is_retrying or bool(self.unanswered) or now_ns >= self.due_ns
 
     def sent(self, now_ns: int) -> int:
         """Record a keepalive, and return the serial number that identifies its answer."""
@@ -59,6 +65,7 @@ class Renewals:
             del self.unanswered[earlier]
         self.deadline_ns = max(self.deadline_ns, sent_ns + self.ttl_ns - margin_ns(self.ttl_ns))
         self.due_ns = sent_ns + self.ttl_ns // 2
+        self._is_retrying = False
 
     def stop(self) -> None:
         self.due_ns = NEVER

@@ -905,7 +905,7 @@ class Session:
             return
         self.seen_index = max(self.seen_index, attached.index)
         self._attached = True
-        if self._renewals.unanswered or now >= self._renewals.due_ns:
+        if self._renewals.is_owed(now):
             self._renew(now)
         for sequence in sorted(self._outstanding):
             self._send(self._outstanding[sequence])

@@ -9,7 +9,7 @@ from tauraft.client.acknowledging import FEW_OUTSTANDING
 from tauraft.client.session import Session, State
 from tauraft.client.waiters import NEVER, SWEEP_DEADLINES
 from tauraft.limits import ACKNOWLEDGE_BYTES
-from tauraft.protocol import Answer, AnswerKind, Attached, Failed, Opened, Submit
+from tauraft.protocol import Alive, Answer, AnswerKind, Attached, Failed, KeepAlive, Opened, Submit
 
 S = 1_000_000_000
 
@@ -39,6 +39,27 @@ def test_an_open_session_is_woken_to_renew_before_its_deadline() -> None:
     now = [S]
     session = opened_session(now)
     assert now[0] < session.next_deadline() < session.deadline_ns
+
+
+@pytest.mark.parametrize(("away_s", "keepalives"), [(4.9, 0), (5.1, 1), (7.0, 1), (8.4, 1), (9.6, 1)])
+def test_a_keepalive_that_fell_due_without_a_link_is_sent_on_attaching(away_s: float, keepalives: int) -> None:
+    now = [S]
+    session = opened_session(now)
+    session.link_down()
+    back_ns = S + int(away_s * S)
+    while session.next_deadline() <= back_ns:
+        now[0] = session.next_deadline()
+        session.on_time()
+    now[0] = back_ns
+    sent: list[object] = []
+    link = Link()
+    link.send = sent.append
+    for _ in range(2):  # once it is confirmed, attaching again sends no other
+        session.link_up(link)
+        session.received(Attached(7, 1))
+        assert [one for one in sent if isinstance(one, KeepAlive)] == [KeepAlive(7, 1)] * keepalives
+        session.received(Alive(7, 1))
+        session.link_down()
 
 
 def test_a_session_that_is_nearly_over_when_its_answer_comes_is_not_used() -> None:

@@ -8,6 +8,7 @@ from typing import Final
 from tauraft.administration.backups import Backups
 from tauraft.administration.membership import MembershipChanges
 from tauraft.administration.removal_watch import RemovalWatch
+from tauraft.client.renewals import Renewals
 from tauraft.client.session import Session
 from tauraft.client.spare import Spare
 from tauraft.core import StepKind
@@ -107,6 +108,12 @@ def _waits_for_acknowledgement(call: Call) -> bool:
     return not call.result and submission.after in session._ahead
 
 
+def _was_never_sent(call: Call) -> bool:
+    """Return whether a keepalive is owed only because it fell due while the session had no link."""
+    renewals, now_ns = call.arguments
+    return call.result and not renewals.unanswered and now_ns < renewals.due_ns
+
+
 def _follows_closed_link(call: Call) -> bool:
     return call.result is not None and call.arguments[0]._current.is_closed
 
@@ -132,6 +139,8 @@ MECHANISMS: Final = (
     Mechanism("snapshot installed from the leader", Applying, "install"),
     Mechanism("spare link used after a link closed", Spare, "take", _follows_closed_link),
     Mechanism("spare link used for its news of a leader", Spare, "take", _leaves_outdated_member),
+    Mechanism("leader dialled early for an expiring session", Spare, "_until_urgent"),
+    Mechanism("missed keepalive sent on attaching", Renewals, "is_owed", _was_never_sent),
     Mechanism("request relayed", RelayedLink, "send"),
     Mechanism("session of a dead process closed", DeadProcesses, "_look", _returned),
     Mechanism("large snapshot installed", SnapshotMover, "replace_state"),
