@@ -4,10 +4,13 @@
 
 Two processes each embed the only member of a cluster, with Python's default garbage collector settings. One fills its
 queue with 10,000 items, and the other with ITEMS. They then take turns at single puts, so that a change in the
-machine's speed affects both alike. Finally the large member is closed, and its state is freed.
+machine's speed affects both alike. Finally the members are closed, and their states are freed.
 
-Throughout, one thread of the large process sleeps for a moment again and again, as an application's thread might. A
-second thread reads from the member. The longest delay of each is printed for each phase.
+A large state is written to a snapshot only once in tens of thousands of puts, so the turns contain no snapshot. Each
+member therefore takes one afterwards, and the cost of a put includes its share of that snapshot's CPU time.
+
+While the large member is filled and closed, one thread of its process sleeps for a moment again and again, as an
+application's thread might. During the fill, a second thread reads from the member. The longest delay of each is printed.
 
 The exit code is 1 if a pause exceeds 0.5 s, or if a put takes more than 1.3 times as much CPU time with ITEMS items.
 """
@@ -29,6 +32,7 @@ from multiprocessing.connection import Connection
 
 import tauraft
 from benchmarks.collector import Pauses
+from benchmarks.loop_beat import replica_of
 
 FEW = 10_000
 BATCH = 500
@@ -73,13 +77,14 @@ def phase(pauses: dict[str, list[float]], name: str, cluster: tauraft.Cluster | 
     pauses[name] = [max(delays, default=0.0) for delays in probes]
 
 
-def wait_until_idle() -> None:
-    """Wait until a snapshot that the fill has started is complete. Its cost belongs to the fill."""
-    used_s = 1.0
-    while used_s > 0.15:
-        began_s = time.process_time()
-        time.sleep(0.5)
-        used_s = time.process_time() - began_s
+def snapshot_share_s(cluster: tauraft.Cluster) -> float:
+    """Take a snapshot, and return the part of its CPU time that the commands since the previous one account for."""
+    compaction = replica_of(cluster).compaction
+    # With the default settings, a snapshot is due after commands that cost at least as much as the previous snapshot.
+    share: float = compaction._newest.commands_since(compaction._machine) / compaction._newest.snapshot_cost
+    began_s = time.process_time()
+    cluster.snapshot()
+    return share * (time.process_time() - began_s)
 
 
 def run_member(directory: str, items: int, pipe: Connection) -> None:
@@ -98,13 +103,14 @@ def run_member(directory: str, items: int, pipe: Connection) -> None:
             for _ in range(items // 2 // BATCH):
                 queue.put_many([BODY] * BATCH)
             halves_s.append(time.process_time() - began_s)
-        wait_until_idle()
+        cluster.snapshot()  # the snapshots that the fill has made due must not run during the single puts
     pipe.send(halves_s)
     while puts := pipe.recv():
         began_s = time.process_time()
         for _ in range(puts):
             queue.put(BODY)
         pipe.send((time.process_time() - began_s) / puts)
+    pipe.send(snapshot_share_s(cluster) / (ROUNDS * PUTS_A_ROUND))
     with phase(pauses, "closing, and freeing the state"):
         cluster.close()
         del cluster, queue
@@ -134,15 +140,19 @@ def main() -> int:
             for pipe, taken_s in zip(pipes, puts_s, strict=True):
                 pipe.send(PUTS_A_ROUND)
                 taken_s.append(pipe.recv())
-        pipes[1].send(0)
-        pauses: dict[str, list[float]] = pipes[1].recv()
+        snapshots_s = []
+        for pipe in pipes:
+            pipe.send(0)
+            snapshots_s.append(pipe.recv())
+            pauses: dict[str, list[float]] = pipe.recv()  # those of the large process come last
     print("| Phase | Longest collection, CPU ms | Longest delay of a thread, ms | Longest delay of a read, ms |")
     print("|---|---|---|---|")
     for name, longest_s in pauses.items():
         print(f"| {name} |", *(f"{1e3 * one:.0f} |" for one in longest_s))
-    few_s, many_s = map(statistics.mean, puts_s)
+    few_s, many_s = (statistics.mean(taken_s) + share_s for taken_s, share_s in zip(puts_s, snapshots_s, strict=True))
     print(f"CPU seconds to fill the first half: {halves_s[0]:.1f}; the second half: {halves_s[1]:.1f}")
     print(f"CPU ms for a put with {FEW:,} items: {1e3 * few_s:.2f}; with {items:,}: {1e3 * many_s:.2f}")
+    print(f"of which for snapshots: {1e3 * snapshots_s[0]:.2f} and {1e3 * snapshots_s[1]:.2f}")
     print(f"ratio: {many_s / few_s:.2f}")
     return int(max(map(max, pauses.values())) > MAX_PAUSE_S or many_s / few_s > MAX_RATIO)
 
