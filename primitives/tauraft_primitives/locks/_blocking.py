@@ -295,8 +295,8 @@ class LockAll(HoldBlock[Mapping[str, Hold]]):
         return tuple(held.values())
 
 
-# A built-in function without an effect costs less to call than one in Python.
-_do_nothing: Callable[[object], object] = id
+def _do_nothing(hold: Hold) -> None:
+    """Serve as the ``ended`` callback of a hold that is not reentrant, and so needs no cleanup."""
 
 
 def _stop_sharing(key: tuple[str, str, object], hold: Hold) -> None:
