@@ -121,9 +121,10 @@ def test_a_directory_others_may_write_and_links_are_not_trusted(tmp_path: Path) 
     assert LocalHostDiscoverer(shared).look() == []
     mine = tmp_path / "mine"
     mine.mkdir(mode=0o700)
-    (tmp_path / "other.json").write_text("{}")
-    (mine / "link.json").symlink_to(tmp_path / "other.json")
+    (mine / "one.json").symlink_to(shared / "one.json")
     assert LocalHostDiscoverer(mine).look() == []
+    (shared / "one.json").replace(mine / "one.json")
+    assert len(LocalHostDiscoverer(mine).look()) == 1
 
 
 @pytest.mark.parametrize(

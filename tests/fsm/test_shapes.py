@@ -21,6 +21,11 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True)
+class RenamedRow:
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
 class RowWithNote:
     count: int
     note: str = ""
@@ -109,6 +114,6 @@ def test_what_is_equal_to_a_default_and_is_another_value_is_written() -> None:
 
 
 def test_the_shape_knows_no_class_names() -> None:
-    assert shape(Row) == shape(type("Other", (), {}) and Row) == "(count: int)"
+    assert shape(Row) == shape(RenamedRow) == "(count: int)"
     assert shape(RowThatNeedsMore) != shape(Row)
     assert shape(int | None) != shape(int)

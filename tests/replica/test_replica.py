@@ -192,6 +192,10 @@ def test_learners_that_catch_up_during_a_transfer_are_promoted_after_it() -> Non
     leader.raft.transfer(C)
     cluster.tick()
     assert leader.is_leader
+    assert leader.raft.membership.voters == {A, B, C}
+    cluster.drops = lambda sender, to, frame: False
+    cluster.tick(60)
+    assert leader.raft.membership.voters == {A, B, C, D, E}
 
 
 # Ticks and timing.

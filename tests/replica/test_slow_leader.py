@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from tauraft.core import Member
-from tauraft.replica.health import slow_leader as handover
+from tauraft.replica.health import slow_leader
 from tauraft.replica.health.disk_speed import DiskSpeed
 from tauraft.replica.health.slow_leader import Decision, SlowLeaderPolicy, Voter
 
@@ -65,7 +65,7 @@ def test_nothing_happens_if_no_voter_reports() -> None:
     "others", [(B,), (B, Voter(C.member)), (B, replace(C, is_ready=False)), (B, C, Voter(D.member), Voter(E.member))]
 )
 def test_the_leader_stays_if_the_next_one_would_need_its_disk_for_a_majority(others: tuple[Voter, ...]) -> None:
-    assert set(Leader(*others).writes(SLOW * 5)) == {Decision(obstacle=handover.NO_FAST_MAJORITY)}
+    assert set(Leader(*others).writes(SLOW * 5)) == {Decision(obstacle=slow_leader.NO_FAST_MAJORITY)}
 
 
 def test_a_voter_that_is_not_ready_is_no_successor_however_fast_its_disk() -> None:
@@ -74,7 +74,7 @@ def test_a_voter_that_is_not_ready_is_no_successor_however_fast_its_disk() -> No
 
 def test_a_leader_that_has_been_slow_ever_since_it_followed_a_slow_one_stays() -> None:
     decisions = Leader(replace(B, was_slow_leader=True), C).writes(SLOW * 5)
-    assert set(decisions) == {Decision(obstacle=handover.FOLLOWS_LEADERSHIP)}
+    assert set(decisions) == {Decision(obstacle=slow_leader.FOLLOWS_LEADERSHIP)}
 
 
 def test_a_leader_whose_disk_fails_later_hands_over_but_not_to_the_former_slow_leader() -> None:
@@ -94,7 +94,7 @@ def test_a_leader_that_was_already_slow_as_a_follower_hands_over() -> None:
 
 def test_leadership_does_not_go_round_again() -> None:
     leader = Leader(replace(B, was_slow_leader=True), replace(C, was_slow_leader=True))
-    assert set(leader.writes([1] * 10 + SLOW * 5)) == {Decision(obstacle=handover.ALL_WERE_SLOW)}
+    assert set(leader.writes([1] * 10 + SLOW * 5)) == {Decision(obstacle=slow_leader.ALL_WERE_SLOW)}
 
 
 def test_failed_transfers_are_repeated_ever_more_rarely_and_to_each_voter_in_turn() -> None:

@@ -56,6 +56,7 @@ def test_the_bytes_are_those_of_every_release() -> None:
 def test_strange_bytes_are_refused_and_nothing_else_is_raised() -> None:
     random = Random(1)
     frames = [wire.encode_message(message) for message in EVERY]
+    refused = 0
     for frame in frames:
         for _ in range(200):
             broken = bytearray(frame)
@@ -64,4 +65,5 @@ def test_strange_bytes_are_refused_and_nothing_else_is_raised() -> None:
             try:
                 wire.decode_message(cut, A.peer_id, B.peer_id)
             except wire.WireError:
-                pass
+                refused += 1
+    assert refused > 100 * len(frames)

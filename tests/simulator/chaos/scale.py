@@ -22,7 +22,7 @@ from tauraft.engine import bridge
 from tauraft.limits import BATCH_NS, KEPT_LOG_BYTES, SECOND_NS
 from tauraft.machine import activation, apply, request_ledger, successor
 from tauraft.replica import applying
-from tauraft.replica.health import slow_leader as handover
+from tauraft.replica.health import slow_leader
 from tauraft.replica.maintenance import quota_keeper, replacement
 from tauraft.replica.snapshots import retention, rows as snapshot_rows, transfer as snapshot_transfer
 
@@ -44,7 +44,7 @@ def scaled_down(random: Random, *, has_far_member: bool = False, has_few_request
         log: {"_CACHED_ENTRIES": 4 if has_far_member else random.choice((4, 64, 512))},
         snapshot_rows: {"LARGE_BYTES": random.choice((1, 1, snapshot_rows.LARGE_BYTES))},
         retention: {"KEPT_LOG_BYTES": random.choice((0, 0, KEPT_LOG_BYTES))},
-        handover: {"PERSISTENT_NS": random.choice((1, 1, 5)) * SECOND_NS},
+        slow_leader: {"PERSISTENT_NS": random.choice((1, 1, 5)) * SECOND_NS},
         quota_keeper: {"SPARED_RECORDS": random.choice((0, 3, quota_keeper.SPARED_RECORDS))},
         replacement: {"DEAD_AFTER_NS": random.choice((2, 4, 30)) * SECOND_NS},
         # These counters end up in commands, so a run would otherwise depend on the runs before it.
