@@ -31,7 +31,7 @@ from tauraft.simulator.world import World
     ],
 )
 @pytest.mark.simulation(seed=1, replicas=1)
-async def test_arguments_that_a_call_does_not_take_are_the_callers_mistake(
+async def test_an_unknown_call_or_invalid_arguments_raise_invalid_command(
     world: World, method: str, arguments: dict[str, Any]
 ) -> None:
     """Otherwise the replica would treat the error as its own failure, log a traceback and report an unknown outcome."""

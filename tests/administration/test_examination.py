@@ -21,7 +21,7 @@ from tauraft.transport.transport import PeerUnreachable
 from tests.replica.cluster import Cluster, ManualClock
 
 
-def test_a_member_that_runs_in_another_cluster_now_is_not_taken_for_one_that_is_cut_off() -> None:
+def test_examine_all_reports_a_member_of_another_cluster_as_such() -> None:
     cluster = Cluster("abc").start()
     cluster.elect("a")
 

@@ -29,7 +29,7 @@ def test_every_replica_warns_if_a_majority_shares_one_disk(disks: str, said: str
     assert report.status(cluster["b"])["disks"] == len(set(disks))
 
 
-def test_the_same_device_of_two_machines_is_two_disks() -> None:
+def test_equal_device_numbers_on_different_hosts_count_as_different_disks() -> None:
     cluster = Cluster("abc").start()
     for letter in "abc":
         cluster[letter].upkeep.whereabouts = Whereabouts((), letter, f"machine {letter}", "2049")
@@ -40,7 +40,7 @@ def test_the_same_device_of_two_machines_is_two_disks() -> None:
 
 
 @pytest.mark.parametrize(("machine", "is_said"), [("one machine", False), ("another machine", True)])
-def test_a_node_that_members_on_other_hosts_cannot_reach_says_so(machine: str, is_said: bool) -> None:
+def test_a_loopback_only_node_warns_if_members_run_on_other_hosts(machine: str, is_said: bool) -> None:
     """The node was configured to `listen` only on the loopback interface."""
     cluster = Cluster("abc").start()
     for letter in "bc":

@@ -43,7 +43,7 @@ def ask(*frames: Any) -> Any:
     return trio.run(ask_member, transport, "/raft/test", LeaderInfo("B", ()), "examine", {})
 
 
-def test_a_member_without_a_leader_is_heard() -> None:
+def test_a_response_is_returned_even_after_a_not_served_notice() -> None:
     """Such a member first reports that it serves no sessions.
 
     If that notice were mistaken for the response, `tauraft doctor` would report that the member does not answer.
@@ -53,7 +53,7 @@ def test_a_member_without_a_leader_is_heard() -> None:
     }
 
 
-def test_a_member_that_turns_the_caller_away_says_why() -> None:
+def test_a_not_served_notice_without_a_response_raises_no_leader_with_its_reason() -> None:
     with pytest.raises(errors.NoLeader, match="it stops"):
         ask(not_served("it stops"))
     with pytest.raises(StreamClosed):

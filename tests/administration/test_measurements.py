@@ -29,7 +29,7 @@ def write(replica: Replica, times: int = 1) -> None:
         replica.propose([Item(1, next(SEQUENCES), 0, 0, encode_message(Barrier()))])
 
 
-def test_a_follower_that_gets_heartbeats_alone_falls_behind() -> None:
+def test_entries_behind_grows_on_a_follower_that_gets_only_heartbeats() -> None:
     cluster = Cluster("abc").start()
     a = cluster.elect("a")
     cluster.tick(3)
@@ -45,7 +45,7 @@ def test_a_follower_that_gets_heartbeats_alone_falls_behind() -> None:
     assert measured(cluster["b"], "entries_behind") == 0
 
 
-def test_changes_of_leader_are_counted_and_what_is_refused_without_one() -> None:
+def test_leader_changes_and_leaderless_proposals_are_counted() -> None:
     cluster = Cluster("abc").start()
     b = cluster["b"]
     assert (measured(b, "has_leader"), measured(b, "leader_changes_total")) == (0, 0)
@@ -58,7 +58,7 @@ def test_changes_of_leader_are_counted_and_what_is_refused_without_one() -> None
     assert (measured(b, "has_leader"), measured(b, "leader_changes_total")) == (1, 2)
 
 
-def test_commands_are_pending_until_a_majority_has_them_and_lost_if_another_leader_overwrites_them() -> None:
+def test_uncommitted_proposals_count_as_pending_and_as_failed_once_overwritten() -> None:
     cluster = Cluster("abc").start()
     a = cluster.elect("a")
     cluster.tick(3)

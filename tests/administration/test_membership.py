@@ -36,7 +36,7 @@ async def test_a_change_that_the_next_leader_overwrote_is_not_reported_as_done(w
 
 
 @pytest.mark.simulation(seed=1, replicas=2)
-async def test_the_last_of_two_serves_after_a_restart_when_the_other_was_removed_and_is_gone(world: World) -> None:
+async def test_the_survivor_of_two_serves_after_a_removal_and_a_power_cut(world: World) -> None:
     """Even without a later write, the survivor's disk must record that the other vote is no longer needed."""
     world.start_all()
     left = await world.wait_for_leader()
@@ -51,9 +51,7 @@ async def test_the_last_of_two_serves_after_a_restart_when_the_other_was_removed
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.simulation(replicas=3)
-async def test_the_others_go_on_when_a_leader_that_removed_itself_is_gone_the_moment_it_is_told_so(
-    world: World, seed: int
-) -> None:
+async def test_the_cluster_serves_if_a_leader_dies_right_after_removing_itself(world: World, seed: int) -> None:
     world.start_all()
     for _ in range(2):
         leader = await world.wait_for_leader()
@@ -64,7 +62,7 @@ async def test_the_others_go_on_when_a_leader_that_removed_itself_is_gone_the_mo
 
 
 @pytest.mark.simulation(seed=1, replicas=4)
-async def test_most_of_those_that_are_left_know_of_a_removal_when_its_caller_is_told(world: World) -> None:
+async def test_a_removal_returns_only_once_a_remaining_majority_has_stored_it(world: World) -> None:
     """One of four members is removed and stopped, and the leader dies.
 
     The other two must know that they are a quorum.
@@ -83,7 +81,7 @@ async def test_most_of_those_that_are_left_know_of_a_removal_when_its_caller_is_
 
 
 @pytest.mark.simulation(seed=1, replicas=2)
-async def test_a_leader_to_whom_nobody_succeeds_does_not_remove_itself(world: World) -> None:
+async def test_a_leader_without_a_successor_refuses_to_remove_itself(world: World) -> None:
     """Otherwise the remaining member would have the change in its log, but never learn that it is committed."""
     world.start_all()
     leader = await world.wait_for_leader()

@@ -114,7 +114,7 @@ async def test_the_leader_may_not_be_stopped_while_its_followers_cannot_reach_ea
 
 
 @pytest.mark.parametrize(("voters", "learners", "is_final"), [("h", "", True), ("hh", "", True), ("h", "cc", False)])
-def test_waiting_is_pointless_with_fewer_than_three_members(voters: str, learners: str, is_final: bool) -> None:
+def test_a_stop_objection_is_final_with_fewer_than_three_members(voters: str, learners: str, is_final: bool) -> None:
     membership, standings, members = cluster_of(voters, learners)
     objection = objection_to_stop(membership, members[0], standings)
     assert objection is not None and objection.is_final == is_final
@@ -175,7 +175,7 @@ async def test_removing_a_voter_is_refused_the_moment_that_another_has_failed(
 
 
 @pytest.mark.simulation(seed=1)
-async def test_force_overrides_the_refusal(world: World) -> None:
+async def test_force_removes_a_voter_even_if_that_endangers_the_quorum(world: World) -> None:
     leader, removed, dead = await started(world)
     await dead.kill()
     async with trio.open_nursery() as tasks:
@@ -215,7 +215,7 @@ async def test_a_dead_learner_is_not_promoted(world: World) -> None:
 
 
 @pytest.mark.simulation(seed=1)
-async def test_asking_without_a_reservation_blocks_nobody(world: World) -> None:
+async def test_can_stop_without_a_reservation_does_not_block_other_stops(world: World) -> None:
     nodes = await started(world)
     for node in nodes:
         verdict = await can_stop(nodes[1], node)
@@ -282,7 +282,7 @@ def test_a_reservation_expires_and_only_its_own_request_releases_it() -> None:
 
 
 @pytest.mark.simulation(seed=1)
-async def test_no_voter_is_cleared_without_a_leader(world: World) -> None:
+async def test_can_stop_refuses_a_voter_without_a_leader(world: World) -> None:
     leader, dead, last = await started(world)
     await leader.kill()
     await dead.kill()
@@ -291,7 +291,7 @@ async def test_no_voter_is_cleared_without_a_leader(world: World) -> None:
 
 
 @pytest.mark.simulation(seed=1, replicas=5)
-async def test_a_member_without_a_leader_clears_no_other_member_although_it_knows_it_as_a_learner(world: World) -> None:
+async def test_can_stop_does_not_trust_a_stale_learner_role_without_a_leader(world: World) -> None:
     leader, stale, promoted, _, _ = await started(world)
     member = promoted.replica.me
     leader.replica.raft.change_membership(MembershipChange((Step(StepKind.ADD_LEARNER, member),)))

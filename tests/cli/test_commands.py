@@ -34,13 +34,13 @@ def test_an_empty_prefix_deletes_nothing(capsys: pytest.CaptureFixture[str]) -> 
     assert "nothing was deleted; to delete every key, use --all" in capsys.readouterr().err
 
 
-def test_a_wrong_command_is_told_where_to_find_the_right_ones(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unknown_command_points_to_the_help(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="2"):
         main(["kv", "list"])
     assert capsys.readouterr().err == "tauraft: No such command 'list'. See `tauraft kv --help`.\n"
 
 
-def test_what_has_names_is_an_object_in_json(shell: Shell) -> None:
+def test_json_output_renders_mappings_and_structs_as_objects(shell: Shell) -> None:
     """Mappings and structs must be JSON objects, and not strings that contain the ``repr`` of a dict."""
     plugins = shell.json("status")["plugins"]
     assert isinstance(plugins, dict)
@@ -50,7 +50,7 @@ def test_what_has_names_is_an_object_in_json(shell: Shell) -> None:
     ]
 
 
-def test_a_value_goes_in_and_comes_out(shell: Shell) -> None:
+def test_kv_get_returns_the_value_of_kv_put(shell: Shell) -> None:
     put = shell.json("kv", "put", "colour", "grün")
     assert put == {"key": "colour", "revision": put["revision"]}
     got = shell.json("kv", "get", "colour")
@@ -60,7 +60,7 @@ def test_a_value_goes_in_and_comes_out(shell: Shell) -> None:
     assert shell.run("kv", "get", "colour").stdout == "grün\n"
 
 
-def test_a_node_that_waits_says_for_what_and_ends_when_it_is_told_to(tmp_path: Path) -> None:
+def test_up_logs_what_it_waits_for_and_exits_with_0_on_sigterm(tmp_path: Path) -> None:
     shell = Shell(tmp_path)
     node = QuickPython(
         shell.command("up", "--preset", "local", "--expect", "2"),
@@ -77,7 +77,7 @@ def test_a_node_that_waits_says_for_what_and_ends_when_it_is_told_to(tmp_path: P
         node.stderr.close()
 
 
-def test_a_node_that_stops_by_itself_ends_its_process_and_says_why(tmp_path: Path) -> None:
+def test_up_exits_with_4_and_the_cause_when_disk_writes_fail(tmp_path: Path) -> None:
     """If the process stayed alive, its supervisor would never restart the node."""
     shell = Shell(tmp_path)
     node = QuickPython(
@@ -122,7 +122,7 @@ def test_an_operator_manages_the_members_from_the_command_line(shell: Shell) -> 
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="there is no disk that is always full")
-def test_a_node_whose_log_has_no_room_runs_and_its_exit_code_tells(tmp_path: Path) -> None:
+def test_up_runs_and_keeps_its_exit_codes_when_its_output_cannot_be_written(tmp_path: Path) -> None:
     shell = Shell(tmp_path)
     with open("/dev/full", "w") as full:
         node = QuickPython(shell.command("up", "--preset", "local"), stdout=full, stderr=full, env=shell.environment)
@@ -139,7 +139,7 @@ def test_a_node_whose_log_has_no_room_runs_and_its_exit_code_tells(tmp_path: Pat
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_node_that_waits_to_form_ends_when_it_is_told_to(tmp_path: Path, number: signal.Signals) -> None:
+def test_up_exits_with_0_on_a_signal_while_waiting_to_form_a_cluster(tmp_path: Path, number: signal.Signals) -> None:
     shell = Shell(tmp_path)
     node = QuickPython(
         shell.command("--json", "up", "--preset", "local", "--expect", "2"),
@@ -156,7 +156,7 @@ def test_a_node_that_waits_to_form_ends_when_it_is_told_to(tmp_path: Path, numbe
         node.stderr.close()
 
 
-def test_the_first_signal_closes_and_the_second_ends_at_once() -> None:
+def test_the_first_signal_shuts_down_gracefully_and_the_second_exits_at_once() -> None:
     program = (
         "import os, signal, time\n"
         "from tauraft.cli.signals import ended_by_signals\n"
@@ -186,7 +186,7 @@ TO_ANOTHER_THREAD = (
 )
 
 
-def test_a_signal_that_another_thread_takes_is_heard_by_who_waits() -> None:
+def test_a_signal_delivered_to_another_thread_wakes_the_main_thread() -> None:
     ended = (
         "from tauraft.cli.signals import ended_by_signals\n"
         "with ended_by_signals():\n"
@@ -223,7 +223,7 @@ def test_with_json_every_error_is_an_object(shell: Shell, arguments: list[str], 
     assert json.loads(done.stderr)["error"]["code"] == code
 
 
-def test_an_error_is_said_in_one_way() -> None:
+def test_only_the_output_module_prints_errors() -> None:
     """Only ``output.py`` writes to stderr. An error printed elsewhere would be plain text even with ``--json``."""
     for path in (
         *Path(__file__).parents[2].glob("tauraft/cli/*.py"),
@@ -233,7 +233,7 @@ def test_an_error_is_said_in_one_way() -> None:
             assert "err=True" not in path.read_text(encoding="utf-8"), path
 
 
-def test_puts_with_conditions_reads_of_the_past_and_deletes_of_many(shell: Shell) -> None:
+def test_kv_supports_conditional_puts_past_reads_paging_and_range_deletes(shell: Shell) -> None:
     first = shell.json("kv", "put", "many/a", "1", "--if-absent")["revision"]
     assert shell.run("kv", "put", "many/a", "2", "--if-absent").returncode == 1
     second = shell.json("kv", "put", "many/a", "2", "--if-revision", str(first), "--ttl", "60")["revision"]
@@ -249,7 +249,7 @@ def test_puts_with_conditions_reads_of_the_past_and_deletes_of_many(shell: Shell
     assert shell.run("kv", "delete").returncode == 2
 
 
-def test_a_watch_prints_a_line_an_event_and_goes_on_from_a_revision(shell: Shell) -> None:
+def test_kv_watch_prints_one_line_per_event_and_resumes_from_a_revision(shell: Shell) -> None:
     first = shell.json("kv", "put", "watched/a", "1")["revision"]
     second = shell.json("kv", "put", "watched/b", "2")["revision"]
     watch = QuickPython(
@@ -284,13 +284,13 @@ def test_keys_are_listed_by_prefix_and_deleted(shell: Shell) -> None:
     assert shell.json("kv", "delete", "list/a") == {"deleted": 0}
 
 
-def test_a_key_that_is_not_there_exits_with_1(shell: Shell) -> None:
+def test_kv_get_of_a_missing_key_exits_with_1(shell: Shell) -> None:
     done = shell.run("kv", "get", "nowhere")
     assert done.returncode == 1
     assert "no key 'nowhere'" in done.stderr
 
 
-def test_items_are_put_seen_and_purged(shell: Shell) -> None:
+def test_queue_commands_put_inspect_pause_purge_and_delete(shell: Shell) -> None:
     put = shell.json("queue", "put", "jobs", "resize", "--id", "1", "--group", "g", "--ttl", "60")
     assert put == {"id": "1", "duplicate": False, "revision": put["revision"]}
     assert shell.json("queue", "put", "jobs", "again", "--id", "1")["duplicate"] is True
@@ -313,7 +313,7 @@ def test_items_are_put_seen_and_purged(shell: Shell) -> None:
     assert "no item" in empty.stderr
 
 
-def test_one_item_is_shown_rescheduled_and_cancelled(shell: Shell) -> None:
+def test_queue_get_reschedule_and_cancel_act_on_a_single_item(shell: Shell) -> None:
     shell.json("queue", "put", "single", "resize", "--id", "1")
     assert shell.json("queue", "reschedule", "single", "1", "--delay", "10m") == {"id": "1", "previous_state": "ready"}
     item = shell.json("queue", "get", "single", "1")
@@ -325,14 +325,14 @@ def test_one_item_is_shown_rescheduled_and_cancelled(shell: Shell) -> None:
     assert (unknown.returncode, "has no item '2'" in unknown.stderr) == (1, True)
 
 
-def test_dead_items_are_listed_and_put_again(shell: Shell) -> None:
+def test_queue_dead_redrive_and_purge_work_without_dead_letters(shell: Shell) -> None:
     assert shell.json("queue", "dead", "jobs") == {"items": []}
     assert shell.json("queue", "redrive", "jobs", "5") == {"redriven": 0}
     assert shell.json("queue", "purge", "jobs", "--dead") == {"purged": 0}
     assert shell.run("queue", "redrive", "jobs", "0").returncode == 2
 
 
-def test_a_queue_is_watched_and_gone_on_with_from_a_revision(shell: Shell) -> None:
+def test_queue_watch_prints_events_and_resumes_from_a_revision(shell: Shell) -> None:
     watch = QuickPython(
         shell.command("--json", "queue", "watch", "seen"), stdout=subprocess.PIPE, text=True, env=shell.environment
     )
@@ -370,7 +370,7 @@ def test_a_queue_is_watched_and_gone_on_with_from_a_revision(shell: Shell) -> No
         again.communicate()
 
 
-def test_counters_add_up(shell: Shell) -> None:
+def test_counter_add_and_get_report_the_value(shell: Shell) -> None:
     assert shell.json("counter", "add", "hits") == {"name": "hits", "value": 1}
     assert shell.json("counter", "add", "hits", "-3") == {"name": "hits", "value": -2}
     assert shell.json("counter", "get", "hits") == {"name": "hits", "value": -2}
@@ -388,7 +388,7 @@ def test_status_and_members_name_the_leader(shell: Shell) -> None:
     assert members[0]["health"] == "healthy" and status["failures_tolerated"] == 0
 
 
-def test_metrics_prints_what_prometheus_reads(shell: Shell) -> None:
+def test_metrics_prints_the_prometheus_text_format_or_json(shell: Shell) -> None:
     labels = {"namespace": NAMESPACE}
     told = shell.json("metrics")["metrics"]
     assert isinstance(told, list)
@@ -405,7 +405,7 @@ def test_lock_run_passes_the_exit_code_and_the_token_on(shell: Shell) -> None:
     assert shell.json("lock", "info", "job")["holder"] is None
 
 
-def test_a_lock_that_is_held_is_waited_for_as_long_as_told(shell: Shell) -> None:
+def test_lock_run_exits_with_124_after_its_timeout(shell: Shell) -> None:
     holder = QuickPython(
         shell.command("lock", "run", "held", "--", sys.executable, "-c", "print('mine', flush=True); input()"),
         stdin=subprocess.PIPE,
@@ -427,7 +427,7 @@ def test_a_lock_that_is_held_is_waited_for_as_long_as_told(shell: Shell) -> None
     assert holder.returncode == 0
 
 
-def test_wrong_use_is_one_sentence_and_exit_2(shell: Shell) -> None:
+def test_a_usage_error_exits_with_2_without_a_traceback(shell: Shell) -> None:
     for arguments in (
         ("nonsense",),
         ("kv", "put", "only-a-key"),
@@ -440,7 +440,7 @@ def test_wrong_use_is_one_sentence_and_exit_2(shell: Shell) -> None:
         assert done.stdout == ""
 
 
-def test_a_node_that_is_not_there_exits_with_3(shell: Shell, tmp_path: Path) -> None:
+def test_an_unreachable_node_exits_with_3(shell: Shell, tmp_path: Path) -> None:
     done = shell.run("--json", "--data-dir", str(tmp_path / "nobody"), "--timeout", "0.5", "status")
     assert done.returncode == 3, done.stderr
     error = json.loads(done.stderr)["error"]
@@ -485,7 +485,7 @@ def test_sql_prints_each_value_whole_and_as_it_is(shell: Shell) -> None:
     assert [text for text in [*texts, "0.0000000000", "[b]name"] if text not in table.stdout] == [], table.stderr
 
 
-def test_sql_asks_state_and_history(shell: Shell) -> None:
+def test_sql_queries_state_and_history_and_refuses_writes(shell: Shell) -> None:
     shell.run("kv", "put", "asked", "x")
     found = shell.json("sql", "SELECT key, value, revision > 0 FROM kv WHERE key = 'asked'")
     assert set(found) == {"columns", "rows", "applied_index"}
@@ -498,7 +498,7 @@ def test_sql_asks_state_and_history(shell: Shell) -> None:
     assert json.loads(refused.stderr)["error"]["outcome"] == "not-applied"
 
 
-def test_a_health_checks_question_is_answered_as_by_a_whole_client_without_starting_one(shell: Shell) -> None:
+def test_the_status_fast_path_matches_a_full_client_without_importing_trio(shell: Shell) -> None:
     """Importing and starting a full client would take most of the run time of `tauraft status`."""
     told = one_call.ask_node(str(shell.data_dir), NAMESPACE, "status", "test")
     with Client(NAMESPACE, data_dir=str(shell.data_dir)) as client:
@@ -509,7 +509,9 @@ def test_a_health_checks_question_is_answered_as_by_a_whole_client_without_start
 
 
 @pytest.mark.parametrize("namespace", ["/raft/other", NAMESPACE])
-def test_where_the_answer_does_not_come_at_once_there_is_none(shell: Shell, tmp_path: Path, namespace: str) -> None:
+def test_ask_node_returns_none_for_a_wrong_namespace_directory_or_call(
+    shell: Shell, tmp_path: Path, namespace: str
+) -> None:
     directory = str(shell.data_dir) if namespace != NAMESPACE else str(tmp_path)
     assert one_call.ask_node(directory, namespace, "status", "test") is None
     assert one_call.ask_node(str(shell.data_dir), NAMESPACE, "no such call", "test") is None

@@ -17,7 +17,9 @@ from tests.polling import wait_until
 NAMESPACE = "/raft/console"
 
 
-def test_it_opens_a_console_that_answers_from_here(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_console_prefers_a_reachable_address_and_otherwise_suggests_ssh(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     def printed() -> str:
         with pytest.raises(SystemExit, match="0"):
             main(["-n", NAMESPACE, "--data-dir", str(tmp_path), "console", "--no-browser"])

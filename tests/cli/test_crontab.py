@@ -64,7 +64,7 @@ def test_the_system_crontabs_have_a_user_column(check: Check, file: str) -> None
     assert json.loads(check("@daily root true\n", "--json", file=file)[1])["jobs"][0]["user"] == "root"
 
 
-def test_what_this_host_lacks_is_a_warning_for_check_and_an_error_for_run(check: Check) -> None:
+def test_a_missing_user_or_shell_is_a_warning_for_check_and_an_error_for_run(check: Check) -> None:
     for command, expected in (("check", 0), ("run", 2)):
         code, _, errors = check("SHELL=/no/shell\n@daily no-such-user true\n", "--system", command=command)
         assert code == expected and "'no-such-user' does not exist" in errors and "'/no/shell' does not" in errors

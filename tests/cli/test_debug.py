@@ -17,7 +17,7 @@ from tauraft.errors import Refused
 
 
 @pytest.mark.middle
-def test_it_has_states_and_numbers_and_no_names(tmp_path: Path) -> None:
+def test_the_debug_report_has_status_and_metrics_but_no_names_or_values(tmp_path: Path) -> None:
     with tauraft.Cluster("/raft/payroll", data_dir=tmp_path / "node", discovery=[]) as cluster:
         cluster.queue("salaries").put(b"4,000")
         cluster.kv.put("password", b"secret")
@@ -47,7 +47,7 @@ def test_it_has_states_and_numbers_and_no_names(tmp_path: Path) -> None:
     assert 'state="ready"} 1' in found["metrics.txt"]
 
 
-def test_the_same_name_gets_the_same_other_one() -> None:
+def test_anonymization_maps_the_same_name_to_the_same_alias() -> None:
     disguise = Disguise()
     assert disguise.name("db", "host") == disguise.name("db", "queue") == "host-1"
     assert (

@@ -20,7 +20,7 @@ from tests.processes import is_alive
 
 @pytest.mark.middle
 @pytest.mark.timeout(100)
-def test_the_demo_ends_with_a_verdict_that_holds(tmp_path: Path) -> None:
+def test_the_demo_survives_a_leader_kill_and_matches_the_readme(tmp_path: Path) -> None:
     """The demo kills the leader with SIGKILL. No acknowledged write may be lost, and tokens must keep increasing."""
     done = subprocess.run(
         [sys.executable, "-m", "tauraft", "demo", "--seconds", "6", "--json"],

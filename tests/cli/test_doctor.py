@@ -13,7 +13,7 @@ from tauraft.types import Examination, Finding
 
 
 @pytest.mark.parametrize(("answers", "is_urgent"), [([True, False], False), ([True, True], True), ([False], False)])
-def test_what_is_urgent_is_looked_at_twice(
+def test_doctor_confirms_an_urgent_finding_with_a_second_check(
     answers: list[bool], is_urgent: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Members need a few seconds to reconnect after the cluster key changes.

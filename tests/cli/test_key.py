@@ -15,7 +15,7 @@ def run(*arguments: object) -> Result:
     return CliRunner().invoke(root, ["key", *map(str, arguments)])
 
 
-def test_keys_are_made_for_their_owner_alone_and_lower_ones_from_them(tmp_path: Path) -> None:
+def test_key_new_and_derive_write_private_files_and_derive_lower_ranks(tmp_path: Path) -> None:
     members, clients = tmp_path / "members.key", tmp_path / "clients.key"
     assert run("new", members).exit_code == run("derive", members, clients).exit_code == 0
     assert {path.stat().st_mode & 0o777 for path in (members, clients)} == {0o600}
@@ -26,7 +26,7 @@ def test_keys_are_made_for_their_owner_alone_and_lower_ones_from_them(tmp_path: 
     assert run("show", clients).stdout == f"{key.name}  client\n"
 
 
-def test_a_key_that_is_there_is_not_replaced(tmp_path: Path) -> None:
+def test_key_new_does_not_overwrite_an_existing_file(tmp_path: Path) -> None:
     file = tmp_path / "members.key"
     run("new", file)
     before = file.read_bytes()
@@ -35,14 +35,14 @@ def test_a_key_that_is_there_is_not_replaced(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("wrong", ["short", "client:00", ""])
-def test_a_file_without_a_key_is_named_and_not_shown(tmp_path: Path, wrong: str) -> None:
+def test_an_invalid_key_file_is_named_in_the_error(tmp_path: Path, wrong: str) -> None:
     file = tmp_path / "members.key"
     file.write_text(wrong)
     done = run("derive", file, "-")
     assert done.exit_code == 2 and f"{file} is not a valid key file: a key must be" in done.stderr
 
 
-def test_a_clients_key_is_not_changed_by_itself(tmp_path: Path) -> None:
+def test_key_rotate_refuses_a_client_key(tmp_path: Path) -> None:
     run("new", tmp_path / "members.key")
     run("derive", tmp_path / "members.key", tmp_path / "clients.key")
     before = (tmp_path / "clients.key").read_bytes()
@@ -50,7 +50,7 @@ def test_a_clients_key_is_not_changed_by_itself(tmp_path: Path) -> None:
     assert (tmp_path / "clients.key").read_bytes() == before
 
 
-def test_no_higher_key_is_made(tmp_path: Path) -> None:
+def test_key_derive_refuses_a_higher_rank(tmp_path: Path) -> None:
     run("new", tmp_path / "members.key")
     run("derive", tmp_path / "members.key", tmp_path / "clients.key")
     done = run("derive", tmp_path / "clients.key", "-", "--rank", "operator")

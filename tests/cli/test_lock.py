@@ -64,7 +64,7 @@ def start(shell: Shell) -> Iterator[Callable[..., UnderLock]]:
         one.kill()
 
 
-def test_signals_go_to_the_command_and_its_exit_code_comes_back(start: Callable[..., UnderLock]) -> None:
+def test_lock_run_forwards_signals_and_returns_the_commands_exit_code(start: Callable[..., UnderLock]) -> None:
     script = (
         "import os, signal, sys, time\n"
         "signal.signal(signal.SIGTERM, lambda *_: sys.exit(3))\n"
@@ -78,7 +78,7 @@ def test_signals_go_to_the_command_and_its_exit_code_comes_back(start: Callable[
     assert command.ended()[0] in (1, 130), "python says 1 or dies of it"
 
 
-def test_a_broken_lock_ends_the_whole_group_with_125(shell: Shell, start: Callable[..., UnderLock]) -> None:
+def test_a_broken_lock_ends_the_process_group_and_exits_with_125(shell: Shell, start: Callable[..., UnderLock]) -> None:
     script = (
         "import os, subprocess, sys, time\n"
         "child = subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(60)'])\n"
@@ -134,7 +134,9 @@ def test_a_break_with_a_timeout_of_zero_does_not_wait_for_the_holder(
     assert command.ended()[0] == 125
 
 
-def test_who_does_not_listen_is_killed_after_the_grace(shell: Shell, start: Callable[..., UnderLock]) -> None:
+def test_a_command_that_ignores_sigterm_is_killed_after_the_grace_period(
+    shell: Shell, start: Callable[..., UnderLock]
+) -> None:
     script = (
         "import os, signal, time\n"
         "signal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
@@ -160,7 +162,7 @@ def test_a_child_that_outlives_its_parent_is_ended_too(shell: Shell, start: Call
     wait_until(lambda: not is_alive(command.pids[1]), "the child is gone", timeout_s=2)
 
 
-def test_the_lock_is_held_while_anything_that_the_command_started_works(
+def test_the_lock_is_held_until_the_commands_children_have_exited(
     shell: Shell, start: Callable[..., UnderLock], tmp_path: Path
 ) -> None:
     """If the lock were released when the command itself exits, the next holder would overlap with its children."""
@@ -190,16 +192,14 @@ def test_a_command_does_not_outlive_a_holder_that_is_killed_just_after_starting_
     wait_until(lambda: not is_alive(int(holder.stdout)), "the command is gone", timeout_s=20)
 
 
-def test_when_the_one_that_holds_the_lock_is_killed_its_command_goes_too(
-    shell: Shell, start: Callable[..., UnderLock]
-) -> None:
+def test_killing_lock_run_ends_its_command_and_frees_the_lock(shell: Shell, start: Callable[..., UnderLock]) -> None:
     command = start("killed")
     command.process.kill()
     wait_until(lambda: not is_alive(command.pids[0]), "the command is gone", timeout_s=20)
     wait_until(lambda: shell.json("lock", "info", "killed")["holder"] is None, "the lock is free", timeout_s=20)
 
 
-def test_a_command_that_cannot_be_started_gives_the_lock_back(shell: Shell, tmp_path: Path) -> None:
+def test_a_command_that_cannot_be_started_releases_the_lock(shell: Shell, tmp_path: Path) -> None:
     assert shell.run("lock", "run", "nothing", "--", str(tmp_path / "nowhere")).returncode == 127
     plain_file = tmp_path / "text"
     plain_file.write_text("no program")
@@ -207,7 +207,9 @@ def test_a_command_that_cannot_be_started_gives_the_lock_back(shell: Shell, tmp_
     assert shell.json("lock", "info", "nothing")["holder"] is None
 
 
-def test_info_list_break_and_explanation_are_on_record(shell: Shell, start: Callable[..., UnderLock]) -> None:
+def test_lock_info_list_and_explain_show_the_holder_waiters_and_last_break(
+    shell: Shell, start: Callable[..., UnderLock]
+) -> None:
     holder = start("record", SAY_AND_SLEEP, "--reason", "backfill")
     waiter = QuickPython(
         shell.command("lock", "run", "record", "--", "true"), env=shell.environment, stderr=subprocess.DEVNULL
@@ -236,7 +238,7 @@ def test_info_list_break_and_explanation_are_on_record(shell: Shell, start: Call
     assert json.loads(shell.run("--json", "lock", "break", "record", "--reason", "again").stdout)["broken"] is False
 
 
-def test_watch_says_each_change(shell: Shell) -> None:
+def test_lock_watch_prints_each_change_and_resumes_from_a_revision(shell: Shell) -> None:
     watcher = QuickPython(
         shell.command("--json", "lock", "watch", "seen"), stdout=subprocess.PIPE, text=True, env=shell.environment
     )

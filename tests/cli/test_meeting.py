@@ -24,7 +24,7 @@ def ended(process: subprocess.Popen[str]) -> None:
     process.communicate()
 
 
-def test_a_command_runs_while_it_leads_and_all_can_see_who_does(shell: Shell) -> None:
+def test_election_run_leads_while_its_command_runs_and_info_shows_the_leader(shell: Shell) -> None:
     assert shell.run("election", "info", "boss").returncode == 1, "nobody leads"
     watcher = started(shell, "--json", "election", "watch", "boss")
     assert watcher.stdout is not None
@@ -70,12 +70,12 @@ def test_a_timeout_of_zero_runs_the_command_if_nothing_has_to_be_waited_for(shel
     assert shell.run(*command.split(), "free", "--timeout", "0", "--", "sh", "-c", "exit 7").returncode == 7
 
 
-def test_a_timeout_of_zero_is_refused_by_a_command_that_does_not_wait_its_turn(shell: Shell) -> None:
+def test_a_timeout_of_zero_is_refused_by_a_command_that_never_waits(shell: Shell) -> None:
     done = shell.run("--timeout", "0", "election", "list")
     assert done.returncode == 2 and "--timeout must be over 0 for this command" in done.stderr
 
 
-def test_gates_and_latches_are_worked_from_the_command_line(shell: Shell) -> None:
+def test_barrier_commands_operate_gates_and_latches(shell: Shell) -> None:
     waits = started(shell, "barrier", "wait", "g")
     wait_until(lambda: bool(shell.json("barrier", "info", "g")["gate"]["waiters"]), "it waits", timeout_s=20)  # type: ignore[index, call-overload]
     assert "1 waiting: tauraft cli@" in shell.run("barrier", "info", "g").stdout
@@ -104,7 +104,7 @@ def test_gates_and_latches_are_worked_from_the_command_line(shell: Shell) -> Non
         assert shell.run("barrier", command, "nowhere").returncode == 1
 
 
-def test_a_cyclic_barrier_is_seen_aborted_and_made_new(shell: Shell) -> None:
+def test_barrier_commands_show_abort_and_reset_a_cyclic_barrier(shell: Shell) -> None:
     script = (
         "import sys, tauraft\n"
         "with tauraft.Client(sys.argv[1], data_dir=sys.argv[2]) as client:\n"
@@ -133,7 +133,7 @@ def test_a_cyclic_barrier_is_seen_aborted_and_made_new(shell: Shell) -> None:
         party.communicate()
 
 
-def test_who_is_in_a_group_is_listed_and_watched(shell: Shell) -> None:
+def test_group_commands_join_list_and_watch_members(shell: Shell) -> None:
     watcher = started(shell, "--json", "group", "watch", "g")
     assert watcher.stdout is not None
     state = json.loads(watcher.stdout.readline())

@@ -31,7 +31,7 @@ print(resident_mib() - before)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it is about glibc")
-def test_what_was_read_at_the_start_does_not_stay_in_memory() -> None:
+def test_a_node_returns_freed_startup_memory_to_the_system() -> None:
     grown = [
         int(subprocess.run([sys.executable, "-c", SCRIPT, how], capture_output=True, text=True, check=True).stdout)
         for how in ("as usual", "as a node")

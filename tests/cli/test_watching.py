@@ -71,7 +71,7 @@ def goes_on_from_each_revision(cluster: Primitives, lines_of: ItemLines | Member
 # ---- queues ----
 
 
-def test_what_becomes_of_an_item_is_told_and_gone_on_with_after_any_revision(cluster: Primitives) -> None:
+def test_queue_watch_reports_each_item_transition_and_resumes_from_any_revision(cluster: Primitives) -> None:
     queue = cluster.queue("x", max_attempts=2)
     first = queue.put(b"one", id="1", priority=3, group="g").revision
     queue.claim(visibility=60).nack(reason="busy")
@@ -126,7 +126,7 @@ def test_what_becomes_of_an_item_is_told_and_gone_on_with_after_any_revision(clu
     assert goes_on_from_each_revision(cluster, ItemLines("x"), found)
 
 
-def test_what_one_command_does_to_an_item_is_told_at_once(host: MachineHost, cluster: Primitives) -> None:
+def test_queue_watch_groups_the_transitions_of_one_command(host: MachineHost, cluster: Primitives) -> None:
     queue = cluster.queue("x")
     with blocking(host) as other:
         first, _ = cluster.transaction(Enqueue("x", b"", id="1"), Pop("x"))
@@ -164,9 +164,7 @@ def test_deleting_a_queue_reports_its_waiting_items_as_purged(cluster: Primitive
     assert events == [("purged", "waiting"), ("put", "later")]
 
 
-def test_a_queues_watch_begins_with_what_is_there_and_says_so_again_where_changes_are_gone(
-    host: MachineHost, cluster: Primitives
-) -> None:
+def test_queue_watch_starts_with_the_state_and_resyncs_after_compaction(host: MachineHost, cluster: Primitives) -> None:
     assert host.replica is not None
     queue = cluster.queue("x")
     first = queue.put(b"", id="0").revision
@@ -189,7 +187,7 @@ def test_a_queues_watch_begins_with_what_is_there_and_says_so_again_where_change
 # ---- groups ----
 
 
-def test_who_joins_changes_and_leaves_is_told_and_gone_on_with_after_any_revision(
+def test_group_watch_reports_each_member_change_and_resumes_from_any_revision(
     host: MachineHost, cluster: Primitives
 ) -> None:
     group = cluster.group("x")
@@ -225,7 +223,7 @@ def test_who_joins_changes_and_leaves_is_told_and_gone_on_with_after_any_revisio
     doomed.close()
 
 
-def test_a_groups_watch_begins_with_who_is_there_and_says_so_again_where_changes_are_gone(
+def test_group_watch_starts_with_the_members_and_resyncs_after_compaction(
     host: MachineHost, cluster: Primitives
 ) -> None:
     assert host.replica is not None

@@ -60,7 +60,7 @@ class Client:
 
 
 @pytest.mark.parametrize("is_told_at_once", [True, False])
-def test_nothing_is_lost_where_nobody_had_written(is_told_at_once: bool) -> None:
+def test_a_session_of_a_cluster_without_data_resends_its_commands_to_the_new_one(is_told_at_once: bool) -> None:
     client = Client()
     if is_told_at_once:
         client.session.received(Moved(OLD, False))
@@ -79,7 +79,7 @@ def test_nothing_is_lost_where_nobody_had_written(is_told_at_once: bool) -> None
     assert client.told == [None, None]
 
 
-def test_a_renewal_that_was_due_in_the_old_cluster_is_not_due_for_ever_while_the_new_one_is_asked() -> None:
+def test_a_renewal_due_in_the_old_cluster_causes_no_busy_loop_after_a_move() -> None:
     client = Client()
     client.session.received(Moved(OLD, False))
     client.session.received(RenewNow())
@@ -97,7 +97,7 @@ def test_a_session_of_a_cluster_with_data_is_lost_at_once() -> None:
     assert isinstance(client.told[-1], errors.SessionLost) and client.told[-1].outcome == "unknown"
 
 
-def test_one_that_is_closed_meanwhile_is_closed_without_the_old_cluster() -> None:
+def test_a_session_closed_during_a_move_finishes_without_sending_anything() -> None:
     client, has_closed = Client(), list[bool]()
     client.session.received(Moved(OLD, False))
     client.session.link_down()
@@ -105,7 +105,7 @@ def test_one_that_is_closed_meanwhile_is_closed_without_the_old_cluster() -> Non
     assert client.come_to(NEW).sent == [] and has_closed == [True]
 
 
-def test_another_cluster_that_does_not_know_the_old_one_gets_no_commands_of_it() -> None:
+def test_an_unrelated_cluster_gets_no_commands_of_the_session() -> None:
     """Two separate clusters exist, and the client has addresses of both."""
     client = Client()
     client.session.link_down()
@@ -116,7 +116,7 @@ def test_another_cluster_that_does_not_know_the_old_one_gets_no_commands_of_it()
 
 @pytest.mark.parametrize("is_greeted_before", [True, False])
 @pytest.mark.parametrize(("cluster", "declared"), [(OLD, []), (NEW, [b"job"])])
-def test_a_session_that_follows_a_lost_one_declares_again_what_another_cluster_does_not_know(
+def test_the_next_session_repeats_declarations_only_in_a_different_cluster(
     cluster: bytes, declared: list[bytes], is_greeted_before: bool
 ) -> None:
     """With ``is_greeted_before``, the next link's ``Welcome`` arrives before the session is lost."""

@@ -62,7 +62,7 @@ def test_a_keepalive_that_fell_due_without_a_link_is_sent_on_attaching(away_s: f
         session.link_down()
 
 
-def test_a_session_that_is_nearly_over_when_its_answer_comes_is_not_used() -> None:
+def test_a_session_that_opens_close_to_its_expiry_is_not_used() -> None:
     """A member that starts under load applies its log first, so it may answer ``Open`` late.
 
     If the client used that session, its first call would fail because the session is lost.
@@ -124,7 +124,7 @@ def test_a_closed_session_asks_for_no_more_wake_ups() -> None:
 
 @pytest.mark.parametrize("code", ["not-authorized", "invalid-command"])
 @pytest.mark.parametrize("is_sent_again", [False, True])
-def test_who_is_refused_when_he_asks_again_may_have_been_let_in_before(is_sent_again: bool, code: str) -> None:
+def test_a_refusal_of_a_resent_command_has_an_unknown_outcome(is_sent_again: bool, code: str) -> None:
     """The first attempt may have been accepted by another replica, policy or version, so the outcome is unknown."""
     session = opened_session([S])
     told: list[BaseException | None] = []
@@ -161,7 +161,7 @@ def submit_refused(session: Session, sequence: int) -> None:
     session.received(Failed(0, 7, sequence, errors.encode(errors.Refused("no", "no"))))
 
 
-def test_what_is_answered_does_not_stay_until_its_deadline() -> None:
+def test_answered_commands_are_freed_before_their_deadline() -> None:
     """Otherwise, 10,000 commands per second would keep 100,000 answered commands in memory."""
     session = opened_session([S])
     for sequence in range(1, 10 * SWEEP_DEADLINES):
@@ -169,7 +169,7 @@ def test_what_is_answered_does_not_stay_until_its_deadline() -> None:
     assert 0 < Payload.alive <= SWEEP_DEADLINES
 
 
-def test_who_is_not_answered_is_told_at_its_deadline_however_many_others_were_answered() -> None:
+def test_an_unanswered_command_times_out_among_many_answered_ones() -> None:
     now = [S]
     session = opened_session(now)
     told: list[BaseException | None] = []
@@ -184,7 +184,7 @@ def test_who_is_not_answered_is_told_at_its_deadline_however_many_others_were_an
     assert isinstance(error, errors.Unavailable)
 
 
-def test_answers_that_weigh_much_are_acknowledged_while_something_waits() -> None:
+def test_large_answers_are_acknowledged_while_earlier_commands_still_wait() -> None:
     """Until an answer is acknowledged, every replica keeps it in memory and in its snapshots."""
     session, sent = opened_session([S]), []
     link = session._link

@@ -112,7 +112,7 @@ async def test_a_client_finds_a_replica_that_answers_and_another_when_that_one_d
 
 
 @pytest.mark.virtual_clock
-async def test_a_client_that_has_found_nobody_yet_says_where_it_looks() -> None:
+async def test_an_unconnected_client_reports_the_addresses_that_it_tried() -> None:
     async with nodes("A") as net, net.network.transport("client") as transport:
         host = AddressHost(transport, NAMESPACE, ["/memory/nobody"], Random(0))
         with pytest.raises(PeerUnreachable):
@@ -124,7 +124,7 @@ async def test_a_client_that_has_found_nobody_yet_says_where_it_looks() -> None:
 
 
 @pytest.mark.virtual_clock
-async def test_a_client_passes_over_addresses_at_which_somebody_has_another_key() -> None:
+async def test_a_client_skips_nodes_with_a_different_key() -> None:
     async with nodes("A", "X", "Y", "Z") as net:
         net.network.with_other_key |= {"X", "Y", "Z"}
         async with client(net, "/memory/X", "/memory/Y", "/memory/Z", "/memory/A") as connector:
@@ -150,7 +150,7 @@ FULL = Suspension("the disk of this replica is full", serves_stale=True)
 
 
 @pytest.mark.virtual_clock
-async def test_who_only_reads_is_served_from_elsewhere_by_a_replica_whose_disk_is_full() -> None:
+async def test_a_replica_with_a_full_disk_serves_a_read_only_remote_client() -> None:
     async with nodes("A") as net, client(net, "/memory/A", only_reads=True) as connector:
         net.replica.suspension, net.replica.counts["a"] = FULL, 7
         told: list[Any] = []
@@ -172,7 +172,7 @@ class Knowing(MemoryReplica):
 
 
 @pytest.mark.virtual_clock
-async def test_who_knows_only_a_replica_whose_disk_is_full_learns_of_the_others_from_it() -> None:
+async def test_a_client_learns_other_members_from_a_replica_with_a_full_disk() -> None:
     async with nodes("B") as net, trio.open_nursery() as nursery:
         full = Net()
         full.network, full.replica = net.network, Knowing()
@@ -184,7 +184,7 @@ async def test_who_knows_only_a_replica_whose_disk_is_full_learns_of_the_others_
 
 
 @pytest.mark.virtual_clock
-async def test_a_client_that_is_turned_away_everywhere_does_not_ask_all_the_time() -> None:
+async def test_a_client_that_every_replica_rejects_backs_off() -> None:
     async with nodes("A") as net, client(net, "/memory/A") as connector:
         net.replica.suspension = FULL
         dials, dial = 0, connector.dialer.dial
@@ -244,7 +244,7 @@ async def test_a_local_client_that_was_killed_loses_its_locks_at_once() -> None:
 
 
 @pytest.mark.virtual_clock
-async def test_no_address_that_answers_is_unavailable_and_certain() -> None:
+async def test_a_command_without_a_reachable_node_is_unavailable_and_not_applied() -> None:
     async with nodes("A") as net, client(net, "/memory/nobody") as connector:
         with pytest.raises(errors.Unavailable) as caught:
             await answer(connector, Add("a"), timeout_s=3)

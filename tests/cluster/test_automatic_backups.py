@@ -118,7 +118,7 @@ def test_a_restore_that_is_interrupted_continues_at_the_next_start(
     assert value(nodes.make("new", backup_url=url).start(timeout=25)) == b"old"
 
 
-def test_a_missing_directory_does_not_count_as_empty(nodes: Nodes, url: Path) -> None:
+def test_a_missing_backup_directory_does_not_count_as_empty(nodes: Nodes, url: Path) -> None:
     leave_a_backup(nodes, url)
     away = url.rename(url.with_name("away"))
     with pytest.raises(NoLeader):

@@ -59,25 +59,25 @@ def snapshot_of(directory: Path) -> dict[str, bytes]:
         ("expect = 0", "expected a value between 1 and 99, got 0"),
     ],
 )
-def test_a_wrong_file_of_options_is_named(processes: Processes, text: str, says: str) -> None:
+def test_up_names_an_invalid_options_file_and_its_error(processes: Processes, text: str, says: str) -> None:
     (processes.directory / "tauraft.toml").write_text(text, encoding="utf-8")
     code, name, message = complaint(up(processes))
     assert (code, name) == (2, "invalid-option")
     assert says in message and "tauraft.toml" in message
 
 
-def test_up_takes_what_no_argument_says_from_the_file(processes: Processes) -> None:
+def test_up_reads_options_without_an_argument_from_the_options_file(processes: Processes) -> None:
     (processes.directory / "tauraft.toml").write_text('listen = ["/ip4/0.0.0.0/tcp/0"]', encoding="utf-8")
     assert complaint(up(processes))[:2] == (2, "invalid-option")
 
 
-def test_an_unknown_variable_and_a_wrong_value_are_named(processes: Processes) -> None:
+def test_up_refuses_an_unknown_or_invalid_environment_variable(processes: Processes) -> None:
     assert complaint(up(processes, TAURAFT_COLOUR="red"))[:2] == (2, "invalid-option")
     code, _, message = complaint(up(processes, TAURAFT_MAX_VOTERS="many"))
     assert code == 2 and "TAURAFT_MAX_VOTERS" in message
 
 
-def test_an_occupied_port_is_named(processes: Processes) -> None:
+def test_up_reports_a_port_that_is_in_use(processes: Processes) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -92,7 +92,7 @@ def test_listening_to_the_network_without_a_key_is_refused(processes: Processes)
     assert code == 2 and "encryption_key" in message
 
 
-def test_a_data_directory_that_is_not_ours_is_refused_and_not_touched(processes: Processes) -> None:
+def test_a_data_directory_with_unrelated_files_is_refused_and_not_touched(processes: Processes) -> None:
     directory = processes.directory / "somebody"
     directory.mkdir()
     (directory / "thesis.txt").write_text("years of work", encoding="utf-8")
@@ -150,7 +150,7 @@ def test_a_member_whose_files_are_lost_or_damaged_does_not_start(nodes: Nodes, t
     assert snapshot_of(inside) == before
 
 
-def test_a_full_disk_is_said_and_loses_nothing(processes: Processes, small_disk: Path | None) -> None:
+def test_a_full_disk_is_reported_and_loses_no_data(processes: Processes, small_disk: Path | None) -> None:
     directory = (small_disk or processes.directory) / "node"
     node = processes.node(data_dir=str(directory))
     node.ask("cluster.set('k', 'v')")

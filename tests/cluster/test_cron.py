@@ -25,7 +25,7 @@ JOIN = """
 """.replace("\n", " ")
 
 
-def test_of_eight_identical_processes_one_runs_a_tick_and_another_does_when_it_is_killed(processes: Processes) -> None:
+def test_each_tick_runs_in_one_process_and_is_retried_if_that_process_is_killed(processes: Processes) -> None:
     workers = [processes.begin() for _ in range(WORKERS)]
     for worker in workers:
         worker.answer(60)

@@ -19,7 +19,7 @@ def doctor(processes: Processes, directory: str) -> tuple[int, Any]:
     return done.returncode, json.loads(done.stdout)
 
 
-def test_members_are_asked_how_they_are_whether_they_answer_or_not(processes: Processes) -> None:
+def test_doctor_reports_healthy_unresponsive_and_leaderless_members(processes: Processes) -> None:
     nodes = processes.nodes(3, expect=3)
     code, found = doctor(processes, "d0")
     assert code == 0, found

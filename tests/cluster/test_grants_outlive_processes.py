@@ -79,20 +79,20 @@ def outcomes_once_the_others_are_gone(member: Worker) -> list[str]:
 
 
 @pytest.mark.parametrize("end", CLIENTS)
-def test_a_client_keeps_what_it_was_granted(processes: Processes, end: str) -> None:
+def test_a_plugins_grants_outlive_the_client_process(processes: Processes, end: str) -> None:
     member = processes.node(data_dir="own", plugins=PLUGINS)
     assert processes.script(PRELUDE + CLIENTS[end]).line() == "booked"
     assert outcomes_once_the_others_are_gone(member) == [""] * 3
 
 
 @pytest.mark.parametrize("end", MEMBERS)
-def test_a_member_keeps_what_it_was_granted(processes: Processes, end: str) -> None:
+def test_a_plugins_grants_outlive_the_member_process(processes: Processes, end: str) -> None:
     program = processes.script(PRELUDE + MEMBERS[end])
     assert program.process.wait(60) == 0, program.errors
     assert outcomes_once_the_others_are_gone(processes.node(data_dir="own", plugins=PLUGINS)) == [""] * 3
 
 
-def test_a_member_that_leaves_keeps_what_it_was_granted(processes: Processes) -> None:
+def test_a_plugins_grants_outlive_a_member_that_leaves(processes: Processes) -> None:
     member = processes.node(data_dir="stays", plugins=PLUGINS)
     program = processes.script(PRELUDE + MEMBERS["close"].replace("**OWN", "**OWN, on_close='leave', session_ttl=2"))
     assert program.process.wait(60) == 0, program.errors

@@ -73,7 +73,7 @@ def test_a_lock_and_a_key_survive_an_idle_minute_a_restart_of_two_members_and_ea
     check_under_each_leader(restart_two(processes, members), holder, expires_s)
 
 
-def test_a_lock_and_a_key_from_after_the_restart_survive_a_leader_that_remembers_the_idle_minute(
+def test_a_lock_and_a_key_created_after_an_idle_minute_and_a_restart_survive_each_leader(
     processes: Processes,
 ) -> None:
     members = voters(processes, session_ttl=SESSION_TTL_S)

@@ -71,7 +71,7 @@ def test_a_join_token_admits_only_the_nodes_that_it_was_issued_for(nodes: Nodes)
     assert len(first.members()) == 2
 
 
-def test_a_join_token_may_say_that_its_node_never_votes(nodes: Nodes, tmp_path: Path) -> None:
+def test_a_learner_join_token_admits_a_node_that_never_votes(nodes: Nodes, tmp_path: Path) -> None:
     (first,) = nodes.start("a", encryption_key=MEMBERS.encode())
     (tmp_path / "members.key").write_bytes(MEMBERS.encode())
     # Two such nodes and the first would be three voters, before the others have even started.
@@ -91,7 +91,7 @@ def test_a_join_token_may_say_that_its_node_never_votes(nodes: Nodes, tmp_path: 
     assert learner.get("k") == b"v"
 
 
-def test_who_has_a_join_token_can_do_nothing_but_ask(nodes: Nodes) -> None:
+def test_a_join_token_is_no_client_key_and_an_invalid_or_altered_one_is_refused(nodes: Nodes) -> None:
     (first,) = nodes.start("a", encryption_key=MEMBERS.encode())
     client = nodes.keep(tauraft.Client(first.namespace, first.addresses, encryption_key=token(first).encode()))
     with pytest.raises(tauraft.TauraftError):

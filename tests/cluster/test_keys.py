@@ -71,14 +71,14 @@ def test_a_node_with_another_key_does_not_start_beside_a_running_one(nodes: Node
 
 
 @pytest.mark.parametrize("theirs", [OTHER, None], ids=["another key", "no key"])
-def test_a_client_with_another_key_is_told_so(nodes: Nodes, theirs: bytes | None) -> None:
+def test_a_client_with_a_wrong_or_missing_key_fails_to_start(nodes: Nodes, theirs: bytes | None) -> None:
     (running,) = nodes.start("a", encryption_key=KEY)
     client = nodes.keep(tauraft.Client(NAMESPACE, running.addresses, encryption_key=theirs))
     with pytest.raises(tauraft.WrongKey):
         client.start(timeout=10)
 
 
-def test_without_a_key_the_nodes_and_clients_of_one_user_are_among_themselves(
+def test_without_a_key_only_nodes_and_clients_of_the_same_user_are_admitted(
     nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Any local user can connect to a loopback port. The test simulates another user with another state directory."""
@@ -135,7 +135,7 @@ def error_of(call: Callable[[], object]) -> tauraft.TauraftError:
 
 
 @pytest.mark.parametrize("rank", [Rank.OPERATOR, Rank.CLIENT])
-def test_nobody_joins_or_replicates_without_a_members_key(nodes: Nodes, rank: Rank) -> None:
+def test_joining_and_replicating_require_a_member_key(nodes: Nodes, rank: Rank) -> None:
     key = MEMBERS.derive(rank).encode()
     with pytest.raises(
         tauraft.InvalidOption, match=f"needs a member key, but this encryption key is of rank {rank.word}"
@@ -157,7 +157,7 @@ def test_nobody_joins_or_replicates_without_a_members_key(nodes: Nodes, rank: Ra
     assert len(running.members()) == 1
 
 
-def test_plugins_are_told_who_asks_and_with_which_rank_by_the_leader_too(nodes: Nodes) -> None:
+def test_the_authorize_hook_gets_the_clients_id_and_rank_on_follower_and_leader(nodes: Nodes) -> None:
     class Gate:
         def __init__(self) -> None:
             self.asked: set[tuple[str, str, str]] = set()
@@ -202,7 +202,7 @@ def test_a_short_key_is_refused_by_the_constructor(nodes: Nodes) -> None:
         nodes.make("a", encryption_key="0" * 64)
 
 
-def test_a_key_is_rotated_by_a_list_of_which_the_first_encrypts(nodes: Nodes) -> None:
+def test_members_with_the_same_keys_in_another_order_work_together(nodes: Nodes) -> None:
     leader, follower, third = nodes.voters("a", "b", "c", encryption_key=[KEY, OTHER])
     leader.set("k", "v")
     third.close()
@@ -211,7 +211,7 @@ def test_a_key_is_rotated_by_a_list_of_which_the_first_encrypts(nodes: Nodes) ->
     assert follower.get("k") == b"v"
 
 
-def test_a_stranger_neither_joins_nor_commands_where_an_allow_list_is_set(nodes: Nodes) -> None:
+def test_an_allow_list_keeps_out_unlisted_nodes_and_clients(nodes: Nodes) -> None:
     (running,) = nodes.start("a", allow=["12D3KooWSomebodyElse"])
     running.set("k", "v")
     with pytest.raises(tauraft.TauraftError, match="does not admit this node"):

@@ -28,7 +28,7 @@ with tauraft.Cluster("/raft/test", data_dir=sys.argv[2], preset="local") as clus
 """
 
 
-def test_after_a_kill_of_the_leader_another_leads_nothing_is_lost_and_it_comes_back_as_a_follower(
+def test_a_killed_leader_is_replaced_without_data_loss_and_rejoins_as_a_follower(
     processes: Processes,
 ) -> None:
     leader, follower, third = voters(processes)
@@ -48,7 +48,7 @@ def test_after_a_kill_of_the_leader_another_leads_nothing_is_lost_and_it_comes_b
     assert back.ask("cluster.state") == "follower"
 
 
-def test_a_killed_follower_is_not_missed_and_catches_up_and_without_a_majority_nothing_is_written(
+def test_writes_need_only_a_majority_and_killed_followers_catch_up(
     processes: Processes,
 ) -> None:
     # The ttl is long because no session can be renewed without a majority, and a restart is slow on a busy machine.
@@ -65,7 +65,7 @@ def test_a_killed_follower_is_not_missed_and_catches_up_and_without_a_majority_n
     assert leader.ask("cluster.get('none')") == follower.ask("cluster.get('none')") == "away"
 
 
-def test_a_stopped_leader_is_replaced_and_what_its_process_held_is_lost_at_the_first_look(processes: Processes) -> None:
+def test_a_paused_leader_is_replaced_and_finds_its_lock_lost_when_it_resumes(processes: Processes) -> None:
     leader, follower, _ = voters(processes, session_ttl=5)
     leader.ask("kept.setdefault('hold', cluster.lock('l').acquire()).token")
     leader.stop()
@@ -80,7 +80,7 @@ def test_a_stopped_leader_is_replaced_and_what_its_process_held_is_lost_at_the_f
     assert token == follower.ask("cluster.lock('l').info().token")
 
 
-def test_a_worker_of_the_example_goes_on_when_the_leaders_host_is_gone(processes: Processes) -> None:
+def test_the_example_worker_keeps_working_when_the_leaders_host_fails(processes: Processes) -> None:
     """A stopped process simulates a host that has lost power, because its connections stay open."""
     leader, follower, _ = voters(processes)
     pool = processes.script(POOL, str(ROOT / "examples"), str(processes.directory / "d9"))

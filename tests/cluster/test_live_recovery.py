@@ -114,7 +114,7 @@ def test_closing_interrupts_a_recovery_and_writes_the_final_backup(nodes: Nodes,
     assert list(url.rglob("*.tar"))
 
 
-def test_the_backup_storage_shows_life_during_a_recovery(
+def test_a_survivor_writes_its_liveness_file_to_the_backup_storage_during_a_recovery(
     nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise new nodes, which get no answer from the survivor meanwhile, would restore a second cluster."""
@@ -128,7 +128,7 @@ def test_the_backup_storage_shows_life_during_a_recovery(
         survivor.close(1)
 
 
-def test_a_node_that_lacks_the_call_must_be_stopped_first(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recover_asks_to_stop_a_node_too_old_for_live_recovery(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(CALLS, "recover")  # as in tauraft 0.4.0
     with pytest.raises(DataDirectoryError, match=r"older tauraft.*stop it first"):
         run_recover(nodes.start("a", force_bootstrap=True)[0], "--yes")

@@ -50,10 +50,10 @@ def test_nodes_that_join_at_once_are_one_cluster_with_one_leader_and_the_same_da
 
 
 @pytest.mark.parametrize("count", COUNTS)
-def test_nodes_that_join_one_after_another_end_so_too(nodes: Nodes, count: int) -> None:
+def test_nodes_that_join_one_after_another_form_one_cluster(nodes: Nodes, count: int) -> None:
     end_as_one_cluster(nodes, count, one_by_one)
 
 
 @pytest.mark.parametrize("count", COUNTS[::2])
-def test_nodes_that_join_in_phases_end_so_too(nodes: Nodes, count: int) -> None:
+def test_nodes_that_join_in_phases_form_one_cluster(nodes: Nodes, count: int) -> None:
     end_as_one_cluster(nodes, count, in_phases)

@@ -156,7 +156,9 @@ def empty(client: tauraft.Client, data: Data) -> None:
 
 @pytest.mark.parametrize("value_bytes", [100_000, 10])
 @pytest.mark.parametrize("kind", KINDS)
-def test_no_voter_dies_and_a_bystander_keeps_its_lock(voters: Voters, kind: str, value_bytes: int) -> None:
+def test_filling_the_quota_kills_no_voter_and_other_clients_keep_their_locks(
+    voters: Voters, kind: str, value_bytes: int
+) -> None:
     data = KINDS[kind]
     # No client can renew its session while all voters are down, so the lock that spans the restart has a long ttl. The
     # other bystanders have the default one, and would notice a long pause of the cluster.

@@ -59,7 +59,7 @@ def test_namespaces_of_one_node_share_its_identity_and_see_nothing_of_each_other
         assert again.cluster("/raft/b").start().get("k") == b"of b"
 
 
-def test_namespaces_over_several_nodes_are_clusters_of_their_own(nodes: Nodes, tmp_path: Path) -> None:
+def test_each_namespace_of_the_same_nodes_has_its_own_data_and_leader(nodes: Nodes, tmp_path: Path) -> None:
     opened = [nodes.keep(tauraft.Node(data_dir=tmp_path / name, preset="local")).start() for name in "abc"]
     clusters = {name: [node.cluster(f"/raft/{name}").start(timeout=30) for node in opened] for name in "xyz"}
     for name, members in clusters.items():
@@ -91,7 +91,7 @@ def test_a_node_can_be_stopped_only_if_all_of_its_namespaces_can_spare_it(nodes:
 
 
 @pytest.mark.backend("asyncio")
-async def test_an_async_node_is_the_same_awaited(nodes: Nodes, tmp_path: Path) -> None:
+async def test_async_node_opens_a_working_cluster_with_its_peer_id(nodes: Nodes, tmp_path: Path) -> None:
     node = tauraft.AsyncNode(data_dir=tmp_path / "node", preset="local")
     async with node, node.cluster("/raft/a") as cluster:
         await cluster.set("k", "v")
@@ -111,7 +111,7 @@ def test_a_node_of_many_namespaces_holds_one_lock_and_one_socket(nodes: Nodes, t
         assert (directory / "socket").is_socket()
 
 
-def test_a_namespace_that_the_holder_lacks_is_opened_there_for_a_standby(processes: Processes) -> None:
+def test_the_node_process_opens_a_new_namespace_for_a_standby(processes: Processes) -> None:
     directory = str(processes.directory / "node")
     holder = processes.node("/raft/a", data_dir=directory)
     standby = processes.node("/raft/b", data_dir=directory)
@@ -124,7 +124,7 @@ def test_a_namespace_that_the_holder_lacks_is_opened_there_for_a_standby(process
     assert wait_until(lambda: standby.ask("cluster.state") == "leader", "it takes over")
 
 
-def test_what_a_standby_expects_of_a_new_cluster_binds_the_holder(processes: Processes) -> None:
+def test_the_expect_option_of_a_standby_applies_to_its_new_namespace(processes: Processes) -> None:
     directory = str(processes.directory / "node")
     processes.node("/raft/a", data_dir=directory)
     lone = processes.begin("/raft/b", data_dir=directory, expect=3, start_timeout=6)
@@ -132,7 +132,7 @@ def test_what_a_standby_expects_of_a_new_cluster_binds_the_holder(processes: Pro
         lone.answer()
 
 
-def test_a_standby_with_a_plugin_that_the_holder_lacks_is_told_whose_process_lacks_it(processes: Processes) -> None:
+def test_plugin_missing_names_the_node_process_that_lacks_a_standbys_plugin(processes: Processes) -> None:
     (processes.directory / "acme.py").write_text(PLUGIN, encoding="utf-8")
     holder = processes.node()
     paths = f"{processes.directory}{os.pathsep}{processes.environment['PYTHONPATH']}"
@@ -153,7 +153,7 @@ except tauraft.PluginMissing as error:
     assert served.line() == "1"
 
 
-def test_a_standby_knows_its_leader_and_the_identity_it_stands_by_for(processes: Processes) -> None:
+def test_a_standby_reports_the_peer_id_addresses_and_leader_of_its_node(processes: Processes) -> None:
     holder = processes.node()
     standby = processes.node()
     peer_id = holder.ask("cluster.peer_id")

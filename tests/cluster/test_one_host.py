@@ -45,7 +45,7 @@ class Script:
         return set(pairs)
 
 
-def test_three_processes_of_one_script_are_one_cluster_and_outlive_a_killed_holder(processes: Processes) -> None:
+def test_three_processes_of_one_script_share_a_node_and_survive_a_kill_of_its_process(processes: Processes) -> None:
     scripts = [Script(processes) for _ in range(3)]
     assert sorted(script.started() for script in scripts) == ["leader", "standby", "standby"]
     for number, script in enumerate(scripts):
@@ -84,7 +84,7 @@ def test_members_of_one_host_are_told_apart_by_the_labels_of_their_programs(proc
     )
 
 
-def test_a_standby_without_a_plugin_of_the_node_leaves_it_to_processes_that_have_it(processes: Processes) -> None:
+def test_a_standby_that_lacks_a_plugin_of_the_node_does_not_take_over(processes: Processes) -> None:
     """If the standby took over, the application could not restart, because the running node would lack its plugin."""
     application = processes.node(plugins=["tests.simulator.chaos.tally:Tally"])
     beside = processes.node()
@@ -111,7 +111,7 @@ def test_three_data_directories_are_three_voters_that_keep_their_data(processes:
     assert sorted(node.ask("cluster.state") for node in again) == ["follower", "follower", "leader"]
 
 
-def test_a_lock_of_a_killed_local_client_goes_to_the_next_at_once(processes: Processes) -> None:
+def test_a_lock_of_a_killed_local_client_passes_to_the_next_waiter_at_once(processes: Processes) -> None:
     holder, victim, waiter = processes.node(), processes.node(), processes.node()
     assert holder.ask("cluster.state") == "leader"
     victim.ask("kept.setdefault('hold', cluster.lock('l').acquire()).token")
@@ -125,7 +125,7 @@ def test_a_lock_of_a_killed_local_client_goes_to_the_next_at_once(processes: Pro
     print(f"granted {1000 * (granted_at - killed_at):.0f} ms after the kill")
 
 
-def test_who_takes_a_killed_holders_node_over_gets_its_locks_and_keeps_his_watches(processes: Processes) -> None:
+def test_a_standby_that_takes_over_gets_the_killed_process_lock_and_keeps_its_watch(processes: Processes) -> None:
     holder = processes.node(session_ttl=120)
     assert holder.ask("cluster.state") == "leader"
     heir = processes.node()
@@ -156,7 +156,7 @@ sys.stdin.readline()
 """
 
 
-def test_a_client_from_elsewhere_that_ends_without_closing_frees_its_locks_at_once(processes: Processes) -> None:
+def test_a_remote_client_that_exits_without_closing_frees_its_locks_at_once(processes: Processes) -> None:
     node = processes.node()
     client = processes.script(FORGETFUL, *node.ask("cluster.addresses"))
     assert client.line() == "held"
@@ -169,7 +169,7 @@ def test_a_client_from_elsewhere_that_ends_without_closing_frees_its_locks_at_on
     assert granted_at - ended_at < 5
 
 
-def test_all_workers_of_a_host_that_end_at_once_free_their_locks(processes: Processes) -> None:
+def test_an_exiting_worker_frees_its_lock_even_if_its_node_process_died_first(processes: Processes) -> None:
     """When a service is stopped, the worker that runs the node may exit first, which disconnects the other workers."""
     members = processes.nodes(3, expect=3)
     worker = processes.node(data_dir=str(processes.directory / "d0"))
@@ -181,7 +181,7 @@ def test_all_workers_of_a_host_that_end_at_once_free_their_locks(processes: Proc
     assert time.monotonic() - began_s < 3
 
 
-def test_a_stopped_holder_of_the_directory_is_named_by_its_pid(processes: Processes) -> None:
+def test_errors_name_the_pid_of_a_paused_node_process(processes: Processes) -> None:
     holder = processes.node()
     standby = processes.node()
     holder.stop()
@@ -197,7 +197,7 @@ def test_a_stopped_holder_of_the_directory_is_named_by_its_pid(processes: Proces
     assert processes.node().ask("cluster.kv.put('other', b'v')") > 0
 
 
-def test_a_holder_that_closes_hands_over(processes: Processes) -> None:
+def test_a_standby_takes_over_without_failed_writes_when_the_node_process_closes(processes: Processes) -> None:
     holder = processes.node()
     standby = processes.node()
     standby.ask("kept.setdefault('writes', Writes(cluster, 'w')) and None")
@@ -210,7 +210,7 @@ def test_a_holder_that_closes_hands_over(processes: Processes) -> None:
     print(f"longest gap {told['longest_gap_s']:.2f} s")
 
 
-def test_a_program_without_the_address_of_tauraft_up_does_not_get_its_node(processes: Processes) -> None:
+def test_a_program_without_the_nodes_listen_address_cannot_use_its_data_directory(processes: Processes) -> None:
     """Otherwise the program would take the node over when `tauraft up` restarts, and listen only on loopback.
 
     Other hosts could then no longer reach the member.

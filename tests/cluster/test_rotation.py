@@ -61,7 +61,7 @@ def writing(*users: tauraft.Client | tauraft.Cluster) -> Iterator[None]:
     assert [users[0].counter(f"user {number}").get() for number in counted] == list(counted.values())
 
 
-def test_a_key_is_changed_in_the_key_files_while_all_go_on(nodes: Nodes, tmp_path: Path) -> None:
+def test_a_key_is_rotated_through_key_files_without_downtime(nodes: Nodes, tmp_path: Path) -> None:
     files = {name: tmp_path / f"{name}.key" for name in "abc"}
     clients_file = tmp_path / "clients.key"
     for file in files.values():
@@ -147,7 +147,7 @@ def test_a_key_is_changed_by_restarting_the_nodes_one_after_another_twice(nodes:
         assert accept(members, NEW)
 
 
-def test_a_member_that_was_away_is_told_that_its_key_was_changed_and_comes_back_with_the_new_one(nodes: Nodes) -> None:
+def test_a_member_that_missed_a_key_rotation_is_refused_until_it_has_the_new_key(nodes: Nodes) -> None:
     first, second, away = nodes.voters("a", "b", "c", encryption_key=[OLD.encode(), NEW.encode()])
     first.set("k", "v")
     for member in (away, second, first):

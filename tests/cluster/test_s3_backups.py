@@ -196,7 +196,7 @@ def test_a_graceful_stop_loses_nothing_and_a_crash_only_what_was_not_backed_up(
     assert logs.count("restored the backup s3://bucket/app/raft-test/") == 1 and SECRET not in logs
 
 
-def test_a_backup_that_was_cut_off_loses_nothing_more(processes: Processes, server: Server) -> None:
+def test_an_interrupted_upload_leaves_the_previous_backup_restorable(processes: Processes, server: Server) -> None:
     old = started(begin(processes))
     old[0].ask(LARGE % 4)
     put_and_back_up(server, old[0], "saved")
@@ -208,7 +208,9 @@ def test_a_backup_that_was_cut_off_loses_nothing_more(processes: Processes, serv
     assert values(started(begin(processes))) == {"saved"}
 
 
-def test_a_full_bucket_is_reported_and_loses_nothing_more(processes: Processes, server: Server) -> None:
+def test_a_full_bucket_is_reported_and_leaves_the_previous_backup_restorable(
+    processes: Processes, server: Server
+) -> None:
     old = started(begin(processes))
     put_and_back_up(server, old[0], "saved")
     server.start(largest_file_bytes=4_096)

@@ -49,7 +49,9 @@ def test_three_nodes_elect_one_leader_and_read_what_it_wrote(nodes: Nodes) -> No
 
 @pytest.mark.parametrize("via", ["leader", "follower"])
 @pytest.mark.parametrize("key", [None, bytes(range(32))], ids=["plain", "encrypted"])
-def test_the_four_operations_work_on_the_leader_and_on_a_follower(nodes: Nodes, via: str, key: bytes | None) -> None:
+def test_set_get_delete_and_keys_work_on_the_leader_and_on_a_follower(
+    nodes: Nodes, via: str, key: bytes | None
+) -> None:
     leader, follower, _ = nodes.voters("a", "b", "c", encryption_key=key)
     member = leader if via == "leader" else follower
     with nodes.keep(tauraft.Client(NAMESPACE, member.addresses, encryption_key=key)) as client:
@@ -105,7 +107,7 @@ def test_three_nodes_staggered_by_some_hundred_milliseconds_are_one_cluster(node
     wait_until(lambda: roles(started[2]) == ["voter"] * 3, "all are voters")
 
 
-def test_a_node_learns_of_a_third_from_a_second(nodes: Nodes) -> None:
+def test_a_node_joins_through_the_address_of_a_member_that_is_not_the_leader(nodes: Nodes) -> None:
     (first,) = nodes.start("a", discovery=())
     second = nodes.make("b", discovery=(), peers=first.addresses).start(timeout=30)
     third = nodes.make("c", discovery=(), peers=second.addresses).start(timeout=30)
@@ -114,7 +116,7 @@ def test_a_node_learns_of_a_third_from_a_second(nodes: Nodes) -> None:
     assert len({node.status().cluster_id for node in (first, second, third)}) == 1
 
 
-def test_with_expect_nobody_forms_a_cluster_before_all_are_there(nodes: Nodes) -> None:
+def test_expect_delays_bootstrap_until_all_nodes_are_running(nodes: Nodes) -> None:
     lone = nodes.make("a", expect=3)
     with pytest.raises(tauraft.NoLeader, match="1 of 3 expected nodes are running"):
         lone.start(timeout=10)
@@ -123,7 +125,7 @@ def test_with_expect_nobody_forms_a_cluster_before_all_are_there(nodes: Nodes) -
     assert roles(started[0]) == ["voter"] * 3
 
 
-def test_with_the_majority_lost_the_last_member_tells_its_status_and_gives_what_it_has_also_after_a_restart(
+def test_without_a_quorum_a_member_serves_status_stale_reads_and_backups_even_after_a_restart(
     nodes: Nodes,
 ) -> None:
     leader, *others = nodes.voters("a", "b", "c")
@@ -154,7 +156,7 @@ def test_with_the_majority_lost_the_last_member_tells_its_status_and_gives_what_
         client.close()
 
 
-def test_a_single_node_does_all_alone(nodes: Nodes) -> None:
+def test_a_single_node_leads_serves_and_refuses_impossible_membership_changes(nodes: Nodes) -> None:
     (node,) = nodes.start("a")
     assert node.is_leader and node.state == "leader"
     (member,) = node.members()
@@ -215,7 +217,7 @@ def test_members_are_removed_and_added_from_a_node_that_does_not_lead(nodes: Nod
     wait_until(lambda: roles(leader) == ["voter"] * 3, "who starts again asks for its place, and is promoted")
 
 
-def test_voters_are_made_by_the_leader_and_by_a_node_that_does_not_lead(nodes: Nodes) -> None:
+def test_add_voter_works_on_the_leader_and_on_a_learner(nodes: Nodes) -> None:
     started = nodes.start("a", "b", "c", max_voters=1)
     wait_until(lambda: roles(started[0]) == ["voter", "learner", "learner"], "one votes, as was asked for")
     leader, second, third = sorted(started, key=lambda node: not node.is_leader)
@@ -257,7 +259,7 @@ def test_a_node_that_leaves_on_close_is_no_member_any_more(nodes: Nodes) -> None
     follower.set("k", "v")
 
 
-def test_a_node_that_leaves_while_another_is_down_demotes_that_one(nodes: Nodes) -> None:
+def test_a_leaving_node_demotes_a_voter_that_is_down(nodes: Nodes) -> None:
     down, leaving, staying = nodes.make("a", expect=3), *(nodes.make(n, expect=3, on_close="leave") for n in "bc")
     with ThreadPoolExecutor(3) as threads:
         list(threads.map(lambda node: node.start(40), (down, leaving, staying)))
@@ -278,7 +280,7 @@ def test_a_leaving_leader_releases_its_lock_before_it_leaves(nodes: Nodes) -> No
 
 
 @pytest.mark.parametrize("order", ["holder first", "standby first", "at once"])
-def test_a_node_with_a_standby_leaves_when_the_last_of_them_closes(nodes: Nodes, order: str) -> None:
+def test_a_node_with_a_standby_leaves_only_when_both_processes_have_closed(nodes: Nodes, order: str) -> None:
     (holder,), (standby,), (new,) = (nodes.start(name, on_close="leave") for name in "aab")
     if order == "at once":
         with ThreadPoolExecutor(2) as threads:
@@ -292,7 +294,7 @@ def test_a_node_with_a_standby_leaves_when_the_last_of_them_closes(nodes: Nodes,
     assert [member.peer_id for member in new.members()] == [new.peer_id]
 
 
-def test_a_standby_that_closes_just_after_the_holder_does_not_take_over(
+def test_a_standby_that_closes_just_after_the_node_process_does_not_take_over(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tauraft.facade.caller_core.STANDBYS_TIMEOUT_S", 60.0)
@@ -329,7 +331,7 @@ def test_a_rollout_replaces_every_node_by_one_with_an_empty_disk_and_loses_nothi
     assert new.counter("n").get() == 3
 
 
-def test_a_node_that_looks_for_a_cluster_is_called_in_by_its_address(nodes: Nodes) -> None:
+def test_add_voter_with_an_address_admits_a_node_that_waits_for_a_cluster(nodes: Nodes) -> None:
     (leader,) = nodes.start("a", discovery=())
     port = free_port()
     lone = nodes.make("b", discovery=(), expect=2, listen=[f"/ip4/127.0.0.1/tcp/{port}"])
@@ -396,7 +398,7 @@ def test_snapshots_that_another_member_left_in_the_directory_are_set_aside(
     assert len(list((tmp_path / "b" / "raft-test" / "snapshots-of-another-1").iterdir())) == 1
 
 
-def test_every_operation_on_a_closed_cluster_says_so(nodes: Nodes) -> None:
+def test_operations_raise_shutdown_before_start_and_already_closed_after_close(nodes: Nodes) -> None:
     fresh = nodes.make("a")
     operations = {
         "set": lambda c: c.set("k", "v"),
@@ -436,7 +438,7 @@ def test_every_operation_on_a_closed_cluster_says_so(nodes: Nodes) -> None:
     fresh.close()
 
 
-def test_without_a_quorum_waiting_ends_cleanly_and_says_who_is_missing(nodes: Nodes) -> None:
+def test_without_a_quorum_calls_raise_no_leader_and_report_the_unreachable_members(nodes: Nodes) -> None:
     leader, follower, third = nodes.voters("a", "b", "c")
     leader.set("k", "v")
     follower.close()

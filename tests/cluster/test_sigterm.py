@@ -71,7 +71,7 @@ with tauraft.Cluster("/raft/test", data_dir=sys.argv[1], preset="local", expect=
 """
 
 
-def test_it_ends_a_program_that_still_waits_for_others(processes: Processes) -> None:
+def test_sigterm_cleanly_ends_a_program_that_waits_for_a_quorum(processes: Processes) -> None:
     waits = processes.script(STARTS, str(processes.directory / "d0"))
     assert waits.line() == "starts"
     while "is waiting" not in waits.errors and waits.is_alive():
@@ -109,7 +109,7 @@ with tauraft.Cluster("/raft/test", storage="memory", discovery=[], force_bootstr
         ("tauraft.events.Put", "tauraft_primitives.kv.events"),
     ],
 )
-def test_a_handler_that_interrupts_the_first_use_of_something_can_use_it_too(
+def test_a_signal_handler_can_use_a_module_whose_lazy_import_it_interrupts(
     processes: Processes, use: str, module: str
 ) -> None:
     """The signal arrives during a lazy import. The handler must not see a partially initialized module."""

@@ -12,7 +12,7 @@ from tests.cluster.nodes import Nodes
 pytestmark = pytest.mark.middle
 
 
-def test_snapshots_of_several_nodes_stand_in_one_directory_and_are_read_from_there(
+def test_several_nodes_can_share_one_snapshot_dir(
     nodes: Nodes, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     shared = tmp_path / "snapshots"
@@ -40,7 +40,7 @@ def test_snapshots_of_several_nodes_stand_in_one_directory_and_are_read_from_the
     assert manifests[1].parent.name not in caplog.text
 
 
-def test_a_snapshot_dir_that_cannot_be_made_is_named(nodes: Nodes, tmp_path: Path) -> None:
+def test_a_snapshot_dir_that_cannot_be_created_is_named_in_the_error(nodes: Nodes, tmp_path: Path) -> None:
     missing = tmp_path / "no" / "such"
     with pytest.raises(DataDirectoryError, match=f"{missing} .* another snapshot_dir"):
         nodes.make("a", snapshot_dir=missing).start(timeout=20)

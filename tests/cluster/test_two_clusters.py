@@ -31,7 +31,7 @@ def cluster_of(node: Worker) -> Any:
         return None
 
 
-def test_a_node_that_nobody_has_written_to_joins_the_others_under_a_running_program(processes: Processes) -> None:
+def test_an_empty_cluster_dissolves_into_the_other_while_its_program_runs(processes: Processes) -> None:
     one, other = apart(processes)
     one.ask("cluster.kv.put('greeting', b'hello') and None")
     stays = cluster_of(one)
@@ -69,7 +69,7 @@ def reports(node: Worker) -> bool:
     return "SplitBrain" in node.ask("str(cluster.status().warnings)")
 
 
-def test_two_with_data_are_reported_once_and_one_of_them_is_kept_by_command(processes: Processes) -> None:
+def test_a_split_brain_is_reported_once_and_heal_keeps_the_chosen_cluster(processes: Processes) -> None:
     one, other, keep, gone = split(processes)
     with pytest.raises(WorkerError, match=r"SplitBrain: .* choose the one to keep"):
         one.ask("cluster.heal()")
@@ -103,14 +103,14 @@ def test_two_with_data_are_reported_once_and_one_of_them_is_kept_by_command(proc
     assert "other" in restored.line()
 
 
-def test_a_node_that_has_just_started_looks_who_is_there_before_it_answers(processes: Processes) -> None:
+def test_heal_detects_a_split_brain_right_after_a_restart(processes: Processes) -> None:
     one, *_ = split(processes)
     one.kill()
     with pytest.raises(WorkerError, match="SplitBrain: there are 2 clusters"):
         processes.again(one).ask("cluster.heal()")
 
 
-def test_healing_that_is_killed_is_finished_by_doing_it_again(processes: Processes) -> None:
+def test_a_killed_heal_is_finished_by_running_it_again(processes: Processes) -> None:
     """The command and the dissolving cluster's node are killed once the kept cluster has recorded the decision."""
     one, other, keep, _ = split(processes)
     other.ask("[cluster.kv.put(f'{n}', bytes(1000)) for n in range(300)] and None")

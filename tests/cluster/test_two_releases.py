@@ -67,7 +67,7 @@ def use(member: Worker, others: list[Worker], count: int) -> None:
     member.ask("kept.pop('hold').release()")
 
 
-def test_members_of_this_tree_and_of_the_one_before_it_work_together(processes: Processes, tmp_path: Path) -> None:
+def test_members_of_this_version_and_the_previous_one_work_together(processes: Processes, tmp_path: Path) -> None:
     tree = earlier_tree(tmp_path / "earlier")
     before = of_tree(processes, tree)
     releases = (before, processes, before)

@@ -25,7 +25,7 @@ def fill(node: Worker) -> None:
         node.ask(expression)
 
 
-def test_a_backup_made_under_load_is_a_new_cluster_elsewhere(processes: Processes) -> None:
+def test_a_backup_made_under_load_is_restored_as_a_new_cluster(processes: Processes) -> None:
     nodes = processes.nodes(3, expect=3)
     fill(nodes[0])
     token = nodes[0].ask("kept['lock'].token")
@@ -73,7 +73,7 @@ def test_a_plugin_is_retired_while_its_cluster_works_and_members_start_without_i
         assert nodes[place].ask("cluster.kv.get('kept').value.decode()") == "1"
 
 
-def test_a_disk_that_does_not_start_for_want_of_a_plugin_goes_on_without_it(processes: Processes) -> None:
+def test_recover_without_a_missing_plugin_lets_the_node_start_again(processes: Processes) -> None:
     data_dir = str(processes.directory / "d0")
     node = processes.node(data_dir=data_dir, plugins=TALLY)
     assert [node.ask(ADD) for _ in range(2)] == [1, 2]
@@ -93,7 +93,7 @@ def test_a_disk_that_does_not_start_for_want_of_a_plugin_goes_on_without_it(proc
     assert with_it.ask(ADD) == 1, "it begins anew"
 
 
-def test_a_program_goes_on_from_a_backup_that_was_restored_without_its_plugin(processes: Processes) -> None:
+def test_restore_keeps_the_rows_of_a_plugin_that_it_lacks_but_recover_needs_the_plugin(processes: Processes) -> None:
     """`tauraft restore` does not need the plugins that the program passes as ``plugins``.
 
     The plugin's rows are restored anyway, and the plugin is notified that the old sessions have ended.
@@ -116,7 +116,7 @@ def test_a_program_goes_on_from_a_backup_that_was_restored_without_its_plugin(pr
     assert processes.again(node).ask(ADD) == 4
 
 
-def test_one_survivor_of_three_is_a_new_cluster_and_the_others_join_it(processes: Processes) -> None:
+def test_recover_makes_one_survivor_a_new_cluster_that_others_can_join(processes: Processes) -> None:
     nodes = processes.nodes(3, expect=3)
     fill(nodes[0])
     assert "the cluster has a leader" in tauraft(processes, "recover", "--dry-run", directory="d0")
@@ -157,7 +157,7 @@ def test_a_recovery_that_is_killed_at_any_moment_loses_nothing(processes: Proces
     assert again.ask("len(list(cluster.kv.items()))") == 300
 
 
-def test_what_cannot_be_restored_is_refused_and_nothing_is_touched(processes: Processes) -> None:
+def test_a_refused_restore_or_recover_changes_nothing(processes: Processes) -> None:
     node = processes.node(data_dir=str(processes.directory / "d0"))
     node.ask("cluster.kv.put('kept', b'1') and None")
     backup = str(processes.directory / "app.tar")

@@ -56,7 +56,7 @@ def leader_of(names: str, terms: Sequence[int], term: int) -> Raft:
         ((1,), 2, (1, 2, 1), 0),
     ],
 )
-def test_a_leader_commits_by_these_matches(
+def test_a_leader_commits_the_majority_match_index_only_in_its_own_term(
     terms: Sequence[int], term: int, matches: Sequence[int], commit: int
 ) -> None:
     names = "abcde"[: len(matches) + 1]
@@ -78,7 +78,7 @@ def test_learners_do_not_count_for_a_commit() -> None:
     assert leader.commit < index
 
 
-def test_a_heartbeat_names_no_more_than_what_is_committed_and_its_receiver_acknowledged() -> None:
+def test_a_heartbeats_commit_index_is_capped_by_the_followers_match_index() -> None:
     network = Network("abc")
     leader = network.elect("a")
     network.isolate("c")
@@ -100,9 +100,7 @@ def test_a_heartbeat_moves_the_commit_index_forwards_only(commit: int, wanted: i
     assert [type(reply) for reply in one.turn()] == [HeartbeatReply]
 
 
-def test_the_answer_to_a_heartbeat_of_one_that_lags_is_followed_by_an_append_and_of_one_that_does_not_by_nothing() -> (
-    None
-):
+def test_a_heartbeat_reply_triggers_an_append_only_if_the_follower_lags() -> None:
     network = Network("abc")
     leader = network.elect("a")
     network.isolate("c")
@@ -114,7 +112,7 @@ def test_the_answer_to_a_heartbeat_of_one_that_lags_is_followed_by_an_append_and
         assert [type(message) for message in one.turn()] == wanted
 
 
-def test_what_a_leader_sent_before_it_was_deposed_and_what_answers_it_change_nothing_after() -> None:
+def test_late_messages_from_a_deposed_leader_change_nothing() -> None:
     network = Network("abc", check_quorum=False)
     network.elect("a").propose(b"x")
     late = network.replicas["a"].turn()

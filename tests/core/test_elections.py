@@ -25,7 +25,7 @@ from tests.core.network import CLUSTER, Disk, Network, Replica, member, members,
 A, B, C = members("abc")
 
 
-def test_a_cut_off_member_does_not_raise_its_term_and_comes_back_quietly() -> None:
+def test_a_partitioned_member_keeps_its_term_and_rejoins_without_an_election() -> None:
     network = Network("abc")
     network.elect("a")
     network.isolate("c")
@@ -88,7 +88,7 @@ def test_a_learner_never_campaigns() -> None:
     assert network["b"].role is Role.FOLLOWER
 
 
-def test_a_learner_that_is_asked_votes() -> None:
+def test_a_learner_grants_a_vote_request() -> None:
     network = Network("ac", learners="b")
     network["b"].step(VoteRequest(C, B, 1, CLUSTER, 0, 0))
     (reply,) = network.replicas["b"].turn()
@@ -113,7 +113,7 @@ def test_no_campaign_with_a_committed_membership_change_not_yet_applied() -> Non
     assert role is Role.PRE_CANDIDATE
 
 
-def test_who_lost_the_leaders_connection_asks_at_once_and_wins_only_if_the_others_lost_it_too() -> None:
+def test_losing_the_leaders_connection_elects_a_new_one_only_if_a_majority_lost_it() -> None:
     network = Network("abc")
     network.elect("a")
     network["b"].leader_connection_lost()
@@ -128,7 +128,7 @@ def test_who_lost_the_leaders_connection_asks_at_once_and_wins_only_if_the_other
 
 
 @pytest.mark.parametrize("first", ["b", "c"])
-def test_who_noticed_first_and_has_the_longer_log_wins_without_waiting(first: str) -> None:
+def test_the_longer_log_wins_at_once_whichever_follower_loses_the_leader_first(first: str) -> None:
     network = Network("abc")
     network.elect("a")
     network.isolate("c")
@@ -145,7 +145,7 @@ def test_who_noticed_first_and_has_the_longer_log_wins_without_waiting(first: st
     assert sorted(network.leaders()) == ["a", "b"]
 
 
-def test_who_forgot_its_leader_grants_a_pre_vote_and_finds_the_leader_again() -> None:
+def test_forget_leader_allows_a_pre_vote_until_the_next_heartbeat() -> None:
     network = Network("abc")
     network.elect("a")
     network["b"].forget_leader()
@@ -157,7 +157,7 @@ def test_who_forgot_its_leader_grants_a_pre_vote_and_finds_the_leader_again() ->
     assert network["b"].leader == A
 
 
-def test_a_candidate_stuck_in_a_newer_term_is_heard_by_the_leader() -> None:
+def test_a_member_with_a_higher_term_forces_a_new_election() -> None:
     network = Network("abc")
     network.elect("a")
     network["c"].become_follower(5, None)
@@ -178,7 +178,7 @@ def test_an_incarnation_that_may_not_vote_neither_votes_nor_campaigns() -> None:
     assert one.raft.term == 0
 
 
-def test_a_late_refusal_of_an_earlier_question_does_not_outweigh_the_vote() -> None:
+def test_a_stale_pre_vote_rejection_does_not_cancel_a_later_grant() -> None:
     one = Replica(A, Disk(voters("abc")))
     one.raft.campaign()
     one.raft.step(VoteReply(B, A, 0, CLUSTER, False, True))  # sent when b still had a leader
@@ -187,7 +187,7 @@ def test_a_late_refusal_of_an_earlier_question_does_not_outweigh_the_vote() -> N
     assert one.raft.role is Role.CANDIDATE
 
 
-def test_of_two_that_ask_at_the_same_instant_one_yields_and_one_leads_at_once() -> None:
+def test_simultaneous_campaigns_elect_one_leader_without_a_split_vote() -> None:
     network = Network("abc")
     network.elect("a")
     network.isolate("a")
@@ -202,7 +202,7 @@ def test_of_two_that_ask_at_the_same_instant_one_yields_and_one_leads_at_once() 
 # Dueling candidates, and clusters that change over to pre-vote.
 
 
-def test_of_two_candidates_in_turn_the_one_with_less_log_gives_way_and_follows() -> None:
+def test_of_two_dueling_candidates_the_one_with_the_shorter_log_loses() -> None:
     network = Network("abc", pre_vote=False, check_quorum=False)
     network.cut |= {("a", "c"), ("c", "a")}
     network["a"].campaign()
@@ -220,7 +220,7 @@ def test_of_two_candidates_in_turn_the_one_with_less_log_gives_way_and_follows()
     assert network["c"].leader == A
 
 
-def test_of_two_pre_candidates_in_turn_the_one_with_less_log_raises_no_term() -> None:
+def test_a_pre_candidate_with_a_shorter_log_does_not_raise_the_term() -> None:
     network = Network("abc", check_quorum=False)
     network.cut |= {("a", "c"), ("c", "a")}
     network["a"].campaign()
@@ -251,7 +251,7 @@ def mixed() -> Network:
     return network
 
 
-def test_while_some_have_no_pre_vote_a_member_ahead_in_term_and_behind_in_log_stops_nobody() -> None:
+def test_a_cluster_with_mixed_pre_vote_converges_despite_a_stale_high_term_member() -> None:
     network = mixed()
     network.heal()
     network.tick(60)
@@ -260,7 +260,7 @@ def test_while_some_have_no_pre_vote_a_member_ahead_in_term_and_behind_in_log_st
     assert network["c"].log.last_index == network["a"].log.last_index
 
 
-def test_a_member_ahead_in_term_that_is_restarted_with_pre_vote_is_brought_in() -> None:
+def test_a_member_with_a_higher_term_rejoins_after_a_restart_with_pre_vote() -> None:
     network = mixed()
     replica = network.replicas["c"]
     replica.options = {**replica.options, "pre_vote": True}
@@ -274,7 +274,7 @@ def test_a_member_ahead_in_term_that_is_restarted_with_pre_vote_is_brought_in() 
 # Disk writes that finish after their term has ended.
 
 
-def test_a_vote_for_oneself_that_reaches_the_disk_after_the_term_has_passed_counts_for_nothing() -> None:
+def test_a_self_vote_persisted_after_its_term_has_passed_is_not_counted() -> None:
     one = Replica(A, Disk(voters("abc")), pre_vote=False)
     one.is_writing_at_once = False
     one.raft.campaign()
@@ -308,7 +308,7 @@ def test_entries_that_reach_the_disk_after_the_leader_was_deposed_commit_nothing
 # Which members can disrupt a leader.
 
 
-def test_a_candidate_in_a_newer_term_that_a_leader_cannot_ignore_deposes_it_once_and_then_follows() -> None:
+def test_a_follower_with_a_higher_term_deposes_the_leader_and_then_catches_up() -> None:
     network = Network("abc", pre_vote=False)
     network.elect("a")
     network["c"].become_follower(4, None)
@@ -323,7 +323,7 @@ def test_a_candidate_in_a_newer_term_that_a_leader_cannot_ignore_deposes_it_once
     assert network["c"].log.last_index == network["a"].log.last_index
 
 
-def test_a_snapshot_that_leaves_its_receiver_out_is_taken_and_makes_no_candidate_of_it() -> None:
+def test_a_snapshot_that_omits_its_receiver_is_installed_and_starts_no_campaign() -> None:
     """The snapshot may predate the receiver's addition to the cluster, which is then in the log after it."""
     one = Replica(member("d"), Disk(voters("abc")))
     meta = SnapshotMeta(5, 1, voters("abc"))
@@ -334,7 +334,7 @@ def test_a_snapshot_that_leaves_its_receiver_out_is_taken_and_makes_no_candidate
     assert one.raft.role is Role.FOLLOWER
 
 
-def test_who_has_just_started_is_elected_at_once_by_everyone_and_soon_by_a_majority() -> None:
+def test_campaign_at_start_wins_at_once_if_unanimous_and_later_with_a_majority() -> None:
     network = Network("abc")
     network["a"].campaign_at_start()
     network.settle()
@@ -348,7 +348,7 @@ def test_who_has_just_started_is_elected_at_once_by_everyone_and_soon_by_a_major
     assert network.leaders() == ["a"]
 
 
-def test_a_majority_that_has_just_started_leaves_a_leader_in_office_that_it_did_not_know_of() -> None:
+def test_a_restarted_majority_does_not_depose_a_live_leader() -> None:
     network = Network("abc")
     network.elect("a")
     term = network["a"].term
@@ -361,7 +361,7 @@ def test_a_majority_that_has_just_started_leaves_a_leader_in_office_that_it_did_
     assert {network[name].term for name in "abc"} == {term}
 
 
-def test_while_a_large_message_is_on_its_way_nobody_takes_its_leader_for_dead_and_it_goes_on_leading() -> None:
+def test_peer_at_work_prevents_elections_while_a_large_message_is_in_flight() -> None:
     """On a slow connection, the message takes longer than an election timeout, and heartbeats queue up behind it."""
     network = Network("abc")
     network.elect("a")
@@ -377,7 +377,7 @@ def test_while_a_large_message_is_on_its_way_nobody_takes_its_leader_for_dead_an
     assert network["a"].leader is None, "it stands still: it counts as lost"
 
 
-def test_only_the_leader_itself_counts_as_at_work() -> None:
+def test_peer_at_work_from_other_peers_does_not_keep_a_leader_in_office() -> None:
     network = Network("abc")
     network.elect("a")
     network.isolate("a")

@@ -30,7 +30,7 @@ def test_proposals_between_two_readies_leave_as_one_append() -> None:
     assert len(append.entries) == 50
 
 
-def test_an_append_carries_no_more_bytes_than_allowed_but_always_one_entry() -> None:
+def test_an_append_respects_the_byte_limit_but_carries_at_least_one_entry() -> None:
     network = Network("abc", max_append_bytes=10)
     leader = network.elect("a")
     for size in (4, 4, 4, 100, 4):
@@ -42,7 +42,7 @@ def test_an_append_carries_no_more_bytes_than_allowed_but_always_one_entry() -> 
 @pytest.mark.parametrize(
     ("option", "limit"), [("max_inflight", 3), ("max_inflight_bytes", 3)], ids=["messages", "bytes"]
 )
-def test_a_full_window_holds_back_until_something_is_acknowledged(option: str, limit: int) -> None:
+def test_a_full_inflight_window_pauses_appends_until_an_acknowledgement(option: str, limit: int) -> None:
     options: dict[str, Any] = {option: limit}
     network = Network("abc", **options)
     leader = network.elect("a")
@@ -68,7 +68,7 @@ def test_a_full_window_whose_messages_were_all_lost_recovers_by_heartbeats() -> 
     assert leader.status().progress[B].match == leader.log.last_index
 
 
-def test_while_probing_one_append_at_a_time_is_under_way() -> None:
+def test_the_probe_state_allows_one_append_in_flight() -> None:
     network = Network("abc")
     leader = network.elect("a")
     leader.report_unreachable(B)
@@ -90,7 +90,7 @@ def test_a_caught_up_member_that_was_unreachable_returns_to_replication_by_a_hea
     assert leader.status().progress[B].state is ProgressState.REPLICATE
 
 
-def test_too_much_uncommitted_is_refused_until_it_commits_but_one_of_any_size_fits() -> None:
+def test_the_uncommitted_bytes_limit_drops_proposals_but_admits_one_of_any_size() -> None:
     network = Network("abc", max_uncommitted_bytes=100)
     leader = network.elect("a")
     leader.propose(b"x" * 1000)
@@ -110,7 +110,7 @@ def test_a_follower_takes_no_proposals() -> None:
     assert dropped.value.reason == "not-leader"
 
 
-def test_logs_that_part_are_brought_in_line_with_at_most_one_probe_a_term() -> None:
+def test_a_conflicting_log_is_repaired_with_at_most_one_probe_per_term() -> None:
     network = Network(
         "abc", logs={"a": (1, *([3] * 300), 5), "b": (1, *([2] * 400)), "c": (1, *([3] * 300), 5)}, pre_vote=False
     )
@@ -122,7 +122,7 @@ def test_logs_that_part_are_brought_in_line_with_at_most_one_probe_a_term() -> N
     assert network.logs()[1] == network.logs()[0]
 
 
-def test_old_refusals_change_nothing() -> None:
+def test_stale_or_out_of_range_append_replies_are_ignored() -> None:
     network = Network("abc")
     leader = network.elect("a")
     leader.propose(b"x")
@@ -134,7 +134,7 @@ def test_old_refusals_change_nothing() -> None:
     assert leader.status() == before
 
 
-def test_a_shorter_append_that_comes_late_cuts_nothing_off() -> None:
+def test_a_late_shorter_append_does_not_truncate_committed_entries() -> None:
     network = Network("abc")
     leader = network.elect("a")
     for _ in range(3):
@@ -145,7 +145,7 @@ def test_a_shorter_append_that_comes_late_cuts_nothing_off() -> None:
     assert network["b"].log.last_index == 4
 
 
-def test_a_shorter_append_that_comes_late_cuts_off_nothing_that_is_not_committed_yet_either() -> None:
+def test_a_late_shorter_append_does_not_truncate_uncommitted_entries() -> None:
     one = Replica(B, Disk(voters("abc")))
     entries = tuple(Entry(index, 1, EntryKind.BATCH, b"x") for index in (1, 2, 3))
     for count in (3, 1):
@@ -183,7 +183,7 @@ def test_a_member_that_needs_what_is_compacted_gets_a_snapshot_then_the_log() ->
     assert network["c"].commit == network["a"].log.last_index
 
 
-def test_nothing_is_sent_while_a_snapshot_is_under_way_and_a_failed_one_is_tried_again() -> None:
+def test_appends_pause_during_a_snapshot_transfer_and_a_failed_one_is_retried() -> None:
     network = with_compacted_leader()
     leader = network["a"]
     network.drops = lambda message: isinstance(message, InstallSnapshot)
@@ -198,7 +198,7 @@ def test_nothing_is_sent_while_a_snapshot_is_under_way_and_a_failed_one_is_tried
     assert leader.status().progress[C].match == leader.log.last_index
 
 
-def test_a_lost_answer_to_a_snapshot_is_made_good_within_an_election_time_out() -> None:
+def test_replication_resumes_after_a_lost_snapshot_reply() -> None:
     network = with_compacted_leader()
     network.drops = lambda message: isinstance(message, AppendReply) and message.ok and message.sender == C
     network.tick(3)
@@ -237,7 +237,7 @@ def test_a_snapshot_older_than_what_is_committed_is_ignored() -> None:
     assert network["b"].status() == before
 
 
-def test_an_older_snapshot_does_not_take_a_member_back_that_has_compacted_what_it_ends_with() -> None:
+def test_an_older_snapshot_does_not_replace_a_newer_installed_one() -> None:
     one = Replica(B, Disk(voters("abc")))
     for index in (9, 5):
         one.raft.step(InstallSnapshot(A, B, 1, CLUSTER, SnapshotMeta(index, 1, voters("abc"))))

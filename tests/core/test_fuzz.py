@@ -290,7 +290,7 @@ class Chaos:
 
 
 @pytest.mark.parametrize("seed", range(48))
-def test_whatever_happens_nothing_committed_is_lost_or_changed(seed: int) -> None:
+def test_committed_entries_survive_random_faults(seed: int) -> None:
     chaos = Chaos(seed)
     for step in range(4000):
         chaos.act()

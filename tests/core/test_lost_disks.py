@@ -34,14 +34,14 @@ def with_restored_b() -> Network:
     return restored(network, "b", 2)
 
 
-def test_a_log_of_a_term_the_hard_state_does_not_know_is_refused() -> None:
+def test_a_log_with_a_term_above_the_hard_state_raises_hard_state_lost() -> None:
     disk = Disk(voters("abc"), (1, 2))
     disk.hard_state = HardState(1, B, 0)
     with pytest.raises(HardStateLost):
         Replica(A, disk)
 
 
-def test_a_member_that_refuses_what_it_acknowledged_counts_for_nothing_from_then_on() -> None:
+def test_a_member_that_lost_acknowledged_entries_no_longer_counts_for_a_quorum() -> None:
     network = with_restored_b()
     leader = network["a"]
     network.isolate("c")
@@ -57,7 +57,7 @@ def test_a_member_that_refuses_what_it_acknowledged_counts_for_nothing_from_then
     assert leader.role is not Role.LEADER, "it hears from no majority that it can trust"
 
 
-def test_a_member_that_lost_what_it_acknowledged_stops_at_the_leaders_next_heartbeat() -> None:
+def test_a_member_that_lost_acknowledged_entries_stops_at_the_next_heartbeat() -> None:
     network = with_restored_b()
     network["a"].tick()
     with pytest.raises(AcknowledgedEntriesLost) as lost:
@@ -65,7 +65,7 @@ def test_a_member_that_lost_what_it_acknowledged_stops_at_the_leaders_next_heart
     assert (lost.value.index, lost.value.last_index) == (3, 2)
 
 
-def test_an_old_refusal_casts_no_doubt_on_who_has_acknowledged_since() -> None:
+def test_a_reordered_rejection_does_not_mark_a_follower_as_distrusted() -> None:
     network = Network("abc")
     leader = network.elect("a")
     held: list[Append] = []
@@ -92,7 +92,7 @@ def test_an_old_refusal_casts_no_doubt_on_who_has_acknowledged_since() -> None:
     assert leader.status().progress[B].match == leader.log.last_index
 
 
-def test_an_acknowledgement_of_before_the_end_of_the_log_was_lost_does_not_count_after_it() -> None:
+def test_an_acknowledgement_from_before_forget_progress_does_not_commit() -> None:
     network = Network("abc")
     leader = network.elect("a")
     network.isolate("c")
@@ -113,7 +113,7 @@ def test_an_acknowledgement_of_before_the_end_of_the_log_was_lost_does_not_count
     assert leader.commit < index
 
 
-def test_a_candidate_that_learns_of_a_committed_change_wins_by_no_vote_of_before() -> None:
+def test_a_candidate_that_learns_of_a_committed_membership_change_steps_down() -> None:
     change = encode_change(MembershipChange((Step(StepKind.REMOVE, E),)))
     disk = Disk(voters("abcde"))
     disk.log = [Entry(1, 1, EntryKind.CONFIG, change)]
@@ -129,7 +129,7 @@ def test_a_candidate_that_learns_of_a_committed_change_wins_by_no_vote_of_before
     assert one.raft.membership == voters("abcd")
 
 
-def test_a_heartbeat_names_no_more_than_its_receiver_has() -> None:
+def test_a_follower_accepts_a_heartbeat_that_commits_its_whole_log() -> None:
     one = Replica(A, Disk(voters("abc"), (1, 1)))
     one.raft.step(Heartbeat(B, A, 1, CLUSTER, 2))
     assert one.raft.commit == 2

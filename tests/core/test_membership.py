@@ -44,7 +44,7 @@ def some(names: str) -> frozenset[Member]:
     ("transition", "leaves_by_itself"),
     [(Transition.AUTO, True), (Transition.JOINT_IMPLICIT, True), (Transition.JOINT_EXPLICIT, False)],
 )
-def test_a_joint_membership_is_left_by_itself_unless_it_was_asked_for_explicitly(
+def test_a_joint_membership_has_auto_leave_unless_it_is_explicit(
     transition: Transition, leaves_by_itself: bool
 ) -> None:
     entered = apply_change(voters("abc"), change("+d +e", transition))
@@ -52,12 +52,12 @@ def test_a_joint_membership_is_left_by_itself_unless_it_was_asked_for_explicitly
     assert apply_change(entered, LEAVE) == voters("abcde")
 
 
-def test_a_step_taken_twice_in_a_joint_change_is_taken_once() -> None:
+def test_duplicate_steps_in_a_joint_change_are_idempotent() -> None:
     once = apply_change(voters("abc"), change("-a +d", Transition.JOINT_IMPLICIT))
     assert apply_change(voters("abc"), change("-a -a +d +d", Transition.JOINT_IMPLICIT)) == once
 
 
-def test_a_joint_change_to_what_there_is_keeps_everyone() -> None:
+def test_a_joint_change_that_adds_existing_voters_keeps_the_membership() -> None:
     entered = apply_change(voters("abc"), change("+a +b", Transition.JOINT_IMPLICIT))
     assert entered == joint("abc", "abc")
     assert apply_change(entered, LEAVE) == voters("abc")
@@ -70,7 +70,7 @@ def test_a_voter_that_becomes_a_learner_votes_in_the_old_half_until_the_change_e
     assert apply_change(entered, LEAVE) == voters("c", "ab")
 
 
-def test_a_voter_demoted_and_then_removed_in_one_change_is_gone_when_it_ends() -> None:
+def test_demoting_and_removing_a_voter_in_one_change_does_not_make_it_a_learner() -> None:
     entered = apply_change(voters("abc"), change("~a -a", Transition.JOINT_IMPLICIT))
     assert entered == joint("bc", "abc")
 
@@ -80,12 +80,12 @@ def test_a_voter_demoted_and_promoted_in_one_change_stays_a_voter() -> None:
 
 
 @pytest.mark.parametrize("steps", ["+d", "-a", "~b", "+d -a"])
-def test_nothing_is_changed_within_a_joint_membership(steps: str) -> None:
+def test_a_change_during_a_joint_membership_is_refused(steps: str) -> None:
     with pytest.raises(InvalidChange):
         apply_change(joint("abcd", "abc"), change(steps))
 
 
-def test_a_joint_membership_is_not_left_where_there_is_none() -> None:
+def test_leaving_a_membership_that_is_not_joint_is_refused() -> None:
     with pytest.raises(InvalidChange):
         apply_change(voters("abc"), LEAVE)
 
@@ -103,9 +103,7 @@ def test_a_joint_membership_is_not_left_where_there_is_none() -> None:
         (voters("ab"), "-b -b", voters("a")),
     ],
 )
-def test_a_simple_change_that_is_taken_already_changes_nothing(
-    before: Membership, steps: str, after: Membership
-) -> None:
+def test_simple_changes_are_idempotent(before: Membership, steps: str, after: Membership) -> None:
     assert apply_change(before, change(steps)) == after
 
 
@@ -129,13 +127,13 @@ def test_learners_are_promoted_and_voters_demoted(before: Membership, steps: str
 
 
 @pytest.mark.parametrize("steps", ["-a", "~a"])
-def test_no_change_leaves_nobody_to_vote(steps: str) -> None:
+def test_removing_or_demoting_the_last_voter_is_refused(steps: str) -> None:
     for transition in Transition:
         with pytest.raises(InvalidChange):
             apply_change(voters("a"), change(steps, transition))
 
 
-def test_a_change_is_simple_only_where_any_majority_before_and_after_share_a_voter() -> None:
+def test_a_change_is_simple_only_if_old_and_new_majorities_overlap() -> None:
     names = "abcd"
     for size in range(1, 5):
         for before in combinations(names, size):
@@ -175,14 +173,14 @@ def test_another_incarnation_of_a_voter_takes_its_place_through_a_joint_membersh
     assert apply_change(entered, LEAVE) == Membership(frozenset({A, reborn, C}))
 
 
-def test_a_change_of_nobody_leaves_the_joint_membership_and_is_refused_elsewhere() -> None:
+def test_an_empty_change_leaves_a_joint_membership_and_is_otherwise_refused() -> None:
     assert LEAVE.leaves_joint
     assert apply_change(joint("ad", "ab"), change("")) == voters("ad")
     with pytest.raises(InvalidChange):
         apply_change(voters("ad"), change(""))
 
 
-def test_a_joint_change_of_nobody_enters_a_joint_membership_of_the_same_voters() -> None:
+def test_an_empty_explicit_change_enters_a_joint_membership_of_the_same_voters() -> None:
     asked = MembershipChange((), Transition.JOINT_EXPLICIT)
     assert not asked.leaves_joint
     assert apply_change(voters("ab"), asked) == joint("ab", "ab", auto_leave=False)
@@ -191,14 +189,14 @@ def test_a_joint_change_of_nobody_enters_a_joint_membership_of_the_same_voters()
 # Encoding.
 
 
-def test_a_change_is_read_as_it_was_written() -> None:
+def test_a_membership_change_round_trips() -> None:
     for transition in Transition:
         one = change("+d ~e -a", transition)
         assert decode_change(encode_change(one)) == one
 
 
 @pytest.mark.parametrize("cut", range(1, 12))
-def test_a_change_that_was_cut_short_or_prolonged_is_refused(cut: int) -> None:
+def test_a_truncated_or_padded_change_is_refused(cut: int) -> None:
     encoded = encode_change(change("+d"))
     with pytest.raises(ValueError, match="membership change"):
         decode_change(encoded[:-cut])

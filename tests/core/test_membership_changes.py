@@ -33,7 +33,7 @@ def test_a_change_takes_effect_when_it_is_applied_not_when_it_is_appended() -> N
     assert network["b"].membership == voters("ab")
 
 
-def test_that_a_change_is_committed_is_on_disk_before_it_is_applied() -> None:
+def test_the_commit_index_of_an_applied_membership_change_is_on_disk() -> None:
     """If the change removed the other members, nobody could tell this member after a restart that it was committed."""
     network = Network("ab")
     index = network.elect("a").change_membership(remove("b"))
@@ -42,7 +42,7 @@ def test_that_a_change_is_committed_is_on_disk_before_it_is_applied() -> None:
     assert network.replicas["a"].disk.hard_state.commit >= index
 
 
-def test_a_new_member_learns_everything() -> None:
+def test_a_new_member_receives_the_log_and_the_membership() -> None:
     network = Network("a")
     leader = network.elect("a")
     leader.propose(b"x")
@@ -83,7 +83,7 @@ def test_a_new_leader_proposes_no_change_before_its_first_entry_is_applied() -> 
     assert refused.value.reason == "pending"
 
 
-def test_a_joint_change_leaves_by_itself() -> None:
+def test_a_joint_membership_is_left_automatically() -> None:
     network = Network("abc")
     leader = network.elect("a")
     network.add("d", voters("abc"))
@@ -118,7 +118,7 @@ def test_a_removed_leader_hands_over_and_another_leads() -> None:
     assert network[network.leaders()[0]].membership == voters("bc")
 
 
-def test_a_removed_leader_that_is_told_to_stay_takes_no_more_proposals() -> None:
+def test_a_removed_leader_that_does_not_step_down_drops_proposals() -> None:
     network = Network("abc", step_down_on_removal=False)
     leader = network.elect("a")
     leader.change_membership(remove("a"))
@@ -136,7 +136,7 @@ def test_only_a_leader_changes_the_membership() -> None:
     assert refused.value.reason == "not-leader"
 
 
-def test_removing_a_dead_voter_commits_what_waited_for_it() -> None:
+def test_a_leader_commits_alone_after_removing_the_other_voter() -> None:
     network = Network("ab")
     leader = network.elect("a")
     leader.change_membership(remove("b"))
@@ -149,7 +149,7 @@ def test_removing_a_dead_voter_commits_what_waited_for_it() -> None:
     assert leader.commit == index + 1
 
 
-def test_a_change_that_makes_the_quorum_smaller_commits_what_a_majority_has_already() -> None:
+def test_shrinking_the_quorum_commits_entries_that_the_new_majority_has() -> None:
     network = Network("abcd")
     leader = network.elect("a")
     network.isolate("c")

@@ -55,7 +55,7 @@ Make = Callable[[], Replica]
 
 
 @pytest.mark.parametrize("make", [as_follower, as_candidate, as_leader])
-def test_a_newer_term_makes_anyone_a_follower_in_it(make: Make) -> None:
+def test_a_higher_term_turns_any_role_into_a_follower(make: Make) -> None:
     one = make()
     one.raft.step(Append(C, A, 2, CLUSTER, 0, 0, (), 0))
     assert (one.raft.role, one.raft.term, one.raft.leader) == (Role.FOLLOWER, 2, C)
@@ -74,7 +74,7 @@ def test_a_message_of_an_older_term_changes_nothing(make: Make) -> None:
     assert one.raft.status() == before
 
 
-def test_everyone_starts_as_follower() -> None:
+def test_a_replica_starts_as_a_follower() -> None:
     assert replica().raft.role is Role.FOLLOWER
 
 
@@ -86,7 +86,7 @@ def test_a_leader_sends_heartbeats_to_all_others() -> None:
 
 
 @pytest.mark.parametrize("make", [as_follower, as_candidate])
-def test_who_hears_from_no_leader_starts_an_election(make: Make) -> None:
+def test_a_follower_or_candidate_campaigns_after_the_election_timeout(make: Make) -> None:
     one = make()
     one.turn()
     one.tick(20)
@@ -126,7 +126,7 @@ def test_a_majority_of_votes_decides_an_election_in_one_round(
     assert one.raft.term == 1
 
 
-def test_one_voter_counts_once() -> None:
+def test_duplicate_votes_from_one_voter_count_once() -> None:
     one = replica("abcde")
     one.raft.campaign()
     one.turn()
@@ -225,7 +225,7 @@ def test_a_vote_request_names_the_end_of_the_candidates_log(terms: Sequence[int]
         ((2, 1), 1, 1, False),
     ],
 )
-def test_a_voter_refuses_who_has_less_log_than_itself(
+def test_a_voter_rejects_a_candidate_whose_log_is_less_up_to_date(
     terms: Sequence[int], last_term: int, last_index: int, is_granted: bool
 ) -> None:
     one = replica(terms=sorted(terms))
@@ -235,7 +235,7 @@ def test_a_voter_refuses_who_has_less_log_than_itself(
     assert reply.granted is is_granted
 
 
-def test_a_vote_leaves_only_after_it_is_on_disk() -> None:
+def test_a_vote_reply_is_sent_only_after_the_vote_is_persisted() -> None:
     one = replica()
     one.raft.step(VoteRequest(B, A, 1, CLUSTER, 0, 0))
     ready = one.raft.ready()
@@ -288,7 +288,7 @@ def test_messages_of_another_cluster_or_to_another_incarnation_are_dropped() -> 
     assert one.turn() == []
 
 
-def test_the_answer_to_a_newer_terms_first_heartbeat_leaves_after_the_term_is_on_disk_and_later_ones_at_once() -> None:
+def test_a_heartbeat_reply_waits_only_until_the_new_term_is_persisted() -> None:
     one = replica()
     one.raft.step(Heartbeat(B, A, 1, CLUSTER, 0))
     ready = one.raft.ready()

@@ -119,7 +119,7 @@ def test_a_follower_accepts_an_append_only_where_its_log_agrees(
         (0, 0, ((1, 3),), (3,), (3,)),
     ],
 )
-def test_a_follower_replaces_what_disagrees_and_keeps_what_agrees(
+def test_a_follower_overwrites_conflicting_entries_and_keeps_matching_ones(
     prev_index: int,
     prev_term: int,
     entries: Sequence[tuple[int, int]],
@@ -150,7 +150,7 @@ _LEADER = (1, 1, 1, 4, 4, 5, 5, 6, 6, 6)
     ],
     ids="abcdef",
 )
-def test_a_leader_brings_every_log_of_figure_7_in_line(terms: Sequence[int]) -> None:
+def test_a_leader_repairs_every_follower_log_of_figure_7(terms: Sequence[int]) -> None:
     network = Network("abc", logs={"a": _LEADER, "b": terms}, pre_vote=False)
     for name in "abc":
         network[name].become_follower(7, None)
@@ -162,7 +162,7 @@ def test_a_leader_brings_every_log_of_figure_7_in_line(terms: Sequence[int]) -> 
 
 
 @pytest.mark.parametrize(("acknowledged", "commit"), [(1, 0), (2, 0), (3, 3)])
-def test_only_entries_of_the_own_term_are_committed_by_counting(acknowledged: int, commit: int) -> None:
+def test_a_leader_commits_by_counting_replicas_only_entries_of_its_own_term(acknowledged: int, commit: int) -> None:
     disk = Disk(voters("abc"), (1, 2))
     one = Replica(A, disk, pre_vote=False)
     one.raft.become_follower(2, None)
@@ -174,7 +174,7 @@ def test_only_entries_of_the_own_term_are_committed_by_counting(acknowledged: in
     assert one.raft.commit == commit
 
 
-def test_an_acknowledgement_leaves_only_after_the_entries_are_on_disk() -> None:
+def test_an_append_reply_is_sent_only_after_the_entries_are_persisted() -> None:
     one = follower()
     one.raft.step(Append(B, A, 1, CLUSTER, 0, 0, (entry(1, 1),), 1))
     ready = one.raft.ready()

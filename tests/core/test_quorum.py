@@ -55,7 +55,7 @@ def vote_by_definition(votes: Mapping[Member, bool], *halves: Sequence[Member]) 
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_a_majority_commits_what_the_definition_says(size: int) -> None:
+def test_committed_index_matches_the_reference_definition(size: int) -> None:
     voters = members("abcde"[:size])
     for numbers in product(MATCHES, repeat=size):
         match = dict(zip(voters, numbers, strict=True))
@@ -63,7 +63,7 @@ def test_a_majority_commits_what_the_definition_says(size: int) -> None:
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_a_majority_votes_as_the_definition_says(size: int) -> None:
+def test_vote_result_matches_the_reference_definition(size: int) -> None:
     voters = members("abcde"[:size])
     for answers in product((True, False, None), repeat=size):
         votes = {voter: answer for voter, answer in zip(voters, answers, strict=True) if answer is not None}
@@ -78,7 +78,7 @@ def halves() -> Iterator[tuple[list[Member], list[Member]]]:
 
 
 @pytest.mark.parametrize(("incoming", "outgoing"), list(halves()))
-def test_a_joint_quorum_commits_what_the_definition_says(incoming: list[Member], outgoing: list[Member]) -> None:
+def test_joint_committed_index_matches_the_reference_definition(incoming: list[Member], outgoing: list[Member]) -> None:
     membership = Membership(frozenset(incoming), frozenset(outgoing))
     everyone = sorted({*incoming, *outgoing})
     for numbers in product(range(3), repeat=len(everyone)):
@@ -89,7 +89,7 @@ def test_a_joint_quorum_commits_what_the_definition_says(incoming: list[Member],
 
 
 @pytest.mark.parametrize(("incoming", "outgoing"), list(halves()))
-def test_a_joint_quorum_votes_as_the_definition_says(incoming: list[Member], outgoing: list[Member]) -> None:
+def test_joint_vote_result_matches_the_reference_definition(incoming: list[Member], outgoing: list[Member]) -> None:
     membership = Membership(frozenset(incoming), frozenset(outgoing))
     everyone = sorted({*incoming, *outgoing})
     for answers in product((True, False, None), repeat=len(everyone)):
@@ -109,7 +109,7 @@ def test_any_two_quorums_of_one_membership_share_a_voter() -> None:
         assert all(one & other for one in quorums for other in quorums)
 
 
-def test_votes_of_strangers_and_learners_count_for_nothing() -> None:
+def test_votes_of_non_voters_are_ignored() -> None:
     voters = frozenset(members("abc"))
     votes = dict.fromkeys(members("adef"), True)
     assert vote_result(voters, votes) is VoteResult.PENDING

@@ -32,7 +32,7 @@ def test_a_leader_answers_a_read_once_a_majority_confirmed_it() -> None:
     assert network.replicas["a"].reads == [ReadState(7, leader.commit)]
 
 
-def test_a_follower_asks_its_leader_and_gets_its_own_number_back() -> None:
+def test_a_followers_read_index_returns_the_commit_index_with_its_context() -> None:
     network = Network("abc")
     leader = network.elect("a")
     leader.propose(b"x")
@@ -70,7 +70,7 @@ def test_a_new_leader_answers_reads_only_after_its_first_commit() -> None:
     assert network.replicas["a"].reads == [ReadState(1, 1)]
 
 
-def test_a_single_voter_answers_at_once() -> None:
+def test_a_single_voter_answers_a_read_at_once() -> None:
     network = Network("a")
     network.elect("a").read_index(1)
     assert network["a"].ready().reads == (ReadState(1, 1),)
@@ -146,7 +146,7 @@ def test_without_a_leader_a_read_is_dropped() -> None:
 # Transfer.
 
 
-def test_leadership_goes_to_a_voter_that_has_everything() -> None:
+def test_leadership_transfers_to_an_up_to_date_voter() -> None:
     network = Network("abc")
     network.elect("a").transfer(B)
     network.settle()
@@ -195,7 +195,7 @@ def test_a_later_transfer_replaces_an_earlier_one() -> None:
     assert network.leaders() == ["b"]
 
 
-def test_leadership_is_not_offered_to_learners_strangers_or_by_followers() -> None:
+def test_a_transfer_to_a_non_voter_or_by_a_follower_is_refused() -> None:
     network = Network("ab", learners="c")
     leader = network.elect("a")
     for to in (C, member("x"), member("b", 2)):
@@ -208,7 +208,7 @@ def test_leadership_is_not_offered_to_learners_strangers_or_by_followers() -> No
     assert network.leaders() == ["a"]
 
 
-def test_a_transfer_passes_voters_that_still_hear_the_old_leader() -> None:
+def test_a_transfer_succeeds_despite_check_quorum_and_pre_vote() -> None:
     network = Network("abc", check_quorum=True, pre_vote=True)
     network.elect("a")
     network.tick(2)
@@ -258,7 +258,7 @@ def test_a_newer_term_ends_a_transfer() -> None:
     assert leader.status().transferee is None
 
 
-def test_leadership_goes_there_and_back() -> None:
+def test_leadership_can_be_transferred_back() -> None:
     network = Network("abc")
     network.elect("a").transfer(B)
     network.settle()
@@ -268,7 +268,7 @@ def test_leadership_goes_there_and_back() -> None:
     assert network["a"].term == 3
 
 
-def test_a_transfer_asked_for_twice_is_given_up_when_the_first_is() -> None:
+def test_repeating_a_transfer_does_not_extend_its_timeout() -> None:
     network = Network("abc")
     leader = network.elect("a")
     network.isolate("c")
@@ -281,7 +281,7 @@ def test_a_transfer_asked_for_twice_is_given_up_when_the_first_is() -> None:
     assert leader.status().transferee is None
 
 
-def test_a_transfer_to_one_that_becomes_a_learner_is_forgotten() -> None:
+def test_a_transfer_is_aborted_if_its_target_is_demoted() -> None:
     network = Network("abc")
     leader = network.elect("a")
     network.isolate("c")
@@ -293,7 +293,7 @@ def test_a_transfer_to_one_that_becomes_a_learner_is_forgotten() -> None:
     leader.propose(b"y")
 
 
-def test_who_was_offered_leadership_and_fails_to_win_leaves_the_cluster_able_to_elect() -> None:
+def test_the_cluster_has_a_leader_after_a_transferee_fails_to_win() -> None:
     network = Network("abc")
     network.elect("a")
     network.cut |= {("b", "a"), ("b", "c")}

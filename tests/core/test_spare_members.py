@@ -26,7 +26,7 @@ def receivers(network: Network) -> str:
 @pytest.mark.parametrize(
     ("names", "learners", "needed"), [("ab", "", "b"), ("abc", "", "b"), ("abcde", "", "bc"), ("abc", "d", "b")]
 )
-def test_a_write_and_a_read_go_to_a_majority_alone(names, learners, needed):
+def test_writes_and_reads_are_sent_only_to_a_majority(names, learners, needed):
     network = after_a_write(names, learners=learners)
     index, _ = network["a"].propose(b"second")
     assert receivers(network) == needed
@@ -36,7 +36,7 @@ def test_a_write_and_a_read_go_to_a_majority_alone(names, learners, needed):
 
 
 @pytest.mark.parametrize("occasion", ["send_withheld", "tick"])
-def test_the_others_get_all_of_it_later(occasion):
+def test_withheld_entries_are_sent_by_send_withheld_or_a_tick(occasion):
     network = after_a_write()
     for data in (b"second", b"third"):
         network["a"].propose(data)
@@ -48,7 +48,7 @@ def test_the_others_get_all_of_it_later(occasion):
     assert not network["a"].withholds(with_commit=False)
 
 
-def test_a_spare_member_takes_the_place_of_one_that_does_not_write():
+def test_a_spare_member_replaces_a_follower_that_does_not_acknowledge_writes():
     network = after_a_write()
     network.isolate("b")
     index, _ = network["a"].propose(b"second")
@@ -61,7 +61,7 @@ def test_a_spare_member_takes_the_place_of_one_that_does_not_write():
     assert network["a"].commit == index
 
 
-def test_a_spare_member_takes_the_place_of_one_that_does_not_confirm_a_read():
+def test_a_spare_member_replaces_a_follower_that_does_not_confirm_reads():
     network = after_a_write()
     network.isolate("b")
     network["a"].read_index(1)
@@ -75,20 +75,20 @@ def test_a_spare_member_takes_the_place_of_one_that_does_not_confirm_a_read():
     assert not network["a"].withholds(with_commit=False)
 
 
-def test_nothing_is_withheld_from_a_member_where_callers_wait():
+def test_entries_are_not_withheld_from_a_member_with_waiting_callers():
     network = after_a_write(prompt="c")
     index, _ = network["a"].propose(b"second")
     network.settle()
     assert network["c"].commit == index
 
 
-def test_a_large_entry_goes_to_all():
+def test_a_large_entry_is_sent_to_all_followers():
     network = after_a_write()
     network["a"].propose(bytes(MAX_WITHHELD_BYTES + 1))
     assert receivers(network) == "bc"
 
 
-def test_a_spare_member_that_reads_gets_what_it_has_to_apply():
+def test_a_read_on_a_spare_member_brings_it_up_to_the_read_index():
     network = after_a_write()
     for context in (1, 2):
         index, _ = network["a"].propose(b"more")

@@ -18,7 +18,7 @@ def slow_replica() -> Replica:
     return one
 
 
-def test_several_writes_are_reported_in_their_order() -> None:
+def test_the_stable_index_advances_only_as_writes_finish() -> None:
     network = Network("abc")
     leader = network.elect("a")
     one = network.replicas["a"]
@@ -32,7 +32,7 @@ def test_several_writes_are_reported_in_their_order() -> None:
     assert leader.log.stable == 2
 
 
-def test_a_write_that_was_overwritten_acknowledges_nothing_even_if_the_same_entry_comes_back() -> None:
+def test_a_superseded_write_does_not_advance_the_stable_index() -> None:
     one = slow_replica()
     one.raft.step(Append(B, A, 1, CLUSTER, 0, 0, (entry(1, 1),), 0))
     one.turn()
@@ -51,7 +51,7 @@ def test_a_write_that_was_overwritten_acknowledges_nothing_even_if_the_same_entr
     assert one.disk.log == [entry(1, 1)]
 
 
-def test_the_answer_to_an_overwritten_append_is_of_its_own_term() -> None:
+def test_the_reply_to_an_overwritten_append_carries_its_original_term() -> None:
     one = slow_replica()
     one.raft.step(Append(B, A, 1, CLUSTER, 0, 0, (entry(1, 1),), 0))
     one.turn()
@@ -61,7 +61,7 @@ def test_the_answer_to_an_overwritten_append_is_of_its_own_term() -> None:
     assert [(reply.to, reply.term) for reply in replies if isinstance(reply, AppendReply)] == [(B, 1), (C, 2)]
 
 
-def test_a_write_before_a_snapshot_does_not_count_for_the_log_after_it() -> None:
+def test_a_write_that_precedes_a_snapshot_does_not_advance_the_stable_index() -> None:
     one = slow_replica()
     one.raft.step(Append(B, A, 1, CLUSTER, 0, 0, (entry(1, 1),), 0))
     one.turn()
@@ -92,7 +92,7 @@ def test_a_crash_loses_what_was_not_written_and_nothing_else() -> None:
     assert network.logs() == [[1, 1, 1]] * 3
 
 
-def test_after_a_restart_what_was_committed_is_handed_out_again_from_applied_on() -> None:
+def test_a_restart_redelivers_the_committed_entries_after_the_snapshot() -> None:
     network = Network("abc")
     leader = network.elect("a")
     for data in (b"1", b"2", b"3"):

@@ -71,7 +71,7 @@ def test_a_node_in_another_container_is_found_until_it_ends(tmp_path: Path) -> N
     assert not (tmp_path / "d/one.json").exists()
 
 
-def test_a_node_that_cannot_be_reached_from_another_container_is_told_of(
+def test_an_unreachable_node_in_another_container_is_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     there, here = LocalHostDiscoverer(tmp_path / "d"), LocalHostDiscoverer(tmp_path / "d")
@@ -108,7 +108,7 @@ def test_a_record_that_somebody_removed_is_written_again(tmp_path: Path) -> None
     assert len(LocalHostDiscoverer(tmp_path / "d").look()) == 1
 
 
-def test_a_directory_others_may_write_and_links_are_not_trusted(tmp_path: Path) -> None:
+def test_world_or_group_writable_directories_and_symlinks_are_not_trusted(tmp_path: Path) -> None:
     shared = tmp_path / "shared"
     shared.mkdir()
     shared.chmod(0o777)
@@ -130,7 +130,7 @@ def test_a_directory_others_may_write_and_links_are_not_trusted(tmp_path: Path) 
 @pytest.mark.parametrize(
     "text", ["", "{", "[" * 16_000, "[]", '{"addresses": ["/a"], "pid": Infinity, "boot": "", "start": ""}']
 )
-def test_a_damaged_file_is_nobodys(tmp_path: Path, text: str) -> None:
+def test_a_damaged_record_file_is_ignored(tmp_path: Path, text: str) -> None:
     tmp_path.chmod(0o700)
     (tmp_path / "damaged.json").write_text(text)
     assert LocalHostDiscoverer(tmp_path).look() == []

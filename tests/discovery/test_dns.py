@@ -23,7 +23,7 @@ def answer(server: socket.socket) -> None:
     server.sendto(answered.to_wire(), asker)
 
 
-def test_a_dead_name_server_does_not_hide_what_the_next_one_knows() -> None:
+def test_srv_lookup_falls_back_to_the_next_name_server() -> None:
     with socket.socket(type=socket.SOCK_DGRAM) as dead, socket.socket(type=socket.SOCK_DGRAM) as alive:
         for server in (dead, alive):
             server.bind(("127.0.0.1", 0))

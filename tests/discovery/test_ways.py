@@ -30,7 +30,7 @@ def discoverers(*wanted: str, peers: tuple[str, ...] = ()) -> list[str]:
         ("acme.dns", "acme.dns"),
     ],
 )
-def test_each_has_its_grammar(way: str, meant: str) -> None:
+def test_check_way_accepts_and_normalizes_each_discovery_method(way: str, meant: str) -> None:
     assert check_way(way) == meant
 
 
@@ -46,23 +46,27 @@ def test_each_has_its_grammar(way: str, meant: str) -> None:
         ("dns:10.0.0.5:4001", "contains an IP address instead of a host name"),
     ],
 )
-def test_what_is_wrong_is_said(way: str, says: str) -> None:
+def test_check_way_explains_an_invalid_discovery_method(way: str, says: str) -> None:
     with pytest.raises(ValueError, match=says):
         check_way(way)
 
 
-def test_who_looks_on_other_hosts_must_be_reached_from_there() -> None:
+def test_leads_elsewhere_selects_the_methods_that_search_other_hosts() -> None:
     ways = ["local", "lan", "dns", "dns:localhost:4001", "dns:db:4001", "rendezvous:/ip4/127.0.0.1/tcp/1", "acme.dns"]
     assert list(filter(leads_elsewhere, ways)) == ["lan", "dns", "dns:db:4001"]
 
 
-def test_a_node_uses_all_that_it_is_told(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_node_creates_a_discoverer_for_each_configured_built_in_method(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path))
     wanted = ("local", "dns:db:4001", "rendezvous:/ip4/10.0.0.5/tcp/4001", "acme.dns")  # "acme.dns" is left to a plugin
     assert discoverers(*wanted, peers=("/ip4/10.0.0.6/tcp/4001",)) == ["peers", "local", "dns", "rendezvous"]
 
 
-def test_a_user_without_a_home_finds_the_nodes_that_are_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_local_discovery_without_a_usable_state_directory_needs_peers(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     (tmp_path / "file").touch()
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path / "file" / "state"))
     assert discoverers("local", peers=("/ip4/127.0.0.1/tcp/4001",)) == ["peers"]

@@ -45,7 +45,7 @@ def defined(path: Path) -> frozenset[str]:
     return frozenset(found)
 
 
-def test_the_folders_are_those_of_the_import_contract_in_its_order() -> None:
+def test_the_listed_folders_match_the_layers_of_the_import_contract() -> None:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["importlinter"][
         "contracts"
     ]
@@ -68,7 +68,7 @@ def test_the_table_of_sub_folders_lists_exactly_those_of_the_package() -> None:
     assert sorted(listed) == sorted(found)
 
 
-def test_every_step_on_the_way_of_a_write_is_a_function_that_exists() -> None:
+def test_every_step_of_the_write_path_names_an_existing_function() -> None:
     (outline,) = re.findall(
         r"^```\{road\}\n(.*?)^```", ARCHITECTURE.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE
     )
@@ -78,7 +78,7 @@ def test_every_step_on_the_way_of_a_write_is_a_function_that_exists() -> None:
     assert [f"{step.file}: {step.name}" for step in steps if step.name not in defined(ROOT / step.file)] == []
 
 
-def test_names_of_states_are_those_of_the_code() -> None:
+def test_the_listed_replica_states_exist_in_the_code() -> None:
     names = {
         name
         for *_, cell in table(section(ARCHITECTURE, "States of a replica"))
@@ -88,7 +88,7 @@ def test_names_of_states_are_those_of_the_code() -> None:
     assert names and {name for name in names if not re.search(rf"\b{name}\b", code)} == set()
 
 
-def test_every_rule_that_is_cited_stands_on_the_page_of_the_rules() -> None:
+def test_every_cited_safety_rule_is_on_the_safety_page() -> None:
     rules = [
         int(number) for number in re.findall(r"^### SAFETY (\d+): ", SAFETY.read_text(encoding="utf-8"), re.MULTILINE)
     ]

@@ -31,7 +31,7 @@ ELSEWHERE = {
 }
 
 
-def test_every_hook_is_there_with_its_arguments_and_none_besides() -> None:
+def test_the_page_lists_exactly_the_specified_hooks_with_their_arguments() -> None:
     documented = re.findall(r"^### `(tauraft_\w+)\((.*?)\)`$", PAGE, flags=re.MULTILINE)
     specified = [
         (name, ", ".join(inspect.signature(hook).parameters))
@@ -49,7 +49,7 @@ def test_every_hook_says_where_it_is_called() -> None:
             ), name
 
 
-def test_every_number_is_in_the_table_with_its_kind() -> None:
+def test_every_metric_is_documented_with_its_type() -> None:
     with MemoryCluster() as cluster:
         cluster.queue("mail").put(b"hello")
         cluster.set_quota(1 << 20)

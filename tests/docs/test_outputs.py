@@ -244,7 +244,7 @@ def test_every_output_on_a_page_is_compared_by_a_test(page: Path) -> None:
         ("```\nall is well\n```\n", ["new.md:1"]),
     ],
 )
-def test_a_new_output_is_noticed(
+def test_an_output_block_without_a_test_is_detected(
     fence: str, untested: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pages, "ROOT", tmp_path)

@@ -17,7 +17,7 @@ def fenced(page: Path, language: str) -> list[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=named)
-def test_links_to_files_lead_somewhere(page: Path) -> None:
+def test_links_point_to_existing_files(page: Path) -> None:
     links = re.findall(r"\]\((?!https?:|#|mailto:)([^)#\s]+)", page.read_text(encoding="utf-8"))
     assert [link for link in links if not (page.parent / link).exists()] == []
 
@@ -30,7 +30,7 @@ def anchors(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=named)
-def test_links_to_headings_lead_somewhere(page: Path) -> None:
+def test_links_point_to_existing_headings(page: Path) -> None:
     links = re.findall(r"\]\(((?:[\w./-]+\.md)?)#([^)\s]+)\)", page.read_text(encoding="utf-8"))
     assert [
         f"{file}#{anchor}" for file, anchor in links if anchor not in anchors(page.parent / file if file else page)
@@ -38,7 +38,7 @@ def test_links_to_headings_lead_somewhere(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=named)
-def test_python_compiles(page: Path) -> None:
+def test_python_snippets_compile(page: Path) -> None:
     for snippet in fenced(page, "python"):
         compile(snippet, named(page), "exec")
 

@@ -21,7 +21,7 @@ def code(cell: str) -> str:
     return found[1]
 
 
-def test_every_option_is_described_with_its_default_and_whose_it_is() -> None:
+def test_every_option_is_documented_with_its_default_and_the_classes_that_accept_it() -> None:
     described = {
         code(name): (code(default), {word.strip() for word in whose.split(",") if word.strip()})
         for name, default, whose, meaning in table(section(CONFIGURATION, "Options"))
@@ -40,7 +40,7 @@ def test_every_option_is_described_with_its_default_and_whose_it_is() -> None:
     assert described == expected
 
 
-def test_help_says_what_each_public_thing_is_for() -> None:
+def test_every_public_class_and_method_has_a_docstring() -> None:
     silent = []
     for name in sorted(dir(tauraft)):
         thing = getattr(tauraft, name)
@@ -100,7 +100,7 @@ def test_every_other_variable_is_described() -> None:
     assert names == config.OTHER_VARIABLES | {"TAURAFT_ADDRESSES"}
 
 
-def test_every_error_is_described_with_what_it_is_below_and_its_outcome() -> None:
+def test_every_error_is_documented_with_its_base_class_and_outcome() -> None:
     described = [
         [code(name), code(below), "unknown" if "may have taken effect" in what else "not-applied"]
         for name, below, what in table(section(ERRORS, "All errors"))
@@ -121,7 +121,7 @@ def test_every_error_is_described_with_what_it_is_below_and_its_outcome() -> Non
         assert kind.code == re.sub(r"(?<!^)(?=[A-Z])", "-", kind.__name__).lower()
 
 
-def test_exit_codes_are_those_of_the_program() -> None:
+def test_the_exit_codes_of_the_cli_are_documented() -> None:
     described = {cell for cell, _ in table(section(CLI, "Exit codes"))}
     given = {exit_code(kind()) for kind in (errors.WaitTimeout, errors.WrongKey, errors.NoLeader, errors.InvalidOption)}
     assert {str(number) for number in {*given, 0, 1, exit_code(errors.Refused("x"))}} <= described
@@ -134,5 +134,5 @@ def test_the_reference_of_the_command_line_has_every_command() -> None:
     assert "```{cli-reference}\n```" in CLI.read_text(encoding="utf-8")
 
 
-def test_nothing_is_taken_for_a_table_that_is_none() -> None:
+def test_the_table_parser_returns_only_the_body_rows() -> None:
     assert table("| a | b |\n|---|---|\n| 1 | 2 |\n") == [["1", "2"]]

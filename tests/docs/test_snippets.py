@@ -122,7 +122,7 @@ def told(value: Any, text: str, where: str) -> None:
     assert repr(value) == text, where
 
 
-def test_what_a_page_says_of_a_value_is_looked_at() -> None:
+def test_a_wrong_result_comment_fails_its_snippet() -> None:
     snippet = Snippet(DOCS / "x.md", 1, "python", "if True:\n    1 + 1  # -> 3\n")
     with pytest.raises(AssertionError):
         run(snippet, {"_told": told})
@@ -155,7 +155,7 @@ COMMANDS = [
 
 
 @pytest.mark.parametrize(("snippet", "line"), COMMANDS, ids=[f"{s.where} {line}" for s, line in COMMANDS])
-def test_a_command_line_can_be_read(snippet: Snippet, line: str) -> None:
+def test_every_documented_command_line_parses(snippet: Snippet, line: str) -> None:
     words = shlex.split(line.removeprefix("$ ").removeprefix("python -m "), comments=True)[1:]
     words = list(takewhile(lambda word: word not in ("|", "&", "&&"), words))
     if words == ["--version"]:
@@ -172,7 +172,9 @@ def test_a_command_line_can_be_read(snippet: Snippet, line: str) -> None:
 @pytest.mark.parametrize(
     "snippet", [snippet for page in PAGES for snippet in snippets(page, "toml")], ids=lambda snippet: snippet.where
 )
-def test_a_file_of_options_is_accepted(snippet: Snippet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_documented_options_file_is_accepted(
+    snippet: Snippet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     Path("tauraft.toml").write_text(snippet.text, encoding="utf-8")
     Path("app.key").write_text("5a" * 32, encoding="utf-8")  # the key file that the pages name
@@ -180,7 +182,7 @@ def test_a_file_of_options_is_accepted(snippet: Snippet, tmp_path: Path, monkeyp
 
 
 @pytest.mark.parametrize("page", PAGES, ids=named)
-def test_every_variable_named_is_read_by_somebody(page: Path) -> None:
+def test_every_documented_environment_variable_exists(page: Path) -> None:
     options = set(config._CHECKS) - {"plugins"}
     known = {f"TAURAFT_{option.upper()}" for option in options} | config.OTHER_VARIABLES
     text = textwrap.dedent(page.read_text(encoding="utf-8"))
@@ -189,7 +191,7 @@ def test_every_variable_named_is_read_by_somebody(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=named)
-def test_every_name_of_tauraft_exists(page: Path) -> None:
+def test_every_documented_tauraft_class_exists(page: Path) -> None:
     """Checks each name such as ``tauraft.Lock``, both in prose and in code."""
     text = re.sub(
         r"^```(?:toml|console|text)\n.*?^```$", "", page.read_text(encoding="utf-8"), flags=re.DOTALL | re.MULTILINE

@@ -91,7 +91,7 @@ def terminals(tmp_path: Path) -> Iterator[dict[str, Terminal]]:
 
 
 @pytest.mark.middle
-def test_three_processes_take_turns_and_go_on_without_their_leader(
+def test_the_tutorials_processes_share_a_lock_and_survive_a_leader_kill(
     terminals: dict[str, Terminal], tmp_path: Path
 ) -> None:
     greatest = max(terminal.next_token() for terminal in terminals.values())

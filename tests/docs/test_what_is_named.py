@@ -85,7 +85,7 @@ def test_every_file_of_the_project_named_exists() -> None:
     assert [found for found in sorted(names) if found[1] not in known] == []
 
 
-def test_the_pages_say_how_many_changes_are_remembered() -> None:
+def test_the_documented_size_of_the_change_log_matches_the_code() -> None:
     said = {
         size
         for page in PAGES
@@ -94,7 +94,7 @@ def test_the_pages_say_how_many_changes_are_remembered() -> None:
     assert said == {str(change_log.MAX_BYTES >> 20)}
 
 
-def test_a_command_that_there_is_not_is_found() -> None:
+def test_the_checker_detects_unknown_commands_and_options() -> None:
     assert why_wrong("kv put K V --ttl 5") is None
     assert why_wrong("-n /raft/app --json lock info|list") is None
     assert why_wrong("mend") == "mend"

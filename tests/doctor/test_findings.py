@@ -29,7 +29,7 @@ def silent(name: str) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def test_of_a_cluster_that_is_well_nothing_is_found() -> None:
+def test_a_healthy_cluster_has_no_findings() -> None:
     found = examination([member("a"), member("b"), member("c")])
     assert not found.findings
     assert [one.clock_off_s for one in found.members] == [0, 0, 0]
@@ -69,12 +69,12 @@ def test_of_a_cluster_that_is_well_nothing_is_found() -> None:
         ([member(name, warnings=["x"]) for name in "abc"], "x", False),
     ],
 )  # fmt: skip
-def test_what_is_found(told: list[dict[str, Any]], said: str, is_urgent: bool) -> None:
+def test_each_problem_gives_its_finding_and_urgency(told: list[dict[str, Any]], said: str, is_urgent: bool) -> None:
     found = [one for one in examination(told).findings if one.text == said]
     assert [one.is_urgent for one in found] == [is_urgent]
 
 
-def test_what_is_urgent_comes_first() -> None:
+def test_urgent_findings_come_first() -> None:
     told = [member("a", descriptors=256), member("b", free_bytes=0), member("c")]
     assert [one.is_urgent for one in examination(told).findings] == [True, False]
 
@@ -122,7 +122,7 @@ def test_removal_is_not_advised_for_a_silent_member_that_may_be_alive(
     assert advised == action and "remove-member" not in text
 
 
-def test_a_voter_that_answers_but_does_not_keep_up_does_not_count() -> None:
+def test_a_voter_with_a_full_disk_does_not_count_towards_failure_tolerance() -> None:
     first, *_ = examination([member("a"), member("b"), member("c", health=health("disk-full"))]).findings
     assert first.text == "the cluster stops if one more voter fails: 2 of 3 voters keep up with the writes"
 

@@ -80,7 +80,9 @@ def caller() -> Iterator[Caller]:
     caller.engine.stop()
 
 
-def test_who_asks_again_at_once_is_waited_for(caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_engine_lingers_for_a_caller_that_posts_again_promptly(
+    caller: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("tauraft.engine.engine.LINGER_S", 5.0)
     caller.asks("first")
     assert caller.next_is("first") < 1  # the engine does not know yet that this caller is prompt
@@ -92,7 +94,9 @@ def test_who_asks_again_at_once_is_waited_for(caller: Caller, monkeypatch: pytes
     assert caller.next_is("second") < 4
 
 
-def test_who_does_not_ask_again_is_waited_for_once(caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_engine_stops_lingering_after_one_linger_without_a_post(
+    caller: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("tauraft.engine.engine.LINGER_S", 0.5)
     caller.asks("first")
     caller.next_is("first")
@@ -104,7 +108,7 @@ def test_who_does_not_ask_again_is_waited_for_once(caller: Caller, monkeypatch: 
     assert caller.next_is("third") < 0.4
 
 
-def test_with_others_to_serve_it_does_not_linger(caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_engine_does_not_linger_when_it_has_other_work(caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tauraft.engine.engine.LINGER_S", 5.0)
     caller.asks("first")
     caller.next_is("first")
@@ -115,7 +119,7 @@ def test_with_others_to_serve_it_does_not_linger(caller: Caller, monkeypatch: py
     assert caller.next_is("last") < 4
 
 
-def test_it_stops_while_it_lingers(caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stop_interrupts_a_lingering_engine(caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tauraft.engine.engine.LINGER_S", 60.0)
     caller.asks("first")
     caller.next_is("first")
@@ -126,7 +130,7 @@ def test_it_stops_while_it_lingers(caller: Caller, monkeypatch: pytest.MonkeyPat
     caller.next_is("second")
 
 
-def test_nothing_posted_is_lost_however_it_meets_the_end_of_a_linger(caller: Caller) -> None:
+def test_a_post_that_races_with_the_end_of_a_linger_is_not_lost(caller: Caller) -> None:
     """Each post must run, even though nothing else wakes the engine afterwards."""
     for number in range(1_000):
         caller.asks("ask")
@@ -170,7 +174,7 @@ def test_a_signal_handler_gets_its_answer_wherever_it_interrupts_a_post(caller: 
     assert at > 8  # the loop has covered a whole post, including the wakeup of the engine
 
 
-def test_when_its_loop_breaks_whoever_waits_is_told() -> None:
+def test_a_crash_of_the_engine_loop_raises_shutdown_in_waiting_callers() -> None:
     async def fails() -> None:
         raise ValueError("a mistake")
 
@@ -208,7 +212,7 @@ def goes_on(caller: Caller, name: str) -> None:
     caller.engine.post(take, None)
 
 
-def test_what_follows_at_once_is_of_the_same_turn(caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_prompt_follow_up_post_is_handled_in_the_same_turn(caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tauraft.engine.engine.FOLLOWS_S", 5.0)
     goes_on(caller, "first")  # the engine does not know yet that another request will follow
     for name in ("first", "end"):
@@ -222,7 +226,9 @@ def test_what_follows_at_once_is_of_the_same_turn(caller: Caller, monkeypatch: p
         caller.next_is(name)
 
 
-def test_where_nothing_follows_it_is_waited_for_once(caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_engine_stops_waiting_for_follow_up_posts_after_one_miss(
+    caller: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("tauraft.engine.engine.FOLLOWS_S", 0.5)
     goes_on(caller, "first")
     for name in ("first", "end"):
@@ -237,7 +243,7 @@ def test_where_nothing_follows_it_is_waited_for_once(caller: Caller, monkeypatch
         assert (time.monotonic() - began >= 0.5) is waits
 
 
-def test_whoever_starts_an_engine_that_cannot_run_is_told_why(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_start_reports_why_the_engine_cannot_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """For example, gevent removes ``select.epoll``. The error must name the cause, not be a bare ``AssertionError``."""
 
     def run(*_: object, **__: object) -> None:

@@ -130,7 +130,7 @@ def test_too_many_messages_for_a_slow_handler_are_dropped_and_counted(
     assert {"0", "49"} <= set(handled) and "99" not in handled
 
 
-def test_what_was_logged_last_is_handled_before_the_engine_has_stopped(host: MachineHost, handle: Any) -> None:
+def test_pending_log_records_are_handled_before_the_engine_stops(host: MachineHost, handle: Any) -> None:
     handled: list[str] = []
     handle(handled.append)
     with blocking(host) as cluster:
@@ -153,7 +153,7 @@ class Job:
             self.ends()
 
 
-def test_a_finalizer_on_the_engines_thread_gives_its_lock_back(cluster: Primitives) -> None:
+def test_a_finalizer_on_the_engine_thread_can_release_a_lock(cluster: Primitives) -> None:
     """The garbage collector may run on any thread. On the engine's thread, waiting for the release would deadlock."""
     Job(cluster.lock("x").acquire().release)
     in_engine(cluster, gc.collect)
@@ -169,7 +169,7 @@ def test_a_finalizer_on_the_engines_thread_closes_a_cluster_object(host: Machine
     wait_until(lambda: other._caller.has_ended, "it is closed", timeout_s=5)
 
 
-def test_whoever_would_wait_on_the_engines_thread_is_told(cluster: Primitives) -> None:
+def test_a_blocking_call_on_the_engine_thread_raises_runtime_error(cluster: Primitives) -> None:
     told = SimpleQueue[BaseException | None]()
 
     def ask() -> None:
@@ -245,7 +245,7 @@ def test_a_callback_that_raises_or_blocks_keeps_no_other_from_running(caplog: py
 # ---- other threads during close() ----
 
 
-def test_who_leaves_a_block_or_takes_a_hold_while_its_cluster_object_closes_ends_no_other(
+def test_a_request_that_races_with_close_does_not_stop_other_cluster_objects(
     host: MachineHost, cluster: Primitives
 ) -> None:
     """A request may reach the engine just after the close. If it raised there, all cluster objects would stop."""

@@ -46,7 +46,7 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
         yield near, far
 
 
-async def test_what_comes_is_taken_without_a_task(lane: Lane) -> None:
+async def test_the_lane_handles_messages_with_few_trio_loop_iterations(lane: Lane) -> None:
     """Each of 100 messages triggers the next one. The lane handles them with hardly any iterations of trio's loop."""
     passes = 0
 
@@ -73,7 +73,7 @@ async def test_what_comes_is_taken_without_a_task(lane: Lane) -> None:
         assert passes < 10
 
 
-async def test_tasks_that_a_call_wakes_run_at_once_and_deadlines_are_kept(lane: Lane) -> None:
+async def test_a_lane_callback_wakes_tasks_promptly_and_trio_deadlines_still_fire(lane: Lane) -> None:
     with pair() as (near, far):
         woken = trio.Event()
 
@@ -110,7 +110,7 @@ async def test_a_deadline_that_a_call_brings_forward_is_kept(lane: Lane) -> None
             nursery.cancel_scope.cancel()
 
 
-async def test_a_flood_leaves_tasks_timers_other_threads_and_other_descriptors_their_turn(lane: Lane) -> None:
+async def test_a_flooded_descriptor_does_not_starve_tasks_timers_threads_or_sockets(lane: Lane) -> None:
     with pair() as (near, _), pair() as (quiet, its_end):
         near.close()
         with socket.socket() as always:
@@ -135,7 +135,7 @@ async def test_a_flood_leaves_tasks_timers_other_threads_and_other_descriptors_t
                 nursery.cancel_scope.cancel()
 
 
-async def test_while_tasks_are_always_ready_the_lane_is_heard_too(lane: Lane) -> None:
+async def test_busy_tasks_do_not_starve_the_lane(lane: Lane) -> None:
     with pair() as (near, far):
         heard = trio.Event()
 
@@ -154,7 +154,7 @@ async def test_while_tasks_are_always_ready_the_lane_is_heard_too(lane: Lane) ->
             far.send(b"x")
 
 
-async def test_what_a_call_raises_reaches_who_watches_and_the_lane_goes_on(
+async def test_a_callback_exception_is_raised_by_watch_or_logged_and_the_lane_continues(
     lane: Lane, caplog: pytest.LogCaptureFixture
 ) -> None:
     with pair() as (near, far), pair() as (other, its_end):
@@ -167,7 +167,7 @@ async def test_what_a_call_raises_reaches_who_watches_and_the_lane_goes_on(
     assert "a callback in the engine's loop failed" in caplog.text
 
 
-async def test_who_watches_a_socket_that_is_closed_here_is_told_and_its_number_is_free(lane: Lane) -> None:
+async def test_closing_a_socket_ends_its_watch_and_frees_its_descriptor(lane: Lane) -> None:
     near, far = socket.socketpair()
     number = near.fileno()
     async with trio.open_nursery() as nursery:
@@ -181,7 +181,7 @@ async def test_who_watches_a_socket_that_is_closed_here_is_told_and_its_number_i
     far.close()
 
 
-async def test_who_gives_up_watching_may_watch_again(lane: Lane) -> None:
+async def test_a_descriptor_can_be_watched_again_after_a_cancelled_watch(lane: Lane) -> None:
     with pair() as (near, far):
         with trio.move_on_after(0.01):
             await lane.watch(near.fileno(), lambda: False)
@@ -189,7 +189,7 @@ async def test_who_gives_up_watching_may_watch_again(lane: Lane) -> None:
         await lane.watch(near.fileno(), lambda: bool(near.recv(10)))
 
 
-async def test_what_is_done_soon_comes_after_the_tasks_that_are_ready_and_may_ask_for_more(lane: Lane) -> None:
+async def test_soon_callbacks_run_after_ready_tasks_and_can_schedule_more(lane: Lane) -> None:
     order: list[str] = []
     done = trio.Event()
 
@@ -221,7 +221,7 @@ async def test_an_idle_loop_sleeps(lane: Lane) -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_another_trio_has_no_lane(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_lane_is_disabled_if_trio_lacks_the_expected_internals(monkeypatch: pytest.MonkeyPatch) -> None:
     from trio._core._io_epoll import EpollIOManager
 
     monkeypatch.delattr(EpollIOManager, "force_wakeup")
@@ -245,7 +245,7 @@ async def test_timers_run_in_their_order_and_not_early(lane: Lane, beside: str) 
     assert [seconds for seconds, at in ran if at >= began + seconds] == [0.0, 0.1, 0.2]
 
 
-async def test_a_replica_takes_its_turn_at_a_near_deadline_also_after_that_was_moved(lane: Lane) -> None:
+async def test_the_turn_loop_fires_at_a_near_deadline_even_after_it_is_moved(lane: Lane) -> None:
     far_ns = deadline_ns = time.monotonic_ns() + 3600 * 10**9
     reached = trio.Event()
 
@@ -268,7 +268,7 @@ async def test_a_replica_takes_its_turn_at_a_near_deadline_also_after_that_was_m
         nursery.cancel_scope.cancel()
 
 
-async def test_a_task_that_the_lane_wakes_again_and_again_keeps_no_socket_waiting(lane: Lane) -> None:
+async def test_a_task_woken_repeatedly_by_the_lane_does_not_starve_sockets(lane: Lane) -> None:
     looks = []
     with pair() as (near, far):
         far.send(b"never read")

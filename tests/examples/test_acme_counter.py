@@ -75,7 +75,7 @@ class Node:
 
 @pytest.mark.middle
 @pytest.mark.slow
-def test_a_package_of_its_own_is_found_by_a_running_cluster_and_upgraded_node_by_node(
+def test_the_installed_plugin_is_discovered_and_survives_a_rolling_upgrade(
     tmp_path: Path, acme: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = ScratchEnvironment(tmp_path / "old"), ScratchEnvironment(tmp_path / "new")
@@ -117,7 +117,7 @@ def test_a_package_of_its_own_is_found_by_a_running_cluster_and_upgraded_node_by
             node.stop()
 
 
-def test_its_two_versions_in_the_simulator(acme: Any) -> None:
+def test_version_2_becomes_active_only_after_a_simulated_rolling_upgrade(acme: Any) -> None:
     machines = importlib.import_module("acme_counter.fsm")
     messages = importlib.import_module("acme_counter.messages")
     both = (machines.AcmeCounterFSM, machines.AcmeCounterFSM2)
@@ -161,7 +161,7 @@ def without_layout(source: str) -> tuple[set[str], list[str]]:
     return {ast.unparse(one) for one in imports}, [ast.unparse(one) for one in statements if one not in imports]
 
 
-def test_the_old_release_is_what_new_plugin_writes(tmp_path: Path) -> None:
+def test_version_1_matches_the_output_of_new_plugin(tmp_path: Path) -> None:
     """Compares only the files under ``src``."""
     for path, text in rendered(names_of("acme-counter")).items():
         if path.startswith("src/"):

@@ -67,31 +67,31 @@ def cells(html: str) -> list[str]:
 
 
 @pytest.mark.middle
-def test_its_own_tests_pass(site: Path) -> None:
+def test_the_example_passes_its_own_tests(site: Path) -> None:
     command = [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider"]
     environment = os.environ | {"PYTHONPATH": str(site)}
     done = subprocess.run(command, cwd=PACKAGE, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_it_imports_only_public_names() -> None:
+def test_the_example_imports_only_public_names() -> None:
     files = sorted(PACKAGE.glob("**/*.py"))
     assert files
     assert [found for file in files for found in private_imports(file)] == []
 
 
-def test_its_command_prints_a_table_or_json(theatre: tauraft.Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_shows_command_prints_a_table_or_json(theatre: tauraft.Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     assert re.search(r"Hamlet\W+19\.90\W+7\b", run(capsys, "shows"))
     assert json.loads(run(capsys, "shows", "--json"))["shows"]["Macbeth"] == {"price": "25", "unsold": 2, "free": 0}
 
 
-def test_doctor_runs_its_check(theatre: tauraft.Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_doctor_runs_the_plugins_check(theatre: tauraft.Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     printed = run(capsys, "doctor")
     assert "the last 2 seats of Macbeth are reserved but not paid" in printed
     assert "Hamlet" not in printed
 
 
-def test_the_console_shows_its_page_and_its_tables(theatre: tauraft.Cluster) -> None:
+def test_the_console_shows_the_plugins_page_and_tables(theatre: tauraft.Cluster) -> None:
     with tauraft.http.serve(theatre, "127.0.0.1:0") as server:
         visitor = Visitor(server.address, theatre)
         assert cells(visitor.see("acme.tickets")) == ["Hamlet", "19.90", "7", "Macbeth", "25.00", "0"]

@@ -39,7 +39,7 @@ DOCKERFILES = {
 NUMBERS = set(re.findall(r"`(tauraft_\w+)`", (EXAMPLES.parent / "docs" / "monitoring.md").read_text(encoding="utf-8")))
 
 
-def test_what_they_start_is_a_command_with_options_that_there_are() -> None:
+def test_deployment_files_run_tauraft_up_with_valid_options() -> None:
     commands = list(started())
     assert len(commands) == 5
     for where, command in commands:
@@ -47,7 +47,7 @@ def test_what_they_start_is_a_command_with_options_that_there_are() -> None:
         assert "--http" in command and why_wrong(" ".join(command)) is None, where
 
 
-def test_a_stop_waits_until_the_cluster_can_spare_the_member_and_has_time_for_that() -> None:
+def test_stop_hooks_run_can_stop_and_allow_enough_time_for_it() -> None:
     unit, pod = text_of("tauraft.service"), kubernetes()["StatefulSet"]["spec"]["template"]["spec"]
     (line,) = re.findall(r"^ExecStop=(.*)$", unit, flags=re.MULTILINE)
     for command, allowed_s in (
@@ -59,31 +59,31 @@ def test_a_stop_waits_until_the_cluster_can_spare_the_member_and_has_time_for_th
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: str(file.relative_to(DEPLOY)))
-def test_commands_that_they_tell_people_exist(file: Path) -> None:
+def test_commands_mentioned_in_deployment_files_exist(file: Path) -> None:
     text = file.read_text(encoding="utf-8")
     told = re.findall(r"`tauraft ([^`]+)`|^#.*?(?<![\w/-])tauraft ((?:-n|key|up) [^)\n|>]+)", text, flags=re.MULTILINE)
     assert [line for pair in told for line in pair if line and why_wrong(line)] == []
 
 
 @pytest.mark.parametrize("name", ["alerts.yaml", "grafana.json"])
-def test_they_ask_for_numbers_that_a_node_has(name: str) -> None:
+def test_alerts_and_the_dashboard_use_only_existing_metrics(name: str) -> None:
     asked = {re.sub(r"_(bucket|sum|count)$", "", found) for found in re.findall(r"tauraft_\w+", text_of(name))}
     assert len(asked) > 10 and asked <= NUMBERS
 
 
-def test_alerts_say_what_is_wrong() -> None:
+def test_every_alert_has_a_summary_and_a_severity() -> None:
     (group,) = yaml.safe_load(text_of("alerts.yaml"))["groups"]
     assert all(rule["annotations"]["summary"] and rule["labels"]["severity"] for rule in group["rules"])
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool comes with Prometheus")
-def test_prometheus_fires_the_alerts_when_it_should() -> None:
+def test_the_alert_rules_pass_their_promtool_tests() -> None:
     cases = Path(__file__).parent / "alerts_fire.yaml"
     done = subprocess.run(["promtool", "test", "rules", cases], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_each_panel_of_the_dashboard_has_a_place_and_a_question() -> None:
+def test_each_dashboard_panel_has_a_unique_id_and_position_and_a_query() -> None:
     panels = json.loads(text_of("grafana.json"))["panels"]
     assert len({panel["id"] for panel in panels}) == len(panels)
     places = {(panel["gridPos"]["x"], panel["gridPos"]["y"]) for panel in panels}
@@ -100,7 +100,7 @@ def test_the_nodes_of_compose_are_each_others_peers() -> None:
         assert command[command.index("--expect") + 1] == str(len(services))
 
 
-def test_the_parts_of_the_stateful_set_fit_together() -> None:
+def test_the_stateful_sets_labels_ports_and_volumes_are_consistent() -> None:
     objects = kubernetes()
     service, nodes, budget = (objects[kind] for kind in ("Service", "StatefulSet", "PodDisruptionBudget"))
     template = nodes["spec"]["template"]
@@ -215,7 +215,7 @@ def test_a_container_has_a_memory_limit_from_which_the_quota_follows(name: str, 
     assert all(service["mem_limit"] for service in yaml.safe_load(text_of("compose.yaml"))["services"].values())
 
 
-def test_the_parts_of_the_deployment_fit_together() -> None:
+def test_the_deployments_labels_ports_and_volumes_are_consistent() -> None:
     peers, web, deployment, budget = (one["spec"] for one in yaml.safe_load_all(text_of("app/deployment.yaml")))
     labels, pod = deployment["template"]["metadata"]["labels"], deployment["template"]["spec"]
     assert peers["selector"] == web["selector"] == labels

@@ -22,7 +22,7 @@ def test_a_server_that_is_reloaded_and_whose_workers_are_killed_does_each_job_on
     shutil.rmtree(tmp_path)
 
 
-def test_the_judge_finds_a_request_that_hangs_or_is_refused_without_a_reason() -> None:
+def test_the_checker_finds_a_request_that_hangs_or_is_refused_without_a_reason() -> None:
     answers = [Answer("well", 0, 1, 7), Answer("hangs", 0, 50, 8), Answer("refused", 100, 101, None, "503")]
     assert [fault.split()[1] for fault in judge_answers(answers, [], start_s=4)] == ["hangs", "refused"]
     assert judge_answers(answers, [40.0, 99.0], start_s=4) == []
@@ -39,19 +39,19 @@ def test_the_judge_finds_a_request_that_hangs_or_is_refused_without_a_reason() -
         ([(5, 1)], {5, 7}, 1),
     ],
 )
-def test_the_judge_finds_a_counter_that_skips_or_goes_back(
+def test_the_checker_finds_a_counter_that_skips_or_goes_back(
     orders: list[tuple[int, int]], answered: set[int], faults: int
 ) -> None:
     assert len(judge_orders(orders, answered)) == faults
 
 
-def test_the_judge_finds_an_item_that_is_lost_or_done_twice() -> None:
+def test_the_checker_finds_an_item_that_is_lost_or_processed_twice() -> None:
     parcels = [("a", 5, 100), ("b", 6, 100), ("b", 7, 101)]
     assert judge_parcels(parcels, {"a", "b"}, killed={100}) == []
     assert len(judge_parcels(parcels, {"a", "b", "c"}, killed=set())) == 2
 
 
-def test_the_judge_finds_a_tick_that_was_run_twice_or_not_to_its_end() -> None:
+def test_the_checker_finds_a_tick_that_ran_twice_or_did_not_finish() -> None:
     runs = [("begun", 1.0, 5, 100), ("begun", 1.0, 6, 101), ("ended", 1.0, 6, 101), ("begun", 2.0, 7, 101)]
     ledger = {1.0: ("OK", 6), 2.0: ("OK", 7), 3.0: ("SKIPPED", 0), 4.0: ("LOST", 0)}
     assert len(judge_runs(runs, ledger, killed={100})) == 1

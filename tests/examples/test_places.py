@@ -38,7 +38,7 @@ def application(environ, start_response):
 """
 
 
-def test_a_cluster_that_gunicorn_preloads_started_is_started_again_by_each_worker(tmp_path: Path) -> None:
+def test_a_gunicorn_worker_can_restart_a_preloaded_cluster_after_the_fork(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PRELOADED)
     (tmp_path / "gunicorn.conf.py").write_text(
         "def post_fork(server, worker):\n    import shop\n\n    shop.cluster.start()\n"
@@ -119,7 +119,7 @@ def work():
 """
 
 
-def test_a_process_of_celerys_pool_that_has_had_its_tasks_finishes_what_else_it_does(tmp_path: Path) -> None:
+def test_a_celery_pool_process_finishes_its_cron_tick_before_it_exits(tmp_path: Path) -> None:
     """Both pool processes are running a cron tick when they are due to exit.
 
     The first exits after its only task, and the second when the worker gets SIGTERM.
@@ -160,7 +160,7 @@ class Shop(AppConfig):
 """
 
 
-def test_a_command_of_django_takes_part_while_it_lasts(tmp_path: Path) -> None:
+def test_django_commands_use_the_cluster_and_keep_its_data_between_runs(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(DJANGO_APPLICATION)
     (tmp_path / "conf.py").write_text("SECRET_KEY = 'x'\nINSTALLED_APPS = ['shop.Shop']\n")
     command = [sys.executable, "-m", "django", "shell", "--settings=conf", "-c"]
@@ -274,7 +274,7 @@ AS_PROCESS_1 = ("unshare", "--pid", "--mount-proc", "--fork", "--kill-child")
     ],
     ids=["program", "exec", "up"],
 )
-def test_the_first_process_of_a_container_ends_when_docker_stops_it(tmp_path: Path, command: Sequence[str]) -> None:
+def test_sigterm_cleanly_ends_a_program_that_runs_as_pid_1(tmp_path: Path, command: Sequence[str]) -> None:
     """Linux delivers a signal to process 1 only if it has a handler. Without one, Docker would kill it after 10 s."""
     (tmp_path / "program.py").write_text(PROGRAM)
     with running(tmp_path, *AS_PROCESS_1, *command) as unshare:

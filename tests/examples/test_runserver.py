@@ -39,7 +39,7 @@ class Shop(AppConfig):
 
 
 @pytest.mark.middle
-def test_cron_functions_run_in_the_process_that_serves_alone(tmp_path: Path) -> None:
+def test_cron_functions_run_only_in_the_serving_process_after_a_reload(tmp_path: Path) -> None:
     ran, log = tmp_path / "ran", tmp_path / "log"
 
     def save(version: str) -> None:

@@ -16,7 +16,7 @@ def example(name: str) -> Any:
     return importlib.import_module(name)
 
 
-def test_a_pool_does_every_job_once_and_sets_a_bad_one_aside() -> None:
+def test_the_worker_pool_does_every_job_and_dead_letters_a_bad_one() -> None:
     pool = example("worker_pool")
     stop = threading.Event()
     with tauraft.Cluster("/raft/pool", storage="memory") as cluster:
@@ -40,7 +40,7 @@ def test_a_pool_does_every_job_once_and_sets_a_bad_one_aside() -> None:
                 worker.join()
 
 
-def test_a_write_that_comes_too_late_is_refused_by_the_database() -> None:
+def test_the_database_refuses_a_write_with_a_stale_fencing_token() -> None:
     fencing = example("fencing")
     with MemoryCluster() as cluster, closing(fencing.Ledger()) as ledger:
         sleeper = cluster.lock("till", ttl=1, renew=False).acquire()

@@ -24,7 +24,7 @@ def processes(tmp_path: Path) -> Iterator[Processes]:
 
 
 @pytest.mark.middle
-def test_one_serves_and_the_next_goes_on_where_it_was_when_it_is_killed(
+def test_one_process_serves_and_its_successor_resumes_the_work_after_a_kill(
     processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(processes.state))

@@ -14,7 +14,7 @@ from tauraft.testing import check_log_store
 from tauraft.testing.log_store_suite import Home, make_entries
 
 
-def test_it_passes_the_suite_of_logs(tmp_path: Path) -> None:
+def test_the_sqlite_log_passes_check_log_store(tmp_path: Path) -> None:
     example = importlib.import_module("sqlite_log")
     numbers = itertools.count()
 
@@ -31,7 +31,7 @@ def test_it_passes_the_suite_of_logs(tmp_path: Path) -> None:
     check_log_store(new_home)
 
 
-def test_a_log_that_is_gone_is_not_begun_anew_and_a_failed_one_takes_no_more(tmp_path: Path) -> None:
+def test_a_missing_log_is_not_recreated_and_a_failed_log_refuses_appends(tmp_path: Path) -> None:
     example = importlib.import_module("sqlite_log")
     with pytest.raises(LogCorrupt, match="is gone"):
         example.SQLiteLog(str(tmp_path), must_exist=True).open()
@@ -44,7 +44,7 @@ def test_a_log_that_is_gone_is_not_begun_anew_and_a_failed_one_takes_no_more(tmp
 
 
 @pytest.mark.middle
-def test_a_node_comes_back_from_it(tmp_path: Path) -> None:
+def test_a_node_restarts_from_the_sqlite_log(tmp_path: Path) -> None:
     example = importlib.import_module("sqlite_log")
     for force_bootstrap in (True, False):
         with tauraft.Cluster(

@@ -73,7 +73,7 @@ def start(directory: Path, port: int, *options: str, stderr: Any = subprocess.DE
 @pytest.mark.middle
 @pytest.mark.skipif(bool(why_not()), reason=why_not())
 @pytest.mark.parametrize(("options", "answer"), [((), b"forked"), (("--lazy-apps",), b"done")])
-def test_a_worker_that_was_forked_in_c_is_told_and_one_that_loads_the_application_itself_works(
+def test_a_preforked_worker_gets_a_fork_error_and_a_lazy_apps_worker_works(
     tmp_path: Path, options: tuple[str, ...], answer: bytes
 ) -> None:
     (tmp_path / "app.py").write_text(APPLICATION)
@@ -136,7 +136,7 @@ def application(environ, start_response):
 @pytest.mark.middle
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(bool(why_not()), reason=why_not())
-def test_a_worker_that_is_told_to_end_finishes_its_work_before_openssl_is_gone(tmp_path: Path) -> None:
+def test_a_terminated_worker_finishes_its_work_before_openssl_is_unloaded(tmp_path: Path) -> None:
     """CI runs this with both Debian's and the current uWSGI, which order their exit handlers differently."""
     (tmp_path / "app.py").write_text(WORKING)
     done, log = tmp_path / "done", tmp_path / "log"

@@ -85,7 +85,7 @@ def serving(server: str, directory: Path) -> Iterator[Site]:
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_four_workers_sell_no_piece_twice_and_one_of_them_does_each_job(server: str, tmp_path: Path) -> None:
+def test_four_workers_sell_no_item_twice_and_run_each_tick_once(server: str, tmp_path: Path) -> None:
     with serving(server, tmp_path) as site, ThreadPoolExecutor(8) as buyers:
         sales = list(buyers.map(lambda _: site.ask("POST", "/buy"), range(BUYERS)))
         assert Counter(status for status, _ in sales) == {200: STOCK, 409: BUYERS - STOCK}

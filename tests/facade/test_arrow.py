@@ -23,7 +23,7 @@ def cluster() -> Iterator[tauraft.Cluster]:
         yield cluster
 
 
-def test_a_result_is_a_table_with_its_own_types(cluster: tauraft.Cluster) -> None:
+def test_to_arrow_returns_a_table_with_the_sql_column_types(cluster: tauraft.Cluster) -> None:
     table = cluster.sql("SELECT key, value, revision, length(key) AS n FROM kv ORDER BY key").to_arrow()
     assert table.schema == pa.schema(
         [("key", pa.string()), ("value", pa.binary()), ("revision", pa.int64()), ("n", pa.int64())]
@@ -71,7 +71,7 @@ NESTED = {
 }
 
 
-def test_every_type_that_sql_knows(cluster: tauraft.Cluster) -> None:
+def test_to_arrow_converts_every_sql_type(cluster: tauraft.Cluster) -> None:
     expected = PLAIN | NESTED
     selected = ", ".join(f"{term} AS c{place}" for place, term in enumerate(expected))
     table = cluster.sql(f"SELECT {selected}").to_arrow()
@@ -80,7 +80,7 @@ def test_every_type_that_sql_knows(cluster: tauraft.Cluster) -> None:
     assert found == expected
 
 
-def test_nothing_is_said_as_null_in_every_type(cluster: tauraft.Cluster) -> None:
+def test_to_arrow_keeps_nulls_of_every_type(cluster: tauraft.Cluster) -> None:
     terms = PLAIN | NESTED
     selected = ", ".join(f"CASE WHEN false THEN {term} END AS c{place}" for place, term in enumerate(terms))
     table = cluster.sql(f"SELECT {selected}").to_arrow()
@@ -88,18 +88,20 @@ def test_nothing_is_said_as_null_in_every_type(cluster: tauraft.Cluster) -> None
     assert [table.schema.field(place).type for place in range(len(PLAIN))] == [kind for kind, _ in PLAIN.values()]
 
 
-def test_columns_of_one_name_are_both_there(cluster: tauraft.Cluster) -> None:
+def test_to_arrow_keeps_columns_with_duplicate_names(cluster: tauraft.Cluster) -> None:
     table = cluster.sql("SELECT 1 AS n, 'x' AS n").to_arrow()
     assert table.column_names == ["n", "n"]
     assert [column[0].as_py() for column in table.columns] == [1, "x"]
 
 
-def test_rows_of_a_node_that_tells_no_types_take_them_from_their_values() -> None:
+def test_to_arrow_infers_types_from_values_if_the_node_sends_none() -> None:
     table = tauraft.Rows(("n", "text"), ((1, "x"), (2, None)), 7).to_arrow()
     assert table.schema == pa.schema([("n", pa.int64()), ("text", pa.string())])
 
 
-def test_without_the_extra_it_says_what_to_install(cluster: tauraft.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_to_arrow_without_pyarrow_says_what_to_install(
+    cluster: tauraft.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     rows = cluster.sql("SELECT key FROM kv")
     with pytest.raises(ModuleNotFoundError, match="pip install pyarrow"):

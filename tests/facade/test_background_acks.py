@@ -160,7 +160,7 @@ def test_a_worker_that_has_drained_the_queue_gets_queue_empty(rig: Rig) -> None:
     assert rig.queue.len() == 0
 
 
-def test_a_refused_acknowledgement_is_logged_and_holds_nothing_back(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_refused_ack_is_logged_and_does_not_block_later_commands(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     rig.finish_one()
     rig.observer.queue("q").delete()
     rig.deliver_acks()
@@ -169,7 +169,7 @@ def test_a_refused_acknowledgement_is_logged_and_holds_nothing_back(rig: Rig, ca
     assert "item 'a' in queue 'q' was not confirmed" in warning and "another worker may have the item" in warning
 
 
-def test_an_acknowledgement_of_a_lost_session_is_logged_and_holds_nothing_back(
+def test_an_ack_of_a_lost_session_is_logged_and_does_not_block_later_commands(
     rig: Rig, caplog: pytest.LogCaptureFixture
 ) -> None:
     rig.finish_one()

@@ -41,7 +41,7 @@ def other(host: MachineHost, cluster: Primitives) -> Iterator[Primitives]:
         yield other
 
 
-def test_a_gate_is_made_closed_and_opens_for_all(cluster: Primitives, other: Primitives) -> None:
+def test_a_gate_starts_closed_and_opening_it_releases_all_waiters(cluster: Primitives, other: Primitives) -> None:
     gate = cluster.gate("g")
     assert not gate.is_open()
     with pytest.raises(errors.WaitTimeout):
@@ -110,7 +110,7 @@ def test_a_double_barrier_is_entered_and_left_together(cluster: Primitives, othe
     assert barrier.info().arrived == 0
 
 
-def test_a_body_that_raises_leaves_without_waiting_for_the_others(cluster: Primitives, other: Primitives) -> None:
+def test_a_double_barrier_block_that_raises_leaves_without_waiting(cluster: Primitives, other: Primitives) -> None:
     enters = InThread(lambda: other.double_barrier("d", 2).enter())
     with pytest.raises(ZeroDivisionError), cluster.double_barrier("d", 2):
         raise ZeroDivisionError
@@ -118,7 +118,7 @@ def test_a_body_that_raises_leaves_without_waiting_for_the_others(cluster: Primi
     wait_until(lambda: other.double_barrier("d", 2).info().arrived == 1, "it has left", timeout_s=5)
 
 
-def test_a_lost_party_is_named_to_who_waits(host: MachineHost, cluster: Primitives) -> None:
+def test_broken_barrier_names_the_lost_party(host: MachineHost, cluster: Primitives) -> None:
     doomed = blocking(host).start()
     waits = InThread(lambda: cluster.double_barrier("d", 3).enter())
     rounds = InThread(lambda: cluster.cyclic_barrier("c", 3).wait())
@@ -138,7 +138,7 @@ def test_a_lost_party_is_named_to_who_waits(host: MachineHost, cluster: Primitiv
     doomed.close()
 
 
-def test_a_cyclic_barrier_runs_its_action_once_a_round_before_anyone_goes_on(
+def test_a_cyclic_barrier_runs_its_action_once_per_round_before_releasing_parties(
     cluster: Primitives, other: Primitives
 ) -> None:
     story: list[str] = []
@@ -163,7 +163,9 @@ def test_a_cyclic_barrier_runs_its_action_once_a_round_before_anyone_goes_on(
     assert cluster.cyclic_barrier("c", 3).info().generation == 3
 
 
-def test_an_action_that_raises_breaks_it_and_is_raised_where_it_ran(cluster: Primitives, other: Primitives) -> None:
+def test_a_failing_action_raises_in_its_party_and_breaks_the_cyclic_barrier(
+    cluster: Primitives, other: Primitives
+) -> None:
     waits = InThread(other.cyclic_barrier("c", 2).wait)
     wait_until(lambda: cluster.cyclic_barrier("c", 2).info().arrived == 1, "it waits", timeout_s=5)
     barrier = cluster.cyclic_barrier("c", 2, lambda: 1 // 0)
@@ -178,7 +180,9 @@ def test_an_action_that_raises_breaks_it_and_is_raised_where_it_ran(cluster: Pri
     assert not barrier.info().broken
 
 
-def test_a_time_out_breaks_it_for_all_but_not_one_that_does_not_wait(cluster: Primitives, other: Primitives) -> None:
+def test_a_timeout_or_abort_breaks_a_cyclic_barrier_but_a_zero_timeout_does_not(
+    cluster: Primitives, other: Primitives
+) -> None:
     barrier = cluster.cyclic_barrier("c", 3)
     waits = InThread(other.cyclic_barrier("c", 3).wait)
     wait_until(lambda: barrier.info().arrived == 1, "it waits", timeout_s=5)
@@ -200,7 +204,9 @@ def test_a_time_out_breaks_it_for_all_but_not_one_that_does_not_wait(cluster: Pr
 
 
 @on_both_backends
-async def test_barriers_are_awaited(host: MachineHost, sleep: Callable[[float], Awaitable[None]]) -> None:
+async def test_gates_latches_and_barriers_work_on_the_async_facade(
+    host: MachineHost, sleep: Callable[[float], Awaitable[None]]
+) -> None:
     async with awaited(host) as cluster, awaited(host) as other:
         story: list[str] = []
 
@@ -351,7 +357,7 @@ def test_wrong_use_is_refused_before_anything_is_sent(
     assert host.replica.applied_index == applied
 
 
-def test_an_action_that_would_have_to_be_awaited_is_refused(cluster: Primitives) -> None:
+def test_cyclic_barrier_refuses_a_coroutine_function_as_its_action(cluster: Primitives) -> None:
     async def action() -> None: ...
 
     with pytest.raises(TypeError, match="not awaited"):

@@ -75,7 +75,7 @@ def here(host: MemoryHost) -> Iterator[Caller]:
     caller.close()
 
 
-def test_a_thread_submits_and_asks(here: Caller) -> None:
+def test_the_blocking_caller_runs_commands_queries_and_calls(here: Caller) -> None:
     assert [here.submit(Add("a"), None) for _ in range(3)] == [1, 2, 3]
     assert here.query(Count("a"), "linearizable", None) == 3
     assert here.query(Count("a"), "stale", None) == 3
@@ -83,7 +83,7 @@ def test_a_thread_submits_and_asks(here: Caller) -> None:
 
 
 @on_both_backends
-async def test_a_task_submits_and_asks(host: MemoryHost) -> None:
+async def test_the_async_caller_runs_commands_and_queries_until_closed(host: MemoryHost) -> None:
     caller = host.async_caller()
     await caller.start(5)
     assert await caller.submit(Add("a"), None) == 1
@@ -95,7 +95,7 @@ async def test_a_task_submits_and_asks(host: MemoryHost) -> None:
 
 
 @pytest.mark.backend("asyncio")
-async def test_many_tasks_share_the_wake_ups(host: MemoryHost) -> None:
+async def test_concurrent_tasks_on_one_caller_each_get_their_own_answer(host: MemoryHost) -> None:
     caller = host.async_caller()
     await caller.start(5)
     answers = await asyncio.gather(*[caller.submit(Add("a"), None) for _ in range(500)])
@@ -103,7 +103,7 @@ async def test_many_tasks_share_the_wake_ups(host: MemoryHost) -> None:
     await caller.close()
 
 
-def test_used_before_start_after_close_and_twice(host: MemoryHost) -> None:
+def test_a_caller_refuses_use_before_start_or_after_close_and_a_second_start(host: MemoryHost) -> None:
     caller = host.caller()
     with pytest.raises(errors.Shutdown):
         caller.submit(Add("a"), None)
@@ -120,7 +120,7 @@ def test_used_before_start_after_close_and_twice(host: MemoryHost) -> None:
     assert engine._engine is None, "the last user's close stops the engine"
 
 
-def test_a_start_that_runs_out_says_no_leader_and_leaves_nothing_running(host: MemoryHost) -> None:
+def test_a_start_that_times_out_raises_no_leader_and_stops_the_engine(host: MemoryHost) -> None:
     host.has_leader = False
     caller = host.caller()
     with pytest.raises(errors.NoLeader):
@@ -138,7 +138,7 @@ def test_a_start_that_runs_out_says_no_leader_and_leaves_nothing_running(host: M
     assert engine._engine is None
 
 
-def test_a_start_that_lasts_says_what_it_waits_for(
+def test_a_slow_start_logs_what_it_waits_for(
     host: MemoryHost, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """By default ``start()`` has no timeout. Without this message, a mistyped address would cause a silent hang."""
@@ -149,7 +149,7 @@ def test_a_start_that_lasts_says_what_it_waits_for(
     assert caplog.messages == ["the cluster is waiting: 1 of 3 nodes are running"]
 
 
-def test_a_start_that_lasts_repeats_its_reason(
+def test_a_slow_start_logs_its_reason_repeatedly(
     host: MemoryHost, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("tauraft.facade.caller_core.START_REMINDER_S", 0.01)
@@ -160,7 +160,7 @@ def test_a_start_that_lasts_repeats_its_reason(
     assert caplog.messages[:2] == ["the cluster is waiting: 1 of 3 nodes are running"] * 2
 
 
-def test_what_a_replica_of_this_process_waits_for_is_logged_once(
+def test_a_slow_start_logs_the_local_replicas_reason_once(
     host: MemoryHost, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("tauraft.facade.caller_core.START_REMINDER_S", 0.5)
@@ -221,7 +221,7 @@ def test_a_cancelled_trio_wait_leaves_nothing_held(here: Caller, host: MemoryHos
 
 
 @pytest.mark.backend("asyncio")
-async def test_cancelled_at_any_moment_from_asyncio_a_grant_is_given_back(here: Caller, host: MemoryHost) -> None:
+async def test_an_asyncio_cancellation_at_any_moment_leaves_nothing_held(here: Caller, host: MemoryHost) -> None:
     caller = host.async_caller()
     await caller.start(5)
     for steps in range(60):
@@ -358,7 +358,7 @@ def test_a_forked_child_refuses_and_can_make_its_own(here: Caller, host: MemoryH
     assert here.submit(Add("a"), None) == 2
 
 
-def test_the_session_ends_at_its_deadline_and_every_tenure_with_it(host: MemoryHost) -> None:
+def test_session_expiry_marks_its_tenure_as_lost_and_runs_the_callback(host: MemoryHost) -> None:
     caller = Caller(host.open, timeout=10, session_ttl=1.0, label=None)
     caller.start(5)
     tenure = caller.tenure(ttl=None, started=caller.now(), renewal=None)
@@ -384,7 +384,7 @@ def test_the_session_ends_at_its_deadline_and_every_tenure_with_it(host: MemoryH
     caller.close()
 
 
-def test_a_tenure_is_renewed_until_it_ends_and_lost_when_refused(host: MemoryHost) -> None:
+def test_a_tenure_is_extended_by_renewals_and_expires_without_them(host: MemoryHost) -> None:
     caller = host.caller()
     caller.start(5)
     tenure = caller.tenure(ttl=0.6, started=caller.now(), renewal=Add("renewed"))
@@ -399,7 +399,9 @@ def test_a_tenure_is_renewed_until_it_ends_and_lost_when_refused(host: MemoryHos
 
 
 @on_both_backends
-async def test_a_body_is_cut_short_when_its_tenure_is_lost(host: MemoryHost, sleep: Callable[..., Any]) -> None:
+async def test_the_loss_guard_cancels_its_block_when_the_tenure_is_lost(
+    host: MemoryHost, sleep: Callable[..., Any]
+) -> None:
     caller = host.async_caller()
     await caller.start(5)
     tenure = caller.tenure(ttl=0.3, started=caller.now(), renewal=None)
@@ -410,7 +412,7 @@ async def test_a_body_is_cut_short_when_its_tenure_is_lost(host: MemoryHost, sle
     await caller.close()
 
 
-def test_when_the_engine_dies_nobody_waits_for_ever(host: MemoryHost, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_engine_crash_fails_waiting_and_later_calls(host: MemoryHost, caplog: pytest.LogCaptureFixture) -> None:
     caller = host.caller()
     caller.start(5)
     caller.submit(Take("lock"), None)
@@ -441,7 +443,7 @@ def test_when_the_engine_dies_nobody_waits_for_ever(host: MemoryHost, caplog: py
     assert engine._engine is None
 
 
-def test_when_the_host_fails_its_callers_are_told_why(host: MemoryHost) -> None:
+def test_a_host_failure_is_raised_by_start_and_named_by_later_calls(host: MemoryHost) -> None:
     @asynccontextmanager
     async def broken(engine_: Engine) -> AsyncIterator[MemoryHost]:
         async with trio.open_nursery():

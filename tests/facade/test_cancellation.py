@@ -67,7 +67,9 @@ async def use(cluster: AsyncPrimitives, take: Callable[[Any], Any], done: Callab
 @pytest.mark.parametrize("contended", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.backend("asyncio")
-async def test_cancelled_at_each_await_of_asyncio(host: MachineHost, kind: str, contended: bool, when: str) -> None:
+async def test_asyncio_cancellation_at_each_await_leaves_nothing_held(
+    host: MachineHost, kind: str, contended: bool, when: str
+) -> None:
     take, wanted = KINDS[kind]
     async with awaited(host) as cluster, awaited(host) as other:
         for step in range(1, MAX_STEPS):
@@ -139,7 +141,9 @@ class StepCounter(trio.abc.Instrument):
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("contended", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
-async def test_cancelled_at_each_step_of_trio(host: MachineHost, kind: str, contended: bool, when: str) -> None:
+async def test_trio_cancellation_at_each_step_leaves_nothing_held(
+    host: MachineHost, kind: str, contended: bool, when: str
+) -> None:
     take, wanted = KINDS[kind]
     async with awaited(host) as cluster, awaited(host) as other:
         for step in range(1, MAX_STEPS):
@@ -237,7 +241,7 @@ def interruption(request: pytest.FixtureRequest) -> type[BaseException]:
 @pytest.mark.middle
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_interrupted_at_each_line_of_taking_nothing_stays_held(
+def test_an_interrupt_at_each_line_of_acquire_leaves_nothing_held(
     host: MachineHost, kind: str, interruption: type[BaseException]
 ) -> None:
     take, wanted = KINDS[kind]
@@ -263,7 +267,7 @@ def test_interrupted_at_each_line_of_taking_nothing_stays_held(
 @pytest.mark.middle
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_interrupted_at_each_line_of_giving_back_nothing_stays_held(
+def test_an_interrupt_at_each_line_of_release_leaves_nothing_held(
     host: MachineHost, kind: str, interruption: type[BaseException]
 ) -> None:
     take, wanted = KINDS[kind]

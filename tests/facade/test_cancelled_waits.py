@@ -42,12 +42,12 @@ def commands_that_wait(fsms: Sequence[type[FSM]]) -> set[type[Any]]:
     }
 
 
-def test_every_command_that_waits_has_a_kind() -> None:
+def test_every_waiting_command_is_covered_by_the_cancellation_tests() -> None:
     missing = commands_that_wait(BUNDLED) - {command for command, _ in KINDS.values()}
     assert not missing, "add a kind to tests/facade/waits.py for each of these commands"
 
 
-def test_a_new_command_that_waits_is_noticed() -> None:
+def test_the_coverage_check_detects_a_new_waiting_command() -> None:
     found = commands_that_wait([*BUNDLED, Seats]) - commands_that_wait(BUNDLED)
     assert WaitForEver in found and Note not in found
 

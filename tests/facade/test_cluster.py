@@ -89,7 +89,7 @@ def test_namespaces_are_checked_by_the_constructor(namespace: str, says: str) ->
 @pytest.mark.parametrize(
     "namespace", ["/raft/a", "/raft/a/b.c-d_e", "/raft/transport/a", "/raft/" + "x" * 249, "/raft/\u00e9\u4e2d"]
 )
-def test_namespaces_of_any_script_and_depth_are_taken(namespace: str) -> None:
+def test_nested_long_and_non_ascii_namespaces_are_accepted(namespace: str) -> None:
     assert Cluster(namespace).namespace == Client(namespace).namespace == namespace
 
 
@@ -135,7 +135,7 @@ def test_listening_on_the_network_without_credentials_is_refused(
         Node(data_dir="somewhere", listen=[listen])
 
 
-def test_keys_come_from_a_file_or_an_option_and_the_nearer_of_them_counts(
+def test_keys_come_from_a_file_or_an_option_and_arguments_override_the_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     of_file, of_option = Key(Rank.MEMBER, bytes(32)), Key(Rank.MEMBER, bytes([1]) * 32)
@@ -165,9 +165,7 @@ def test_a_node_listens_at_addresses_of_its_host_and_not_at_a_name() -> None:
 
 
 @pytest.mark.parametrize("peer", ["10.0.0.6:4001", "db1:4001", "[fd00::6]:4001"])
-def test_who_names_other_hosts_is_told_to_listen_where_they_can_reach_it(
-    peer: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_remote_peers_with_a_loopback_listen_address_log_a_warning(peer: str, caplog: pytest.LogCaptureFixture) -> None:
     """This is a warning and not an error: unreachable peers are allowed, and the node still works on its own host."""
     Cluster(NAMESPACE, peers=[peer], listen=["0.0.0.0:4001"], encryption_key=bytes(32))
     Cluster(NAMESPACE, peers=["localhost:4001", "127.0.0.1:4002"])
@@ -177,18 +175,18 @@ def test_who_names_other_hosts_is_told_to_listen_where_they_can_reach_it(
     assert peer in told and "listens only on loopback" in told and 'set listen=["0.0.0.0:4001"]' in told
 
 
-def test_who_looks_for_other_hosts_listens_where_they_can_reach_it() -> None:
+def test_dns_discovery_with_a_loopback_listen_address_is_refused() -> None:
     with pytest.raises(errors.InvalidOption, match="it listens only on loopback; set listen="):
         Cluster(NAMESPACE, discovery=["dns:db.internal:4001"], encryption_key=bytes(32))
 
 
 @pytest.mark.parametrize("peer", ["0.0.0.0:4001", "[::]:4001", "10.0.0.6:0"])
-def test_a_peer_is_where_somebody_can_be(peer: str) -> None:
+def test_a_peer_with_a_wildcard_address_or_port_zero_is_refused(peer: str) -> None:
     with pytest.raises(errors.InvalidOption, match="can only be used for listening"):
         Client(NAMESPACE, [peer])
 
 
-def test_a_started_cluster_says_where_it_is(host: NodeHost) -> None:
+def test_a_started_follower_reports_its_identity_and_forwards_commands(host: NodeHost) -> None:
     cluster = Cluster(NAMESPACE, _open_host=host.open)
     with cluster:
         assert (cluster.peer_id, cluster.addresses, cluster.state) == ("A", ("/memory/A",), "follower")
@@ -208,7 +206,7 @@ def test_a_started_cluster_says_where_it_is(host: NodeHost) -> None:
 
 
 @pytest.mark.backend("asyncio")
-async def test_the_async_facade_is_the_same_awaited(host: NodeHost) -> None:
+async def test_async_cluster_supports_kv_batches_and_status(host: NodeHost) -> None:
     async with AsyncCluster(NAMESPACE, _open_host=host.open) as cluster:
         await cluster.set("k", "v")
         async with cluster.kv.batch() as batch:
@@ -235,7 +233,7 @@ def test_a_start_raises_when_another_thread_closes_the_object_meanwhile(tmp_path
                 start.result()
 
 
-def test_whoever_waits_for_the_end_goes_on_when_it_is_closed_and_is_told_of_a_failure(host: NodeHost) -> None:
+def test_wait_until_stopped_returns_on_close_and_raises_on_failure(host: NodeHost) -> None:
     with ThreadPoolExecutor(1) as pool:
         cluster = Cluster(NAMESPACE, _open_host=host.open)
         with pytest.raises(errors.Shutdown):
@@ -253,11 +251,11 @@ def test_whoever_waits_for_the_end_goes_on_when_it_is_closed_and_is_told_of_a_fa
         broken.close()
 
 
-def test_the_committed_twins_are_what_their_sources_give() -> None:
+def test_the_generated_sync_modules_are_up_to_date() -> None:
     assert twin.drift(write=False) == []
 
 
-def test_a_twin_keeps_comments_and_drops_what_only_a_loop_needs() -> None:
+def test_sync_generation_keeps_comments_and_drops_async_and_await() -> None:
     source = '''"""Await ``AsyncThing``: ``await thing.go()``."""
 
 async def go(thing: AsyncThing) -> int:  # await it
@@ -278,7 +276,7 @@ async def go(thing: AsyncThing) -> int:  # await it
     ]
 
 
-def test_a_module_that_leans_on_a_loop_has_no_twin() -> None:
+def test_sync_generation_refuses_a_module_that_imports_asyncio() -> None:
     with pytest.raises(twin.NoTwin, match=r"handle\.py:1: cannot generate a sync version .* uses asyncio"):
         twin.blocking("import asyncio\n", "handle.py")
     assert "def go() -> None: ..." in twin.blocking("async def go() -> None: ...\n", "handle.py")
@@ -293,7 +291,7 @@ def test_a_client_of_a_replica_that_halted_for_good_is_told_why(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(("option", "value", "text"), [("lease_reads", True, "1")])
-def test_an_option_that_is_not_built_is_refused_wherever_it_is_given(
+def test_an_unimplemented_option_is_refused_as_argument_variable_or_file_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, option: str, value: Any, text: str
 ) -> None:
     with pytest.raises(errors.InvalidOption, match=f"{option}: .* not implemented") as told:

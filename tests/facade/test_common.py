@@ -139,7 +139,7 @@ def test_a_bad_name_is_refused_at_the_call(
 
 
 @pytest.mark.parametrize("handle", NAMED)
-def test_names_of_one_and_of_512_bytes_are_names(cluster: MemoryCluster, handle: str) -> None:
+def test_names_of_1_and_512_bytes_are_accepted(cluster: MemoryCluster, handle: str) -> None:
     for name in ("n", "n" * 512, "é" * 256):
         make(cluster, handle, **named(handle, name))
 
@@ -236,7 +236,7 @@ class Many(IntEnum):
 
 @pytest.mark.parametrize("name", [Place.NAME, OldPlace.NAME])
 @pytest.mark.parametrize("handle", NAMED)
-def test_a_member_of_an_enum_of_texts_is_the_name_that_it_is(cluster: MemoryCluster, handle: str, name: str) -> None:
+def test_a_str_enum_member_as_a_name_becomes_a_plain_str(cluster: MemoryCluster, handle: str, name: str) -> None:
     made = make(cluster, handle, **named(handle, name))
     if hasattr(made, "name"):
         assert type(made.name) is str
@@ -262,7 +262,7 @@ ENUMS: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize("option", ENUMS)
-def test_members_of_enums_are_the_text_and_numbers_that_they_are(cluster: MemoryCluster, option: str) -> None:
+def test_enum_members_are_accepted_as_str_and_int_arguments(cluster: MemoryCluster, option: str) -> None:
     assert ENUMS[option](cluster)
 
 
@@ -279,9 +279,7 @@ TEXTS: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize("option", TEXTS)
-def test_text_that_is_no_utf_8_is_an_invalid_argument_that_names_the_option(
-    cluster: MemoryCluster, option: str
-) -> None:
+def test_text_that_is_not_utf_8_raises_invalid_argument_naming_the_option(cluster: MemoryCluster, option: str) -> None:
     with pytest.raises(errors.InvalidArgument, match="cannot be encoded as UTF-8") as refused:
         TEXTS[option](cluster)
     assert refused.value.option == option
@@ -369,12 +367,12 @@ WAITLESS = {
 BREAKS = {"cyclic_barrier"}
 
 
-def test_every_handle_that_waits_is_asked() -> None:
+def test_every_handle_is_classified_for_the_wait_tests() -> None:
     assert HANDLES.keys() <= WAITS.keys() | WAITLESS | BREAKS
 
 
 @pytest.mark.parametrize("handle", [handle for handle in WAITS if handle in HANDLES])
-def test_a_wait_that_ran_out_leaves_no_ghost(handle: str) -> None:
+def test_a_timed_out_wait_leaves_no_waiter_behind(handle: str) -> None:
     occupy, wait = WAITS[handle]
     with tauraft.Cluster("/raft/waits", storage="memory") as cluster:
         held = occupy(cluster)
@@ -396,7 +394,7 @@ def test_a_wait_that_ran_out_leaves_no_ghost(handle: str) -> None:
 @pytest.mark.parametrize(
     "patience", [1e9 + 1, 1e10, sys.maxsize, 10**30, 10**400], ids=["1e9+1", "1e10", "maxsize", "1e30", "1e400"]
 )
-def test_a_wait_of_any_length_is_a_wait(cluster: MemoryCluster, patience: float) -> None:
+def test_a_huge_timeout_is_accepted_without_overflow(cluster: MemoryCluster, patience: float) -> None:
     """A timeout that overflows 64 bits of nanoseconds must not crash the node."""
     with cluster.lock("long", timeout=patience), pytest.raises(errors.WaitTimeout):
         in_a_thread(lambda c, t: c.lock("long").acquire(timeout=t))(cluster, 0)
@@ -421,7 +419,7 @@ WITH_INFO = [name for name, kind in HANDLES.items() if hasattr(getattr(tauraft, 
 TOLD_ELSEWHERE = {"lock_all", "ids", "leadership", "raft_leadership"}
 
 
-def test_every_handle_tells_its_state() -> None:
+def test_every_handle_is_classified_for_the_info_tests() -> None:
     assert HANDLES.keys() <= INFO.keys() | set(WITH_INFO) | TOLD_ELSEWHERE
 
 

@@ -155,7 +155,7 @@ def test_the_function_does_not_run_without_a_valid_name(cluster, compute, error,
         work("ada")
 
 
-def test_one_name_is_not_mistaken_for_several(cluster):
+def test_lock_all_refuses_a_name_function_that_returns_a_single_str(cluster):
     with pytest.raises(TypeError, match="must return a list or tuple of str, got str"):
         cluster.lock_all(lambda user: user)(lambda user: None)("ada")
 

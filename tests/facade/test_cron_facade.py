@@ -68,7 +68,7 @@ def test_a_function_runs_once_a_tick_on_a_thread_of_its_own(memory: MemoryCluste
     assert [row.token for row in memory.schedules.history("job", 2)] == tokens[:0:-1]
 
 
-def test_an_exception_is_failed_with_its_text_and_so_is_an_exit(memory: MemoryCluster) -> None:
+def test_an_exception_or_sys_exit_fails_the_run_with_its_message(memory: MemoryCluster) -> None:
     @memory.cron("@every 1d", name="raises")
     def raises(tick: tauraft.Tick) -> None:
         raise ValueError("text")
@@ -149,7 +149,7 @@ def test_a_bad_option_is_named_before_anything_is_sent(
         assert caught.value.option == option
 
 
-def test_what_cannot_be_run_is_refused_where_it_is_written(memory: MemoryCluster) -> None:
+def test_the_cron_decorator_refuses_invalid_functions_and_options(memory: MemoryCluster) -> None:
     async def coroutine(tick: tauraft.Tick) -> None: ...
 
     def plain(tick: tauraft.Tick) -> None: ...
@@ -173,7 +173,7 @@ def test_what_cannot_be_run_is_refused_where_it_is_written(memory: MemoryCluster
         memory.cron("@daily", name="job")(plain)
 
 
-def test_what_was_declared_by_put_is_run_by_a_function_without_a_spec(memory: MemoryCluster) -> None:
+def test_a_function_without_a_spec_runs_the_job_declared_by_put(memory: MemoryCluster) -> None:
     ran = threading.Event()
     with memory:
         info = memory.schedules.put("job", "30 2 * * *", timezone="Europe/Berlin", retries=2)
@@ -209,7 +209,7 @@ def test_jobs_are_listed_paused_resumed_triggered_and_deleted(memory: MemoryClus
                 call("a")
 
 
-def test_a_run_past_its_time_out_knows_it_before_the_cluster_says_so(memory: MemoryCluster) -> None:
+def test_a_timed_out_tick_is_lost_locally_before_the_cluster_fails_the_run(memory: MemoryCluster) -> None:
     began, may_end = threading.Event(), threading.Event()
     seen: list[Any] = []
 
@@ -236,7 +236,7 @@ def test_a_run_past_its_time_out_knows_it_before_the_cluster_says_so(memory: Mem
 
 
 @pytest.mark.parametrize("ends_by", ["returning", "check"])
-def test_a_function_that_stops_because_its_time_out_is_over_has_failed(memory: MemoryCluster, ends_by: str) -> None:
+def test_a_function_that_stops_on_its_timeout_is_recorded_as_failed(memory: MemoryCluster, ends_by: str) -> None:
     began = threading.Event()
 
     @memory.cron("@every 1d", name="job", timeout=5)
@@ -254,7 +254,7 @@ def test_a_function_that_stops_because_its_time_out_is_over_has_failed(memory: M
         assert memory.schedules.history("job")[0].error == "TimeoutError: it ran longer than 5 s"
 
 
-def test_closing_tells_what_runs_and_waits_for_it(memory: MemoryCluster) -> None:
+def test_close_signals_a_running_function_and_waits_for_it(memory: MemoryCluster) -> None:
     began, ended = threading.Event(), threading.Event()
 
     @memory.cron("@every 1d", name="job")
@@ -297,7 +297,7 @@ def test_a_run_whose_start_is_unconfirmed_is_not_executed_and_is_handed_back(hos
     assert ran == [1]
 
 
-def test_how_a_run_ended_is_said_until_it_is_heard(host: MachineHost) -> None:
+def test_a_dropped_finish_command_is_sent_again(host: MachineHost) -> None:
     with blocking(host) as cluster:
         cluster._caller._plain_ns = 100_000_000
         replica = host.replica
@@ -460,7 +460,7 @@ def test_a_function_whose_declaration_is_refused_is_not_added() -> None:
                 cluster.cron("@daily", name="job")(lambda tick: None)
 
 
-def test_jobs_that_ended_with_their_event_loop_are_missed_in_the_log(
+def test_jobs_stopped_by_the_end_of_their_event_loop_are_logged(
     host: MachineHost, caplog: pytest.LogCaptureFixture, run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
 ) -> None:
     """A program may call ``asyncio.run(cluster.start())`` and then start a server with its own event loop.

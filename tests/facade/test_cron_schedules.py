@@ -156,7 +156,7 @@ def test_a_name_is_refused_for_a_second_function_until_its_job_is_deleted(cluste
     wait_until(lambda: ran == [2], "the second function has run", timeout_s=5)
 
 
-def test_a_cancelled_function_is_told_to_stop_and_the_callback_hears_of_it(cluster):
+def test_cancel_signals_the_function_and_calls_on_failure(cluster):
     began, told, heard = threading.Event(), threading.Event(), []
 
     @cluster.cron("@yearly", name="job", run_now=True, retries=3, on_failure=heard.append)

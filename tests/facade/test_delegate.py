@@ -85,7 +85,9 @@ def test_every_request_is_authorized_as_the_caller_and_never_as_the_member(deleg
 
 
 @pytest.mark.parametrize("is_all", [False, True])
-def test_what_the_hook_denies_is_refused(delegate: Delegate, policy: Policy, is_all: bool) -> None:
+def test_a_request_denied_by_the_authorization_hook_is_refused(
+    delegate: Delegate, policy: Policy, is_all: bool
+) -> None:
     requests = {
         "submit:tauraft.kv/Put": lambda: delegate.submit(Put("k", b"v")),
         "query:tauraft.kv/Get": lambda: delegate.query(Get("k")),
@@ -107,7 +109,7 @@ def test_an_operators_command_needs_the_callers_rank(cluster: MemoryCluster, del
 
 
 @pytest.mark.backend("asyncio")
-async def test_a_cancelled_wait_is_withdrawn_and_one_that_runs_out_raises(
+async def test_a_cancelled_wait_is_withdrawn_and_an_expired_wait_raises_wait_timeout(
     cluster: MemoryCluster, delegate: Delegate
 ) -> None:
     first, second = [(await delegate.open_session(ttl=60)).credential for _ in range(2)]

@@ -42,7 +42,9 @@ def is_waiting(cluster: Primitives, name: str = "x", count: int = 1) -> Callable
     return lambda: len(cluster.election(name).info().candidates) == count
 
 
-def test_one_leads_the_next_waits_and_each_token_is_greater(cluster: Primitives, other: Primitives) -> None:
+def test_campaign_waits_until_the_leader_resigns_and_gets_a_greater_token(
+    cluster: Primitives, other: Primitives
+) -> None:
     election = cluster.election("x")
     term = election.campaign("a")
     assert (term.name, term.value) == ("x", b"a")
@@ -67,7 +69,9 @@ def test_one_leads_the_next_waits_and_each_token_is_greater(cluster: Primitives,
             again()
 
 
-def test_leadership_is_a_block_and_its_loss_comes_out_at_its_end(host: MachineHost, cluster: Primitives) -> None:
+def test_a_leadership_block_resigns_on_exit_and_raises_if_the_term_was_lost(
+    host: MachineHost, cluster: Primitives
+) -> None:
     lost: list[int] = []
     with cluster.leadership("x", b"v") as term:
         term.proclaim("w")
@@ -88,7 +92,7 @@ def test_leadership_is_a_block_and_its_loss_comes_out_at_its_end(host: MachineHo
     doomed.close()
 
 
-def test_callbacks_hear_of_election_and_loss(host: MachineHost) -> None:
+def test_on_elected_runs_for_each_term_and_on_lost_only_for_a_lost_term(host: MachineHost) -> None:
     heard: list[tuple[str, int]] = []
     lost = threading.Event()
     doomed = blocking(host).start()
@@ -106,13 +110,13 @@ def test_callbacks_hear_of_election_and_loss(host: MachineHost) -> None:
     doomed.close()
 
 
-def test_a_callback_that_raises_leaves_nobody_elected(cluster: Primitives) -> None:
+def test_an_exception_in_on_elected_gives_up_the_leadership(cluster: Primitives) -> None:
     with pytest.raises(ZeroDivisionError):
         cluster.election("x", on_elected=lambda term: 1 / 0).campaign()
     wait_until(lambda: cluster.election("x").leader() is None, "it is given back", timeout_s=5)
 
 
-def test_run_calls_main_while_it_leads_and_returns_what_it_returned(cluster: Primitives, other: Primitives) -> None:
+def test_run_calls_main_as_leader_returns_its_result_and_resigns(cluster: Primitives, other: Primitives) -> None:
     election = cluster.election("x")
 
     def main(term: tauraft.Term) -> int:
@@ -144,7 +148,7 @@ def test_transfer_hands_leadership_to_the_session_named(cluster: Primitives, oth
         term.check()
 
 
-def test_observe_gives_the_present_leader_and_each_one_after_it(cluster: Primitives, other: Primitives) -> None:
+def test_observe_yields_the_current_leader_and_each_change(cluster: Primitives, other: Primitives) -> None:
     first = cluster.election("x").campaign("1")
     with other.election("x").observe() as leaders:
         assert leaders.next(5).token == first.token  # type: ignore[union-attr]
@@ -167,7 +171,7 @@ def test_observe_gives_the_present_leader_and_each_one_after_it(cluster: Primiti
         assert leaders.next(5).token == third.token  # type: ignore[union-attr]
 
 
-def test_resigning_from_another_thread_lets_the_body_end_before_the_next_starts(
+def test_resign_from_another_thread_lets_main_end_before_the_next_leader_starts(
     cluster: Primitives, other: Primitives
 ) -> None:
     election = cluster.election("x")
@@ -206,7 +210,7 @@ async def test_a_term_that_is_lost_cancels_its_body(
         await doomed.close()
 
 
-def test_what_was_asked_from_another_thread_counts_though_the_body_ends_by_itself(
+def test_transfer_from_another_thread_takes_effect_even_if_main_returns_first(
     cluster: Primitives, other: Primitives, host: MachineHost
 ) -> None:
     election = cluster.election("x")
@@ -231,7 +235,7 @@ def test_what_was_asked_from_another_thread_counts_though_the_body_ends_by_itsel
 
 
 @on_both_backends
-async def test_closing_lets_main_end_before_another_starts(
+async def test_close_lets_main_end_before_the_next_leader_starts(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]
 ) -> None:
     story: list[str] = []
@@ -270,7 +274,7 @@ async def test_closing_lets_main_end_before_another_starts(
 
 
 @on_both_backends
-async def test_transfer_from_another_task_cuts_the_body_first(
+async def test_transfer_from_another_task_cancels_main_before_the_next_leader_starts(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]
 ) -> None:
     story: list[str] = []
@@ -311,7 +315,9 @@ def raft_leader_is(host: MachineHost, cluster: Any, peer_id: str) -> None:
     cluster._caller.engine.post(lambda _: host.service.leader_changed(LeaderInfo(peer_id, ())), None)
 
 
-def test_raft_leadership_is_of_who_uses_the_raft_leaders_replica(host: MachineHost, cluster: Primitives) -> None:
+def test_raft_leadership_is_held_only_while_the_local_replica_leads_raft(
+    host: MachineHost, cluster: Primitives
+) -> None:
     leadership = cluster.raft_leadership()
     with pytest.raises(errors.LeadershipLost), leadership as term:
         found = leadership.leader()
@@ -330,7 +336,7 @@ def test_raft_leadership_is_of_who_uses_the_raft_leaders_replica(host: MachineHo
     assert leadership.leader() is None, "left in the ordinary way"
 
 
-def test_who_does_not_lead_raft_when_elected_makes_way(
+def test_a_raft_leadership_candidate_elected_on_a_follower_resigns(
     host: MachineHost, cluster: Primitives, other: Primitives
 ) -> None:
     first = cluster.election("tauraft.raft").campaign()
@@ -348,7 +354,7 @@ def test_who_does_not_lead_raft_when_elected_makes_way(
 
 
 @on_both_backends
-async def test_raft_leadership_cancels_its_body_when_another_leads(
+async def test_raft_leadership_cancels_main_when_another_replica_leads(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]
 ) -> None:
     async with awaited(host) as cluster:
@@ -396,7 +402,7 @@ def test_wrong_use_is_refused_before_anything_is_sent(
     assert host.replica.applied_index == applied
 
 
-def test_run_gives_up_after_its_time_out_and_has_not_called_main(cluster: Primitives, other: Primitives) -> None:
+def test_run_raises_wait_timeout_without_calling_main(cluster: Primitives, other: Primitives) -> None:
     with other.leadership("e"), pytest.raises(errors.WaitTimeout):
         cluster.election("e").run(lambda term: pytest.fail("it does not lead"), timeout=0)
     assert cluster.election("e").run(lambda term: "led", timeout=0) == "led"

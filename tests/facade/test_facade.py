@@ -98,7 +98,7 @@ def test_bulk_calls_fall_back_to_the_commands_of_earlier_releases_below_level_3(
         assert len(cluster.queue("q").put_many([b""] * 100)) == len(cluster.queue("q").claim_many(200)) == 100
 
 
-def test_kv_conditions(cluster: Primitives) -> None:
+def test_kv_conditional_put_and_cas_write_only_if_the_condition_holds(cluster: Primitives) -> None:
     kv = cluster.kv
     revision = kv.put("k", b"1", if_absent=True)
     with pytest.raises(errors.CompareFailed):
@@ -124,7 +124,7 @@ def test_a_batch_is_one_revision_or_nothing(cluster: Primitives) -> None:
     assert cluster.kv.get("c") is None
 
 
-def test_an_empty_batch_changes_nothing_and_a_batch_takes_no_other(cluster: Primitives) -> None:
+def test_an_empty_batch_changes_nothing_and_batches_cannot_be_nested(cluster: Primitives) -> None:
     cluster.set("k", "v")
     with cluster.kv.batch() as empty:
         pass
@@ -141,7 +141,7 @@ def test_an_empty_batch_changes_nothing_and_a_batch_takes_no_other(cluster: Prim
     assert list(cluster.kv.keys()) == ["a", "k"]
 
 
-def test_the_references_four(cluster: Primitives) -> None:
+def test_the_set_get_keys_and_delete_shortcuts_work_on_the_cluster(cluster: Primitives) -> None:
     cluster.set("k", "v")
     assert cluster.get("k") == b"v"
     assert cluster.keys() == ["k"]
@@ -190,7 +190,7 @@ def test_wrong_use_is_refused_before_anything_is_sent(
     assert host.replica.applied_index == applied
 
 
-def test_status_members_barrier_transaction(cluster: Primitives) -> None:
+def test_status_and_members_report_the_leader_and_a_transaction_is_atomic(cluster: Primitives) -> None:
     assert cluster.status().leader is not None
     assert cluster.members()[0].peer_id == "A"
     assert cluster.wait_for_leader(5).is_leader
@@ -204,7 +204,7 @@ def test_status_members_barrier_transaction(cluster: Primitives) -> None:
 # ---- locks, blocking ----
 
 
-def test_a_lock_excludes_and_its_token_grows(cluster: Primitives, host: MachineHost) -> None:
+def test_a_lock_is_exclusive_and_its_tokens_increase(cluster: Primitives, host: MachineHost) -> None:
     with blocking(host) as other:
         with cluster.lock("x") as hold:
             assert other.lock("x").try_acquire() is None
@@ -241,7 +241,7 @@ def test_a_waiter_gets_the_lock_when_it_is_released(cluster: Primitives, host: M
         assert got[0] > hold.token
 
 
-def test_a_ttl_hold_is_renewed_and_one_without_renewal_runs_out(cluster: Primitives) -> None:
+def test_a_ttl_hold_is_renewed_by_default_and_expires_without_renewal(cluster: Primitives) -> None:
     with cluster.lock("kept", ttl=0.6) as kept, pytest.raises(errors.LockLost):
         first = kept.deadline
         with cluster.lock("runs-out", ttl=0.5, renew=False) as hold:
@@ -267,7 +267,7 @@ def test_reentrant_holds_share_a_token_and_each_is_left(cluster: Primitives) -> 
     assert not cluster.lock("x").locked()
 
 
-def test_release_by_handle_and_as_a_decorator(cluster: Primitives) -> None:
+def test_a_lock_works_with_explicit_release_as_a_decorator_and_as_a_block(cluster: Primitives) -> None:
     lock = cluster.lock("x")
     with pytest.raises(errors.NotHolder):
         lock.release()
@@ -286,7 +286,7 @@ def test_release_by_handle_and_as_a_decorator(cluster: Primitives) -> None:
     assert not lock.locked()
 
 
-def test_a_broken_lock_is_found_out_by_verify_and_at_the_blocks_end(cluster: Primitives) -> None:
+def test_a_broken_lock_raises_lock_lost_from_verify_and_on_block_exit(cluster: Primitives) -> None:
     with pytest.raises(errors.LockLost), cluster.lock("x") as hold:
         assert cluster.lock("x").break_("stuck") is True
         assert cluster.lock("x").break_("stuck") is False
@@ -294,7 +294,9 @@ def test_a_broken_lock_is_found_out_by_verify_and_at_the_blocks_end(cluster: Pri
             hold.verify()
 
 
-def test_verify_asks_the_cluster_and_believes_it(cluster: Primitives, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verify_queries_the_cluster_and_detects_a_loss_that_check_misses(
+    cluster: Primitives, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(errors.LockLost), cluster.lock("x") as hold:
         hold.verify()
         monkeypatch.setattr(cluster, "query", lambda *asked, **options: False)
@@ -302,7 +304,7 @@ def test_verify_asks_the_cluster_and_believes_it(cluster: Primitives, monkeypatc
         hold.verify()
 
 
-def test_a_body_that_raises_keeps_its_exception(cluster: Primitives) -> None:
+def test_an_exception_in_a_lock_block_is_not_replaced_by_lock_lost(cluster: Primitives) -> None:
     with pytest.raises(ZeroDivisionError), cluster.lock("x"):
         cluster.lock("x").break_("stuck")
         raise ZeroDivisionError
@@ -315,7 +317,7 @@ def test_closing_frees_locks_at_once(cluster: Primitives, host: MachineHost) -> 
     assert cluster.lock("x").try_acquire() is not None
 
 
-def test_ctrl_c_while_acquiring_leaves_no_ghost(cluster: Primitives, host: MachineHost) -> None:
+def test_ctrl_c_during_acquire_withdraws_the_waiter(cluster: Primitives, host: MachineHost) -> None:
     with blocking(host) as other:
         hold = other.lock("x").acquire()
 
@@ -337,7 +339,7 @@ def test_ctrl_c_while_acquiring_leaves_no_ghost(cluster: Primitives, host: Machi
 
 
 @on_both_backends
-async def test_an_async_lock_is_taken_and_given_back(
+async def test_an_async_lock_works_as_a_reentrant_block_and_as_a_decorator(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]
 ) -> None:
     async with awaited(host) as cluster:
@@ -374,7 +376,7 @@ async def test_the_body_is_cancelled_when_the_hold_is_lost(
 
 
 @pytest.mark.backend("asyncio")
-async def test_cancelled_at_every_await_of_a_lock_nothing_stays_held(host: MachineHost) -> None:
+async def test_asyncio_cancellation_of_a_lock_block_leaves_nothing_held(host: MachineHost) -> None:
     async def use(cluster: AsyncPrimitives) -> None:
         async with cluster.lock("x", ttl=5):
             await cluster.kv.put("k", b"v")
@@ -393,7 +395,7 @@ async def test_cancelled_at_every_await_of_a_lock_nothing_stays_held(host: Machi
         assert not await cluster.lock("x").locked()
 
 
-async def test_cancelled_at_every_checkpoint_from_trio_nothing_stays_held(host: MachineHost) -> None:
+async def test_trio_cancellation_of_a_lock_block_leaves_nothing_held(host: MachineHost) -> None:
     async with awaited(host) as cluster:
         for steps in range(50):
             with trio.move_on_after((steps % 25) * 0.0002):

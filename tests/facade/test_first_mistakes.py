@@ -12,7 +12,7 @@ from tauraft.testing import AsyncMemoryCluster, MemoryCluster
 
 
 @pytest.mark.backend("asyncio")
-async def test_with_in_place_of_async_with_is_told() -> None:
+async def test_plain_with_on_an_async_object_raises_a_helpful_type_error() -> None:
     cluster: Any
     async with AsyncMemoryCluster() as cluster:
         for entered in (tauraft.AsyncCluster("/raft/x"), cluster.lock("l"), cluster.kv.watch("k")):
@@ -20,7 +20,7 @@ async def test_with_in_place_of_async_with_is_told() -> None:
                 pass
 
 
-def test_async_with_in_place_of_with_is_told() -> None:
+def test_async_with_on_a_blocking_object_raises_a_helpful_type_error() -> None:
     async def enter(blocking: Any) -> None:
         async with blocking:
             pass
@@ -44,13 +44,13 @@ def test_async_with_in_place_of_with_is_told() -> None:
         ("/raft/../..", "/raft/my-app"),
     ],
 )
-def test_a_wrong_namespace_is_told_with_the_right_one(typed: str, meant: str) -> None:
+def test_an_invalid_namespace_error_suggests_a_valid_name(typed: str, meant: str) -> None:
     with pytest.raises(tauraft.InvalidNamespace, match=f"use a name like {meant}$"):
         tauraft.Cluster(typed)
     assert tauraft.Cluster(meant).namespace == meant
 
 
-def test_too_much_at_once_is_told_with_what_was_given_and_the_limit() -> None:
+def test_too_large_errors_for_items_and_jobs_state_the_limit() -> None:
     too_many = pytest.raises(
         tauraft.TooLarge, match=r"10,001 .* one transaction takes at most 10,000; nothing was sent"
     )

@@ -143,7 +143,7 @@ def in_child(work: Callable[[], str]) -> str:
     return said
 
 
-def test_every_method_of_every_handle_says_in_a_forked_child_whose_it_is(cluster: Primitives) -> None:
+def test_every_handle_method_raises_forked_process_in_a_forked_child(cluster: Primitives) -> None:
     here = handles(cluster)
 
     def work() -> str:
@@ -167,7 +167,7 @@ HOLDS = ("Hold", "RwHold", "Permit", "Term", "Membership", "Lease", "Partition",
 
 
 @pytest.mark.middle
-def test_a_child_can_start_what_its_parent_started_and_has_nothing_that_the_parent_holds() -> None:
+def test_a_forked_child_can_restart_the_cluster_and_inherits_no_holds_or_ids() -> None:
     with tauraft.Cluster("/raft/forked", storage="memory") as cluster:
         here, ids = handles(cluster), cluster.ids("i")
         first = ids.next()
@@ -193,7 +193,7 @@ def test_a_child_can_start_what_its_parent_started_and_has_nothing_that_the_pare
 
 
 @pytest.mark.parametrize("on_close", ["stay", "leave"])
-def test_a_child_does_not_take_itself_for_its_parents_member(on_close: Literal["stay", "leave"]) -> None:
+def test_a_forked_child_cannot_read_or_close_its_parents_membership(on_close: Literal["stay", "leave"]) -> None:
     """Otherwise, every worker that is forked after ``start()`` would believe that it is the leader."""
     with tauraft.Cluster("/raft/forked", storage="memory", on_close=on_close) as cluster:
         assert cluster.is_leader
@@ -204,7 +204,7 @@ def test_a_child_does_not_take_itself_for_its_parents_member(on_close: Literal["
         assert cluster.is_leader
 
 
-def test_a_child_that_leaves_its_parents_block_is_told_and_its_own_error_goes_on(cluster: Primitives) -> None:
+def test_leaving_a_parents_block_in_a_child_raises_but_hides_no_exception(cluster: Primitives) -> None:
     def leave(error: type[BaseException] | None) -> str:
         try:
             with blocks.pop():
@@ -232,7 +232,7 @@ def test_a_child_that_leaves_its_parents_block_is_told_and_its_own_error_goes_on
     hold.verify()
 
 
-def test_the_walk_knows_every_handle_there_is() -> None:
+def test_the_fork_tests_cover_every_handle_class() -> None:
     found = set()
     packages = [module.name for module in pkgutil.iter_modules(tauraft_primitives.__path__) if module.ispkg]
     for name in ("tauraft.holds.blocking", *(f"tauraft_primitives.{package}._blocking" for package in packages)):

@@ -89,7 +89,7 @@ USES: dict[str, Callable[[Cluster], object]] = {
 
 @pytest.mark.middle
 @pytest.mark.parametrize("use", USES)
-def test_whatever_a_child_of_a_fork_in_c_uses_says_so(cluster: Cluster, use: str) -> None:
+def test_every_use_after_a_fork_in_c_raises_forked_process(cluster: Cluster, use: str) -> None:
     def work() -> bool:
         with suppress(errors.ForkedProcess):
             USES[use](cluster)
@@ -101,7 +101,7 @@ def test_whatever_a_child_of_a_fork_in_c_uses_says_so(cluster: Cluster, use: str
 
 
 @pytest.mark.middle
-def test_a_child_of_a_fork_in_c_is_told_and_can_make_its_own(cluster: Cluster) -> None:
+def test_a_child_of_a_fork_in_c_can_start_its_own_cluster(cluster: Cluster) -> None:
     def work() -> bool:
         with Cluster("/raft/x", storage="memory") as own:
             own.kv.put("k", b"own")
@@ -113,7 +113,7 @@ def test_a_child_of_a_fork_in_c_is_told_and_can_make_its_own(cluster: Cluster) -
 
 
 @pytest.mark.middle
-def test_a_child_that_exits_as_python_does_waits_for_nothing(cluster: Cluster) -> None:
+def test_the_exit_handler_does_not_hang_in_a_child_of_a_fork_in_c(cluster: Cluster) -> None:
     def work() -> bool:
         engine._at_exit()
         return True
@@ -122,7 +122,7 @@ def test_a_child_that_exits_as_python_does_waits_for_nothing(cluster: Cluster) -
     assert cluster.kv.get("k").value == b"v"
 
 
-def test_the_first_use_in_the_child_closes_its_copies(tmp_path: Path) -> None:
+def test_noticing_a_fork_closes_only_the_childs_copies_of_descriptors(tmp_path: Path) -> None:
     directory = prepare(tmp_path)
     assert directory.try_lock()
     here = presence.Presence(str(tmp_path), Random(1))
@@ -141,7 +141,7 @@ def test_the_first_use_in_the_child_closes_its_copies(tmp_path: Path) -> None:
     theirs.close()
 
 
-def test_a_child_that_never_uses_it_keeps_nothing_from_the_next_process(tmp_path: Path) -> None:
+def test_an_idle_child_does_not_keep_the_data_directory_locked(tmp_path: Path) -> None:
     directory, here = prepare(tmp_path), presence.Presence(str(prepare(tmp_path).path), Random(1))
     assert directory.try_lock()
     read, write = os.pipe()

@@ -99,7 +99,7 @@ async def test_an_async_cluster_runs_each_kind_of_function_to_its_end(kind: str)
 
 
 @pytest.mark.parametrize("kind", ["coroutine", "generator"])
-def test_a_blocking_cluster_refuses_what_its_call_does_not_run(kind: str) -> None:
+def test_a_blocking_cluster_refuses_functions_that_return_coroutines_or_generators(kind: str) -> None:
     work = Work()
     function = plainly(getattr(work, kind))
     with MemoryCluster() as cluster:
@@ -219,7 +219,7 @@ class Textless(Exception):
     ],
     ids=["no text", "no UTF-8", "NUL", "long", "empty"],
 )
-def test_whatever_the_text_of_an_exception_is_what_raised_it_has_failed(
+def test_an_exception_with_any_message_fails_its_cron_run_or_claim(
     error: Exception, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """If formatting the error failed, the cron run would stay RUNNING and the item claimed until the process exits."""
@@ -258,7 +258,7 @@ def test_a_callback_that_returns_a_coroutine_is_an_error(caplog: pytest.LogCaptu
             wait_until(lambda: "returned a coroutine" in caplog.text, "it is said", timeout_s=5)
 
 
-def test_a_plugin_whose_answer_is_a_coroutine_permits_nothing() -> None:
+def test_an_authorize_hook_that_returns_a_coroutine_denies_the_request() -> None:
     class Plugin:
         @tauraft.hookimpl
         def tauraft_authorize(self) -> Any:
@@ -269,7 +269,7 @@ def test_a_plugin_whose_answer_is_a_coroutine_permits_nothing() -> None:
     assert calls.failures.count == 1
 
 
-def test_a_command_of_a_plugin_that_only_makes_a_coroutine_does_not_end_well(
+def test_a_plugin_cli_command_that_returns_a_coroutine_exits_with_2(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = click.Command("mine", callback=Work().coroutine)
@@ -281,7 +281,7 @@ def test_a_command_of_a_plugin_that_only_makes_a_coroutine_does_not_end_well(
 
 
 @pytest.mark.parametrize("kind", ["coroutine", "plain"])
-def test_measurements_that_go_nowhere_are_an_error_of_the_plugin(kind: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_invalid_metrics_hook_is_logged_as_a_plugin_failure(kind: str, caplog: pytest.LogCaptureFixture) -> None:
     """The metrics hook is either a coroutine function, or returns a callable that does not accept samples."""
 
     class Plugin:

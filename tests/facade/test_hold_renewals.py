@@ -46,7 +46,7 @@ async def claims(cluster: AsyncMemoryCluster, blocks: AsyncExitStack) -> list[An
 
 
 @pytest.mark.parametrize("kind", ["locks", "leases", "claims"])
-def test_all_are_kept_by_few_commands(kind: str, renewals: list[None]) -> None:
+def test_many_holds_are_renewed_with_few_commands(kind: str, renewals: list[None]) -> None:
     async def story() -> None:
         async with AsyncMemoryCluster() as cluster, AsyncExitStack() as blocks:
             holds = await {
@@ -63,7 +63,7 @@ def test_all_are_kept_by_few_commands(kind: str, renewals: list[None]) -> None:
 
 
 @pytest.mark.backend("asyncio")
-async def test_one_that_is_over_is_lost_alone() -> None:
+async def test_a_failed_renewal_loses_only_the_affected_holds() -> None:
     async with AsyncMemoryCluster() as cluster:
         holds = await locks(cluster)
         for number in (7, 200):
@@ -73,7 +73,7 @@ async def test_one_that_is_over_is_lost_alone() -> None:
         assert [number for number, hold in enumerate(holds) if hold.lost.is_set()] == [7, 200]
 
 
-def test_what_the_cluster_has_no_room_for_is_sent_again_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renewals_refused_as_overloaded_are_retried_before_the_holds_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     submit, refused = Session.submit, 0
 
     def full(self: Session, payload: bytes, **options: Any) -> Any:
@@ -115,7 +115,7 @@ async def test_holds_are_kept_although_the_session_may_send_no_more_commands(mon
 
 
 @pytest.mark.backend("asyncio")
-async def test_a_claim_that_is_extended_for_less_is_renewed_in_time() -> None:
+async def test_a_claim_extended_to_a_shorter_visibility_is_renewed_in_time() -> None:
     async with AsyncMemoryCluster() as cluster:
         await cluster.queue("jobs").put(b"job")
         async with cluster.queue("jobs").claim(visibility=60) as job:

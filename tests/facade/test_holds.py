@@ -50,9 +50,7 @@ def other(host: MachineHost, cluster: Primitives) -> Iterator[Primitives]:
 # ---- several locks at once ----
 
 
-def test_lock_all_gives_a_hold_for_each_name_and_takes_them_back_together(
-    cluster: Primitives, other: Primitives
-) -> None:
+def test_lock_all_returns_a_hold_per_name_and_releases_the_rest_on_exit(cluster: Primitives, other: Primitives) -> None:
     with cluster.lock_all(["b", "a"]) as held:
         assert list(held) == ["b", "a"]
         assert len({hold.token for hold in held.values()}) == 2
@@ -65,7 +63,7 @@ def test_lock_all_gives_a_hold_for_each_name_and_takes_them_back_together(
     wait_until(lambda: not other.lock("b").locked(), "b is free too", timeout_s=5)
 
 
-def test_lock_all_waits_for_all_and_gives_up_with_none(cluster: Primitives, other: Primitives) -> None:
+def test_lock_all_waits_for_all_locks_and_holds_none_after_a_timeout(cluster: Primitives, other: Primitives) -> None:
     with other.lock("b"):
         with pytest.raises(errors.WaitTimeout):
             cluster.lock_all(["a", "b"]).acquire(timeout=0.05)
@@ -99,7 +97,7 @@ def test_the_holder_of_a_broken_lock_is_notified_before_the_next_waiter_gets_it(
 
 @pytest.mark.parametrize("bound", ["of the session's own", "of what the cluster keeps for it"])
 @pytest.mark.parametrize("kind", ["a lock", "an item"])
-def test_what_was_given_back_while_there_was_no_room_is_so_once_there_is(
+def test_a_release_or_ack_refused_as_overloaded_is_retried_in_the_background(
     cluster: Primitives, other: Primitives, monkeypatch: pytest.MonkeyPatch, kind: str, bound: str
 ) -> None:
     """Without a retry, the lock would stay held until the process exits, and the item would be processed twice."""
@@ -118,7 +116,7 @@ def test_what_was_given_back_while_there_was_no_room_is_so_once_there_is(
     wait_until(lambda: not (other.lock("x").locked() or other.queue("q").len()), "it is given back", timeout_s=5)
 
 
-def test_who_could_not_ask_to_be_told_that_another_is_to_have_it_asks_again(
+def test_a_partition_retries_its_handover_wait_after_overloaded(
     cluster: Primitives, other: Primitives, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     submit, refused = Session.submit, set()
@@ -138,7 +136,7 @@ def test_who_could_not_ask_to_be_told_that_another_is_to_have_it_asks_again(
             wait_until(lambda: any(partition.lost.is_set() for partition in held), "one is called for", timeout_s=5)
 
 
-def test_one_that_is_broken_before_its_holder_has_it_is_taken_again_at_once(
+def test_a_lock_broken_before_acquire_returns_is_acquired_again_at_once(
     cluster: Primitives, other: Primitives, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the caller did not release the broken lock first, it would wait for its own hold until the ttl expires."""
@@ -157,7 +155,7 @@ def test_one_that_is_broken_before_its_holder_has_it_is_taken_again_at_once(
     assert waiting.value().token > broken[0]
 
 
-def test_a_broken_one_of_lock_all_comes_out_as_lost_and_the_others_are_given_back(
+def test_lock_all_raises_lock_lost_for_a_broken_lock_and_releases_the_others(
     cluster: Primitives, other: Primitives
 ) -> None:
     with pytest.raises(errors.LockLost), cluster.lock_all(["a", "b"]) as held:
@@ -220,13 +218,13 @@ def test_wrong_use_is_refused_before_anything_is_sent(
 # ---- waiting ----
 
 
-def test_what_is_printed_says_what_it_is(cluster: Primitives) -> None:
+def test_repr_identifies_a_hold_and_a_cluster(cluster: Primitives) -> None:
     hold = cluster.lock("x").acquire()
     assert repr(hold) == f"<Hold of lock 'x', token {hold.token}>"
     assert repr(cluster) == f"<Primitives {cluster.namespace}>"
 
 
-def test_who_pickles_what_belongs_to_a_cluster_is_told_what_to_send_instead(cluster: Primitives) -> None:
+def test_pickling_a_handle_raises_and_says_what_to_send_instead(cluster: Primitives) -> None:
     """This happens when a handle is passed as an argument to a task queue or a process pool."""
     lock = cluster.lock("x")
     hold = lock.acquire()
@@ -235,7 +233,7 @@ def test_who_pickles_what_belongs_to_a_cluster_is_told_what_to_send_instead(clus
             pickle.dumps(thing)
 
 
-def test_a_wait_that_ran_out_says_for_what(cluster: Primitives, other: Primitives) -> None:
+def test_wait_timeout_names_the_lock_or_semaphore(cluster: Primitives, other: Primitives) -> None:
     other.lock("report").acquire()
     other.semaphore("pool", 1).acquire()
     for patience in (0, 0.01):
@@ -273,7 +271,7 @@ USES: dict[str, Callable[[Any, Any], Any]] = {
     "function", [awaited_work, generator, async_generator, 5], ids=["async", "generator", "async generator", "5"]
 )
 @pytest.mark.parametrize("use", USES.values(), ids=USES)
-def test_a_function_that_its_call_would_not_run_is_refused(
+def test_coroutine_functions_generators_and_non_callables_are_refused(
     cluster: Primitives, use: Callable[[Any, Any], Any], function: object
 ) -> None:
     """Otherwise, the call would only create a coroutine or generator, whose body would run without the lock."""
@@ -282,7 +280,7 @@ def test_a_function_that_its_call_would_not_run_is_refused(
 
 
 @pytest.mark.parametrize("use", [use for name, use in USES.items() if name != "lock"])
-def test_a_function_that_cannot_be_called_is_refused_before_its_time(
+def test_a_function_with_a_wrong_signature_is_refused_before_its_first_call(
     cluster: Primitives, use: Callable[[Any, Any], Any]
 ) -> None:
     """Otherwise, a wrong signature would fail only at the first call, which may be at night or during a failover."""
@@ -296,7 +294,7 @@ def test_an_async_lock_decorates_no_generators(host: MachineHost, function: Call
         awaited(host).lock("x")(function)
 
 
-def test_a_deadlock_is_told_to_the_younger_of_two_threads(cluster: Primitives, other: Primitives) -> None:
+def test_a_deadlock_between_two_threads_raises_in_exactly_one(cluster: Primitives, other: Primitives) -> None:
     both_hold = threading.Barrier(2)
 
     def nested(mine: Primitives, first: str, second: str) -> str:
@@ -315,7 +313,7 @@ def test_a_deadlock_is_told_to_the_younger_of_two_threads(cluster: Primitives, o
     assert set(deadlock.cycle) == {"a", "b"}
 
 
-def test_to_wait_for_oneself_for_ever_is_told_and_with_a_time_out_it_runs_out(cluster: Primitives) -> None:
+def test_reacquiring_an_own_lock_raises_deadlock_or_with_a_timeout_wait_timeout(cluster: Primitives) -> None:
     with cluster.lock("a"):
         with pytest.raises(errors.Deadlock):
             cluster.lock("a").acquire()
@@ -324,7 +322,7 @@ def test_to_wait_for_oneself_for_ever_is_told_and_with_a_time_out_it_runs_out(cl
         assert cluster.lock("a").try_acquire() is None
 
 
-def test_a_wait_that_lasts_says_who_keeps_it(
+def test_a_long_wait_logs_the_holder_and_the_queue_position(
     cluster: Primitives, other: Primitives, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(holds, "REMIND_AFTER_S", 0.05)
@@ -345,13 +343,13 @@ def test_a_wait_that_lasts_says_who_keeps_it(
     assert len(said) == 2, "each client says it once"
 
 
-def test_a_short_wait_says_nothing(cluster: Primitives, other: Primitives, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_short_wait_logs_nothing(cluster: Primitives, other: Primitives, caplog: pytest.LogCaptureFixture) -> None:
     with other.lock("x"), pytest.raises(errors.WaitTimeout):
         cluster.lock("x").acquire(timeout=0.05)
     assert not caplog.records
 
 
-def test_nobody_holds_a_lock_that_cools_down() -> None:
+def test_the_queue_position_of_a_lock_without_a_holder_says_held_by_nobody() -> None:
     assert holds.position_in_words(QueuePosition(None, None, None, 3)) == "held by nobody now; 3 ahead of you"
 
 
@@ -379,7 +377,7 @@ def end_session(cluster: Any, host: MachineHost) -> None:
 
 @pytest.mark.parametrize("loop", ["asyncio", "trio"])
 @pytest.mark.parametrize("kind", ["lock", "lock_all", "semaphore", "rwlock"])
-def test_every_kind_of_block_is_cut_short_when_it_is_lost(host: MachineHost, loop: str, kind: str) -> None:
+def test_every_kind_of_async_block_is_cancelled_when_its_hold_is_lost(host: MachineHost, loop: str, kind: str) -> None:
     async def story(sleep: Callable[[float], Awaitable[object]]) -> None:
         async with awaited(host) as cluster:
             blocks: dict[str, Any] = {
@@ -400,7 +398,7 @@ def test_every_kind_of_block_is_cut_short_when_it_is_lost(host: MachineHost, loo
 
 
 @pytest.mark.parametrize("kind", ["lock", "lock_all", "semaphore", "rwlock"])
-def test_every_kind_of_blocking_block_raises_at_its_end_when_it_was_lost(host: MachineHost, kind: str) -> None:
+def test_every_kind_of_sync_block_raises_lock_lost_on_exit_after_a_loss(host: MachineHost, kind: str) -> None:
     with blocking(host) as cluster:
         blocks: dict[str, Any] = {
             "lock": cluster.lock("x"),
@@ -438,7 +436,7 @@ def test_permits_are_counted_over_all_sessions(cluster: Primitives, other: Primi
         assert semaphore.info().available == 0
 
 
-def test_another_number_is_a_mismatch_until_it_is_resized(cluster: Primitives, other: Primitives) -> None:
+def test_a_different_semaphore_size_raises_mismatch_until_resize(cluster: Primitives, other: Primitives) -> None:
     first = cluster.semaphore("s", 1)
     with first, pytest.raises(errors.Mismatch):
         other.semaphore("s", 2).acquire(timeout=5)
@@ -451,7 +449,7 @@ def test_another_number_is_a_mismatch_until_it_is_resized(cluster: Primitives, o
         first.acquire(timeout=0.05)
 
 
-def test_closing_gives_permits_and_readers_back(cluster: Primitives, host: MachineHost) -> None:
+def test_close_releases_semaphore_permits_and_write_locks(cluster: Primitives, host: MachineHost) -> None:
     leaving = blocking(host).start()
     leaving.semaphore("s", 1).acquire()
     leaving.rwlock("r").write.acquire()

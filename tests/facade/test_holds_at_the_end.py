@@ -52,7 +52,7 @@ def started(host: MachineHost) -> Primitives:
     return Primitives("/raft/test", Caller(host.open, timeout=5, session_ttl=10, label=None)).start()
 
 
-def test_a_hold_is_lost_when_its_facade_is_closed_before_the_lock_goes_to_the_next() -> None:
+def test_close_marks_holds_as_lost_before_the_cluster_releases_them() -> None:
     host = MachineHost([Locks, Semaphores])
     with closing(started(host)) as other:
         cluster = started(host)
@@ -78,7 +78,7 @@ def test_a_hold_is_lost_when_its_facade_is_closed_before_the_lock_goes_to_the_ne
         assert not cluster.session.lost.is_set(), "given back, not lost"
 
 
-def test_a_hold_is_lost_and_its_callers_are_told_why_when_the_node_stops() -> None:
+def test_a_node_failure_loses_the_holds_and_raises_shutdown_with_the_cause() -> None:
     host = FailingHost()
     cluster = started(host)
     hold, permit = cluster.lock("x").acquire(), cluster.semaphore("s", 1).acquire()
@@ -104,7 +104,7 @@ def test_a_hold_is_lost_and_its_callers_are_told_why_when_the_node_stops() -> No
     cluster.close()
 
 
-def test_a_hold_is_nothing_in_a_forked_child() -> None:
+def test_hold_check_raises_forked_process_in_a_forked_child() -> None:
     with closing(started(MachineHost([Locks]))) as cluster:
         hold = cluster.lock("x").acquire()
         child = os.fork()
@@ -120,7 +120,7 @@ def test_a_hold_is_nothing_in_a_forked_child() -> None:
         hold.check()
 
 
-def test_a_loop_that_stops_before_it_woke_the_engine_keeps_nobody_else_waiting() -> None:
+def test_a_loop_that_stops_before_waking_the_engine_does_not_block_other_posts() -> None:
     engine = Engine()
     engine.start()
     loop = asyncio.new_event_loop()
@@ -141,7 +141,7 @@ def test_a_loop_that_stops_before_it_woke_the_engine_keeps_nobody_else_waiting()
         engine.stop()
 
 
-def test_the_clients_clock_counts_while_the_machine_sleeps() -> None:
+def test_the_client_clock_is_boottime_where_available() -> None:
     wanted = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
     assert wanted == engine_room._CLOCK
     assert abs(engine_room.boottime_ns() - time.clock_gettime_ns(wanted)) < 10**9

@@ -82,7 +82,7 @@ def test_since_revision_is_exclusive_and_events_of_one_revision_stay_together(cl
         watch.next(0.01)
 
 
-def test_a_watch_older_than_what_is_remembered_gets_one_resync_and_goes_on(
+def test_a_watch_from_a_compacted_revision_gets_one_resync_and_continues(
     cluster: Primitives, host: MachineHost
 ) -> None:
     assert host.replica is not None
@@ -103,7 +103,7 @@ def test_a_watch_older_than_what_is_remembered_gets_one_resync_and_goes_on(
     assert caught.value.oldest > first
 
 
-def test_reads_at_an_older_revision(cluster: Primitives) -> None:
+def test_get_at_revision_returns_the_value_of_that_revision(cluster: Primitives) -> None:
     kv = cluster.kv
     revisions = [kv.put("k", str(number)) for number in range(3)]
     kv.delete("k")
@@ -114,7 +114,7 @@ def test_reads_at_an_older_revision(cluster: Primitives) -> None:
         kv.get("k", at_revision=revisions[-1] + 1_000)
 
 
-def test_what_compare_failed_found_is_an_entry(cluster: Primitives) -> None:
+def test_compare_failed_carries_the_current_entry(cluster: Primitives) -> None:
     cluster.kv.put("k", b"1")
     with pytest.raises(errors.CompareFailed) as caught:
         cluster.kv.put("k", b"2", if_absent=True)
@@ -122,7 +122,7 @@ def test_what_compare_failed_found_is_an_entry(cluster: Primitives) -> None:
     assert caught.value.entry.value == b"1"
 
 
-def test_all_keys_are_fetched_where_no_limit_says_otherwise(
+def test_keys_and_items_fetch_all_pages_unless_a_limit_is_given(
     cluster: Primitives, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tauraft_plugins.kv.fsm.MAX_PAGE", 10)
@@ -176,7 +176,7 @@ def test_a_fenced_write_is_refused_once_the_hold_is_gone(cluster: Primitives) ->
     assert entry.value == b"1"
 
 
-def test_a_batch_says_when_it_is_full(cluster: Primitives) -> None:
+def test_a_full_batch_raises_too_large(cluster: Primitives) -> None:
     with cluster.kv.batch() as batch:
         for number in range(MAX_BATCH_WRITES):
             batch.put(str(number), b"")
@@ -193,7 +193,7 @@ def test_a_batch_says_when_it_is_full(cluster: Primitives) -> None:
 # ---- leases ----
 
 
-def test_a_lease_lives_while_it_is_kept_and_takes_its_keys_along(cluster: Primitives) -> None:
+def test_a_lease_renews_inside_its_block_and_deletes_its_keys_on_exit(cluster: Primitives) -> None:
     with cluster.kv.watch() as watch:
         with cluster.lease(0.6) as lease:
             cluster.kv.put("k", b"v", attach=lease)
@@ -231,7 +231,9 @@ def test_keys_of_a_session_and_of_its_leases_expire_with_it_in_one_revision(
         assert gone[0].revision == gone[1].revision
 
 
-def test_a_lease_goes_to_another_session(cluster: Primitives, host: MachineHost) -> None:
+def test_a_transferred_lease_is_adopted_by_another_session_with_its_keys(
+    cluster: Primitives, host: MachineHost
+) -> None:
     with blocking(host) as other:
         lease = other.lease(5)
         other.kv.put("k", b"", attach=lease)
@@ -250,7 +252,7 @@ def test_a_lease_goes_to_another_session(cluster: Primitives, host: MachineHost)
         cluster.lease(5, adopt=lease.id)
 
 
-def test_a_lease_that_was_lost_says_so_at_the_end_of_its_block(cluster: Primitives, host: MachineHost) -> None:
+def test_a_lost_lease_raises_lock_lost_on_block_exit(cluster: Primitives, host: MachineHost) -> None:
     with pytest.raises(errors.LockLost), cluster.lease(5) as lease:
         cluster.transaction(*[_revoke(lease)])
         with pytest.raises(errors.LockLost):
@@ -264,7 +266,7 @@ def _revoke(lease: Any) -> Any:
 
 
 @pytest.mark.backend("asyncio")
-async def test_cancelled_while_it_is_granted_no_lease_stays(host: MachineHost) -> None:
+async def test_a_cancelled_lease_request_leaves_no_lease(host: MachineHost) -> None:
     async with AsyncPrimitives(NAMESPACE, AsyncCaller(host.open, timeout=5, session_ttl=10, label="test")) as cluster:
         for steps in range(40):
             task = asyncio.create_task(cluster.lease(60))

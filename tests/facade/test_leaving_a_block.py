@@ -51,7 +51,7 @@ def cluster(host: MachineHost) -> Iterator[Primitives]:
         yield cluster
 
 
-def test_it_returns_before_the_release_is_committed_and_queries_that_follow_see_it(
+def test_block_exit_returns_before_the_release_commits_and_later_queries_see_it(
     cluster: Primitives, host: MachineHost
 ) -> None:
     replica = host.replica
@@ -69,7 +69,7 @@ def test_it_returns_before_the_release_is_committed_and_queries_that_follow_see_
         assert other.lock("x").try_acquire() is not None
 
 
-def test_who_takes_it_again_at_once_gets_it(cluster: Primitives) -> None:
+def test_a_lock_can_be_reacquired_immediately_after_block_exit(cluster: Primitives) -> None:
     tokens = []
     for _ in range(50):
         with cluster.lock("x", timeout=0) as hold, cluster.lock_all(["y", "z"], timeout=0):
@@ -77,7 +77,9 @@ def test_who_takes_it_again_at_once_gets_it(cluster: Primitives) -> None:
     assert tokens == sorted(set(tokens))
 
 
-def test_a_release_that_came_later_than_the_next_acquire_is_no_deadlock(cluster: Primitives, host: MachineHost) -> None:
+def test_a_release_overtaken_by_the_next_acquire_causes_no_false_deadlock(
+    cluster: Primitives, host: MachineHost
+) -> None:
     replica = host.replica
     assert isinstance(replica, SlowReplica)
     with cluster.lock("x") as first:
@@ -89,7 +91,9 @@ def test_a_release_that_came_later_than_the_next_acquire_is_no_deadlock(cluster:
     assert again.value().token > first.token
 
 
-def test_a_release_that_comes_late_makes_no_deadlock_with_others_either(cluster: Primitives, host: MachineHost) -> None:
+def test_a_delayed_release_causes_no_false_deadlock_with_another_session(
+    cluster: Primitives, host: MachineHost
+) -> None:
     replica = host.replica
     assert isinstance(replica, SlowReplica)
     with blocking(host) as other:
@@ -107,6 +111,6 @@ def test_a_release_that_comes_late_makes_no_deadlock_with_others_either(cluster:
         assert mine.value().token > theirs.token
 
 
-def test_who_waits_for_itself_is_told_so(cluster: Primitives) -> None:
+def test_reacquiring_a_lock_inside_its_block_raises_deadlock(cluster: Primitives) -> None:
     with cluster.lock("x"), pytest.raises(errors.Deadlock):
         cluster.lock("x").acquire()

@@ -32,7 +32,7 @@ async def holding_async(block: Any) -> AsyncIterator[None]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_one_thread_entered_another_gives_back(host: MachineHost, kind: str) -> None:
+def test_a_block_exited_on_another_thread_releases_its_hold(host: MachineHost, kind: str) -> None:
     take, wanted = KINDS[kind]
     with blocking(host) as cluster, blocking(host) as other, ThreadPoolExecutor(1) as thread:
         generator = holding(take(cluster))
@@ -43,7 +43,7 @@ def test_what_one_thread_entered_another_gives_back(host: MachineHost, kind: str
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.backend("asyncio")
-async def test_what_one_task_of_asyncio_entered_another_gives_back(host: MachineHost, kind: str) -> None:
+async def test_a_block_exited_in_another_asyncio_task_releases_its_hold(host: MachineHost, kind: str) -> None:
     take, wanted = KINDS[kind]
     async with awaited(host) as cluster, awaited(host) as other:
         generator = holding_async(take(cluster))
@@ -57,7 +57,7 @@ async def test_what_one_task_of_asyncio_entered_another_gives_back(host: Machine
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_what_one_task_of_trio_entered_another_gives_back(host: MachineHost, kind: str) -> None:
+async def test_a_block_exited_in_another_trio_task_releases_its_hold(host: MachineHost, kind: str) -> None:
     take, wanted = KINDS[kind]
     async with awaited(host) as cluster, awaited(host) as other:
         generator = holding_async(take(cluster))
@@ -75,7 +75,7 @@ async def test_what_one_task_of_trio_entered_another_gives_back(host: MachineHos
 @pytest.mark.parametrize(
     "shared", [lambda c: c.semaphore("s", 3), lambda c: c.rwlock("r").read], ids=["permits", "readers"]
 )
-def test_of_several_that_share_a_handle_each_gives_back_its_own(
+def test_blocks_that_share_a_handle_each_release_their_own_hold(
     host: MachineHost, shared: Callable[[Any], Any]
 ) -> None:
     """The blocks are entered on one thread and exited in a different order, one of them on another thread."""
@@ -91,7 +91,7 @@ def test_of_several_that_share_a_handle_each_gives_back_its_own(
         next(generators[2], None)
 
 
-def test_an_exit_stack_gives_back_on_another_thread(host: MachineHost) -> None:
+def test_an_exit_stack_closed_on_another_thread_releases_its_locks(host: MachineHost) -> None:
     with blocking(host) as cluster, ThreadPoolExecutor(1) as thread:
         stack = ExitStack()
         for name in ("a", "b"):

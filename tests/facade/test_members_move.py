@@ -23,7 +23,7 @@ from tauraft.simulator.world import World
 
 
 @pytest.mark.simulation(seed=5)
-async def test_a_linked_client_is_told_when_a_member_is_elsewhere(world: World) -> None:
+async def test_a_connected_client_is_notified_of_a_members_new_address(world: World) -> None:
     world.start_all()
     node = await world.wait_for_leader()
     async with world.network.transport("somebody") as transport:

@@ -31,7 +31,7 @@ def cluster(host: MachineHost) -> Iterator[Primitives]:
         yield cluster
 
 
-def test_the_object_goes_on_and_its_program_is_told(host: MachineHost) -> None:
+def test_a_lost_session_is_replaced_and_the_callback_gets_the_new_one(host: MachineHost) -> None:
     told: list[int] = []
 
     def tell(session: Session) -> None:
@@ -48,7 +48,7 @@ def test_the_object_goes_on_and_its_program_is_told(host: MachineHost) -> None:
         wait_until(lambda: told == [cluster.session.id], "it is told", timeout_s=5)
 
 
-def test_a_watch_misses_nothing(host: MachineHost, cluster: Primitives) -> None:
+def test_a_watch_misses_no_event_across_a_session_loss(host: MachineHost, cluster: Primitives) -> None:
     with blocking(host) as other, cluster.kv.watch(prefix="a") as watch:
         other.kv.put("a/1", b"")
         lost = cluster.session.lost
@@ -59,7 +59,7 @@ def test_a_watch_misses_nothing(host: MachineHost, cluster: Primitives) -> None:
         assert [watch.next(5).key for _ in range(3)] == ["a/1", "a/2", "a/3"]
 
 
-def test_who_waits_for_an_item_waits_on(host: MachineHost, cluster: Primitives) -> None:
+def test_a_waiting_claim_continues_in_the_next_session(host: MachineHost, cluster: Primitives) -> None:
     waits = InThread(lambda: cluster.queue("q").claim(timeout=None))
     wait_until(lambda: bool(cluster._caller.session._outstanding), "it waits", timeout_s=5)
     lost = cluster.session.lost
@@ -70,7 +70,9 @@ def test_who_waits_for_an_item_waits_on(host: MachineHost, cluster: Primitives) 
 
 
 @pytest.mark.parametrize("take", ["lock", "semaphore", "leadership"])
-def test_who_waits_waits_on(host: MachineHost, cluster: Primitives, take: str) -> None:
+def test_a_waiting_acquire_or_campaign_continues_in_the_next_session(
+    host: MachineHost, cluster: Primitives, take: str
+) -> None:
     def taken(of: Primitives) -> Any:
         makes: dict[str, Any] = {
             "lock": lambda: of.lock("x"),
@@ -89,9 +91,7 @@ def test_who_waits_waits_on(host: MachineHost, cluster: Primitives, take: str) -
         assert not waits.value().lost.is_set()
 
 
-def test_a_block_whose_lock_is_lost_cannot_write_and_the_thread_can_afterwards(
-    host: MachineHost, cluster: Primitives
-) -> None:
+def test_calls_raise_lock_lost_inside_a_lost_block_and_work_after_it(host: MachineHost, cluster: Primitives) -> None:
     with pytest.raises(errors.LockLost, match="'x'"), cluster.lock("x") as hold:
         end_session(host, cluster)
         assert hold.lost.wait(5)
@@ -105,7 +105,7 @@ def test_a_block_whose_lock_is_lost_cannot_write_and_the_thread_can_afterwards(
 
 
 @on_both_backends
-async def test_a_body_that_is_cut_short_may_go_on_outside(host: MachineHost) -> None:
+async def test_an_async_task_can_use_the_cluster_after_leaving_a_lost_block(host: MachineHost) -> None:
     async with awaited(host) as cluster:
         with pytest.raises(errors.LockLost):
             async with cluster.lock("x") as hold:
@@ -115,7 +115,7 @@ async def test_a_body_that_is_cut_short_may_go_on_outside(host: MachineHost) -> 
         await cluster.kv.put("a", b"")
 
 
-def test_a_grant_of_the_lost_session_is_not_taken_for_one_of_the_next(host: MachineHost, cluster: Primitives) -> None:
+def test_a_grant_requested_in_the_lost_session_raises_session_lost(host: MachineHost, cluster: Primitives) -> None:
     asked, before = cluster.now(), cluster.session.id
     end_session(host, cluster)
     wait_until(lambda: cluster.session.id > before, "another one is open", timeout_s=5)
@@ -123,7 +123,7 @@ def test_a_grant_of_the_lost_session_is_not_taken_for_one_of_the_next(host: Mach
         cluster.tenure(ttl=None, started=asked, renewal=None)
 
 
-def test_cron_functions_run_on(host: MachineHost, cluster: Primitives) -> None:
+def test_cron_functions_keep_running_in_the_next_session(host: MachineHost, cluster: Primitives) -> None:
     ran = threading.Semaphore(0)
 
     @cluster.cron("@every 1h", name="job")
@@ -139,7 +139,7 @@ def test_cron_functions_run_on(host: MachineHost, cluster: Primitives) -> None:
     assert ran.acquire(timeout=10)
 
 
-def test_a_worker_joins_the_others_again(host: MachineHost, cluster: Primitives) -> None:
+def test_a_partition_worker_rejoins_in_the_next_session(host: MachineHost, cluster: Primitives) -> None:
     with cluster.partitioner("p", 1) as worker:
         first = worker.next(5)
         end_session(host, cluster)
@@ -147,7 +147,7 @@ def test_a_worker_joins_the_others_again(host: MachineHost, cluster: Primitives)
         assert worker.next().token > first.token
 
 
-def test_a_member_comes_back_as_itself_under_a_new_token(host: MachineHost, cluster: Primitives) -> None:
+def test_a_group_member_rejoins_with_the_same_id_and_a_new_token(host: MachineHost, cluster: Primitives) -> None:
     with blocking(host) as other, other.group("g").watch() as watched:
         watched.next(5)
         with cluster.group("g").join(b"one", id="a") as me:
@@ -186,7 +186,9 @@ def returns(cluster: Primitives, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return held
 
 
-def test_a_member_that_has_left_does_not_come_back(host: MachineHost, cluster: Primitives, returns: list[Any]) -> None:
+def test_a_group_member_that_has_left_does_not_rejoin(
+    host: MachineHost, cluster: Primitives, returns: list[Any]
+) -> None:
     with blocking(host) as other, other.group("g").watch() as watched:
         watched.next(5)
         gone, going = cluster.group("g").join(id="gone"), cluster.group("g").join(id="going")
@@ -218,7 +220,7 @@ def test_a_member_whose_id_another_has_taken_stays_lost(
             me.check()
 
 
-def test_none_follows_when_the_object_is_closed(host: MachineHost) -> None:
+def test_close_opens_no_next_session_and_does_not_signal_a_loss(host: MachineHost) -> None:
     cluster = blocking(host).start()
     last = cluster.session
     cluster.close()
@@ -227,7 +229,7 @@ def test_none_follows_when_the_object_is_closed(host: MachineHost) -> None:
         cluster.kv.put("a", b"")
 
 
-def test_threads_that_share_a_worker_join_again_as_one(host: MachineHost, cluster: Primitives) -> None:
+def test_threads_that_share_a_partitioner_rejoin_as_one_worker(host: MachineHost, cluster: Primitives) -> None:
     with cluster.partitioner("p", 4) as worker:
         first = [worker.next(5) for _ in range(4)]
         waiting = [InThread(worker.next) for _ in range(4)]
@@ -239,7 +241,7 @@ def test_threads_that_share_a_worker_join_again_as_one(host: MachineHost, cluste
         wait_until(lambda: len(worker.info().workers) == 1, "it is one worker", timeout_s=5)
 
 
-def test_a_worker_that_could_not_join_again_in_time_joins_later(
+def test_a_partition_worker_retries_a_rejoin_that_found_no_leader(
     host: MachineHost, cluster: Primitives, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with cluster.partitioner("p", 1) as worker:
@@ -259,7 +261,7 @@ def test_a_worker_that_could_not_join_again_in_time_joins_later(
         assert worker.next().token > first.token
 
 
-def test_who_waits_does_not_ask_again_and_again_when_the_session_is_lost_while_the_object_closes(
+def test_a_waiter_does_not_retry_in_a_loop_if_the_session_is_lost_during_close(
     host: MachineHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with blocking(host) as other, other.lock("x"):

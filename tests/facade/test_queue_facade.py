@@ -85,7 +85,7 @@ def test_an_item_goes_in_is_claimed_and_acknowledged(cluster: Primitives) -> Non
         queue.claim()
 
 
-def test_leaving_with_an_exception_gives_the_item_back_and_says_why(cluster: Primitives) -> None:
+def test_an_exception_in_a_claim_block_nacks_the_item_with_the_error_text(cluster: Primitives) -> None:
     queue = cluster.queue("q", max_attempts=1)
     queue.put(b"x")
     with pytest.raises(ValueError, match="no good"), queue.claim():
@@ -101,7 +101,7 @@ def test_leaving_with_an_exception_gives_the_item_back_and_says_why(cluster: Pri
     assert counts(cluster) == (1, 0, 0, 0)
 
 
-def test_an_item_that_cannot_be_worked_on_holds_up_no_other(cluster: Primitives) -> None:
+def test_a_failing_item_is_delayed_and_does_not_block_other_items(cluster: Primitives) -> None:
     """Without a retry delay, the failing item would return at once to the front of the queue and block the others."""
     queue = cluster.queue("q")
     queue.put_many([b"poison", b"good", b"good"])
@@ -112,7 +112,7 @@ def test_an_item_that_cannot_be_worked_on_holds_up_no_other(cluster: Primitives)
     assert counts(cluster) == (0, 1, 0, 0)
 
 
-def test_what_ends_a_worker_is_not_held_against_its_item(cluster: Primitives) -> None:
+def test_keyboard_interrupt_in_a_claim_block_returns_the_item_without_delay(cluster: Primitives) -> None:
     queue = cluster.queue("q")
     queue.put(b"x")
     with pytest.raises(KeyboardInterrupt), queue.claim():
@@ -133,7 +133,7 @@ def test_a_claim_may_be_ended_inside_its_block(cluster: Primitives) -> None:
     assert [(item.body, item.reason) for item in queue.dead()] == [(b"b", "unreadable")]
 
 
-def test_a_claim_past_its_deadline_knows_it_before_the_cluster_gives_the_item_away(
+def test_an_expired_claim_raises_stale_claim_and_its_item_is_redelivered(
     cluster: Primitives, host: MachineHost
 ) -> None:
     queue = cluster.queue("q")
@@ -179,7 +179,9 @@ def test_an_extended_claim_is_kept(cluster: Primitives) -> None:
     job.ack()
 
 
-def test_a_waiting_claim_gets_what_is_put_and_its_whole_visibility(cluster: Primitives, host: MachineHost) -> None:
+def test_a_waiting_claim_gets_a_new_item_with_its_full_visibility_timeout(
+    cluster: Primitives, host: MachineHost
+) -> None:
     got: list[tauraft.Claim] = []
     with blocking(host) as other:
         claimer = threading.Thread(target=lambda: got.append(other.queue("q").claim(visibility=0.6, timeout=5)))
@@ -203,7 +205,7 @@ def test_claims_wait_no_longer_than_asked(cluster: Primitives, host: MachineHost
     assert counts(cluster) == (1, 0, 0, 0)
 
 
-def test_many_are_claimed_in_one_command(cluster: Primitives) -> None:
+def test_claim_many_returns_up_to_the_limit_in_order_with_distinct_tokens(cluster: Primitives) -> None:
     queue = cluster.queue("q")
     queue.put_many([str(number) for number in range(7)])
     assert queue.put_many([]) == []
@@ -268,7 +270,7 @@ def test_closing_returns_what_was_claimed_at_once(cluster: Primitives, host: Mac
             use()
 
 
-def test_pause_purge_and_dead_letters(cluster: Primitives) -> None:
+def test_pause_blocks_claims_and_purge_removes_ready_or_dead_items(cluster: Primitives) -> None:
     queue = cluster.queue("q")
     queue.put_many([b"a", b"b"])
     queue.pause()
@@ -283,7 +285,7 @@ def test_pause_purge_and_dead_letters(cluster: Primitives) -> None:
     assert queue.stats() == QueueStats(0, 0, 0, 0, None)
 
 
-def test_more_dead_than_one_answer_or_step_holds(cluster: Primitives) -> None:
+def test_dead_and_redrive_handle_more_dead_letters_than_fit_in_one_answer(cluster: Primitives) -> None:
     queue = cluster.queue("q", max_attempts=1)
     for _ in range(6):
         queue.put(b"x" * (1 << 20))
@@ -295,7 +297,7 @@ def test_more_dead_than_one_answer_or_step_holds(cluster: Primitives) -> None:
     assert counts(cluster) == (4, 0, 0, 2)
 
 
-def test_the_references_push_pop_peek_len(cluster: Primitives) -> None:
+def test_push_pop_peek_and_len_form_a_fifo_queue_with_unique_ids(cluster: Primitives) -> None:
     queue = cluster.queue("q")
     for use in (queue.pop, queue.peek):
         with pytest.raises(errors.QueueEmpty):
@@ -311,7 +313,7 @@ def test_the_references_push_pop_peek_len(cluster: Primitives) -> None:
     assert queue.push("a", b"once more") is True
 
 
-def test_an_outbox_and_an_inbox_are_one_step_each(cluster: Primitives) -> None:
+def test_enqueue_and_ack_are_atomic_with_other_writes_in_a_transaction(cluster: Primitives) -> None:
     with cluster.lock("x") as hold:
         put, revision, _ = cluster.transaction(Enqueue("q", b"mail"), Put("sent", b"1"), CheckHold(hold.token))
         assert put.revision < revision
@@ -327,7 +329,7 @@ def test_an_outbox_and_an_inbox_are_one_step_each(cluster: Primitives) -> None:
 
 
 @pytest.mark.parametrize("times", [1, 2])
-def test_a_claim_that_nobody_could_answer_in_time_is_asked_for_once_more(
+def test_a_claim_that_times_out_without_a_leader_is_retried_once(
     cluster: Primitives, monkeypatch: pytest.MonkeyPatch, times: int
 ) -> None:
     """A claim may time out during a leader election. The retry lets a loop that catches only ``QueueEmpty`` go on."""
@@ -352,7 +354,7 @@ def test_a_claim_that_nobody_could_answer_in_time_is_asked_for_once_more(
     assert [command.wait for command in asked] == [True, False]
 
 
-def test_leaving_a_claim_that_a_transaction_has_acknowledged_is_quiet(cluster: Primitives) -> None:
+def test_a_claim_block_exits_cleanly_after_an_ack_in_a_transaction(cluster: Primitives) -> None:
     cluster.queue("q").put_many([b"1", b"2"])
     with cluster.queue("q").claim() as job:
         cluster.transaction(Put("done", job.body), Ack(job.token))
@@ -361,7 +363,7 @@ def test_leaving_a_claim_that_a_transaction_has_acknowledged_is_quiet(cluster: P
     assert counts(cluster) == (0, 0, 0, 0) and cluster.get("done") == b"2"
 
 
-def test_leaving_a_claim_whose_item_somebody_else_has_acknowledged_is_told(cluster: Primitives) -> None:
+def test_a_claim_block_raises_stale_claim_if_its_item_was_nacked_or_reclaimed(cluster: Primitives) -> None:
     queue = cluster.queue("q")
     queue.put(b"x")
     with pytest.raises(errors.StaleClaim), queue.claim() as job:
@@ -372,9 +374,7 @@ def test_leaving_a_claim_whose_item_somebody_else_has_acknowledged_is_told(clust
         cluster.submit(Nack(job.token))
 
 
-def test_max_attempts_is_declared_by_the_first_use_and_the_last_one_holds(
-    cluster: Primitives, host: MachineHost
-) -> None:
+def test_the_latest_declaration_of_max_attempts_applies(cluster: Primitives, host: MachineHost) -> None:
     cluster.queue("q", max_attempts=1).put(b"x")
     cluster.queue("q").claim().nack()
     cluster.queue("q", max_attempts=2).claim().nack()
@@ -383,7 +383,7 @@ def test_max_attempts_is_declared_by_the_first_use_and_the_last_one_holds(
     assert counts(cluster) == (0, 0, 0, 1)
 
 
-def test_a_process_that_changes_max_attempts_says_so(cluster: Primitives, caplog: pytest.LogCaptureFixture) -> None:
+def test_changing_max_attempts_is_logged(cluster: Primitives, caplog: pytest.LogCaptureFixture) -> None:
     for max_attempts in (5, 5, 3):
         assert "changed max_attempts" not in caplog.text
         cluster.queue("q", max_attempts=max_attempts).put(b"x")
@@ -493,7 +493,7 @@ def test_ctrl_c_while_claiming_leaves_no_claim(cluster: Primitives, host: Machin
     assert counts(cluster) == (1, 0, 0, 0)
 
 
-def test_cancelled_at_every_await_of_a_claim_nothing_stays_claimed(host: MachineHost) -> None:
+def test_asyncio_cancellation_of_a_claim_leaves_nothing_claimed(host: MachineHost) -> None:
     async def use(cluster: AsyncPrimitives) -> None:
         async with cluster.queue("q").claim(timeout=5):
             await cluster.kv.put("k", b"v")
@@ -521,7 +521,7 @@ def test_cancelled_at_every_await_of_a_claim_nothing_stays_claimed(host: Machine
     assert (claims(host), waiters(host)) == (0, 0)
 
 
-def test_cancelled_at_every_checkpoint_from_trio_nothing_stays_claimed(host: MachineHost) -> None:
+def test_trio_cancellation_of_a_claim_leaves_nothing_claimed(host: MachineHost) -> None:
     async def story() -> None:
         async with awaited(host) as cluster:
             queue = cluster.queue("q")
@@ -575,14 +575,14 @@ class Interrupted(Holder):
         return InFlightWork(lambda call, argument: None).begin()
 
 
-def test_claims_interrupted_before_they_are_handed_out_are_given_back_by_the_engine() -> None:
+def test_an_interrupted_claim_many_releases_its_claims_in_the_background() -> None:
     holder = Interrupted(at="tenure")
     with pytest.raises(KeyboardInterrupt):
         tauraft.Queue(holder, "q").claim_many(2)
     assert holder.said_later == [GiveBack(5), GiveBack(6)]
 
 
-def test_an_end_that_was_interrupted_is_said_by_the_engine() -> None:
+def test_an_interrupted_ack_is_sent_in_the_background() -> None:
     holder = Interrupted(at=2)
     job = tauraft.Queue(holder, "q").claim()
     with pytest.raises(KeyboardInterrupt):
@@ -604,7 +604,7 @@ async def settled(cluster: AsyncPrimitives) -> None:
 
 
 @on_both_backends
-async def test_claims_are_awaited_or_entered(host: MachineHost) -> None:
+async def test_async_claims_work_with_await_and_with_async_with(host: MachineHost) -> None:
     async with awaited(host) as cluster:
         queue = cluster.queue("q", max_attempts=2)
         await queue.put_many([b"a", b"b", b"c"])
@@ -628,7 +628,7 @@ async def test_claims_are_awaited_or_entered(host: MachineHost) -> None:
 
 
 @on_both_backends
-async def test_counters_and_ids_are_awaited(host: MachineHost) -> None:
+async def test_counters_and_ids_work_on_the_async_facade(host: MachineHost) -> None:
     async with awaited(host) as cluster:
         counter = cluster.counter("c")
         assert (await counter.add(5), await counter.reset(1), await counter.get()) == (5, 5, 1)
@@ -639,7 +639,7 @@ async def test_counters_and_ids_are_awaited(host: MachineHost) -> None:
 # ---- counters and ids ----
 
 
-def test_a_counter_adds_and_refuses_what_does_not_fit(cluster: Primitives) -> None:
+def test_a_counter_adds_resets_and_refuses_overflow(cluster: Primitives) -> None:
     counter = cluster.counter("c")
     assert counter.get() == 0
     assert counter.add() == 1
@@ -678,7 +678,7 @@ def test_ids_shared_by_threads_are_unique(cluster: Primitives) -> None:
     assert len(set(got)) == 200
 
 
-def test_a_closed_handle_gives_no_ids_of_its_block(host: MachineHost) -> None:
+def test_ids_next_raises_after_close_even_with_reserved_ids_left(host: MachineHost) -> None:
     cluster = blocking(host).start()
     ids = cluster.ids("i")
     ids.next()

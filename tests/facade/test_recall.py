@@ -59,7 +59,7 @@ class Facade:
         self.listening(encode_answer(AwaitRecall(()), tokens), None)
 
 
-def test_it_is_counted_out_before_it_is_given_back_and_the_others_stay() -> None:
+def test_a_recall_loses_and_releases_only_the_recalled_hold() -> None:
     facade = Facade()
     facade.hold(1)
     facade.hold(2)
@@ -69,7 +69,7 @@ def test_it_is_counted_out_before_it_is_given_back_and_the_others_stay() -> None
     assert (facade.lost, facade.said) == ([1, 2], [Release("x", 1), Release("x", 2)])
 
 
-def test_what_is_recalled_before_the_caller_has_its_hold_is_not_given_back_until_then() -> None:
+def test_an_early_recall_is_deferred_until_the_caller_has_its_hold() -> None:
     facade = Facade()
     facade.hold(1)
     facade.tell(2)
@@ -78,7 +78,7 @@ def test_what_is_recalled_before_the_caller_has_its_hold_is_not_given_back_until
     assert (facade.lost, facade.said) == ([2], [Release("x", 2)])
 
 
-def test_what_was_released_is_nobodys_concern_any_more() -> None:
+def test_a_recall_of_a_released_hold_is_ignored() -> None:
     facade = Facade()
     facade.hold(1)
     facade.listener.remove(facade.recall(1))
@@ -86,7 +86,7 @@ def test_what_was_released_is_nobodys_concern_any_more() -> None:
     assert (facade.lost, facade.said) == ([], [])
 
 
-def test_without_room_it_asks_again_and_loses_nothing() -> None:
+def test_the_recall_listener_retries_after_overloaded_and_loses_no_hold() -> None:
     facade = Facade()
     facade.full = 2
     facade.hold(1)
@@ -97,7 +97,7 @@ def test_without_room_it_asks_again_and_loses_nothing() -> None:
     assert facade.lost == [1]
 
 
-def test_where_nobody_would_tell_it_the_holds_are_counted_out_and_the_next_listens_anew() -> None:
+def test_a_failed_recall_listener_loses_its_holds_and_restarts_for_the_next() -> None:
     facade = Facade()
     facade.hold(1)
     assert facade.listening is not None

@@ -56,7 +56,7 @@ async def end(tasks: list[asyncio.Task[Any]]) -> None:
 
 
 @pytest.mark.parametrize("kind", THINGS)
-def test_callers_that_wait_for_the_same_thing_are_told_of_together(
+def test_callers_that_wait_for_the_same_resource_share_one_reminder(
     kind: str, asked: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def story() -> None:
@@ -77,7 +77,7 @@ def test_callers_that_wait_for_the_same_thing_are_told_of_together(
     assert len(asked) == 1
 
 
-def test_of_many_things_that_are_waited_for_some_are_told_and_the_others_counted(
+def test_reminders_for_many_different_locks_are_rate_limited(
     asked: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def story() -> None:
@@ -96,7 +96,7 @@ def test_of_many_things_that_are_waited_for_some_are_told_and_the_others_counted
     assert 3 <= len(asked) <= 8, "at 5, 6, 8, 12 s and so on"
 
 
-def test_where_the_first_caller_waits_no_more_the_next_is_told(
+def test_a_reminder_passes_to_the_next_caller_when_the_first_stops_waiting(
     asked: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def story() -> None:

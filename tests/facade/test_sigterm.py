@@ -43,7 +43,7 @@ def test_a_blocking_block_is_left_with_system_exit_and_closed(host: MachineHost)
     assert signal.getsignal(signal.SIGTERM) is before
 
 
-def test_without_a_signal_nothing_else_is_different(host: MachineHost) -> None:
+def test_the_block_restores_the_sigterm_handler_and_propagates_exceptions(host: MachineHost) -> None:
     before = signal.getsignal(signal.SIGTERM)
     with pytest.raises(ValueError, match="the program's"), heeding(host):
         assert signal.getsignal(signal.SIGTERM) is not before
@@ -74,7 +74,7 @@ async def test_an_error_of_the_block_itself_is_not_hidden(host: MachineHost) -> 
             raise ValueError("while it ended")
 
 
-def test_it_is_refused_where_no_signal_is_handled(host: MachineHost) -> None:
+def test_the_signals_option_needs_the_main_thread_and_a_bool(host: MachineHost) -> None:
     with pytest.raises(errors.InvalidOption, match="only in the main thread"):
         InThread(lambda: heeding(host).__enter__()).value()
     with pytest.raises(TypeError, match="signals must be a bool"):

@@ -45,7 +45,7 @@ def other(host: MachineHost, cluster: Primitives) -> Iterator[Primitives]:
 # ---- rate limits ----
 
 
-def test_a_rate_limit_is_shared_by_all(cluster: Primitives, other: Primitives) -> None:
+def test_a_rate_limit_is_shared_across_sessions(cluster: Primitives, other: Primitives) -> None:
     limit = cluster.rate_limit("r", 0.01, 2)
     assert limit.info().available == 2
     assert limit.try_acquire(2)
@@ -67,7 +67,7 @@ def test_a_rate_limit_is_shared_by_all(cluster: Primitives, other: Primitives) -
 # ---- once ----
 
 
-def test_it_is_done_once_and_everyone_has_its_result(cluster: Primitives, other: Primitives) -> None:
+def test_once_runs_the_function_once_and_all_callers_get_its_result(cluster: Primitives, other: Primitives) -> None:
     began, may_end = threading.Event(), threading.Event()
     calls: list[int] = []
 
@@ -95,7 +95,7 @@ def test_it_is_done_once_and_everyone_has_its_result(cluster: Primitives, other:
     assert other.once("x").run(lambda turn: None) == b""
 
 
-def test_work_that_raises_was_not_done(cluster: Primitives, other: Primitives) -> None:
+def test_once_passes_to_the_next_caller_if_the_function_raises(cluster: Primitives, other: Primitives) -> None:
     began = threading.Event()
 
     def fails(turn: tauraft.Turn) -> None:
@@ -115,7 +115,7 @@ def test_work_that_raises_was_not_done(cluster: Primitives, other: Primitives) -
 
 
 @on_both_backends
-async def test_work_that_loses_its_turn_is_cancelled_and_the_next_runs_it(
+async def test_once_cancels_a_function_whose_session_is_lost_and_runs_the_next(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]
 ) -> None:
     async with awaited(host) as other:
@@ -137,7 +137,9 @@ async def test_work_that_loses_its_turn_is_cancelled_and_the_next_runs_it(
 # ---- groups ----
 
 
-def test_members_are_seen_by_all_and_watched(host: MachineHost, cluster: Primitives, other: Primitives) -> None:
+def test_group_members_are_listed_and_watched_across_sessions(
+    host: MachineHost, cluster: Primitives, other: Primitives
+) -> None:
     group = cluster.group("g")
     with other.group("g").watch() as watched:
         assert watched.next(5) == ()
@@ -176,7 +178,7 @@ def test_members_are_seen_by_all_and_watched(host: MachineHost, cluster: Primiti
     assert group.members() == ()
 
 
-def test_a_change_costs_a_watcher_its_own_member_however_many_there_are(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_group_watch_rebuilds_only_the_member_that_changed(monkeypatch: pytest.MonkeyPatch) -> None:
     made: list[str] = []
     member = MemberRow.member
 
@@ -207,9 +209,7 @@ def test_a_change_costs_a_watcher_its_own_member_however_many_there_are(monkeypa
     assert len(made) == len(rows) + 1
 
 
-def test_who_joins_as_somebody_who_is_there_waits_until_that_one_has_gone(
-    cluster: Primitives, other: Primitives
-) -> None:
+def test_joining_a_group_with_a_taken_id_waits_until_that_member_leaves(cluster: Primitives, other: Primitives) -> None:
     first = cluster.group("g").join(id="a")
     second = InThread(lambda: other.group("g").join(b"next", id="a"))
     wait_until(lambda: bool(other._caller.session._watches._by_number), "it waits", timeout_s=5)
@@ -222,7 +222,7 @@ def test_who_joins_as_somebody_who_is_there_waits_until_that_one_has_gone(
 # ---- partitions ----
 
 
-def test_partitions_are_handed_over_when_they_are_let_go(cluster: Primitives, other: Primitives) -> None:
+def test_a_partition_is_handed_over_only_after_its_holder_releases_it(cluster: Primitives, other: Primitives) -> None:
     with cluster.partitioner("p", 2) as mine:
         held = [mine.next(5), mine.next(5)]
         assert sorted(partition.partition for partition in held) == [0, 1]
@@ -278,7 +278,7 @@ def test_a_lost_workers_partitions_go_to_the_others(host: MachineHost, cluster: 
 
 
 @on_both_backends
-async def test_a_worker_is_cut_short_when_its_partition_is_called_for_and_none_overlap(
+async def test_rebalancing_cancels_a_partitions_block_before_its_next_holder_starts(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]
 ) -> None:
     working: set[int] = set()

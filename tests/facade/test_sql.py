@@ -23,7 +23,7 @@ def cluster() -> Iterator[tauraft.Cluster]:
         yield cluster
 
 
-def test_a_query_sees_all_that_was_acknowledged(cluster: tauraft.Cluster) -> None:
+def test_a_query_sees_every_acknowledged_write(cluster: tauraft.Cluster) -> None:
     for number in range(20):
         cluster.kv.put("seen", str(number))
         found = cluster.sql("SELECT value FROM kv WHERE key = ?", ["seen"])
@@ -32,7 +32,7 @@ def test_a_query_sees_all_that_was_acknowledged(cluster: tauraft.Cluster) -> Non
         assert found.applied_index > 0
 
 
-def test_who_held_the_lock_then(cluster: tauraft.Cluster) -> None:
+def test_as_of_shows_the_lock_holder_at_a_past_time_or_revision(cluster: tauraft.Cluster) -> None:
     with cluster.lock("nightly", reason="backfill") as hold:
         token = hold.token
         then = cluster.sql("SELECT max(at) FROM history")[0][0]
@@ -44,7 +44,7 @@ def test_who_held_the_lock_then(cluster: tauraft.Cluster) -> None:
     assert cluster.as_of(revision=token - 1).sql("SELECT token FROM locks WHERE name = 'nightly'").rows == ()
 
 
-def test_the_longest_waits(cluster: tauraft.Cluster) -> None:
+def test_history_shows_how_long_a_lock_request_waited(cluster: tauraft.Cluster) -> None:
     with tauraft.Cluster("/raft/sql2", storage="memory") as other:
         other.sql("SELECT 1")
         with other.lock("busy"):
@@ -62,7 +62,7 @@ def test_the_longest_waits(cluster: tauraft.Cluster) -> None:
     assert waited > timedelta(0)
 
 
-def test_which_keys_changed_between_two_revisions(cluster: tauraft.Cluster) -> None:
+def test_history_lists_the_keys_changed_between_two_revisions(cluster: tauraft.Cluster) -> None:
     before = cluster.kv.put("unchanged", "x")
     cluster.kv.put("changed/1", "x")
     after = cluster.kv.put("changed/2", "x")
@@ -75,7 +75,7 @@ def test_which_keys_changed_between_two_revisions(cluster: tauraft.Cluster) -> N
 
 
 @pytest.mark.backend("asyncio")
-async def test_the_async_facade_asks_the_same(cluster: tauraft.Cluster) -> None:
+async def test_sql_and_as_of_work_on_the_async_facade(cluster: tauraft.Cluster) -> None:
     async with tauraft.AsyncCluster("/raft/sql3", storage="memory") as other:
         await other.kv.put("k", "v")
         assert (await other.sql("SELECT key FROM kv")).rows == (("k",),)
@@ -107,19 +107,21 @@ async def test_the_async_facade_asks_the_same(cluster: tauraft.Cluster) -> None:
         (lambda c: c.as_of(revision=0).sql("SELECT 1"), errors.Compacted),
     ],
 )
-def test_wrong_use(cluster: tauraft.Cluster, use: Any, error: type[Exception]) -> None:
+def test_sql_and_as_of_refuse_invalid_arguments_and_queries(
+    cluster: tauraft.Cluster, use: Any, error: type[Exception]
+) -> None:
     with pytest.raises(error):
         use(cluster)
 
 
 @pytest.mark.parametrize("query", ["SELECT * FROM lock", "SELECT nam FROM locks", "SELECT l.name FROM locks"])
-def test_a_misspelt_name_is_told_with_the_one_that_may_be_meant(cluster: tauraft.Cluster, query: str) -> None:
+def test_the_error_for_a_misspelt_table_or_column_suggests_a_name(cluster: tauraft.Cluster, query: str) -> None:
     with pytest.raises(errors.Refused, match=r'[!] (Did you mean|Candidate \w+:) "(name|locks)"'):
         cluster.sql(query)
 
 
 @pytest.mark.middle
-def test_it_works_for_the_node_its_standby_and_a_client_and_after_a_restart(
+def test_sql_works_on_a_node_a_standby_and_a_client_and_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path))
@@ -144,7 +146,7 @@ def test_it_works_for_the_node_its_standby_and_a_client_and_after_a_restart(
 
 
 @pytest.mark.middle
-def test_a_snapshot_is_there_when_it_returns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_returns_after_the_snapshot_is_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path))
     with tauraft.Cluster("/raft/sql", data_dir=tmp_path / "node", bootstrap_timeout=0, preset="local") as cluster:
         cluster.kv.put("k", "v")

@@ -20,7 +20,7 @@ from tests.polling import wait_until
 NAMESPACE = "/raft/test"
 
 
-def test_what_was_written_and_declared_is_there_again(tmp_path: Path) -> None:
+def test_a_restarted_cluster_object_keeps_its_data_and_cron_functions(tmp_path: Path) -> None:
     cluster = Cluster(NAMESPACE, data_dir=tmp_path, discovery=[])
     ran: list[int] = []
     lives: list[int] = []
@@ -43,7 +43,7 @@ def test_what_was_written_and_declared_is_there_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("second", [lambda live: asyncio.run(live()), trio.run], ids=["asyncio", "trio"])
-def test_each_time_in_another_event_loop(second: Callable[..., object]) -> None:
+def test_an_async_cluster_can_restart_in_another_event_loop(second: Callable[..., object]) -> None:
     cluster = AsyncCluster(NAMESPACE, storage="memory", discovery=[])
     sessions = []
 
@@ -64,14 +64,14 @@ def test_each_time_in_another_event_loop(second: Callable[..., object]) -> None:
     assert len(sessions) == 2
 
 
-def test_after_a_start_that_found_no_leader(tmp_path: Path) -> None:
+def test_start_can_be_retried_after_no_leader(tmp_path: Path) -> None:
     cluster = Cluster(NAMESPACE, data_dir=tmp_path, discovery=[], expect=3)
     for _ in range(2):
         with pytest.raises(errors.NoLeader):
             cluster.start(0.2)
 
 
-def test_a_node_and_its_clusters(tmp_path: Path) -> None:
+def test_a_node_and_its_cluster_can_restart_with_their_data(tmp_path: Path) -> None:
     node = Node(data_dir=tmp_path, discovery=[])
     cluster = node.cluster(NAMESPACE)
     for life in range(2):
@@ -80,7 +80,7 @@ def test_a_node_and_its_clusters(tmp_path: Path) -> None:
             cluster.kv.put("life", b"")
 
 
-def test_a_memory_cluster_begins_empty() -> None:
+def test_a_memory_cluster_is_empty_after_each_restart() -> None:
     cluster = MemoryCluster()
     for _ in range(2):
         with cluster:
@@ -89,7 +89,7 @@ def test_a_memory_cluster_begins_empty() -> None:
             cluster.advance(31)
 
 
-def test_what_was_closed_before_its_first_start_stays_closed() -> None:
+def test_a_cluster_closed_before_its_first_start_cannot_start() -> None:
     cluster = Cluster(NAMESPACE, storage="memory")
     cluster.close()
     with pytest.raises(errors.AlreadyClosed, match="before it started"):

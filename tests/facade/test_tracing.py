@@ -96,7 +96,7 @@ def test_an_item_carries_its_trace_from_producer_to_consumer(cluster: Primitives
     assert not worked.errors and isinstance(failed.errors[0], ValueError)
 
 
-def test_who_has_no_tracer_passes_the_trace_on_and_an_item_without_one_begins_its_own(
+def test_trace_headers_survive_without_a_tracer_and_an_untraced_item_starts_a_trace(
     cluster: Primitives, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue, spans = cluster.queue("mail"), Recorder()
@@ -112,7 +112,7 @@ def test_who_has_no_tracer_passes_the_trace_on_and_an_item_without_one_begins_it
     assert not worked.parent.is_valid
 
 
-def test_headers_that_fill_their_room_go_without_the_trace(cluster: Primitives, spans: Recorder) -> None:
+def test_the_trace_header_is_omitted_when_headers_are_at_the_size_limit(cluster: Primitives, spans: Recorder) -> None:
     full = {"h": "x" * (MAX_HEADERS_BYTES - 1)}
     cluster.queue("mail").put(b"x", headers=full)
     assert cluster.queue("mail").claim().headers == full
@@ -162,7 +162,7 @@ assert not [name for name in sys.modules if name.startswith("opentelemetry")]
 """
 
 
-def test_nothing_of_it_is_imported_where_the_program_does_not_use_it() -> None:
+def test_opentelemetry_is_not_imported_unless_the_program_uses_it() -> None:
     subprocess.run([sys.executable, "-c", WITHOUT], check=True, timeout=60)
 
 

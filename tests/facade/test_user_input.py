@@ -46,13 +46,13 @@ SAVED: list[Callable[[str], bytes]] = [
         f"export TAURAFT_ENCRYPTION_KEY='{KEY}'\n",
     ],
 )
-def test_a_key_file_works_as_it_is_saved(tmp_path: Path, save: Callable[[str], bytes], text: str) -> None:
+def test_a_key_file_is_read_however_it_was_saved(tmp_path: Path, save: Callable[[str], bytes], text: str) -> None:
     (tmp_path / "key").write_bytes(save(text))
     assert read_key_file(str(tmp_path / "key")) == (MEMBERS,)
 
 
 @pytest.mark.parametrize("save", SAVED)
-def test_keys_of_other_ranks_and_several_work_too(save: Callable[[str], bytes]) -> None:
+def test_a_key_file_may_hold_several_client_keys(save: Callable[[str], bytes]) -> None:
     keys = MEMBERS.derive(Rank.CLIENT), Key(Rank.MEMBER, bytes(32)).derive(Rank.CLIENT)
     assert parse_keys(save("\n".join(key.encode().decode() for key in keys))) == keys
 
@@ -67,7 +67,7 @@ def test_keys_of_other_ranks_and_several_work_too(save: Callable[[str], bytes]) 
         (f"{KEY}\nsecret", "line 2 is not a valid key"),
     ],
 )
-def test_what_is_no_key_is_explained_and_not_shown(content: str, says: str) -> None:
+def test_an_invalid_key_file_is_explained_without_showing_its_content(content: str, says: str) -> None:
     with pytest.raises(ValueError, match=says) as refused:
         parse_keys(content.encode())
     assert "secret" not in str(refused.value) and KEY[:8] not in str(refused.value)
@@ -80,7 +80,7 @@ def pasted(text: str) -> bytes:
 
 @pytest.mark.parametrize("save", [*SAVED, pasted])
 @pytest.mark.parametrize("head", ["", "[tauraft]\n"])
-def test_the_file_of_options_works_as_it_is_saved(
+def test_the_options_file_is_read_however_it_was_saved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, save: Callable[[str], bytes], head: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -138,14 +138,14 @@ def test_a_wrong_line_of_the_file_is_explained(
         ("data_dir", "~/data", os.path.expanduser("~/data")),
     ],
 )
-def test_a_variable_works_as_files_and_tools_set_it(
+def test_environment_variables_tolerate_quotes_whitespace_and_units(
     monkeypatch: pytest.MonkeyPatch, name: str, text: str, value: Any
 ) -> None:
     monkeypatch.setenv(f"TAURAFT_{name.upper()}", text)
     assert getattr(Cluster(NAMESPACE).options, name) == value
 
 
-def test_a_directory_that_an_earlier_release_made_is_found_again(
+def test_an_existing_data_directory_with_a_trailing_carriage_return_is_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "data\r").mkdir()
@@ -171,14 +171,14 @@ def test_a_wrong_variable_is_explained(monkeypatch: pytest.MonkeyPatch, variable
         Cluster(NAMESPACE)
 
 
-def test_a_name_that_was_read_from_a_file_is_the_same_name() -> None:
+def test_a_namespace_is_normalized_for_whitespace_quotes_and_unicode() -> None:
     for typed in ("/raft/caf\u00e9\r\n", " /raft/caf\u00e9", "/raft/cafe\u0301", "'/raft/caf\u00e9'"):
         assert Cluster(typed).namespace == Client(typed).namespace == "/raft/caf\u00e9"
     with pytest.raises(InvalidNamespace):
         Cluster("/raft/a b")
 
 
-def test_values_that_mean_one_thing_are_taken() -> None:
+def test_unambiguous_durations_sizes_booleans_and_lists_are_parsed() -> None:
     assert [seconds(text) for text in ("10", "10s", "5m", "1.5 min", "500ms", "1h30m", " 2 Hours ")] == [
         10, 10, 300, 90, 0.5, 5400, 7200,
     ]  # fmt: skip
@@ -191,14 +191,16 @@ def test_values_that_mean_one_thing_are_taken() -> None:
     assert meant("nothing-like-it", ["preset"]) == ""
 
 
-def test_the_command_line_takes_the_same_forms() -> None:
+def test_the_command_line_accepts_duration_units_and_quoted_namespaces() -> None:
     assert Seconds(0).convert("1m", None, None) == 60
     with pytest.raises(BadParameter, match="with a unit like 10s"):
         Seconds(0).convert("soon", None, None)
     assert Target(namespace="'/raft/x'\r").required_namespace() == "/raft/x"
 
 
-def test_a_program_knows_which_options_are_set_outside_of_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_is_set_outside_detects_options_from_the_environment_or_the_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """`tauraft up` needs this to apply its default label only if the user has set none."""
     monkeypatch.chdir(tmp_path)
     assert not is_set_outside("label")
@@ -220,12 +222,12 @@ def test_a_join_token_may_be_broken_over_lines() -> None:
 
 
 @pytest.mark.parametrize("address", ["10.0.0.256:4001", "/dns4/1000.0.0.1/tcp/4001"])
-def test_numbers_that_are_no_address_are_not_looked_up_as_a_name(address: str) -> None:
+def test_an_out_of_range_ip_address_is_refused_and_not_treated_as_a_host_name(address: str) -> None:
     with pytest.raises(ValueError, match="must be at most 255"):
         normal(address)
 
 
 @pytest.mark.parametrize(("read", "text"), [(whole, "1.000"), (whole, "1,000"), (seconds, "nan")])
-def test_what_may_mean_two_things_is_refused(read: Callable[[str], float], text: str) -> None:
+def test_ambiguous_numbers_and_nan_are_refused(read: Callable[[str], float], text: str) -> None:
     with pytest.raises(ValueError, match=f"got {text!r}"):
         read(text)

@@ -98,7 +98,7 @@ def stays(host: MachineHost) -> Iterator[Primitives]:
 
 @pytest.mark.parametrize("work", WORK)
 @pytest.mark.parametrize("at_exit", [False, True])
-def test_what_other_threads_do_ends_and_is_reported_before_the_session_does(
+def test_close_waits_for_work_on_other_threads_before_ending_the_session(
     stays: Primitives, host: MachineHost, work: Callable[[Any, Body], object], at_exit: bool
 ) -> None:
     cluster, body = blocking(host).start(), Body()
@@ -117,7 +117,7 @@ def test_what_other_threads_do_ends_and_is_reported_before_the_session_does(
         assert stays.queue("q").stats().ready == 0, "nobody gets it again"
 
 
-def test_a_block_that_has_ended_may_give_back_its_hold_before_the_session_ends(
+def test_close_waits_for_a_finished_block_to_release_its_hold(
     stays: Primitives, host: MachineHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leave = HoldBlock._leave
@@ -138,7 +138,7 @@ def test_a_block_that_has_ended_may_give_back_its_hold_before_the_session_ends(
     assert results == ["result"]
 
 
-def test_a_thread_that_waits_for_work_gets_none_while_another_ends_its_own(
+def test_close_fails_a_waiting_claim_while_another_thread_finishes_its_work(
     stays: Primitives, host: MachineHost
 ) -> None:
     cluster, body = blocking(host).start(), Body()
@@ -156,7 +156,7 @@ def test_a_thread_that_waits_for_work_gets_none_while_another_ends_its_own(
     assert stays.queue("q").claim(timeout=0).body == b"next"
 
 
-def test_what_has_not_ended_in_time_is_told_and_goes_to_others(stays: Primitives, host: MachineHost) -> None:
+def test_a_claim_that_outlasts_the_close_timeout_is_lost_and_redelivered(stays: Primitives, host: MachineHost) -> None:
     cluster, body = blocking(host).start(), Body()
     working, results = in_thread(lambda: claim(cluster, body))
     assert body.began.wait(5)
@@ -168,7 +168,7 @@ def test_what_has_not_ended_in_time_is_told_and_goes_to_others(stays: Primitives
     assert stays.queue("q").claim(timeout=0).attempts == 2
 
 
-def test_a_thread_does_not_wait_for_its_own_block(host: MachineHost) -> None:
+def test_close_inside_a_lock_block_does_not_wait_for_that_block(host: MachineHost) -> None:
     cluster = blocking(host).start()
 
     def close_inside() -> None:
@@ -181,7 +181,7 @@ def test_a_thread_does_not_wait_for_its_own_block(host: MachineHost) -> None:
 
 
 @pytest.mark.backend("asyncio")
-async def test_a_task_ends_its_work_while_another_closes(host: MachineHost) -> None:
+async def test_async_close_waits_for_the_work_of_another_task(host: MachineHost) -> None:
     cluster = await awaited(host).start()
     began, may_end, ended = asyncio.Event(), asyncio.Event(), []
 

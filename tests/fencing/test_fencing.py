@@ -15,7 +15,7 @@ from tauraft.errors import InvalidArgument, StaleToken
 from tauraft.fencing import DUCKDB, MYSQL, POSTGRES, SQLITE, FencedResource
 
 
-def test_a_token_as_great_as_any_seen_passes_and_a_smaller_one_does_not() -> None:
+def test_a_fenced_resource_refuses_a_token_below_the_greatest_seen() -> None:
     resource = FencedResource()
     for token in (3, 3, 5):
         resource.check(token)
@@ -28,7 +28,7 @@ def test_a_token_as_great_as_any_seen_passes_and_a_smaller_one_does_not() -> Non
         resource.check(-1)
 
 
-def test_threads_never_take_it_back() -> None:
+def test_concurrent_checks_keep_the_greatest_token() -> None:
     resource = FencedResource()
     accepted: list[int] = []
 
@@ -52,7 +52,7 @@ def test_the_example_runs() -> None:
     assert doctest.testmod(fencing).failed == 0
 
 
-def test_duckdb_takes_no_write_of_a_stale_token() -> None:
+def test_duckdb_rejects_a_write_with_a_stale_token() -> None:
     with duckdb.connect() as database:
         database.execute(DUCKDB.create)
         database.execute("CREATE TABLE reports (id INTEGER PRIMARY KEY, body TEXT)")
@@ -75,7 +75,7 @@ def test_duckdb_takes_no_write_of_a_stale_token() -> None:
         assert database.execute("SELECT * FROM tauraft_fences").fetchall() == [("reports", 9)]
 
 
-def test_sqlite_takes_no_write_of_a_stale_token() -> None:
+def test_sqlite_rejects_a_write_with_a_stale_token() -> None:
     with closing(sqlite3.connect(":memory:")) as database:
         database.execute(SQLITE.create)
         database.execute("CREATE TABLE jobs (id INTEGER, state TEXT, fence BIGINT DEFAULT 0)")
@@ -89,7 +89,7 @@ def test_sqlite_takes_no_write_of_a_stale_token() -> None:
         assert database.execute(update, {"state": "stale", "id": 1, "token": 4}).fetchone() is None
 
 
-def test_duckdb_updates_a_row_with_a_fence_of_its_own_or_leaves_it() -> None:
+def test_duckdb_conditional_update_skips_a_row_for_a_stale_token() -> None:
     with duckdb.connect() as database:
         database.execute("CREATE TABLE jobs (id INTEGER, state TEXT, fence BIGINT DEFAULT 0)")
         database.execute("INSERT INTO jobs (id, state) VALUES (1, 'new'), (2, 'new')")
@@ -105,19 +105,19 @@ def test_duckdb_updates_a_row_with_a_fence_of_its_own_or_leaves_it() -> None:
         assert database.execute("SELECT state, fence FROM jobs ORDER BY id").fetchall() == [("done", 5), ("new", 0)]
 
 
-def test_mysql_reads_what_is_committed_now_and_remembers_first() -> None:
+def test_mysql_statements_use_for_update_and_greatest_without_returning() -> None:
     """This checks only the SQL text. tests/fencing/test_mysql.py runs it if a MySQL server is installed."""
     assert MYSQL.admit.endswith(" FOR UPDATE") and "GREATEST(greatest, %(token)s)" in MYSQL.remember
     assert "RETURNING" not in MYSQL.conditional_update("t", "a = 1", "id = %(id)s")
 
 
-def test_for_sqlalchemy_only_the_parameters_differ() -> None:
+def test_sqlalchemy_statements_differ_only_in_parameter_style() -> None:
     assert POSTGRES.for_sqlalchemy().admit == SQLITE.admit == SQLITE.for_sqlalchemy().admit
     assert MYSQL.for_sqlalchemy().remember.endswith("GREATEST(greatest, :token)")
     assert ":token" in MYSQL.for_sqlalchemy().conditional_update("t", "a = 1", "id = :id")
 
 
-def test_the_statements_for_postgres_differ_in_their_parameters_alone() -> None:
+def test_postgres_statements_differ_from_duckdb_only_in_parameter_style() -> None:
     assert POSTGRES.create == DUCKDB.create
     assert POSTGRES.admit == DUCKDB.admit.replace("$resource", "%(resource)s").replace("$token", "%(token)s")
     assert "%(token)s" in POSTGRES.conditional_update("t", "a = 1", "id = %(id)s")

@@ -79,13 +79,13 @@ def admitted(cursor: Any, resource: str, token: int) -> bool:
     return cursor.fetchone() is not None
 
 
-def test_no_write_of_a_stale_token_is_taken(server: str) -> None:
+def test_mysql_rejects_a_stale_token_per_resource(server: str) -> None:
     with connected(server) as connection, connection.cursor() as cursor:
         assert [admitted(cursor, "ledger", token) for token in (7, 7, 9, 7)] == [True, True, True, False]
         assert admitted(cursor, "Ledger", 1), "another resource"
 
 
-def test_a_transaction_that_began_before_the_successor_wrote_is_not_taken(server: str) -> None:
+def test_a_stale_token_is_rejected_in_a_transaction_with_an_older_snapshot(server: str) -> None:
     with connected(server) as late, late.cursor() as sleeper, connected(server) as next_, next_.cursor() as successor:
         assert admitted(sleeper, "reports", 5)
         late.commit()
@@ -101,7 +101,7 @@ def test_a_transaction_that_began_before_the_successor_wrote_is_not_taken(server
         assert outcome == [False]
 
 
-def test_a_row_with_a_fence_of_its_own_is_changed_or_left(server: str) -> None:
+def test_conditional_update_skips_a_row_for_a_stale_token(server: str) -> None:
     update = MYSQL.conditional_update("jobs", "state = %(state)s", "id = %(id)s")
     with connected(server) as connection, connection.cursor() as cursor:
         cursor.execute("INSERT INTO jobs (id, state) VALUES (1, 'new')")
@@ -109,7 +109,7 @@ def test_a_row_with_a_fence_of_its_own_is_changed_or_left(server: str) -> None:
         assert changed == [1, 1, 0]
 
 
-def test_the_recipe_for_sqlalchemy_works_here_too(server: str) -> None:
+def test_the_sqlalchemy_recipe_rejects_a_stale_token_on_mysql(server: str) -> None:
     sqlalchemy = pytest.importorskip("sqlalchemy", reason="needs the package sqlalchemy")
     (recipe,) = [one for one in snippets(DOCS / "primitives" / "fencing.md", "python") if one.note == "fence.py"]
     fence = ModuleType("fence")

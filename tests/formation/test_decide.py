@@ -105,14 +105,14 @@ def at(*peers: PeerView, age_s: float = 1.0, found_by: tuple[DiscovererView, ...
         pytest.param(at(peer("y", silent_s=9), peer("z", silent_s=9), expect=3), Wait, id="expect: no majority"),
     ],
 )
-def test_what_a_node_does_next(situation: Situation, expected: type[Step]) -> None:
+def test_decide_returns_the_expected_step_for_each_situation(situation: Situation, expected: type[Step]) -> None:
     step = decide(situation)
     assert type(step) is expected
     if not isinstance(step, ContactKnownMembers | StartAlone | WriteGenesis):
         assert " " in step.reason, "whoever waits for it reads this in the log"
 
 
-def test_nodes_that_expect_different_numbers_say_so() -> None:
+def test_nodes_with_different_expect_values_wait_and_report_the_mismatch() -> None:
     other = PeerView("a", PeerReport("a", 1, (), 1.0, State.UNDECIDED, expect=2))
     step = decide(replace(at(expect=3), peers=(other,)))
     assert isinstance(step, Wait) and "expect=3, but a has expect=2" in step.reason

@@ -93,7 +93,7 @@ class World:
     ("count", "gap_s"), [(1, 0.0), (2, 0.0), (3, 0.0), (3, 0.2), (3, 0.5), (5, 0.0), (5, 3.0), (20, 0.0), (20, 0.5)]
 )
 @pytest.mark.virtual_clock
-async def test_nodes_that_know_one_another_end_in_one_cluster(count: int, gap_s: float) -> None:
+async def test_nodes_that_list_each_other_as_seeds_form_one_cluster(count: int, gap_s: float) -> None:
     world = World(count)
     names = [f"n{number:02}" for number in range(count)]
     with anyio.move_on_after(60):
@@ -109,7 +109,7 @@ async def test_nodes_that_know_one_another_end_in_one_cluster(count: int, gap_s:
 
 @pytest.mark.parametrize("count", [3, 5])
 @pytest.mark.virtual_clock
-async def test_nodes_that_hear_of_one_another_end_in_one_cluster(count: int) -> None:
+async def test_nodes_with_a_chain_of_seeds_form_one_cluster(count: int) -> None:
     """Each node has only the previous node as a seed, and the first has none.
 
     They learn of the rest from each other.
@@ -138,7 +138,7 @@ class SeesThemRun(StaticDiscoverer):
 
 @pytest.mark.parametrize(("discoverer", "window_s"), [(StaticDiscoverer, 10), (SeesThemRun, 60)])
 @pytest.mark.virtual_clock
-async def test_who_does_not_answer_is_waited_for_longer_when_it_is_seen_to_run(
+async def test_a_silent_peer_is_awaited_longer_if_discovery_sees_it_running(
     discoverer: type[StaticDiscoverer], window_s: float
 ) -> None:
     world = World()
@@ -222,7 +222,7 @@ async def test_nodes_with_and_without_expect_form_one_cluster(expects: tuple[int
 
 
 @pytest.mark.virtual_clock
-async def test_the_voters_of_a_genesis_are_told_by_one_that_finds_it_chosen_and_is_none_of_them() -> None:
+async def test_a_non_voter_that_finds_a_genesis_chosen_informs_its_voters() -> None:
     """b and c accepted the genesis while a was offline. All stopped before b, its only voter, knew it was chosen."""
     world = World(3)
     incarnation = 4  # ``World.node`` uses the number of stores plus one
@@ -243,7 +243,7 @@ async def test_the_voters_of_a_genesis_are_told_by_one_that_finds_it_chosen_and_
 
 
 @pytest.mark.virtual_clock
-async def test_a_founder_takes_the_genesis_from_another_though_nobody_leads_yet() -> None:
+async def test_founders_learn_the_genesis_from_each_other_before_there_is_a_leader() -> None:
     """Two of the three chosen voters must start before there can be a leader that accepts join requests."""
     world = World(3, replica=Leaderless)
     names = ["a", "b", "c"]
@@ -276,7 +276,7 @@ def form(world: World, *nodes: Callable[[], Awaitable[None]], patience_s: float 
 
 @pytest.mark.parametrize("expect", [None, 3])
 @pytest.mark.parametrize("gap_s", [0.0, 1.0])
-def test_nodes_that_know_addresses_alone_end_in_one_cluster(expect: int | None, gap_s: float) -> None:
+def test_nodes_that_know_only_addresses_form_one_cluster(expect: int | None, gap_s: float) -> None:
     """All nodes get the same list, which includes their own address and one address at which nobody listens."""
     world = World(3)
     addresses = ["/memory/a", "/memory/b", "/memory/c", "/memory/gone"]
@@ -316,7 +316,7 @@ def test_every_address_behind_a_name_is_a_peer_once_it_is_found() -> None:
 
 
 @pytest.mark.virtual_clock
-async def test_nobody_at_the_named_addresses_is_waited_for_as_long_as_the_window() -> None:
+async def test_a_node_waits_out_the_discovery_window_for_an_unreachable_seed() -> None:
     world = World()
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(partial(world.node, "a", ["/memory/gone"]))
@@ -328,7 +328,7 @@ async def test_nobody_at_the_named_addresses_is_waited_for_as_long_as_the_window
 
 
 @pytest.mark.parametrize("expect", [None, 2])
-def test_an_address_at_which_somebody_has_another_key_keeps_nobody_from_forming(expect: int | None) -> None:
+def test_a_seed_with_another_key_does_not_block_formation(expect: int | None) -> None:
     """This happens when the address of a retired host is reassigned to a host of another cluster."""
     world = World()
     addresses = ["/memory/a", "/memory/b", "/memory/x"]
@@ -343,7 +343,7 @@ def test_an_address_at_which_somebody_has_another_key_keeps_nobody_from_forming(
 
 
 @pytest.mark.parametrize("expect", [None, 3])
-def test_who_finds_only_others_with_another_key_is_told_so_when_its_window_is_over(expect: int | None) -> None:
+def test_a_node_whose_only_seed_has_another_key_raises_wrong_key(expect: int | None) -> None:
     world = World()
     told: list[WrongKey] = []
 
@@ -359,7 +359,7 @@ def test_who_finds_only_others_with_another_key_is_told_so_when_its_window_is_ov
 
 
 @pytest.mark.parametrize("before_s", [pytest.param(0.0, marks=pytest.mark.middle), 20.0])
-def test_who_names_thousands_of_peers_keeps_nobody_from_joining(before_s: float) -> None:
+def test_a_peer_that_reports_thousands_of_peers_does_not_block_joining(before_s: float) -> None:
     """The peer sends its lists either before or after the cluster has formed."""
     world = World()
     kept: list[int] = []
@@ -404,7 +404,7 @@ class Witness(Store):
 
 
 @pytest.mark.parametrize("seed", range(10, 20))
-def test_restarts_and_a_node_too_many_never_put_two_geneses_to_one_ballot(seed: int) -> None:
+def test_a_ballot_never_has_two_geneses_despite_restarts_and_a_surplus_node(seed: int) -> None:
     """Three nodes with ``expect=3`` crash at random, while a surplus fourth node keeps starting and stopping."""
     world, random, accepted = World(seed), Random(seed), dict[Ballot, Genesis]()
     for name in "abcd":
@@ -433,7 +433,7 @@ def test_restarts_and_a_node_too_many_never_put_two_geneses_to_one_ballot(seed: 
     assert len({world.formed[name].genesis for name in "abc"}) == 1
 
 
-def test_who_answers_in_the_name_of_another_is_not_heard() -> None:
+def test_an_answer_with_a_forged_peer_id_is_ignored() -> None:
     """A forged answer could otherwise make a member leave its cluster."""
     heard: list[messages.PeerReport | None] = []
     names = iter(("b", "liar"))

@@ -33,7 +33,7 @@ def test_the_encoding_of_a_genesis_is_the_one_of_format_1() -> None:
 
 
 @pytest.mark.parametrize("data", ["", "00", "92029590", GOLDEN[:-2], GOLDEN + "00", "92029" + GOLDEN[5:]])
-def test_anything_else_is_refused(data: str) -> None:
+def test_a_malformed_genesis_raises_codec_error(data: str) -> None:
     with pytest.raises(CodecError):
         decode_genesis(bytes.fromhex(data))
 

@@ -29,7 +29,7 @@ BALLOT = Ballot(3, "a")
         messages.BallotRefused(BALLOT, None),
     ],
 )
-def test_every_message_comes_back_as_it_was_sent(message: messages.Message) -> None:
+def test_every_message_round_trips(message: messages.Message) -> None:
     assert messages.decode(messages.encode(message)) == message
 
 
@@ -48,6 +48,6 @@ def test_a_ballot_among_the_expected_nodes_has_the_bytes_of_release_0_4_0() -> N
         msgpack.packb([1, 3, ["a", -7, [], "machine", 12]]),  # an incarnation that no membership could hold
     ],
 )
-def test_a_strange_frame_is_refused(frame: bytes) -> None:
+def test_a_malformed_frame_raises_codec_error(frame: bytes) -> None:
     with pytest.raises(CodecError):
         messages.decode(frame)

@@ -19,11 +19,13 @@ LOW, HIGH = b"a" * 16, b"b" * 16
         (Side(LOW, True), Side(HIGH, True), Outcome.STAY),
     ],
 )
-def test_who_dissolves(own: Side, other: Side, outcome: Outcome) -> None:
+def test_meet_dissolves_an_empty_cluster_and_breaks_ties_by_the_lower_id(
+    own: Side, other: Side, outcome: Outcome
+) -> None:
     assert meet(own, other) is outcome
 
 
-def test_two_never_dissolve_into_each_other_even_if_each_knows_an_earlier_state_of_the_other() -> None:
+def test_two_clusters_never_both_dissolve_even_with_stale_views_of_each_other() -> None:
     """Each cluster knows its own current state, because it checks again for writes just before it dissolves."""
     for low_is, low_was, high_is, high_was in product((False, True), repeat=4):
         if low_is > low_was or high_is > high_was:

@@ -45,7 +45,7 @@ class Turns(FSM, name="tests.turns"):
             context.answer(ticket, Refused("closed", "come back tomorrow"))
 
 
-def test_one_who_waits_can_be_refused_by_a_later_command() -> None:
+def test_a_later_command_can_refuse_a_waiting_command() -> None:
     replica = Harness(Turns)
     alice, bob = replica.open(), replica.open()
     waits = alice.run(Queue())
@@ -67,7 +67,7 @@ def test_a_handler_may_refuse_the_ticket_it_has_just_taken() -> None:
 
 
 @pytest.mark.parametrize("code", ["too-large", "lock-lost", "unavailable"])
-def test_a_refusal_stays_one_whatever_its_code_is_elsewhere(code: str) -> None:
+def test_refused_is_decoded_as_refused_even_with_the_code_of_a_built_in_error(code: str) -> None:
     """A ``Refused`` must be decoded as a ``Refused``, even if a built-in error has the same code.
 
     For example, ``too-large`` is also the code of ``TooLarge``, which is an ``InvalidArgument``.

@@ -21,7 +21,7 @@ from tauraft.limits import MAX_DEPTH
 from tauraft.machine.registry import Registry
 
 
-def test_an_int_is_a_float_when_packing_in_a_union_too() -> None:
+def test_an_int_is_packed_as_a_float_in_a_union_without_int() -> None:
     codec = compile_codec(float | None)
     packed = codec.pack(60)
     assert (packed, type(packed)) == (60.0, float)
@@ -74,14 +74,14 @@ OUTER = Outer(
         (Any, ("a", {"n": 1})),
     ],
 )
-def test_what_was_accepted_is_encoded_again_to_the_same_bytes(hint: Any, value: Any) -> None:
+def test_encode_accepted_gives_the_same_bytes_as_encode(hint: Any, value: Any) -> None:
     """Digests are computed from these bytes, so a replica that encoded differently would be considered corrupt."""
     codec = compile_codec(hint)
     assert codec.encode_accepted(value) == codec.encode(value)
 
 
 @pytest.mark.parametrize("codec_of", [compile_codec, message_codec])
-def test_a_dataclass_made_by_keywords_comes_back(codec_of: Any) -> None:
+def test_a_keyword_only_dataclass_round_trips(codec_of: Any) -> None:
     codec = codec_of(Named)
     assert codec.decode(codec.encode(Named(width=3, height=4))) == Named(width=3, height=4)
 
@@ -103,7 +103,7 @@ class Corner(Enum):
 
 
 @pytest.mark.parametrize("hint", [Reckoned, Corner])
-def test_what_could_not_be_made_again_from_its_bytes_is_no_codec_value(hint: Any) -> None:
+def test_a_type_that_cannot_be_rebuilt_from_its_bytes_is_refused(hint: Any) -> None:
     """Such a type must be rejected at once. Otherwise the failure would only show when a replica reads a snapshot."""
     with pytest.raises(TypeError):
         compile_codec(hint)
@@ -115,7 +115,7 @@ class Basket:
 
 
 @pytest.mark.parametrize("row", [Basket, tuple[Basket, ...], dict[str, int], Mapping[str, list[int]], Basket | None])
-def test_a_row_with_something_in_it_that_can_change_is_refused_when_its_class_is_made(row: Any) -> None:
+def test_a_mutable_row_type_is_refused_when_the_class_is_defined(row: Any) -> None:
     with pytest.raises(TypeError, match="could change after it was stored"):
         types.new_class(
             "Shop", (FSM,), {"name": "acme.shop"}, lambda body: body.update(__annotations__={"rows": Table[str, row]})
@@ -141,7 +141,7 @@ def values_in(plain: Any) -> int:
 
 
 @given(PLAIN)
-def test_values_are_counted_without_building_them(plain: Any) -> None:
+def test_limit_elements_counts_values_exactly(plain: Any) -> None:
     data, count = msgpack.packb(plain), values_in(plain)
     limit_elements(data, count)
     if count > 1:
@@ -150,18 +150,18 @@ def test_values_are_counted_without_building_them(plain: Any) -> None:
 
 
 @given(st.binary())
-def test_any_bytes_are_counted_or_left_to_the_decoder(data: bytes) -> None:
+def test_limit_elements_raises_only_codec_error_on_arbitrary_bytes(data: bytes) -> None:
     with suppress(CodecError):
         limit_elements(data, 3)
 
 
-def test_a_message_of_millions_of_empty_things_is_refused() -> None:
+def test_a_message_of_millions_of_empty_containers_is_refused() -> None:
     for empty in (b"\x80", b"\x90"):
         with pytest.raises(InvalidCommand, match="values in one message"):
             Registry().decode(b"\x93\xa1a\xa1b\xdd" + (5_000_000).to_bytes(4, "big") + empty * 5_000_000)
 
 
-def test_plain_values_have_a_depth_that_does_not_hang_on_who_reads_them() -> None:
+def test_encoding_and_decoding_enforce_the_same_depth_limit() -> None:
     codec, deep = compile_codec(Any), ()
     for _ in range(MAX_DEPTH):
         deep = (deep,)  # type: ignore[assignment]
@@ -172,13 +172,13 @@ def test_plain_values_have_a_depth_that_does_not_hang_on_who_reads_them() -> Non
     assert codec.decode(codec.encode(deep[0])) == deep[0]  # type: ignore[misc]
 
 
-def test_the_names_of_a_message_are_read_alone() -> None:
+def test_names_of_returns_the_state_machine_and_tag_of_a_message() -> None:
     for fsm in ("a", "f" * 40, "f" * 300):
         assert names_of(msgpack.packb([fsm, "Tag", {"field": 1}])) == (fsm, "Tag")
 
 
 @given(st.binary())
-def test_any_bytes_have_names_or_are_no_message(data: bytes) -> None:
+def test_names_of_raises_only_codec_error_on_arbitrary_bytes(data: bytes) -> None:
     with suppress(CodecError):
         names_of(data)
 
@@ -202,7 +202,7 @@ class New:
 
 
 @pytest.mark.parametrize("codec_of", [compile_codec, message_codec])
-def test_a_field_that_has_its_default_is_not_said_so_that_older_members_can_read_the_rest(codec_of: Any) -> None:
+def test_a_field_with_its_default_is_omitted_so_older_members_can_decode(codec_of: Any) -> None:
     old, new = codec_of(Old), codec_of(New)
     assert old.decode(new.encode(New("a", 5))) == Old("a", 5)
     assert new.encode(New("a", 5)) == old.encode(Old("a", 5))
@@ -212,7 +212,7 @@ def test_a_field_that_has_its_default_is_not_said_so_that_older_members_can_read
         old.decode(new.encode(New("a", note="used")))
 
 
-def test_what_is_not_said_is_found_as_if_it_had_been() -> None:
+def test_an_omitted_field_gets_its_default_converted_to_the_fields_type() -> None:
     found = message_codec(New).decode(message_codec(Old).encode(Old("a")))
     assert repr(found.share) == "0.0" and repr(found.inner.share) == "0.0"
 
@@ -229,14 +229,14 @@ class Strict:
     "value", [Strict(True), Strict(1.0), Strict(1, -0.0), Strict(1, 0, True), Strict(1, 0, 1, {"a": 0})]
 )
 @pytest.mark.parametrize("codec_of", [compile_codec, message_codec])
-def test_what_only_compares_equal_to_the_default_is_said(codec_of: Any, value: Strict) -> None:
+def test_a_value_that_only_compares_equal_to_the_default_is_encoded(codec_of: Any, value: Strict) -> None:
     codec = codec_of(Strict)
     assert repr(codec.decode(codec.encode(value))) == repr(codec.unpack(codec.pack(value)))
     assert repr(codec.decode(codec.encode(value)).number) == repr(value.number)
     assert len(codec.encode(value)) > len(codec.encode(Strict()))
 
 
-def test_a_default_that_can_be_changed_is_made_for_each_message() -> None:
+def test_a_mutable_default_is_not_shared_between_decoded_messages() -> None:
     codec = message_codec(Strict)
     codec.decode(codec.encode(Strict())).entries["a"] = 1
     assert codec.decode(codec.encode(Strict())).entries == {}

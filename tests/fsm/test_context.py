@@ -62,7 +62,7 @@ def test_a_wait_is_withdrawn_with_the_revision_of_its_ticket() -> None:
     assert len(replica.fsm(Minting).waiting) == 0
 
 
-def test_a_withdrawal_tells_a_lost_session_from_a_caller_that_gave_up() -> None:
+def test_a_withdrawal_distinguishes_a_lost_session_from_a_cancelling_caller() -> None:
     replica = Harness(Minting)
     alice = replica.open()
     alice.withdraw(alice.run(MintAndWait()))

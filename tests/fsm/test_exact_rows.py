@@ -46,5 +46,7 @@ def test_a_row_whose_sequences_are_tuples_is_not_copied() -> None:
         (Measured, ((), (), ([1],)), ((), (), ((1,),))),
     ],
 )
-def test_any_other_row_is_converted(kind: Any, given: tuple[Any, ...], expected: tuple[Any, ...]) -> None:
+def test_a_row_with_lists_or_ints_for_floats_is_converted(
+    kind: Any, given: tuple[Any, ...], expected: tuple[Any, ...]
+) -> None:
     assert repr(stored(kind(*given))) == repr(kind(*expected))

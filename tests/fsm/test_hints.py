@@ -42,7 +42,7 @@ class Odd(Above[str]):
         pass
 
 
-def test_an_annotation_means_what_typing_says():
+def test_hint_of_matches_get_type_hints():
     for name in Odd.__annotations__:
         alone = type("Alone", Odd.__mro__[1:], {**vars(Odd), "__annotations__": {name: Odd.__annotations__[name]}})
         try:
@@ -55,7 +55,7 @@ def test_an_annotation_means_what_typing_says():
     assert hint_of(Odd, "number") is int
 
 
-def test_so_do_those_of_all_bundled_messages_and_state_machines():
+def test_hint_of_matches_get_type_hints_for_bundled_messages_and_state_machines():
     registry = load_plugins()
     machines = [registry.class_of(name, version) for name, version, _ in registry.supported()]
     messages = {kind for machine in machines for kind in machine.messages()}
@@ -70,7 +70,7 @@ def plain(self, one, two=1, *, three):
     yield from (one, two, three)
 
 
-def test_parameters_are_those_of_the_signature():
+def test_parameters_of_matches_inspect_signature():
     @functools.wraps(plain)
     def wrapped(*arguments, **named):
         return plain(*arguments, **named)

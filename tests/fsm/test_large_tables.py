@@ -68,7 +68,7 @@ def walked_from(root: object) -> int:
     return count
 
 
-def test_the_collector_follows_no_more_references_when_a_queue_grows(always_large: None) -> None:
+def test_gc_traversal_does_not_grow_with_a_queue(always_large: None) -> None:
     replica = Harness(Queues)
     session, put = replica.open(), replica.registry.encode(Enqueue("jobs", b"item"))
     walked = []
@@ -103,14 +103,16 @@ def roll_back(tables: TableSet, table: Table[int, Row]) -> None:
 
 
 @pytest.mark.parametrize("change", [add_singly, add_together, replace_one, roll_back])
-def test_no_change_shows_a_large_table_to_the_collector(change: Callable[[TableSet, Table[int, Row]], None]) -> None:
+def test_a_large_table_stays_hidden_from_the_gc_after_each_kind_of_change(
+    change: Callable[[TableSet, Table[int, Row]], None],
+) -> None:
     tables, table = filled(MANY)
     with committed(tables):
         change(tables, table)
     assert walked_from(table.rows) < 200
 
 
-def test_a_loaded_table_stays_hidden_when_it_is_written() -> None:
+def test_a_loaded_table_stays_hidden_from_the_gc_after_a_write() -> None:
     tables, table = filled(MANY)
     encoded = [(table.name, table.key_codec.encode(key), table.row_codec.encode(row)) for key, row in table.items()]
     tables.adopt([table], load_rows([table], encoded))
@@ -120,7 +122,7 @@ def test_a_loaded_table_stays_hidden_when_it_is_written() -> None:
     assert walked_from(table.rows) < 200
 
 
-def test_a_view_hides_the_old_rows_that_it_keeps() -> None:
+def test_a_view_hides_its_old_rows_from_the_gc() -> None:
     tables, table = filled(MANY)
     view = tables.freeze()
     with committed(tables):
@@ -134,7 +136,7 @@ def test_a_view_hides_the_old_rows_that_it_keeps() -> None:
     assert rows == [(table.name, number, Row(number)) for number in range(MANY)]
 
 
-def test_no_bytecode_runs_while_a_write_shows_the_table_to_the_collector() -> None:
+def test_no_bytecode_runs_while_a_write_exposes_the_table_to_the_gc() -> None:
     """Between any two bytecodes, another thread could start a collection, which would walk the whole table."""
     tables, table = filled(MANY)
     seen = set()

@@ -79,7 +79,7 @@ class Tally2(Tally, version=2, drops=("ended",)):
         return self.calls.get("add", 0)
 
 
-def test_the_next_version_has_what_the_last_one_had() -> None:
+def test_a_subclass_version_inherits_the_tables_and_handlers_that_it_does_not_drop() -> None:
     assert list(Tally2.table_hints) == ["sums", "calls"]
     assert Tally2.tags == {"Add", "Total", "Calls"} and not Tally2.session_ended_handlers()
     assert list(Tally.table_hints) == ["sums", "ended"] and Tally.tags == {"Add", "Clear", "Total"}
@@ -91,7 +91,7 @@ def test_the_next_version_has_what_the_last_one_had() -> None:
             cluster.submit(Clear())
 
 
-def test_it_is_the_same_for_other_replicas_as_one_that_is_written_out() -> None:
+def test_a_subclass_version_has_the_same_digest_as_a_standalone_class() -> None:
     class Short(Tally, version=3):
         pass
 
@@ -103,7 +103,7 @@ def test_it_is_the_same_for_other_replicas_as_one_that_is_written_out() -> None:
     assert Registry([Short]).supported() == Registry([Long]).supported()
 
 
-def test_another_handler_for_the_same_command_takes_its_place() -> None:
+def test_a_new_handler_overrides_the_inherited_one_for_its_command() -> None:
     class Doubled(Tally, version=2):
         @applies(Add)
         def add_twice(self, command: Add, context: Context) -> int:
@@ -113,7 +113,7 @@ def test_another_handler_for_the_same_command_takes_its_place() -> None:
         assert cluster.submit(Add(2)) == 4
 
 
-def test_what_cannot_be_inherited_is_refused_with_the_reason() -> None:
+def test_an_inherited_upgrade_or_a_changed_or_missing_name_is_refused() -> None:
     with pytest.raises(TypeError, match=r"own upgrade\(\), because the inherited Tally2.* migrates rows to version 2"):
 
         class Tally3(Tally2, version=3):
@@ -141,7 +141,7 @@ class Reader(FSM, name="test.reader", reads=(Tally,)):
         return context.read(Tally).sums.get("all", 0) // 2
 
 
-def test_who_reads_a_plugin_reads_its_next_version_if_that_is_a_subclass_and_else_is_told() -> None:
+def test_a_plugin_can_read_anothers_next_version_only_if_it_is_a_subclass() -> None:
     class Anew(FSM, name=NAME, version=2):
         sums: Table[str, int]
         add = Tally.add

@@ -43,7 +43,7 @@ def test_parts_run_in_order_each_with_its_revision_and_as_one_frame(replica: Har
     assert [change[1] for change in frame.changes] == ["b"]
 
 
-def test_parts_may_be_of_any_plugin_and_one_that_is_refused_undoes_all(replica: Harness, alice: SessionOf) -> None:
+def test_parts_may_span_plugins_and_one_refusal_rolls_back_all(replica: Harness, alice: SessionOf) -> None:
     token = alice.run(Acquire("x")).value.token
     alice.run(run_all(CheckHold(token), Pin("a", "x"))).value  # noqa: B018
     assert replica.query(Read("a")) == "x"
@@ -52,7 +52,7 @@ def test_parts_may_be_of_any_plugin_and_one_that_is_refused_undoes_all(replica: 
     assert replica.query(Read("b")) is None
 
 
-def test_a_refused_part_that_is_forgiven_leaves_nothing_behind(replica: Harness, alice: SessionOf) -> None:
+def test_a_refused_part_is_rolled_back_when_its_error_is_caught(replica: Harness, alice: SessionOf) -> None:
     inner = run_all(Pin("inner", "x"), CheckHold(12345))
     assert len(alice.run(run_all(Pin("a", "x"), inner, Pin("b", "y"), forgive=True)).value) == 2
     assert [replica.query(Read(name)) for name in ("a", "inner", "b")] == ["x", None, "y"]
@@ -66,7 +66,7 @@ def test_a_part_that_would_wait_is_refused(replica: Harness, alice: SessionOf) -
     assert replica.query(Info("x")).waiters == ()
 
 
-def test_the_system_commands_that_end_sessions_are_no_parts(replica: Harness, alice: SessionOf) -> None:
+def test_a_command_that_closes_a_session_is_refused_as_a_part(replica: Harness, alice: SessionOf) -> None:
     bob = replica.open()
     for part in (run_all(Close(bob.id)), Transaction((encode_message(Close(bob.id)),))):
         with pytest.raises(errors.InvalidCommand):
@@ -75,7 +75,7 @@ def test_the_system_commands_that_end_sessions_are_no_parts(replica: Harness, al
     assert alice.run(run_all(Barrier())).value
 
 
-def test_nesting_without_end_is_refused_and_stops_nobody(replica: Harness, alice: SessionOf) -> None:
+def test_parts_that_are_nested_too_deeply_are_refused(replica: Harness, alice: SessionOf) -> None:
     nested: Any = run_all(Pin("a", "x"))
     for _ in range(7):
         nested = run_all(nested)
@@ -93,7 +93,7 @@ def test_one_command_runs_a_bounded_number_of_parts(replica: Harness, alice: Ses
         alice.run(run_all(*[Barrier()] * 10_001, forgive=False)).value  # noqa: B018
 
 
-def test_a_part_of_no_plugin_or_no_command_is_refused(alice: SessionOf) -> None:
+def test_a_malformed_or_unknown_part_is_refused(alice: SessionOf) -> None:
     for part in (b"", b"\xc0", b"\x93\xa1a\xa1b\x80"):
         with pytest.raises((errors.InvalidCommand, errors.CommandFailed)):
             alice.run(RunAll((part,))).value  # noqa: B018
@@ -113,7 +113,9 @@ def test_a_query_reads_the_recent_past_but_not_inside_a_transaction(replica: Har
         alice.run(run_all(Read("a", first))).value  # noqa: B018
 
 
-def test_a_revision_inside_a_transaction_is_that_of_the_whole(replica: Harness, alice: SessionOf) -> None:
+def test_a_read_at_a_revision_inside_a_transaction_sees_the_whole_transaction(
+    replica: Harness, alice: SessionOf
+) -> None:
     before = alice.run(Pin("a", "before")).value
     alice.run(run_all(Pin("a", "x"), Pin("b", "y")))
     last = replica.machine.revision

@@ -112,7 +112,7 @@ PAIRS = [
 
 
 @pytest.mark.parametrize(("ours", "theirs"), PAIRS)
-def test_a_class_is_described_as_the_standard_librarys(ours, theirs):
+def test_a_record_class_has_the_metadata_of_a_standard_dataclass(ours, theirs):
     assert inspect.signature(ours) == inspect.signature(theirs)
     assert str(dataclasses.fields(ours)) == str(dataclasses.fields(theirs))
     assert repr(ours.__dataclass_params__) == repr(theirs.__dataclass_params__)
@@ -123,7 +123,7 @@ def test_a_class_is_described_as_the_standard_librarys(ours, theirs):
 
 
 @pytest.mark.parametrize(("ours", "theirs"), PAIRS)
-def test_its_objects_behave_as_the_standard_librarys(ours, theirs):
+def test_records_print_compare_and_hash_like_standard_dataclasses(ours, theirs):
     some, others = ([kind(*given) for given in ARGUMENTS[kind.__name__]] for kind in (ours, theirs))
     assert list(map(repr, some)) == list(map(repr, others))
     assert [one == two for one in some for two in some] == [one == two for one in others for two in others]
@@ -134,7 +134,7 @@ def test_its_objects_behave_as_the_standard_librarys(ours, theirs):
         assert {some[0]: 1}[copy.copy(some[0])] == 1
 
 
-def test_what_is_frozen_stays_so():
+def test_a_frozen_record_refuses_assignment_and_deletion():
     made = Row("a", 1)
     with pytest.raises(dataclasses.FrozenInstanceError, match="cannot assign to field 'name'"):
         made.name = "b"
@@ -191,7 +191,7 @@ def test_copies_pickles_and_patterns_work():
             assert (name, count) == ("a", 1)
 
 
-def test_classes_below_it_may_add_to_it():
+def test_a_subclass_can_add_fields_and_attributes():
     assert repr(Wider("a", 1, 2)) == "Wider(name='a', count=1, more=2)"
     noted = WithNotes("a")
     noted.note = "b"

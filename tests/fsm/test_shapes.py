@@ -87,12 +87,12 @@ def test_a_type_that_cannot_read_what_was_stored_is_refused_unless_the_table_is_
     assert not why_not_after(version(2, ("rows",), rows=new), version(1, rows=old))
 
 
-def test_a_table_that_goes_without_saying_so_is_refused() -> None:
+def test_removing_a_table_without_declaring_it_dropped_is_refused() -> None:
     assert "lacks the table seen of version 1" in why_not_after(version(2, sums=int), version(1, sums=int, seen=bool))
     assert not why_not_after(version(2, ("seen",), sums=int), version(1, sums=int, seen=bool))
 
 
-def test_a_field_with_its_default_is_the_same_bytes_for_who_has_it_and_who_has_not() -> None:
+def test_adding_a_field_with_a_default_keeps_the_bytes_and_the_shape() -> None:
     before, after = compile_codec(Row), compile_codec(RowWithNote)
     assert before.encode(Row(3)) == after.encode(RowWithNote(3)) == after.encode_accepted(RowWithNote(3))
     assert after.decode(before.encode(Row(3))) == RowWithNote(3)
@@ -102,7 +102,7 @@ def test_a_field_with_its_default_is_the_same_bytes_for_who_has_it_and_who_has_n
     assert after.encode(noted) == after.encode_accepted(noted)
 
 
-def test_what_is_equal_to_a_default_and_is_another_value_is_written() -> None:
+def test_a_value_that_only_compares_equal_to_its_default_round_trips() -> None:
     @dataclass(frozen=True, slots=True)
     class Doubtful:
         share: float = 0.0
@@ -113,7 +113,7 @@ def test_what_is_equal_to_a_default_and_is_another_value_is_written() -> None:
         assert repr(codec.decode(codec.encode(value))) == repr(value)
 
 
-def test_the_shape_knows_no_class_names() -> None:
+def test_a_shape_lists_fields_and_types_without_the_class_name() -> None:
     assert shape(Row) == shape(RenamedRow) == "(count: int)"
     assert shape(RowThatNeedsMore) != shape(Row)
     assert shape(int | None) != shape(int)

@@ -81,7 +81,7 @@ def test_a_size_is_measured_only_when_its_bound_reaches_the_threshold() -> None:
     assert tables.size_unless_below(bound) == tables.size_bound == counted(table) < bound
 
 
-def test_sizes_are_those_of_level_3() -> None:
+def test_stored_size_and_growth_follow_the_level_3_formula() -> None:
     tables, table = make(str, tuple[int, ...])
     write(tables, table, {"k": (1,) * 8})
     assert tables.size_bytes() == 256 + 2 + 9

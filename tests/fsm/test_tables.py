@@ -60,7 +60,7 @@ def test_rows_and_keys_of_another_type_are_refused() -> None:
         table["a"] = True
 
 
-def test_a_row_is_what_its_bytes_say() -> None:
+def test_a_stored_row_equals_the_row_loaded_from_a_snapshot() -> None:
     """A stored row must equal the row that a replica loads from a snapshot, including the type of each field."""
     tables, table = make(tuple[float, datetime], Measured)
     given = [1, 2]
@@ -84,7 +84,7 @@ def rows_of(table: Table[Any, Any]) -> list[tuple[str, bytes, bytes]]:
     return [(table.name, table.key_codec.encode(key), table.row_codec.encode(row)) for key, row in table.items()]
 
 
-def test_keys_and_rows_that_no_snapshot_and_no_message_could_carry_are_refused() -> None:
+def test_oversized_keys_and_rows_are_refused() -> None:
     tables, table = make(str, bytes)
     tables.begin()
     table["a"] = bytes(MAX_ROW_BYTES - 5)
@@ -95,7 +95,7 @@ def test_keys_and_rows_that_no_snapshot_and_no_message_could_carry_are_refused()
         table["k" * MAX_KEY_BYTES] = b""
 
 
-def test_writing_without_a_command_or_in_anothers_table_is_refused() -> None:
+def test_writing_outside_a_command_or_to_another_plugins_table_is_refused() -> None:
     tables, table = make()
     with pytest.raises(RuntimeError):
         table["a"] = 1
@@ -115,7 +115,7 @@ def test_adding_while_iterating_is_refused() -> None:
 
 
 @pytest.mark.parametrize("slice_size", [1, 2, 3, 7, 1000])
-def test_a_view_shows_one_moment_whatever_is_written_meanwhile(slice_size: int) -> None:
+def test_a_view_is_isolated_from_concurrent_writes(slice_size: int) -> None:
     random = Random(slice_size)
     for _ in range(30):
         tables, table = make()
@@ -139,7 +139,7 @@ def test_a_view_shows_one_moment_whatever_is_written_meanwhile(slice_size: int) 
         assert found == expected
 
 
-def test_a_view_of_a_table_of_one_row_ends() -> None:
+def test_iterating_a_view_of_a_single_row_table_terminates() -> None:
     # The only key is None, which the ordered map also uses for "no bound". If the two were confused, the iteration
     # would restart forever.
     tables, table = make(None, int)
@@ -149,7 +149,7 @@ def test_a_view_of_a_table_of_one_row_ends() -> None:
     view.close()
 
 
-def test_a_view_is_not_disturbed_by_a_table_that_takes_the_place_of_one_of_its_own() -> None:
+def test_a_view_is_unaffected_when_its_table_is_replaced() -> None:
     """A plugin upgrade replaces a table in this way while a snapshot is being written."""
     tables, table = make()
     write(tables, table, {f"{number}": number for number in range(10)})
@@ -162,7 +162,7 @@ def test_a_view_is_not_disturbed_by_a_table_that_takes_the_place_of_one_of_its_o
     view.close()
 
 
-def test_a_row_already_walked_costs_a_view_nothing() -> None:
+def test_a_view_keeps_no_copy_of_a_row_that_it_has_already_returned() -> None:
     tables, table = make()
     write(tables, table, {f"{number}": number for number in range(10)})
     view = tables.freeze()
@@ -174,7 +174,7 @@ def test_a_row_already_walked_costs_a_view_nothing() -> None:
     view.close()
 
 
-def test_the_row_of_a_table_of_one_may_change_after_it_was_walked() -> None:
+def test_a_view_does_not_repeat_the_row_of_a_single_row_table_after_a_write() -> None:
     tables, table = make(None, int)
     write(tables, table, {None: 5})
     view = tables.freeze()
@@ -185,7 +185,7 @@ def test_the_row_of_a_table_of_one_may_change_after_it_was_walked() -> None:
     view.close()
 
 
-def test_the_first_write_of_a_table_of_one_row_is_undone() -> None:
+def test_the_first_write_to_a_single_row_table_can_be_rolled_back() -> None:
     # Searching the sorted keys for the row would compare None with None. The resulting error would stop every replica.
     tables, table = make(None, int)
     tables.begin()
@@ -248,7 +248,7 @@ class Outer:
     several: tuple[Inner, ...]
 
 
-def test_the_garbage_collector_looks_at_no_row_and_no_change() -> None:
+def test_the_garbage_collector_tracks_no_row_and_no_change() -> None:
     tables, table = TableSet(), Table[int, Outer]("acme", "rows", int, Outer)
     tables.add(table)
     tables.writer = "acme"
@@ -299,7 +299,7 @@ def tracked_parts(value: Any) -> list[Any]:
         (int, Tagged, lambda number: (number, Tagged(frozenset({UUID(int=number)}), {"a": Inner("b")}))),
     ],
 )
-def test_the_garbage_collector_looks_at_no_key_and_no_part_of_a_row(
+def test_the_garbage_collector_tracks_no_key_and_no_part_of_a_row(
     key_hint: Any, row_hint: Any, pair: Callable[[int], tuple[Any, Any]]
 ) -> None:
     tables, table = make(key_hint, row_hint)
@@ -347,7 +347,7 @@ def at_depth(frames: int, run: Callable[[], None]) -> None:
         run()
 
 
-def test_a_stack_that_ends_in_the_middle_of_a_change_leaves_the_table_whole() -> None:
+def test_a_recursion_error_during_a_change_leaves_the_table_intact() -> None:
     tables, rows = TableSet(), Table[int, int]("a", "rows", int, int)
     tables.add(rows)
     tables.writer = "a"

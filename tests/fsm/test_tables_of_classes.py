@@ -37,7 +37,7 @@ def with_keys(hint: Any) -> type[FSM]:
 
 
 @pytest.mark.parametrize("hint", [int | str, int | None, float, tuple[str, float], Colour, Place, Ticket[int]])
-def test_keys_without_an_order_are_refused_when_the_class_is_made(hint: Any) -> None:
+def test_unorderable_key_types_are_refused_when_the_class_is_defined(hint: Any) -> None:
     with pytest.raises(TypeError, match="no order"):
         with_keys(hint)
 
@@ -45,12 +45,12 @@ def test_keys_without_an_order_are_refused_when_the_class_is_made(hint: Any) -> 
 @pytest.mark.parametrize(
     "hint", [None, int, str, bytes, bool, datetime, Rank, Ordered, tuple[str, int], tuple[int, ...]]
 )
-def test_keys_with_an_order_are_taken(hint: Any) -> None:
+def test_orderable_key_types_are_accepted(hint: Any) -> None:
     assert with_keys(hint).table_hints["rows"] == (hint, int)
 
 
 @pytest.mark.parametrize("name", ["counter", "", ".counter", "acme.", "acme counter.x", "acme/counter"])
-def test_a_name_without_its_owners_is_refused(name: str) -> None:
+def test_a_state_machine_name_without_an_owner_prefix_is_refused(name: str) -> None:
     """Names without a dot are reserved for tauraft. The owner prefix also keeps plugins of different authors apart."""
     with pytest.raises(TypeError, match=r"starting with the owner, like 'acme\.counter'"):
         type(FSM)("Counter", (FSM,), {}, name=name)

@@ -22,7 +22,7 @@ class Move(Command[None], fsm="acme.touches", touches=("source", "targets")):
     targets: tuple[str, ...]
 
 
-def test_fields_give_one_name_or_several() -> None:
+def test_touched_by_collects_names_from_string_and_tuple_fields() -> None:
     assert touched_by(Move("a", ("b", "c"))) == ("a", "b", "c")
 
 

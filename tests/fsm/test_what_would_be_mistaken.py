@@ -37,7 +37,7 @@ class AnyCase:
 
 
 @pytest.mark.parametrize("kind", [Seat, AnyCase])
-def test_keys_that_are_equal_and_look_different_are_refused(kind: type) -> None:
+def test_key_types_whose_equality_ignores_differences_are_refused(kind: type) -> None:
     """With such keys, a table's digest would no longer match its rows, and no snapshot could be loaded again."""
     with pytest.raises(TypeError, match="which compare all their fields"):
         type(FSM)("Seats", (FSM,), {"__annotations__": {"taken": Table[kind, int]}}, name=NAME)  # type: ignore[valid-type]
@@ -91,7 +91,7 @@ def test_two_messages_of_one_state_machine_with_one_tag_are_refused() -> None:
                 return 3
 
 
-def test_versions_with_message_classes_of_their_own_are_refused() -> None:
+def test_versions_with_different_classes_for_one_tag_are_refused() -> None:
     """Otherwise replicas would diverge during an upgrade.
 
     A command of the active version would run on members that have only that version, but would find no handler on
@@ -112,7 +112,7 @@ def test_versions_with_message_classes_of_their_own_are_refused() -> None:
         Registry([Seats, Seats2])
 
 
-def test_a_default_that_each_process_makes_anew_is_refused() -> None:
+def test_a_nondeterministic_default_factory_is_refused() -> None:
     """A field that equals its default is not sent, so each receiver would compute a different value for it."""
 
     @dataclass(frozen=True, slots=True)
@@ -131,19 +131,19 @@ class Node:
     children: tuple[Node, ...] = ()
 
 
-def test_a_type_that_contains_itself_is_refused_in_words() -> None:
+def test_a_recursive_type_is_refused_with_its_field() -> None:
     with pytest.raises(TypeError, match=r"Node\.children: Node is recursive"):
         compile_codec(Node)
 
 
 @pytest.mark.parametrize("name", ["tags", "tables", "version", "reads", "upgrade"])
-def test_a_table_that_would_hide_what_each_fsm_has_is_refused(name: str) -> None:
+def test_a_table_name_that_shadows_an_fsm_attribute_is_refused(name: str) -> None:
     """For example, a table named ``tags`` would hide ``FSM.tags``, and every command would be refused."""
     with pytest.raises(TypeError, match=f"the FSM base class reserves '{name}'"):
         type(FSM)("Seats", (FSM,), {"__annotations__": {name: Table[str, int]}}, name=NAME)
 
 
-def test_tables_that_would_have_one_name_in_sql_are_refused() -> None:
+def test_tables_whose_sql_names_collide_are_refused() -> None:
     """Otherwise a single SQL view would contain the rows of both tables."""
 
     class Seats(FSM, name="acme.seats"):
@@ -165,7 +165,7 @@ class CancelWithReceipt(Command[str], fsm=NAME, tag="Cancel"):
     seat: int
 
 
-def test_a_version_whose_command_is_answered_with_another_type_is_another_one() -> None:
+def test_changing_the_result_type_of_a_command_changes_the_versions_digest() -> None:
     """Otherwise the old handler would fail on members with the edited class, while other members keep its changes."""
 
     class Seats(FSM, name=NAME, version=1):
@@ -189,7 +189,7 @@ class Scaled:
     size: int
 
 
-def test_a_class_that_takes_more_than_its_fields_is_refused() -> None:
+def test_a_class_with_an_init_parameter_that_is_not_a_field_is_refused() -> None:
     """Such a value could be stored but not decoded, so no snapshot could be loaded again."""
     with pytest.raises(TypeError, match=r"Scaled\.__init__ has a parameter that is not a field"):
         compile_codec(Scaled)
@@ -227,7 +227,7 @@ class Walls(FSM, name=NAME):
             self.colours[1] = Colour(command.colour)
 
 
-def test_a_row_that_changes_whenever_it_is_read_is_not_stored() -> None:
+def test_a_row_that_changes_on_each_decoding_is_not_stored() -> None:
     """Otherwise a replica that is restored from a snapshot would have a different row than the other replicas."""
     with MemoryCluster(plugins=[Walls]) as cluster:
         cluster.submit(Paint(" Red"))

@@ -68,7 +68,7 @@ def test_the_size_errors_of_messages_keep_the_text_of_release_0_3_0(build, text)
     ("level", "text"),
     [(2, "'{k}' is there already; nothing changed"), (3, "the key '{k}' already exists; nothing changed")],
 )
-def test_a_refusal_is_worded_as_all_members_word_it(level, text):
+def test_the_text_of_a_refusal_depends_on_the_cluster_level(level, text):
     session = Harness(KeyValue, level=level).open()
     session.run(PutIf("{k}", b"", if_absent=True))
     with pytest.raises(CompareFailed) as refused:

@@ -62,7 +62,7 @@ def test_a_host_that_starts_late_finds_the_cluster_on_its_network(hosts: Hosts) 
     wait_until(lambda: late.ask(MEMBERS) == ["host1", "host2", "host3"], "it is a member of theirs")
 
 
-def test_a_host_that_has_only_the_new_key_finds_those_that_changed_to_it(hosts: Hosts) -> None:
+def test_a_host_with_only_the_new_key_discovers_members_that_rotated_to_it(hosts: Hosts) -> None:
     def write(host: Host, *keys: str) -> str:
         file = host.directory / "members.key"
         file.write_text("\n".join(keys))
@@ -85,7 +85,7 @@ def test_a_host_that_has_only_the_new_key_finds_those_that_changed_to_it(hosts: 
     wait_until(lambda: late.ask(MEMBERS) == ["host1", "host2", "host3"], "it is a member of theirs")
 
 
-def test_hosts_find_each_other_by_one_name_for_all(hosts: Hosts) -> None:
+def test_hosts_find_each_other_by_one_shared_dns_name(hosts: Hosts) -> None:
     """The name is only in the hosts files. No name server is running."""
     assert are_one_cluster([begin(host, "dns:app.internal:4001", expect=3) for host in hosts.hosts])
 
@@ -105,7 +105,7 @@ def test_the_pods_of_a_stateful_set_find_each_other_by_their_headless_service(ho
     assert are_one_cluster([begin(host, "dns", expect=3) for host in hosts.hosts])
 
 
-def test_hosts_find_each_other_by_a_node_of_another_namespace(hosts: Hosts) -> None:
+def test_hosts_find_each_other_through_a_rendezvous_node_of_another_namespace(hosts: Hosts) -> None:
     begin(hosts[0], namespace="/raft/other", data_dir=str(hosts[0].directory / "other")).answer()
     assert are_one_cluster(
         [

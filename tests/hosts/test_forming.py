@@ -100,7 +100,7 @@ def documented(note: str) -> str:
     return found[1]
 
 
-def test_hosts_that_were_cut_off_when_they_were_new_are_one_cluster_afterwards(hosts: Hosts) -> None:
+def test_hosts_partitioned_during_bootstrap_merge_after_the_partition_heals(hosts: Hosts) -> None:
     one, two, alone = hosts.hosts
     hosts.cut(one, alone)
     hosts.cut(two, alone)

@@ -35,7 +35,7 @@ def test_each_tick_of_celerys_beat_is_sent_though_beats_are_killed(tmp_path: Pat
         here.end()
 
 
-def test_a_program_for_zookeeper_comes_to_its_result_though_its_processes_are_killed(tmp_path: Path) -> None:
+def test_a_zookeeper_program_gets_correct_results_though_its_processes_are_killed(tmp_path: Path) -> None:
     pytest.importorskip("kazoo", reason="needs the package kazoo")
     here = Programs(tmp_path, "tauraft", jobs=40, seed=1)
     try:

@@ -14,7 +14,7 @@ PEERS = ["10.0.0.5:4001", "10.0.0.6:4001", "10.0.0.7:4001"]
 SIX_MEGABYTES = "cluster.kv.transaction(then=[__import__('tauraft.commands').commands.Put(f'k{number}', bytes(1_000_000)) for number in range(6)], timeout=60) and None"
 
 
-def test_a_command_that_takes_longer_than_an_election_time_out_deposes_no_leader(hosts: Hosts) -> None:
+def test_a_command_slower_than_the_election_timeout_does_not_depose_the_leader(hosts: Hosts) -> None:
     workers = [begin(host, peers=PEERS, session_ttl=60) for host in hosts.hosts]
     for worker in workers:
         worker.answer()

@@ -20,7 +20,7 @@ def measured(**changed: float) -> list[Sample]:
     return [Sample(name, "gauge", value, OF_APP) for name, value in (WELL | changed).items()]
 
 
-def test_a_node_is_ready_while_it_follows_a_leader_closely() -> None:
+def test_a_node_is_ready_only_with_a_leader_little_lag_and_no_suspension() -> None:
     assert why_not_ready(measured()) == ""
     assert "no leader" in why_not_ready(measured(tauraft_has_leader=0))
     assert "accepts no commands" in why_not_ready(measured(tauraft_is_suspended=1))
@@ -32,7 +32,7 @@ def test_a_node_without_a_replica_is_starting() -> None:
     assert "is starting" in why_not_ready([Sample("tauraft_loop_lag_seconds", "gauge", 0.0)])
 
 
-def test_samples_of_one_metric_stand_together_under_its_type() -> None:
+def test_samples_of_one_metric_are_grouped_under_its_type_line() -> None:
     text = exposition(
         [
             Sample("items", "gauge", 1.0, (("queue", 'a "b"\\\n'),)),
@@ -66,7 +66,7 @@ def test_durations_are_a_histogram_whose_buckets_include_the_shorter_ones() -> N
     ("name", "value", "labels"),
     [("acme.turns", 1.0, ()), ("acme_turns", "many", ()), ("acme_turns", 1.0, (("the queue", "a"),)), ("", 1.0, ())],
 )
-def test_what_prometheus_would_refuse_is_no_sample(
+def test_a_sample_with_an_invalid_name_label_or_value_is_refused(
     name: str, value: float, labels: tuple[tuple[str, str], ...]
 ) -> None:
     with pytest.raises(ValueError, match=r"not a valid metric or label name|number"):
@@ -74,7 +74,7 @@ def test_what_prometheus_would_refuse_is_no_sample(
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool comes with Prometheus")
-def test_prometheus_reads_it() -> None:
+def test_promtool_parses_the_exposition() -> None:
     samples = [*measured(), *Durations(20, 30).samples("took_seconds", OF_APP)]
     done = subprocess.run(["promtool", "check", "metrics"], input=exposition(samples), text=True, capture_output=True)
     assert "parsing" not in done.stderr and done.returncode in (0, 3), "3: it has wishes about names"

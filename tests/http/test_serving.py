@@ -42,9 +42,7 @@ class WithoutLeader(MemoryCluster):
 class TestServe:
     """Tests ``tauraft.http.serve`` inside an application's process."""
 
-    def test_the_logs_of_an_application_on_uvicorn_lose_nothing_and_gain_nothing(
-        self, caplog: pytest.LogCaptureFixture
-    ) -> None:
+    def test_serving_leaves_the_applications_uvicorn_logs_unchanged(self, caplog: pytest.LogCaptureFixture) -> None:
         caplog.set_level(logging.INFO, "uvicorn")
         with MemoryCluster() as cluster, tauraft.http.serve(cluster, "127.0.0.1:0") as server:
             assert get(server.address, "/livez")[0] == 200
@@ -52,7 +50,7 @@ class TestServe:
             logging.getLogger("uvicorn.error").info("a start")
         assert [one.message for one in caplog.records if one.name.startswith("uvicorn")] == ["a request", "a start"]
 
-    def test_a_stranger_who_opens_many_connections_does_not_take_all_files(self) -> None:
+    def test_the_oldest_idle_connections_are_closed_at_the_connection_limit(self) -> None:
         with MemoryCluster() as cluster, tauraft.http.serve(cluster, "127.0.0.1:0") as server, ExitStack() as stack:
             host, _, port = server.address.partition(":")
             opened = [
@@ -66,7 +64,7 @@ class TestServe:
             opened[-1].sendall(b"GET /livez HTTP/1.1\r\nHost: node\r\n\r\n")
             assert b"200 OK" in opened[-1].recv(100)
 
-    def test_it_answers_a_supervisor_while_many_wait_for_a_leader(self) -> None:
+    def test_health_checks_are_answered_while_many_requests_wait_for_a_leader(self) -> None:
         with WithoutLeader() as cluster, tauraft.http.serve(cluster, "127.0.0.1:0") as server, ExitStack() as stack:
             host, _, port = server.address.partition(":")
             stack.callback(cluster.found.set)
@@ -76,7 +74,7 @@ class TestServe:
             for path in ("/livez", "/readyz", "/console/locks"):
                 assert get(server.address, path)[0] == 200
 
-    def test_it_tells_when_the_cluster_starts_is_ready_and_ends(self) -> None:
+    def test_livez_readyz_and_metrics_follow_the_clusters_lifecycle(self) -> None:
         cluster = MemoryCluster()
         with tauraft.http.serve(cluster, "127.0.0.1:0") as server:
             status, why = get(server.address, "/livez")
@@ -120,7 +118,7 @@ class TestServe:
         with tauraft.http.serve(cluster, "127.0.0.1:0") as server:
             anyio.run(story)
 
-    def test_a_process_that_hangs_is_not_alive(self) -> None:
+    def test_check_thread_raises_while_the_engine_thread_is_blocked(self) -> None:
         goes_on = threading.Event()
         with tauraft.Cluster(NAMESPACE, storage="memory") as cluster:
             cluster.check_thread()
@@ -132,7 +130,7 @@ class TestServe:
                 goes_on.set()
             cluster.check_thread(timeout=PATIENCE_S)
 
-    def test_it_only_answers_questions(self) -> None:
+    def test_a_post_to_metrics_is_405_and_an_unknown_path_is_404(self) -> None:
         with MemoryCluster() as cluster, tauraft.http.serve(cluster, "127.0.0.1:0") as server:
             assert get(server.address, "/metrics", "POST")[0] == 405
             assert get(server.address, "/kv")[0] == 404
@@ -151,7 +149,7 @@ class TestServe:
         with pytest.raises(tauraft.InvalidOption, match="cannot be used"):
             tauraft.http.serve(MemoryCluster(), address)
 
-    def test_without_the_extra_it_says_what_to_install(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_serve_without_the_http_extra_says_what_to_install(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delitem(sys.modules, "tauraft.http.server", raising=False)
         monkeypatch.setitem(sys.modules, "uvicorn", None)
         with pytest.raises(ModuleNotFoundError, match=r"pip install '\.\[http\]'` in tauraft's source tree"):
@@ -166,7 +164,7 @@ def answers(address: str, path: str) -> int:
 
 
 @pytest.mark.middle
-def test_a_killed_leader_is_seen_and_so_is_a_lost_majority(nodes: Nodes) -> None:
+def test_metrics_and_readyz_reflect_a_killed_leader_and_a_lost_quorum(nodes: Nodes) -> None:
     first = nodes.start("1", "--expect", "3")
     wait_until(lambda: answers(first, "/livez") == 200, "it serves before it is ready", timeout_s=60)
     assert "is starting" in get(first, "/readyz")[1]
@@ -206,7 +204,7 @@ def test_a_killed_leader_is_seen_and_so_is_a_lost_majority(nodes: Nodes) -> None
 
 
 @pytest.mark.middle
-def test_systemd_is_told_that_a_node_serves_lives_and_ends(nodes: Nodes, tmp_path: Path) -> None:
+def test_systemd_gets_ready_watchdog_and_stopping_notifications(nodes: Nodes, tmp_path: Path) -> None:
     path = f"{tmp_path}/notify"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(path)
@@ -225,7 +223,7 @@ def test_systemd_is_told_that_a_node_serves_lives_and_ends(nodes: Nodes, tmp_pat
 
 
 @pytest.mark.middle
-def test_an_address_in_use_is_said_before_the_node_starts(nodes: Nodes) -> None:
+def test_an_address_in_use_is_reported_before_the_node_starts(nodes: Nodes) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()

@@ -20,7 +20,7 @@ from tests.facade.facades import blocking, end_session
 from tests.service.machine_replica import MachineHost
 
 
-def test_one_of_several_processes_schedules_and_another_goes_on_when_it_ends() -> None:
+def test_only_the_leader_runs_the_scheduler_and_another_process_takes_over() -> None:
     host, ran = MachineHost([*HOLDERS]), dict[str, threading.Event]()
 
     def schedules(name: str, cluster: Any) -> InThread:

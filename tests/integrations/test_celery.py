@@ -86,7 +86,7 @@ def was_due_two_hours_ago(cluster: MemoryCluster) -> None:
     cluster.kv.put(KEY, json.dumps({"last_run_at": at.isoformat(), "total_run_count": 7}))
 
 
-def test_the_next_beat_goes_on_where_the_last_one_stopped(
+def test_the_next_beat_resumes_from_the_stored_schedule_state(
     make_beat: Callable[[], Beat], tauraft_cluster: MemoryCluster
 ) -> None:
     first, second, third = make_beat(), make_beat(), make_beat()
@@ -101,7 +101,7 @@ def test_the_next_beat_goes_on_where_the_last_one_stopped(
     assert third.schedule["report"].total_run_count == 8
 
 
-def test_an_entry_that_was_removed_and_comes_back_counts_anew(
+def test_a_removed_and_restored_entry_forgets_its_last_run(
     make_beat: Callable[[], Beat], tauraft_cluster: MemoryCluster
 ) -> None:
     """As with Celery's own scheduler, the entry's old run time is forgotten.
@@ -121,7 +121,7 @@ def test_an_entry_that_was_removed_and_comes_back_counts_anew(
     assert again.sent == []
 
 
-def test_a_beat_that_leads_no_more_sends_nothing(
+def test_a_beat_that_has_lost_leadership_sends_nothing(
     make_beat: Callable[[], Beat], tauraft_cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     was_due_two_hours_ago(tauraft_cluster)
@@ -134,7 +134,7 @@ def test_a_beat_that_leads_no_more_sends_nothing(
     assert beat.sent == []
 
 
-def test_a_beat_that_could_not_read_the_schedule_reads_it_the_next_time(
+def test_a_failed_schedule_read_is_retried_on_the_next_tick(
     make_beat: Callable[[], Beat], tauraft_cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     was_due_two_hours_ago(tauraft_cluster)
@@ -147,7 +147,7 @@ def test_a_beat_that_could_not_read_the_schedule_reads_it_the_next_time(
 
 
 @pytest.mark.parametrize("moment", ["before", "after"])
-def test_a_tick_whose_beat_was_killed_around_its_sending_is_sent_by_the_next_one_with_the_same_id(
+def test_the_next_beat_resends_a_killed_beats_task_with_the_same_id(
     make_beat: Callable[[], Beat], tauraft_cluster: MemoryCluster, moment: str
 ) -> None:
     was_due_two_hours_ago(tauraft_cluster)
@@ -164,7 +164,7 @@ def test_a_tick_whose_beat_was_killed_around_its_sending_is_sent_by_the_next_one
     assert third.sent == []
 
 
-def test_a_beat_that_was_told_to_end_when_it_had_sent_a_tick_leaves_no_doubt(
+def test_a_beat_stopped_right_after_sending_causes_no_duplicate(
     make_beat: Callable[[], Beat], tauraft_cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Celery stops beat by raising ``SystemExit``, which can happen at any point in the scheduler's code."""
@@ -214,13 +214,13 @@ def test_a_task_that_can_never_be_sent_is_tried_once(
     assert second.sent == []
 
 
-def test_a_missing_address_is_told() -> None:
+def test_a_missing_cluster_address_raises_improperly_configured() -> None:
     with pytest.raises(ImproperlyConfigured, match=r"app\.conf\.tauraft"):
         Beat(Celery("shop", broker="memory://", set_as_current=False)).tick()
 
 
 @pytest.mark.middle
-def test_of_two_beats_one_sends_and_the_other_goes_on_when_it_is_killed(tmp_path: Path) -> None:
+def test_one_of_two_beats_sends_and_the_other_takes_over_after_a_kill(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(SHOP, encoding="utf-8")
     sent = tmp_path / "sent"
     sent.mkdir()

@@ -14,14 +14,14 @@ from tauraft_integrations import clusters
 from tauraft_integrations.clusters import Address, cluster_at
 
 
-def test_an_address_without_a_host_is_this_process_part_in_the_cluster() -> None:
+def test_an_address_without_a_host_makes_a_cluster_member() -> None:
     address, _ = Address.parse("tauraft:///team/app?data_dir=/var/lib/app&expect=3&peers=a:4001,b:4001")
     assert address.namespace == "/raft/team/app"
     assert address.options == {"data_dir": "/var/lib/app", "expect": 3, "peers": ["a:4001", "b:4001"]}
     assert isinstance(address.make(listen=["0.0.0.0:0"], insecure=True), tauraft.Cluster)
 
 
-def test_an_address_with_hosts_is_a_client_of_them() -> None:
+def test_an_address_with_hosts_makes_a_client() -> None:
     address, _ = Address.parse("tauraft://10.0.0.5:4001,10.0.0.6:4001/app?timeout=3")
     assert address.nodes == ("10.0.0.5:4001", "10.0.0.6:4001")
     assert isinstance(address.make(), tauraft.Client)
@@ -53,7 +53,7 @@ def shared(monkeypatch: pytest.MonkeyPatch, own_shared_clusters: None) -> str:
     return "tauraft:///shared"
 
 
-def test_one_address_is_one_cluster(shared: str) -> None:
+def test_cluster_at_returns_the_same_object_for_the_same_address(shared: str) -> None:
     assert cluster_at(shared) is cluster_at(shared)
     cluster_at(shared).kv.put("k", b"v")
 
@@ -74,7 +74,7 @@ def test_nothing_is_connected_until_it_is_used(monkeypatch: pytest.MonkeyPatch) 
         clusters.check_address("tauraft:///app?preset=fast")
 
 
-def test_callers_wait_for_a_cluster_together_and_soon_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_callers_share_a_start_attempt_and_can_retry_after_it_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     """Concurrent callers share one attempt to start. Otherwise each would wait for the full timeout in turn."""
     may_start, begun = threading.Event(), []
 

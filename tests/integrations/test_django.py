@@ -39,7 +39,7 @@ def cache(own_shared_clusters: None) -> TauraftCache:
     return TauraftCache("tauraft:///django?storage=memory", {})
 
 
-def test_an_entry_goes_when_its_time_is_over_and_counting_does_not_prolong_it(cache: TauraftCache) -> None:
+def test_cache_incr_keeps_the_ttl_and_touch_with_zero_expires_the_entry(cache: TauraftCache) -> None:
     cache.set("visits", 1, timeout=30)
     assert cache.incr("visits", 2) == 3
     entry = cache._kv.get("cache/:1:visits")
@@ -55,7 +55,9 @@ def test_a_timeout_may_be_a_timedelta(own_shared_clusters: None) -> None:
     assert hours == [1, 2]
 
 
-def test_clear_takes_more_than_one_command_can_delete(cache: TauraftCache, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cache_clear_deletes_in_batches_and_spares_other_keys(
+    cache: TauraftCache, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("tauraft_integrations.django.cache.CLEARED_AT_ONCE", 10)
     cache._kv.put("another", b"key")
     cache.set_many({f"k{number}": number for number in range(25)})
@@ -63,7 +65,7 @@ def test_clear_takes_more_than_one_command_can_delete(cache: TauraftCache, monke
     assert list(cache._kv.keys()) == ["another"]
 
 
-def test_any_number_of_keys_is_written_read_and_deleted_and_reading_writes_nothing(cache: TauraftCache) -> None:
+def test_bulk_cache_operations_handle_many_keys_and_get_many_writes_nothing(cache: TauraftCache) -> None:
     many = {f"k{number}": number for number in range(2_500)}
     assert cache.set_many(many) == []
     written = clusters.cluster_at(cache._location).status().revision
@@ -106,7 +108,7 @@ call_command("migrate", verbosity=0)
 
 
 @pytest.mark.middle
-def test_who_finds_no_majority_ends_well_only_if_nothing_is_left_to_migrate(tmp_path: Path) -> None:
+def test_migrate_without_a_quorum_succeeds_only_if_nothing_is_left_to_migrate(tmp_path: Path) -> None:
     """The last host to run ``migrate`` finds no majority if the other hosts have already migrated and exited."""
     process = start(tmp_path, "-c", ALONE)
     refused, ended = process.communicate(timeout=60)[0].splitlines()
@@ -134,7 +136,7 @@ call_command("migrate")
 
 
 @pytest.mark.middle
-def test_who_has_lost_the_lock_begins_no_migration_until_it_has_it_again(tmp_path: Path) -> None:
+def test_migrate_reacquires_a_lost_lock_before_it_begins_a_migration(tmp_path: Path) -> None:
     process = start(tmp_path, "-c", BROKEN)
     said = process.communicate(timeout=60)[0]
     assert process.returncode == 0
@@ -142,7 +144,7 @@ def test_who_has_lost_the_lock_begins_no_migration_until_it_has_it_again(tmp_pat
 
 
 @pytest.mark.middle
-def test_of_two_hosts_that_start_at_once_one_migrates(tmp_path: Path) -> None:
+def test_only_one_of_two_concurrent_migrate_commands_applies_migrations(tmp_path: Path) -> None:
     started = [start(tmp_path, "-m", "django", "migrate") for _ in range(2)]
     said = [process.communicate(timeout=90)[0] for process in started]
     assert [process.returncode for process in started] == [0, 0]

@@ -134,7 +134,7 @@ def test_a_worker_waits_at_the_quota_and_then_runs_its_task_once(
     assert (result.status, result.attempts, tauraft_cluster.quota().quota_bytes) == ("SUCCESSFUL", 1, None)
 
 
-def test_a_worker_runs_it_and_its_result_can_be_asked_for(backend: TauraftBackend) -> None:
+def test_a_worker_runs_an_enqueued_task_and_stores_its_result(backend: TauraftBackend) -> None:
     result = note.enqueue(1, {2: "two"}, three=3)
     assert (result.status, result.args, result.attempts) == ("READY", [1, {"2": "two"}], 0)
     assert note.get_result(result.id) == result
@@ -146,7 +146,7 @@ def test_a_worker_runs_it_and_its_result_can_be_asked_for(backend: TauraftBacken
     assert result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at
 
 
-def test_what_raises_has_failed_and_is_not_run_again(backend: TauraftBackend) -> None:
+def test_a_task_that_raises_fails_and_is_not_retried(backend: TauraftBackend) -> None:
     failed, too_much = fail.enqueue(), return_much.enqueue()
     work()
     work()
@@ -157,7 +157,7 @@ def test_what_raises_has_failed_and_is_not_run_again(backend: TauraftBackend) ->
     assert too_much.status == "FAILED" and too_much.errors[0].exception_class is tauraft.TooLarge
 
 
-def test_the_more_important_come_first_and_each_queue_has_its_own(backend: TauraftBackend) -> None:
+def test_tasks_run_by_priority_and_only_from_the_workers_queues(backend: TauraftBackend) -> None:
     note.enqueue("first")
     note.using(priority=-5).enqueue("later")
     note.using(priority=5).enqueue("important")
@@ -168,7 +168,7 @@ def test_the_more_important_come_first_and_each_queue_has_its_own(backend: Taura
     assert done[3:] == [("mail",)]
 
 
-def test_a_task_waits_for_its_time(backend: TauraftBackend, tauraft_cluster: MemoryCluster) -> None:
+def test_run_after_delays_a_task(backend: TauraftBackend, tauraft_cluster: MemoryCluster) -> None:
     result = note.using(run_after=timezone.now() + timedelta(seconds=60)).enqueue()
     tauraft_cluster.advance(50)
     work()
@@ -178,7 +178,7 @@ def test_a_task_waits_for_its_time(backend: TauraftBackend, tauraft_cluster: Mem
     assert done == [()] and note.get_result(result.id).task.run_after == result.task.run_after
 
 
-def test_results_go_when_their_time_is_over(backend: TauraftBackend, tauraft_cluster: MemoryCluster) -> None:
+def test_results_of_finished_tasks_expire(backend: TauraftBackend, tauraft_cluster: MemoryCluster) -> None:
     kept, waiting = note.enqueue(), note.using(queue_name="mail").enqueue()
     work()
     tauraft_cluster.advance(61)
@@ -204,7 +204,7 @@ def test_a_task_whose_worker_died_runs_again_until_it_has_had_its_attempts(backe
     assert result.errors[0].exception_class_path == "tauraft_integrations.django.tasks.WorkerDied"
 
 
-def test_a_worker_that_dies_after_it_wrote_the_result_leaves_nothing_to_do(
+def test_a_task_redelivered_after_its_result_was_written_does_not_run_again(
     backend: TauraftBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     result = note.enqueue()
@@ -218,7 +218,7 @@ def test_a_worker_that_dies_after_it_wrote_the_result_leaves_nothing_to_do(
     assert (len(done), result.worker_ids) == (1, ["first"])
 
 
-def test_a_worker_that_was_overtaken_cannot_write_its_result(backend: TauraftBackend) -> None:
+def test_a_worker_with_a_stale_claim_cannot_write_its_result(backend: TauraftBackend) -> None:
     tokens = []
 
     def overtaken(context: ClaimedTaskContext) -> str:
@@ -237,9 +237,7 @@ def test_a_worker_that_was_overtaken_cannot_write_its_result(backend: TauraftBac
     assert tokens == sorted(tokens)
 
 
-def test_the_result_of_a_long_task_survives_that_nobody_leads(
-    backend: TauraftBackend, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_writing_a_result_is_retried_after_no_leader(backend: TauraftBackend, monkeypatch: pytest.MonkeyPatch) -> None:
     result, put, failures = note.enqueue(), tauraft.KV.put, iter([None, tauraft.NoLeader("nobody leads")])
 
     def put_later(*args: Any, **kwargs: Any) -> Any:
@@ -253,7 +251,9 @@ def test_the_result_of_a_long_task_survives_that_nobody_leads(
     assert result.status == "SUCCESSFUL" and len(done) == 1
 
 
-def test_what_no_worker_could_run_is_refused(backend: TauraftBackend, tauraft_cluster: MemoryCluster) -> None:
+def test_enqueue_refuses_an_undecorated_function_or_oversized_arguments(
+    backend: TauraftBackend, tauraft_cluster: MemoryCluster
+) -> None:
     with pytest.raises(InvalidTask, match="must be a function decorated with @task, got function"):
         no_task_either.enqueue()
     with pytest.raises(
@@ -263,7 +263,7 @@ def test_what_no_worker_could_run_is_refused(backend: TauraftBackend, tauraft_cl
     assert tauraft_cluster.queue("django/tasks/default/default").len() == 0
 
 
-def test_a_task_that_is_not_in_the_workers_code_is_left_to_others_and_fails_in_the_end(
+def test_a_task_that_cannot_be_imported_is_delayed_and_eventually_fails(
     backend: TauraftBackend, tauraft_cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     result = note.enqueue()
@@ -288,12 +288,12 @@ def test_a_task_that_is_not_in_the_workers_code_is_left_to_others_and_fails_in_t
         ({"max_attempts": 0}, "max_attempts must be an int of at least 1"),
     ],
 )
-def test_wrong_options_are_told(options: dict[str, Any], told: str) -> None:
+def test_invalid_options_raise_improperly_configured(options: dict[str, Any], told: str) -> None:
     with override_settings(TAURAFT="tauraft:///shop"), pytest.raises(ImproperlyConfigured, match=told):
         TauraftBackend("default", {"OPTIONS": options})
 
 
-def test_what_is_missing_in_the_settings_is_told(backend: TauraftBackend) -> None:
+def test_missing_settings_and_invalid_worker_arguments_are_reported(backend: TauraftBackend) -> None:
     (error,) = backend.check()
     assert "INSTALLED_APPS" in error.hint
     with override_settings(TAURAFT=None), pytest.raises(ImproperlyConfigured, match="needs the setting TAURAFT"):
@@ -308,7 +308,7 @@ def test_what_is_missing_in_the_settings_is_told(backend: TauraftBackend) -> Non
 
 
 @pytest.mark.middle
-def test_another_worker_goes_on_when_one_is_killed_and_a_signal_lets_the_task_end(
+def test_a_killed_workers_task_is_rerun_and_sigterm_lets_it_finish(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (page,) = [text for text in snippets(DOCS / "integrations" / "django.md", "python") if "TASKS" in text.text]

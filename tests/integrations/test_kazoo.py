@@ -37,7 +37,7 @@ def clients(tmp_path: Path) -> Iterator[tuple[KazooClient, KazooClient]]:
 
 
 @pytest.mark.middle
-def test_a_program_of_zookeeper_finds_all_as_it_was(clients: tuple[KazooClient, KazooClient]) -> None:
+def test_ephemeral_nodes_watches_and_locks_behave_as_in_zookeeper(clients: tuple[KazooClient, KazooClient]) -> None:
     one, other = clients
     told: queue.Queue[WatchedEvent] = queue.Queue()
     one.ensure_path("/app/workers")
@@ -56,7 +56,7 @@ def test_a_program_of_zookeeper_finds_all_as_it_was(clients: tuple[KazooClient, 
 
 
 @pytest.mark.middle
-def test_of_a_transaction_all_takes_effect_or_nothing(clients: tuple[KazooClient, KazooClient]) -> None:
+def test_a_failed_transaction_is_rolled_back(clients: tuple[KazooClient, KazooClient]) -> None:
     client, _ = clients
     transaction = client.transaction()
     transaction.create("/new")
@@ -80,7 +80,7 @@ def test_a_start_that_takes_too_long_says_what_it_waited_for(tmp_path: Path) -> 
 
 
 @pytest.mark.middle
-def test_in_a_forked_process_a_client_says_that_it_is_the_parents(clients: tuple[KazooClient, KazooClient]) -> None:
+def test_a_client_used_in_a_forked_child_raises_connection_closed(clients: tuple[KazooClient, KazooClient]) -> None:
     child = os.fork()
     if child == 0:
         signal.alarm(20)
@@ -95,7 +95,7 @@ def test_in_a_forked_process_a_client_says_that_it_is_the_parents(clients: tuple
 
 
 @pytest.mark.middle
-def test_an_idle_client_hears_that_nobody_serves_before_its_session_is_lost(
+def test_an_idle_client_is_suspended_during_an_outage_and_then_reconnects(
     clients: tuple[KazooClient, KazooClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client must be warned in time, because other clients get its locks once the session is lost."""
@@ -119,5 +119,5 @@ def test_the_address_of_a_zookeeper_is_refused() -> None:
 
 
 @pytest.mark.middle
-def test_replicas_agree() -> None:
+def test_the_znodes_state_machine_passes_check_fsm() -> None:
     check_fsm(Znodes, examples=40)

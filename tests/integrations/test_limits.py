@@ -24,7 +24,9 @@ TWO_A_MINUTE = limits.parse("2/minute")
 
 
 @pytest.mark.parametrize("strategy", [FixedWindowRateLimiter, MovingWindowRateLimiter, SlidingWindowCounterRateLimiter])
-def test_no_more_than_the_limit_and_then_again(tauraft_cluster: MemoryCluster, strategy: type) -> None:
+def test_each_strategy_enforces_the_limit_and_resets_after_the_window(
+    tauraft_cluster: MemoryCluster, strategy: type
+) -> None:
     limiter = strategy(TauraftStorage(cluster=tauraft_cluster))
     assert [limiter.hit(TWO_A_MINUTE, "ada") for _ in range(3)] == [True, True, False]
     assert limiter.hit(TWO_A_MINUTE, "bob")
@@ -39,7 +41,7 @@ def test_threads_that_hit_at_once_are_all_counted(tauraft_cluster: MemoryCluster
     assert taken.count(True) == 30
 
 
-def test_a_window_over_is_kept_nowhere(tauraft_cluster: MemoryCluster) -> None:
+def test_expired_windows_are_deleted(tauraft_cluster: MemoryCluster) -> None:
     for kind in ("fixed", "sliding", "moving"):
         tauraft_cluster.submit(Hit("ada", kind, 10, 3))
     assert tauraft_cluster.query(Look("ada", "moving")) == Seen(3, 0, 10)
@@ -48,7 +50,7 @@ def test_a_window_over_is_kept_nowhere(tauraft_cluster: MemoryCluster) -> None:
     assert len(tauraft_cluster.sql("SELECT * FROM tauraft_windows_hits")) == 0
 
 
-def test_of_a_sliding_window_the_one_before_counts_by_what_is_left_of_it(tauraft_cluster: MemoryCluster) -> None:
+def test_a_sliding_window_weights_the_previous_window_by_its_overlap(tauraft_cluster: MemoryCluster) -> None:
     tauraft_cluster.submit(Hit("ada", "sliding", 10, 4))
     tauraft_cluster.advance(15)  # half of the previous window now lies within the last 10 s
     assert tauraft_cluster.submit(Hit("ada", "sliding", 10, 3, limit=4)) is None
@@ -56,5 +58,5 @@ def test_of_a_sliding_window_the_one_before_counts_by_what_is_left_of_it(tauraft
 
 
 @pytest.mark.middle
-def test_replicas_agree() -> None:
+def test_the_windows_state_machine_passes_check_fsm() -> None:
     check_fsm(Windows, examples=40)

@@ -45,7 +45,7 @@ def test_endpoints_of_fastapi_get_the_cluster_and_each_start_makes_one() -> None
                 assert socket.receive_json() == 2
 
 
-def test_a_lifespan_of_ones_own_runs_inside(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_application_lifespan_runs_inside_the_cluster_lifespan(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TAURAFT_STORAGE", "memory")
     cluster = tauraft.AsyncCluster("/raft/web")
 
@@ -63,7 +63,7 @@ def test_a_lifespan_of_ones_own_runs_inside(monkeypatch: pytest.MonkeyPatch) -> 
         assert client.get("/").text == "hello red"
 
 
-def test_an_application_without_the_lifespan_says_so() -> None:
+def test_a_request_without_the_lifespan_raises_a_helpful_error() -> None:
     app = FastAPI()
     app.post("/visits")(visit)
     with TestClient(app) as client, pytest.raises(tauraft.Shutdown, match="lifespan="):

@@ -49,7 +49,7 @@ def test_two_hosts_share_a_group_a_lock_and_a_leader(hosts: tuple[CoordinationDr
 
 
 @pytest.mark.middle
-def test_a_wrong_address_is_told_when_the_coordinator_is_made() -> None:
+def test_get_coordinator_refuses_an_unknown_option_in_the_address() -> None:
     with pytest.raises(tooz.ToozError, match="there is no option 'size'"):
         get_coordinator("tauraft:///tooz?size=3", b"host-1")
 

@@ -105,7 +105,7 @@ def test_a_sequence_below_the_floor_never_runs(desk: Harness) -> None:
     assert lines(desk) == ("once", "second")
 
 
-def test_what_is_not_below_the_acknowledged_is_kept(desk: Harness) -> None:
+def test_only_answers_below_the_acknowledged_sequence_are_dropped(desk: Harness) -> None:
     alice = desk.open()
     first, second = alice.run(Note("first")), alice.run(Note("second"))
     assert again(desk, alice, Reply(Note("third"), 3), acked_below=2) is not None
@@ -145,7 +145,7 @@ def test_a_session_that_ended_is_never_opened_again_and_runs_nothing(desk: Harne
     assert lines(desk) == ("once",)
 
 
-def test_a_session_that_acknowledges_nothing_is_refused_and_keeps_what_it_holds(desk: Harness) -> None:
+def test_a_session_at_its_outstanding_limit_is_refused_but_stays_open(desk: Harness) -> None:
     alice = desk.open()
     session = desk.machine.sessions.get(alice.id)
     assert session is not None
@@ -167,7 +167,9 @@ def test_a_session_that_acknowledges_nothing_is_refused_and_keeps_what_it_holds(
     assert lines(desk) == ("once", "still more"), "unanswered was undecided"
 
 
-def test_a_session_keeps_so_many_bytes_of_answers_and_waits(desk: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_session_at_its_byte_limit_is_refused_until_it_frees_space(
+    desk: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     alice, bob = desk.open(), desk.open()
     alice.run(Take())
     waits = [bob.run(Take()) for _ in range(10)]
@@ -186,7 +188,7 @@ def test_a_session_keeps_so_many_bytes_of_answers_and_waits(desk: Harness, monke
     assert bob.run(Note("there is room")).value > 0
 
 
-def test_what_was_answered_beside_a_wait_can_be_acknowledged_and_never_runs_again(desk: Harness) -> None:
+def test_commands_after_a_pending_wait_can_be_acknowledged_and_never_rerun(desk: Harness) -> None:
     alice, bob = desk.open(), desk.open()
     alice.run(Take())
     waits, first, second = bob.run(Take()), bob.run(Note("first")), bob.run(Note("second"))
@@ -243,7 +245,7 @@ def test_a_session_with_thousands_of_waits_ends_over_several_entries_and_runs_no
 # ---- withdrawals ----
 
 
-def test_a_withdrawn_wait_leaves_no_ghost_and_its_late_copy_never_runs(desk: Harness) -> None:
+def test_a_withdrawn_wait_leaves_the_queue_and_its_late_duplicate_never_runs(desk: Harness) -> None:
     alice, bob, carol = desk.open(), desk.open(), desk.open()
     alice.run(Take())
     second, third = bob.run(Take()), carol.run(Take())
@@ -263,7 +265,7 @@ def test_a_withdrawal_that_comes_before_its_command_stops_it(desk: Harness) -> N
     assert bob.run(Take()).value, "nobody has it"
 
 
-def test_withdrawing_an_unacknowledged_grant_gives_it_to_the_next(desk: Harness) -> None:
+def test_withdrawing_an_unacknowledged_grant_passes_it_to_the_next_waiter(desk: Harness) -> None:
     alice, bob = desk.open(), desk.open()
     first, second = alice.run(Take()), bob.run(Take())
     alice.withdraw(first)
@@ -271,7 +273,7 @@ def test_withdrawing_an_unacknowledged_grant_gives_it_to_the_next(desk: Harness)
     assert second.value
 
 
-def test_withdrawing_what_cannot_be_undone_says_that_it_stands(desk: Harness) -> None:
+def test_withdrawing_an_irreversible_command_returns_its_original_value(desk: Harness) -> None:
     alice = desk.open()
     reply = alice.run(Note("once"))
     value = reply.value
@@ -280,7 +282,7 @@ def test_withdrawing_what_cannot_be_undone_says_that_it_stands(desk: Harness) ->
     assert reply.value == value
 
 
-def test_a_wait_gives_up_by_itself_when_nobody_withdraws_it(desk: Harness) -> None:
+def test_a_wait_is_withdrawn_when_its_timeout_expires(desk: Harness) -> None:
     alice, bob = desk.open(), desk.open()
     alice.run(Take())
     waits = bob.run(Take(), wait_s=5)
@@ -290,7 +292,7 @@ def test_a_wait_gives_up_by_itself_when_nobody_withdraws_it(desk: Harness) -> No
     assert waits.is_withdrawn
 
 
-def test_the_patience_of_a_granted_wait_takes_nothing_back(desk: Harness) -> None:
+def test_the_timeout_of_a_granted_wait_does_not_revoke_the_grant(desk: Harness) -> None:
     alice, bob = desk.open(), desk.open()
     alice.run(Take())
     waits = bob.run(Take(), wait_s=5)
@@ -301,7 +303,7 @@ def test_the_patience_of_a_granted_wait_takes_nothing_back(desk: Harness) -> Non
     assert not alice.run(Take()).is_done
 
 
-def test_when_a_session_ends_its_waits_and_untaken_grants_are_given_back(desk: Harness) -> None:
+def test_ending_a_session_withdraws_its_waits_and_unacknowledged_grants(desk: Harness) -> None:
     alice, bob, carol = desk.open(), desk.open(), desk.open()
     alice.run(Take())
     bob.run(Take())
@@ -312,7 +314,7 @@ def test_when_a_session_ends_its_waits_and_untaken_grants_are_given_back(desk: H
     assert not desk.fsm(Desk).waiting
 
 
-def test_a_command_that_may_wait_is_refused_in_a_transaction_also_where_it_would_not(desk: Harness) -> None:
+def test_a_command_that_may_wait_is_always_refused_in_a_transaction(desk: Harness) -> None:
     # If the caller never got the answer, a grant inside a transaction could not be withdrawn.
     alice, bob = desk.open(), desk.open()
     reply = alice.run(Transaction((encode_message(Note("a")), encode_message(Take()))))
@@ -325,7 +327,7 @@ def test_a_command_that_may_wait_is_refused_in_a_transaction_also_where_it_would
 # ---- faulty plugins and clients cannot harm a replica ----
 
 
-def test_an_answer_of_a_wrong_type_to_a_waiting_caller_fails_the_command_that_gave_it(desk: Harness) -> None:
+def test_answering_a_waiter_with_a_wrong_type_fails_the_answering_command(desk: Harness) -> None:
     alice, bob = desk.open(), desk.open()
     alice.run(Take())
     waits = bob.run(Take())
@@ -349,7 +351,9 @@ def test_a_waiting_caller_may_be_answered_with_a_refusal(desk: Harness) -> None:
     ("how", "answer"),
     [("refuse", Refused), ("refuse strangely", Refused), ("wrong answer", CommandFailed), ("a bug", CommandFailed)],
 )
-def test_a_plugins_failure_is_an_answer_and_undone(desk: Harness, how: str, answer: type[Exception]) -> None:
+def test_a_failing_command_is_rolled_back_and_answered_with_its_error(
+    desk: Harness, how: str, answer: type[Exception]
+) -> None:
     reply = desk.open().run(Fail(how))
     with pytest.raises(answer):
         _ = reply.value
@@ -378,13 +382,15 @@ def test_only_a_memory_error_in_a_handler_stops_a_replica(
         lambda: Withdraw(12345, 1),
     ],
 )
-def test_no_command_of_the_system_stops_a_replica(desk: Harness, command: Callable[[], Command[Any]]) -> None:
+def test_system_commands_with_extreme_arguments_do_not_stop_a_replica(
+    desk: Harness, command: Callable[[], Command[Any]]
+) -> None:
     desk.system(command())
     desk.advance(1)
     assert desk.open().run(Note("on it goes")).value
 
 
-def test_no_patience_is_too_long(desk: Harness) -> None:
+def test_a_wait_accepts_the_maximum_timeout(desk: Harness) -> None:
     alice, bob = desk.open(), desk.open()
     alice.run(Take())
     waits = Reply(Take(), 1)
@@ -416,7 +422,7 @@ def test_a_renewal_at_the_deadline_is_too_late_and_one_before_it_is_not(desk: Ha
     assert desk.machine.sessions.get(late.id) is None
 
 
-def test_a_renewal_at_the_deadline_is_too_late_also_behind_more_timers_than_an_entry_fires(desk: Harness) -> None:
+def test_a_renewal_at_the_deadline_is_too_late_even_behind_a_timer_backlog(desk: Harness) -> None:
     alice, bob = desk.open(), desk.open(ttl_s=10)
     alice.run(Later(5, "note", MAX_FIRED_PER_ENTRY))
     desk.now_ns += 10 * SECOND_NS
@@ -424,7 +430,7 @@ def test_a_renewal_at_the_deadline_is_too_late_also_behind_more_timers_than_an_e
     assert desk.machine.sessions.get(bob.id) is None
 
 
-def test_what_only_renews_sessions_and_moves_their_timers_is_told_from_what_somebody_waits_for(desk: Harness) -> None:
+def test_only_renewed_is_true_only_for_entries_that_just_renew_sessions(desk: Harness) -> None:
     """Entries that only renew sessions can wait for the next heartbeat, so an idle leader can keep its slow rate."""
     alice = desk.open(ttl_s=10)
     assert not desk.machine.only_renewed, "a session was opened"
@@ -442,7 +448,7 @@ def test_what_only_renews_sessions_and_moves_their_timers_is_told_from_what_some
     assert not desk.machine.only_renewed, "it has expired"
 
 
-def test_an_entry_fires_so_many_timers_and_the_next_one_the_rest(desk: Harness) -> None:
+def test_timers_over_the_limit_per_entry_fire_in_the_next_entry(desk: Harness) -> None:
     alice = desk.open()
     alice.run(Later(1, "note", MAX_FIRED_PER_ENTRY + 3))
     desk.now_ns += SECOND_NS + 1_000
@@ -501,7 +507,7 @@ def with_data(version: str) -> type[FSM]:
     return Dated
 
 
-def test_a_plugin_whose_data_differs_is_not_run_and_stops_before_the_entry_that_would() -> None:
+def test_activating_a_plugin_with_different_data_raises_plugin_missing() -> None:
     ours, theirs = Registry([with_data("tzdata 2025.1")]), Registry([with_data("tzdata 2026.1")])
     ((name, version, digest),) = theirs.supported()
     assert not ours.can_run(name, version, digest)
@@ -513,7 +519,7 @@ def test_a_plugin_whose_data_differs_is_not_run_and_stops_before_the_entry_that_
     assert name not in replica.machine.system.manifest
 
 
-def test_a_wall_clock_set_back_is_on_record_and_fires_every_timer_on_it(desk: Harness) -> None:
+def test_setting_the_wall_clock_back_is_recorded_and_fires_wall_timers(desk: Harness) -> None:
     alice = desk.open()
     desk.wall_ns += 3_600 * SECOND_NS
     alice.run(OnWall(desk.wall_ns + 60 * SECOND_NS))
@@ -530,7 +536,7 @@ def test_a_wall_clock_set_back_is_on_record_and_fires_every_timer_on_it(desk: Ha
     assert len(desk.machine.system.wall_steps) == MAX_WALL_STEPS
 
 
-def test_as_many_peers_use_a_join_token_as_may_however_close_together(desk: Harness) -> None:
+def test_a_join_token_admits_no_more_peers_than_its_use_limit(desk: Harness) -> None:
     """The leader may have admitted all the peers before any of their uses of the token was applied."""
     end_s = desk.wall_ns // SECOND_NS + 600
     tokens = desk.machine.system.tokens
@@ -548,7 +554,7 @@ def test_as_many_peers_use_a_join_token_as_may_however_close_together(desk: Harn
     assert [number for number, _ in tokens.items()] == ["three"]
 
 
-def test_a_token_that_came_with_a_snapshot_is_forgotten_like_any_other(desk: Harness) -> None:
+def test_an_expired_join_token_loaded_from_a_snapshot_is_deleted(desk: Harness) -> None:
     now_s = desk.wall_ns // SECOND_NS
     desk.system(UseToken("one", now_s, "a", 1))
     desk.restore()
@@ -557,7 +563,7 @@ def test_a_token_that_came_with_a_snapshot_is_forgotten_like_any_other(desk: Har
     assert list(desk.machine.system.tokens) == ["two"]
 
 
-def test_who_joins_with_a_token_for_learners_remains_one_until_another_lets_it_vote(desk: Harness) -> None:
+def test_a_learner_only_token_keeps_a_peer_a_learner_until_it_uses_a_voter_token(desk: Harness) -> None:
     end_s, learners = desk.wall_ns // SECOND_NS + 600, desk.machine.system.lasting_learners
     for peer_id in ("a", "b"):
         desk.system(UseToken("one", end_s, peer_id, 1, may_vote=False))

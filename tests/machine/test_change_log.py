@@ -12,7 +12,7 @@ from tests.primitives.harness import Harness
 from tests.watch.board import Board, Clear, Note, Pin, PinMany
 
 
-def test_it_never_weighs_more_than_its_bound_and_says_what_is_left() -> None:
+def test_the_change_log_stays_within_its_byte_limit_and_reports_its_oldest_revision() -> None:
     replica = Harness(Board)
     alice, log = replica.open(), replica.machine.change_log
     log._max_bytes = 100_000
@@ -38,7 +38,7 @@ def test_a_change_larger_than_the_bound_is_not_kept() -> None:
     assert log._bytes == 0
 
 
-def test_numbers_of_frames_run_on_over_evictions() -> None:
+def test_frame_numbers_stay_valid_across_evictions() -> None:
     replica = Harness(Board)
     alice, log = replica.open(), replica.machine.change_log
     log._max_bytes = 2_000
@@ -50,7 +50,7 @@ def test_numbers_of_frames_run_on_over_evictions() -> None:
     assert len(log._frames) < 5_000
 
 
-def test_the_systems_own_tables_are_left_out() -> None:
+def test_the_change_log_omits_system_tables() -> None:
     replica = Harness(Board)
     alice, log = replica.open(), replica.machine.change_log
     alice.run(Pin("a", "x", seconds=5.0))
@@ -59,7 +59,7 @@ def test_the_systems_own_tables_are_left_out() -> None:
     assert log.table("tauraft.system/timers") is None
 
 
-def test_a_sessions_end_is_one_frame_whatever_plugins_it_touches() -> None:
+def test_a_session_end_is_one_frame_across_all_plugins() -> None:
     replica = Harness(Board, KeyValue)
     alice, log = replica.open(), replica.machine.change_log
     alice.run(PinMany("a", 5, "x"))
@@ -72,7 +72,7 @@ def test_a_sessions_end_is_one_frame_whatever_plugins_it_touches() -> None:
     assert frame.session is None
 
 
-def test_a_snapshot_that_is_loaded_begins_it_anew() -> None:
+def test_loading_a_snapshot_restarts_the_change_log_at_its_revision() -> None:
     replica = Harness(Board)
     alice, log = replica.open(), replica.machine.change_log
     revision = alice.run(Pin("a", "x")).value
@@ -100,7 +100,7 @@ COMMANDS = st.lists(
 
 @settings(max_examples=60, deadline=None)
 @given(COMMANDS, COMMANDS)
-def test_the_past_is_what_was_there(before: list[Pin], after: list[Pin]) -> None:
+def test_a_historical_read_returns_the_rows_of_that_revision(before: list[Pin], after: list[Pin]) -> None:
     replica = Harness(Board)
     alice, log = replica.open(), replica.machine.change_log
     states: dict[int, list[tuple[str, Note]]] = {}

@@ -124,7 +124,9 @@ def test_the_same_secret_opens_the_same_session(a: SessionOf, b: SessionOf, call
         Caller.open(b, ttl_s=5)
 
 
-def test_the_first_use_of_a_session_shuts_out_others_that_opened_it(replica: Harness, a: SessionOf) -> None:
+def test_the_first_use_of_a_session_locks_out_others_with_the_same_secret_prefix(
+    replica: Harness, a: SessionOf
+) -> None:
     prefix = b"p" * SECRET_PREFIX_BYTES
     session = Caller.open(a, prefix).session
     first, second = (Caller(session, prefix + own * 16) for own in (b"1", b"2"))
@@ -137,7 +139,7 @@ def test_the_first_use_of_a_session_shuts_out_others_that_opened_it(replica: Har
     assert first.keep_alive(a).value
 
 
-def test_detached_sessions_leave_places_for_others(
+def test_detached_sessions_leave_session_slots_for_other_callers(
     replica: Harness, a: SessionOf, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(session_runner, "MAX_SESSIONS", 9)
@@ -192,7 +194,7 @@ def test_a_command_that_would_hold_something_needs_a_session(
     assert replica.machine.row_digests() == before
 
 
-def test_a_command_without_a_session_is_neither_the_gateways_nor_a_timers(replica: Harness, a: SessionOf) -> None:
+def test_a_sessionless_command_cannot_act_as_the_gateway_or_a_timer(replica: Harness, a: SessionOf) -> None:
     token = a.run(Acquire("lock")).value.token
     assert code_of(Caller().run(a, Release("lock", token))) == "not-holder"
     revision = Caller().run(a, Put("k", b"v")).value
@@ -244,7 +246,7 @@ def test_a_refusal_is_repeated_even_if_the_command_would_now_succeed(replica: Ha
     assert code_of(Caller().run(a, create, "id")) == "compare-failed"
 
 
-def test_an_id_belongs_to_one_session_or_to_one_peer_and_rank(a: SessionOf) -> None:
+def test_a_request_id_is_scoped_to_a_session_or_to_a_peer_and_rank(a: SessionOf) -> None:
     callers = [Caller(), Caller(rank=Rank.OPERATOR), Caller(peer="other"), Caller.open(a), Caller.open(a, b"t" * 32)]
     assert [caller.run(a, Add("n"), "id").value for caller in callers] == [1, 2, 3, 4, 5]
 

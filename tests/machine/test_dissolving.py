@@ -20,7 +20,7 @@ from tests.primitives.harness import Harness
 OTHER = b"o" * 16
 
 
-def test_nothing_after_the_entry_has_an_effect() -> None:
+def test_commands_after_dissolve_have_no_effect() -> None:
     cluster = Harness(KeyValue)
     client = cluster.open()
     cluster.system(Dissolve(OTHER, ()))
@@ -32,7 +32,7 @@ def test_nothing_after_the_entry_has_an_effect() -> None:
     assert cluster.machine.ending is not None and cluster.machine.ending.into == OTHER
 
 
-def test_a_write_before_it_keeps_the_cluster_and_a_declaration_does_not() -> None:
+def test_a_write_prevents_dissolve_but_a_declaration_does_not_count_as_data() -> None:
     cluster = Harness(KeyValue, Queues)
     client = cluster.open()
     client.run(Declare("mail", 3))
@@ -55,7 +55,7 @@ def test_a_revoked_api_token_keeps_the_cluster_and_a_revoked_join_token_does_not
     assert (cluster.machine.ending is None) == stays
 
 
-def test_people_decide_about_one_with_data_and_the_newest_decision_counts() -> None:
+def test_a_cluster_with_data_dissolves_only_by_the_newest_operator_decision() -> None:
     cluster = Harness(KeyValue)
     cluster.open().run(Put("key", b"1"))
     before = cluster.machine.revision
@@ -109,7 +109,7 @@ class Clusters:
 
 
 @pytest.mark.parametrize("seed", range(150))
-def test_some_cluster_always_stays_whoever_decides_what(seed: int) -> None:
+def test_clusters_never_dissolve_into_each_other_in_a_cycle(seed: int) -> None:
     random = Random(seed)
     clusters = Clusters(random)
     healings: list[Iterator[None]] = []

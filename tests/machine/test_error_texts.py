@@ -130,7 +130,7 @@ def test_two_codes_give_different_checksums() -> None:
 
 
 @pytest.mark.parametrize("way", ["command", "ticket", "transaction", "part", "without a session", "detached"])
-def test_the_caller_gets_the_whole_text(way: str) -> None:
+def test_the_caller_gets_the_full_error_text(way: str) -> None:
     with pytest.raises(NothingLeft) as raised:
         _ = WAYS[way](shop(WORDINGS[1])[1]).value
     assert raised.value.args == (str(raised.value),) == (WORDINGS[1],)

@@ -73,7 +73,7 @@ def test_a_write_of_another_plugin_evicts_just_enough_of_the_oldest_records() ->
     assert quota_bytes - 300 < used(replica) <= quota_bytes
 
 
-def test_a_write_that_would_not_fit_without_the_history_evicts_nothing() -> None:
+def test_a_write_too_large_even_after_eviction_evicts_nothing() -> None:
     replica, session = full_of_history()
     digest = replica.machine.tables.digest()
     assert is_refused(session, Put("k", bytes(100 * KIB)))
@@ -103,7 +103,7 @@ def test_a_command_never_evicts_a_record_that_it_has_just_written() -> None:
     assert len(notes(replica)) == 1
 
 
-def test_history_gives_way_before_a_lock_is_refused() -> None:
+def test_history_is_evicted_before_a_lock_is_refused() -> None:
     replica = Harness(Things, Diary)
     session = replica.open()
     session.run(Note(10, 100 * KIB))
@@ -161,7 +161,7 @@ def _refuses(diary: Any) -> None:
         "not iterable",
     ],
 )
-def test_a_faulty_evictable_is_logged_and_other_plugins_still_give_way(
+def test_a_faulty_evictable_is_logged_and_eviction_continues_with_other_plugins(
     records: Callable[[Any], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replica, session = full_of_history()
@@ -246,7 +246,7 @@ def test_members_that_disagree_on_keeping_history_cannot_run_the_same_version() 
     assert Registry([Plain]).supported() != Registry([Diary]).supported()
 
 
-def test_the_mixin_needs_its_method() -> None:
+def test_keeps_history_requires_an_evictable_method() -> None:
     with pytest.raises(TypeError, match="must define evictable"):
 
         class Forgetful(KeepsHistory, FSM, name=NAME, version=1): ...

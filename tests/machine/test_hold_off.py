@@ -307,7 +307,7 @@ def test_a_detached_session_waits_too_and_its_retries_share_the_grant(replica: H
     assert replies[0].value == replies[1].value and not timers(replica)
 
 
-def test_the_default_covers_the_longest_session_and_the_rest_of_an_earlier_hold_off(replica: Harness) -> None:
+def test_the_default_hold_off_covers_the_longest_ttl_and_an_earlier_hold_off(replica: Harness) -> None:
     assert replica.machine.needed_hold_off_ns() == 20 * SECOND_NS
     replica.advance(10)
     assert replica.machine.needed_hold_off_ns() == MIN_DEFAULT_NS
@@ -315,7 +315,7 @@ def test_the_default_covers_the_longest_session_and_the_rest_of_an_earlier_hold_
     assert replica.machine.needed_hold_off_ns() == 90 * SECOND_NS
 
 
-def test_the_default_covers_every_default_ttl() -> None:
+def test_the_default_hold_off_covers_every_default_ttl() -> None:
     detached = [
         inspect.signature(one).parameters["ttl"].default for one in (open_session.function, Delegate.open_session)
     ]

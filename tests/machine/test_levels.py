@@ -87,7 +87,7 @@ def test_a_release_that_lacks_the_level_stops_before_the_entry_that_raises_it_an
         replica.restore()
 
 
-def test_a_retired_plugin_leaves_nothing_behind_and_its_callers_are_told() -> None:
+def test_retiring_a_plugin_drops_its_tables_and_timers_and_fails_its_waiters() -> None:
     replica, twin = Harness(Turns, Levelled), Harness(Turns, Levelled)
     for one in (replica, twin):
         announce(one, "a", Turns, Levelled)
@@ -109,7 +109,7 @@ def test_a_retired_plugin_leaves_nothing_behind_and_its_callers_are_told() -> No
     assert replica.machine.tables.digest() == twin.machine.tables.digest()
 
 
-def test_a_retired_plugin_begins_anew_once_it_was_uninstalled_everywhere_or_somebody_resumes_it() -> None:
+def test_retirement_ends_when_the_plugin_is_uninstalled_everywhere_or_resumed() -> None:
     replica = Harness(Turns)
     announce(replica, "a", Turns)
     announce(replica, "b", Turns)

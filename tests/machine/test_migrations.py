@@ -47,7 +47,7 @@ def upgraded(fsm, **options):
     return replica, errors
 
 
-def test_each_entry_converts_a_bounded_portion_and_a_snapshot_resumes_it():
+def test_a_migration_runs_in_bounded_batches_and_resumes_from_a_snapshot():
     replica, progress = started(Second), [0]
     activate(replica, Second)
     while version_of(replica) == 1:
@@ -160,7 +160,7 @@ def test_rows_can_move_to_another_table_and_be_summed_up():
     assert dict(fsm.totals) == {"a0": 667, "a1": 667, "a2": 666}
 
 
-def test_a_new_field_and_a_new_index_are_also_added_in_portions():
+def test_a_new_field_or_index_is_added_by_a_batched_migration():
     @dataclass(frozen=True)
     class Longer(Note):
         is_read: bool = False

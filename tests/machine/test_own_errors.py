@@ -257,7 +257,7 @@ def test_an_attribute_that_cannot_be_sent_is_none_and_the_rest_arrives() -> None
     assert (received.cycle, received.huge, received.socket, received.free) == (None, None, None, 1)
 
 
-def test_the_text_arrives_even_if_it_is_made_from_an_attribute_that_does_not() -> None:
+def test_an_errors_text_arrives_even_if_built_from_an_unsendable_attribute() -> None:
     received = sent_and_received(OwnText(1j))  # type: ignore[arg-type]
     assert (type(received), str(received)) == (OwnText, "only 1j left")
 

@@ -100,7 +100,7 @@ def test_a_command_whose_caller_gives_up_never_runs(replica):
 
 
 @pytest.mark.parametrize("is_taken", [False, True])
-def test_a_try_is_decided_when_the_plugin_is_back(replica, is_taken):
+def test_a_non_blocking_acquire_is_decided_after_the_migration(replica, is_taken):
     if is_taken:
         replica.open().run(Take())
     activate(replica, Second)
@@ -141,7 +141,7 @@ def test_sessions_end_on_time_and_the_plugin_learns_of_it_afterwards(replica):
     assert len(replica.fsm(Second).line) == 1
 
 
-def test_the_backlog_shrinks_in_portions_although_callers_keep_arriving(replica):
+def test_the_backlog_shrinks_in_batches_although_callers_keep_arriving(replica):
     client = replica.open()
     activate(replica, Second)
     for key in range(4 * CATCH_UP_STEPS):

@@ -103,7 +103,7 @@ def test_a_consumer_that_polls_gets_an_item_before_a_later_consumer() -> None:
 
 
 @pytest.mark.parametrize("has_died", [False, True])
-def test_a_place_survives_a_disconnect_and_the_end_of_the_gateway(has_died: bool) -> None:
+def test_a_queue_position_survives_a_disconnect_and_the_end_of_the_gateway(has_died: bool) -> None:
     scene = Scene()
     scene.gateway.end() if has_died else scene.gateway.withdraw(scene.first)
     assert scene.line() == ["rival"]
@@ -111,7 +111,7 @@ def test_a_place_survives_a_disconnect_and_the_end_of_the_gateway(has_died: bool
     assert scene.line() == ["caller", "rival"]
 
 
-def test_a_place_waits_for_a_long_poll_that_overtook_the_disconnect() -> None:
+def test_a_queue_position_outlasts_a_long_poll_that_overtook_the_disconnect() -> None:
     scene = Scene()
     scene.poll(wait_s=300)
     scene.gateway.withdraw(scene.first)
@@ -141,7 +141,7 @@ def test_a_lock_that_is_freed_between_two_polls_goes_to_the_next_waiter() -> Non
     assert scene.line() == ["caller", "other"]
 
 
-def test_a_place_is_taken_by_one_request_only() -> None:
+def test_a_saved_queue_position_is_used_by_one_request_only() -> None:
     scene = Scene()
     scene.replica.advance(11)
     scene.poll()
@@ -149,7 +149,7 @@ def test_a_place_is_taken_by_one_request_only() -> None:
     assert scene.line() == ["caller", "rival", "caller"]
 
 
-def test_a_grant_uses_the_place_up() -> None:
+def test_a_grant_consumes_the_saved_queue_position() -> None:
     scene = Scene()
     scene.replica.advance(11)
     poll = scene.poll()
@@ -160,7 +160,7 @@ def test_a_grant_uses_the_place_up() -> None:
 
 
 @pytest.mark.parametrize(("absent_s", "line"), [(29, ["caller", "rival"]), (31, ["rival", "caller"])])
-def test_a_place_lapses_after_thirty_seconds(absent_s: int, line: list[str]) -> None:
+def test_a_saved_queue_position_expires_after_thirty_seconds(absent_s: int, line: list[str]) -> None:
     scene = Scene()
     scene.gateway.withdraw(scene.first)
     scene.replica.advance(absent_s)
@@ -169,7 +169,7 @@ def test_a_place_lapses_after_thirty_seconds(absent_s: int, line: list[str]) -> 
 
 
 @pytest.mark.parametrize(("others", "line"), [(MAX_PLACES - 1, ["caller", "rival"]), (MAX_PLACES, ["rival", "caller"])])
-def test_a_session_keeps_only_its_latest_places(others: int, line: list[str]) -> None:
+def test_a_session_keeps_only_its_latest_queue_positions(others: int, line: list[str]) -> None:
     scene = Scene()
     scene.gateway.withdraw(scene.first)
     for number in range(others):
@@ -178,7 +178,7 @@ def test_a_session_keeps_only_its_latest_places(others: int, line: list[str]) ->
     assert scene.line() == line
 
 
-def test_a_request_that_does_not_wait_keeps_a_place_but_earns_none() -> None:
+def test_a_non_blocking_request_preserves_a_queue_position_but_creates_none() -> None:
     scene = Scene()
     scene.replica.advance(11)
     scene.poll(wait_s=0)
@@ -189,7 +189,7 @@ def test_a_request_that_does_not_wait_keeps_a_place_but_earns_none() -> None:
     assert scene.line() == ["caller", "rival", "other", "caller"]
 
 
-def test_a_place_belongs_to_one_session_and_one_line() -> None:
+def test_a_queue_position_is_scoped_to_one_session_and_one_queue() -> None:
     scene = Scene(Stand("a"))
     scene.replica.advance(11)
     now = scene.replica.machine.revision

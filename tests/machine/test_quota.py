@@ -144,7 +144,7 @@ def test_holds_work_under_a_quota_far_below_the_state_until_the_reserve_follows_
     assert is_refused(session, Hold("large", 5 * MIB))
 
 
-def test_the_leader_never_overrides_an_operator() -> None:
+def test_adapt_quota_does_not_override_an_operators_quota() -> None:
     replica, session = filled()
     replica.system(AdaptQuota(100 * MIB))
     assert is_refused(session, Put("new", bytes(KIB)))
@@ -207,7 +207,7 @@ def test_members_that_disagree_on_the_reserve_cannot_run_the_same_version() -> N
     assert Registry([Plain]).supported() != Registry([Marked]).supported()
 
 
-def test_the_next_version_inherits_the_mark_unless_it_declares_the_handler_again() -> None:
+def test_reserve_commands_are_inherited_unless_their_handler_is_redeclared() -> None:
     class Next(Things, version=2):
         def hold(self, command: Hold, context: Context) -> None: ...
 

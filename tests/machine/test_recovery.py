@@ -31,7 +31,7 @@ def entry_of(step):
     ],
     ids=["named out of order", "retried and without commands", "ambiguous later", "ambiguous", "from the snapshot"],
 )
-def test_only_certain_session_ids_are_inferred(log, ids):
+def test_only_unambiguous_session_ids_are_inferred(log, ids):
     machine = Machine(Registry())
     machine.revision = 3
     assert certain_session_ids(map(entry_of, log), machine) == ids

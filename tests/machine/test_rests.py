@@ -32,7 +32,7 @@ def assert_ends_after(desk: Harness, session: SessionOf, seconds: float) -> None
     assert desk.machine.sessions.get(session.id) is None
 
 
-def test_a_rest_that_nobody_ends_or_renews_runs_out(desk: Harness) -> None:
+def test_a_resting_session_expires_after_the_rest_plus_its_ttl(desk: Harness) -> None:
     session = resting(desk)
     assert desk.machine.only_renewed
     desk.restore()
@@ -66,7 +66,7 @@ def test_a_delayed_command_or_keepalive_does_not_keep_the_next_command_from_rene
     assert_ends_after(desk, session, TTL_S)
 
 
-def test_after_a_later_keepalive_commands_no_longer_renew(desk: Harness) -> None:
+def test_commands_stop_renewing_a_session_once_a_keepalive_ends_its_rest(desk: Harness) -> None:
     session = resting(desk)
     desk.system(KeepAlive(((session.id, 6),)))
     desk.advance(4)
@@ -87,7 +87,7 @@ def test_a_delayed_end_of_a_rest_does_not_shorten_a_hold(desk: Harness) -> None:
     assert_ends_after(desk, session, TTL_S)
 
 
-def test_what_is_left_of_an_earlier_rest_does_not_end_a_later_one(desk: Harness) -> None:
+def test_stale_messages_of_an_earlier_rest_do_not_end_a_later_rest(desk: Harness) -> None:
     session = resting(desk)
     desk.system(EndRest(((session.id, 4, 7 * SECOND_NS),)))
     desk.system(KeepAlive(((session.id, 4),)))

@@ -119,7 +119,7 @@ def test_every_kind_of_handler_is_timed() -> None:
     assert list(replica.machine.monitor.slow) == [(NAME, name) for name in names]
 
 
-def test_a_slow_part_is_named_and_not_the_command_that_runs_it() -> None:
+def test_a_slow_nested_command_is_reported_instead_of_its_caller() -> None:
     replica = monitored()
     replica.open().run(Nested())
     assert list(replica.machine.monitor.slow) == [(NAME, "Rebuild")]
@@ -166,7 +166,7 @@ def test_the_watchdog_names_a_call_that_does_not_return_and_not_many_short_ones(
 
 
 @pytest.mark.parametrize("measured", [MemoryError(), Sample("acme_rows", "gauge", 10**400)])
-def test_a_measurement_that_fails_costs_only_that_plugins_numbers(measured: Any) -> None:
+def test_a_failing_measurement_does_not_affect_other_plugins_metrics(measured: Any) -> None:
     class Odd(FSM, name="acme.odd"):
         def measurements(self, context: QueryContext) -> Iterator[Sample]:
             if isinstance(measured, BaseException):

@@ -38,7 +38,7 @@ class Polls(FSM, name=NAME):
 
 
 @pytest.mark.parametrize("at_ns", [-1, 0, 1])
-def test_a_timer_that_is_always_due_leaves_their_turn_to_others(at_ns: int) -> None:
+def test_a_timer_that_is_always_due_does_not_starve_other_timers(at_ns: int) -> None:
     """If that timer used every timer slot in each entry, keys, locks and sessions would never expire."""
     with MemoryCluster(plugins=[Polls]) as cluster:
         cluster.kv.put("k", b"v", ttl=5)
@@ -116,7 +116,7 @@ class Notes(FSM, name="acme.notes"):
 
 
 @pytest.mark.middle
-def test_callers_who_schedule_more_than_can_run_wait_and_their_plugin_goes_on() -> None:
+def test_callers_that_schedule_too_many_timers_do_not_get_the_plugin_suspended() -> None:
     """Otherwise a program that puts keys with a short TTL as fast as it can would get the plugin suspended."""
     with Cluster("/raft/notes", storage="memory", discovery=[], force_bootstrap=True, plugins=[Notes]) as cluster:
         begun, ends_at = 0, time.monotonic() + (MAX_BACKLOG_NS + 2 * CLOSES_AFTER_NS) / SECOND_NS
@@ -155,7 +155,7 @@ def ring_a_crowd(level: int, count: int, first_ns: int = 0) -> tuple[Harness, in
     return replica, at_ns
 
 
-def test_few_are_due_at_any_stamp_of_a_leader_however_many_have_one_deadline() -> None:
+def test_timers_with_one_deadline_fire_in_bounded_batches() -> None:
     """Firing all timers at once would delay other commands, including keepalives, so clients could lose their locks."""
     replica, at_ns = ring_a_crowd(levels.SPREADS_TIMERS, 20 * AT_ONCE + 1)
     later_ns, wall_ns = at_ns + 5 * SECOND_NS, replica.wall_ns
@@ -168,7 +168,7 @@ def test_few_are_due_at_any_stamp_of_a_leader_however_many_have_one_deadline() -
     assert replica.machine.timers.hold_back(later_ns, wall_ns) == (later_ns, wall_ns)
 
 
-def test_timers_of_one_deadline_are_not_spread_while_a_member_could_not() -> None:
+def test_timers_with_one_deadline_are_not_spread_at_level_1() -> None:
     replica, at_ns = ring_a_crowd(1, 3 * AT_ONCE)
     assert {deadline for deadline, _ in replica.machine.system.timers if deadline < 10 * SECOND_NS} == {at_ns}
     assert replica.machine.timers.hold_back(at_ns + SECOND_NS, replica.wall_ns)[0] == at_ns, (
@@ -176,7 +176,7 @@ def test_timers_of_one_deadline_are_not_spread_while_a_member_could_not() -> Non
     )
 
 
-def test_a_crowd_makes_room_for_later_ones_and_takes_the_room_that_others_left() -> None:
+def test_a_timer_takes_the_first_free_slot_at_or_after_its_deadline() -> None:
     replica, at_ns = ring_a_crowd(levels.SPREADS_TIMERS, 4 * AT_ONCE)
     timers = replica.machine.timers
 
@@ -196,7 +196,7 @@ def test_a_crowd_makes_room_for_later_ones_and_takes_the_room_that_others_left()
     assert schedule("later") == 0
 
 
-def test_many_timers_that_were_due_at_once_suspend_nobody() -> None:
+def test_a_one_time_burst_of_due_timers_does_not_suspend_the_plugin() -> None:
     replica = Harness(Ticks)
     replica.open().run(Begin(2 * MAX_FIRED_PER_ENTRY, 1_000_000))
     timers, now_ns = replica.machine.timers, replica.now_ns + 1_001_000

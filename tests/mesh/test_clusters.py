@@ -65,7 +65,9 @@ def test_a_blocking_cluster_runs_on_a_host_in_another_threads_loop(tmp_path: Pat
             assert cluster.get("greeting") == b"hello"
 
 
-async def test_a_blocking_cluster_that_blocks_its_hosts_loop_says_so(tmp_path: Path, monkeypatch) -> None:
+async def test_a_blocking_cluster_in_its_hosts_loop_fails_and_suggests_async_cluster(
+    tmp_path: Path, monkeypatch
+) -> None:
     monkeypatch.setattr("tauraft.mesh.host_loop.RESPONSE_TIMEOUT_S", 0.1)
     async with stock_host("a") as host:
         with pytest.raises(Shutdown, match="use AsyncCluster"):
@@ -293,7 +295,7 @@ async def test_a_standby_takes_over_only_if_it_has_the_host(tmp_path: Path) -> N
                 assert await client.get("greeting") == b"hello"
 
 
-async def test_a_host_is_only_one_member_of_a_cluster(tmp_path: Path) -> None:
+async def test_a_host_cannot_run_two_members_of_one_cluster(tmp_path: Path) -> None:
     async with stock_host("a") as host, founder(host, tmp_path):
         with pytest.raises(InvalidOption, match="already serves"):
             await founder(host, tmp_path, data_dir=tmp_path / "other").start()

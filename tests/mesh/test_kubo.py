@@ -45,7 +45,7 @@ def test_members_that_know_only_the_dht_server_form_one_cluster() -> None:
     assert result.stdout.endswith("4 of 4 staggered starts formed one cluster\n"), result.stdout
 
 
-def test_go_finds_a_member_under_taubytes_protocol_and_learns_when_it_serves(kubo: Kubo, tmp_path: Path) -> None:
+def test_go_libp2p_finds_a_member_by_taubytes_protocol_and_sees_it_start_and_stop(kubo: Kubo, tmp_path: Path) -> None:
     # go-libp2p's routing discovery searches for a CID with the raw codec and the SHA-256 hash of the name.
     cid = bytes.fromhex("01551220") + hashlib.sha256(PROTOCOL.encode()).digest()
     search = ["routing", "findprovs", "b" + base64.b32encode(cid).decode().lower().rstrip("=")]

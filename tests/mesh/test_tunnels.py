@@ -50,7 +50,7 @@ async def offered(serve: Any, **options: Any) -> AsyncIterator[tuple[Any, Any]]:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_stranger_is_cut_off_after_its_allowance_and_still_gets_the_last_answer() -> None:
+async def test_an_unauthenticated_stream_is_closed_at_its_byte_limit_and_keeps_its_answer() -> None:
     tunnels, received = [], []
 
     async def read_all(tunnel: Any) -> None:
@@ -67,7 +67,7 @@ async def test_a_stranger_is_cut_off_after_its_allowance_and_still_gets_the_last
         assert UNAUTHENTICATED_BYTES - 1_000 <= sum(received) <= UNAUTHENTICATED_BYTES
 
 
-async def test_strangers_share_a_limited_number_of_streams() -> None:
+async def test_unauthenticated_peers_share_a_limited_number_of_streams() -> None:
     tunnels = []
 
     async def hold(tunnel: Any) -> None:
@@ -257,7 +257,7 @@ async def test_a_nodes_own_host_disconnects_a_stranger_who_sends_too_much_but_no
         assert await receive_count(stream, 1) == [bytes(2 * allowance_bytes)]
 
 
-async def test_the_machine_that_has_sent_the_most_loses_a_connection_and_closed_ones_do_not_count() -> None:
+async def test_the_ip_address_that_sent_most_on_open_connections_loses_one() -> None:
     from tauraft.mesh.strangers import StrangerTraffic
 
     traffic = StrangerTraffic(100)

@@ -64,9 +64,7 @@ def test_a_copy_is_refused_before_it_acts_and_the_original_keeps_running(nodes: 
 
 @pytest.mark.middle
 @pytest.mark.parametrize(("first", "second"), [("b", "copy"), ("copy", "b")])
-def test_the_later_process_stops_if_only_the_cluster_knows_where_the_other_runs(
-    nodes: Nodes, first: str, second: str
-) -> None:
+def test_the_later_of_two_copies_stops_after_learning_the_others_address(nodes: Nodes, first: str, second: str) -> None:
     leader = nodes.start("a")
     peers = list(leader.addresses)
     nodes.start("b", peers=peers).close()
@@ -81,7 +79,7 @@ def test_the_later_process_stops_if_only_the_cluster_knows_where_the_other_runs(
     assert running.peer_id in [member.peer_id for member in leader.members()]
 
 
-def test_both_warn_if_the_original_returns_after_the_copy_has_started(
+def test_copy_and_original_both_warn_if_the_original_starts_later(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(copies, "FIRST_PAUSE_S", 0.05)
@@ -94,7 +92,9 @@ def test_both_warn_if_the_original_returns_after_the_copy_has_started(
 
 
 @pytest.mark.parametrize("at_old_address", ["nothing", "another node", "silence", "itself"])
-def test_a_directory_that_has_moved_starts(nodes: Nodes, monkeypatch: pytest.MonkeyPatch, at_old_address: str) -> None:
+def test_a_node_starts_from_a_moved_directory_without_a_copy_warning(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, at_old_address: str
+) -> None:
     address = free_address()
     with closing(nodes.start("a", listen=[address])) as original:
         original.kv.put("kept", "yes")

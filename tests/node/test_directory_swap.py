@@ -34,7 +34,7 @@ def test_the_old_directory_stays_beside_the_new_one() -> None:
     assert files.list_directory("/data") == ["raft-app", "raft-app.old-1", "raft-app.old-2"]
 
 
-def test_after_a_power_cut_at_any_moment_one_of_the_two_is_there_and_the_next_attempt_works() -> None:
+def test_a_swap_interrupted_by_a_power_cut_is_atomic_and_can_be_retried() -> None:
     files = with_old_state()
     before = files.operations
     replace(files)
@@ -55,7 +55,7 @@ def test_after_a_power_cut_at_any_moment_one_of_the_two_is_there_and_the_next_at
     assert seen == {b"old", b"new"}
 
 
-def test_what_was_not_put_in_place_is_removed() -> None:
+def test_an_uncommitted_new_directory_is_removed() -> None:
     files = with_old_state()
     with directory_swap.making(files, PATH) as made:
         write_atomically(files, f"{made}/state", b"new")

@@ -156,7 +156,9 @@ def test_a_discoverer_that_fails_is_tried_again(broken: str, failure: type[BaseE
 
 
 @pytest.mark.parametrize("found", [None, ["text"], [Found("peer", "address")], [Found(7, ())]])  # type: ignore[arg-type]
-def test_what_a_discoverer_finds_is_checked(found: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_invalid_discoverer_result_is_dropped_and_counted_as_a_failure(
+    found: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Flaky, "look", lambda self: found)
     calls = calls_of(Flaky())
     assert (calls.discoverers(DISCOVERY)[0].look(), calls.failures.count) == ((), 1)
@@ -185,13 +187,15 @@ def test_a_failing_hook_matters_only_if_no_other_plugin_provides_the_part(failur
 
 @FAILURES
 @pytest.mark.parametrize("hook", ["tauraft_fsms", "tauraft_transport"])
-def test_a_hook_that_a_node_cannot_do_without_fails_the_start_by_name(hook: str, failure: type[BaseException]) -> None:
+def test_a_failing_essential_hook_aborts_the_start_and_names_its_plugin(
+    hook: str, failure: type[BaseException]
+) -> None:
     with pytest.raises(errors.InvalidOption, match="acme_broken"):
         MemoryCluster(plugins=[failing(hook, failure)]).start()
 
 
 @pytest.mark.parametrize("failure", [ConnectionError, SystemExit])
-def test_a_failing_transport_stops_its_own_node_by_name(failure: type[BaseException]) -> None:
+def test_a_failing_transport_stops_only_its_node_and_names_the_plugin(failure: type[BaseException]) -> None:
     class Wire:
         def __init__(self) -> None:
             self._inner = MemoryNetwork(Random(1)).transport("peer")
@@ -219,7 +223,7 @@ def test_a_failing_transport_stops_its_own_node_by_name(failure: type[BaseExcept
 
 
 @pytest.mark.middle
-def test_a_failing_log_store_stops_its_own_node_by_name(tmp_path: Path) -> None:
+def test_a_failing_log_store_stops_only_its_node_and_is_named_in_the_error(tmp_path: Path) -> None:
     class Shelf(SegmentLog):
         def append(self, entries: Any, hard_state: Any = None) -> None:
             raise SystemExit

@@ -106,7 +106,7 @@ def test_skipping_leaves_the_other_commands_of_the_entry_alone(tmp_path: Path) -
     assert CommandFailed.code.encode() in replica.machine.stored(alice.id, 100).data  # type: ignore[union-attr]
 
 
-def test_recovery_reports_a_death_once_instead_of_dying_too(tmp_path: Path) -> None:
+def test_recovery_reports_the_handler_of_the_last_crash_once(tmp_path: Path) -> None:
     machine = Harness(Halls).machine
     marker = CrashMarker(str(tmp_path))
     marker.watch(machine)

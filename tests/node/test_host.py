@@ -65,7 +65,7 @@ async def a_node() -> AsyncIterator[Any]:
         nursery.cancel_scope.cancel()
 
 
-def test_a_namespace_that_is_ended_before_its_first_step_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_namespace_can_be_left_before_its_task_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     lives = Lives(monkeypatch)
 
     async def story() -> None:
@@ -79,7 +79,7 @@ def test_a_namespace_that_is_ended_before_its_first_step_has_ended(monkeypatch: 
 
 
 @pytest.mark.parametrize("error", [StorageFailed("/data/log: writing failed"), StorageFull("/data/log")])
-async def test_one_that_its_disk_has_ended_says_so(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
+async def test_a_storage_error_is_reported_as_a_disk_failure(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
     async def take_part(namespace: Namespace, transport: object) -> None:
         raise error
 
@@ -99,7 +99,7 @@ def of_another_user() -> list[Exception]:
 
 
 @pytest.mark.parametrize("error", of_another_user())
-def test_files_of_another_user_are_no_failure_of_the_disk(
+def test_files_of_another_user_are_reported_as_an_ownership_error(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, error: Exception
 ) -> None:
     async def take_part(namespace: Namespace, transport: object) -> None:
@@ -118,7 +118,7 @@ def test_files_of_another_user_are_no_failure_of_the_disk(
     assert [record.exc_info for record in caplog.records] == [None], "a sentence, no traceback"
 
 
-def test_one_that_is_opened_again_waits_until_the_earlier_one_has_left_the_files(
+def test_a_reopened_namespace_waits_for_its_previous_instance_to_stop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lives = Lives(monkeypatch)
@@ -139,7 +139,7 @@ def test_one_that_is_opened_again_waits_until_the_earlier_one_has_left_the_files
     trio.run(story)
 
 
-def test_one_that_failed_makes_way_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_namespace_is_replaced_when_it_is_opened_again(monkeypatch: pytest.MonkeyPatch) -> None:
     lives = Lives(monkeypatch)
 
     async def story() -> None:
@@ -155,7 +155,7 @@ def test_one_that_failed_makes_way_for_the_next(monkeypatch: pytest.MonkeyPatch)
     trio.run(story)
 
 
-def test_a_node_that_closes_opens_nothing_for_others_any_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_closing_node_opens_no_namespace_for_other_processes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A disconnected standby reconnects at once. Serving it again would keep the closing process from exiting."""
     lives = Lives(monkeypatch)
 
@@ -172,7 +172,7 @@ def test_a_node_that_closes_opens_nothing_for_others_any_more(monkeypatch: pytes
     trio.run(story)
 
 
-async def test_a_standby_that_would_hide_the_node_does_not_take_it_over(tmp_path: Path) -> None:
+async def test_a_standby_without_the_nodes_listen_address_refuses_to_take_over(tmp_path: Path) -> None:
     """The standby starts first. The process that runs the node then records a listen address that the standby lacks."""
 
     def host(**options: Any) -> Any:

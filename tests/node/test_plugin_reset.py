@@ -130,7 +130,7 @@ def developer(tmp_path, monkeypatch, capsys):
 
 
 @pytest.mark.parametrize(("edit", "snapshot"), [(NEW_ROW, True), (NEW_COMMAND, False)])
-def test_the_step_in_the_refusal_resets_the_plugin_and_keeps_what_it_wrote_to_others(developer, edit, snapshot):
+def test_the_remedy_in_the_refusal_resets_the_plugin_and_keeps_its_writes_to_others(developer, edit, snapshot):
     others = developer.work(jobs(counts=True), snapshot=snapshot)
     refusal = developer.refusal(jobs(**edit))
     assert "priority" in refusal
@@ -138,7 +138,7 @@ def test_the_step_in_the_refusal_resets_the_plugin_and_keeps_what_it_wrote_to_ot
     developer.assert_is_reset(jobs(**edit), others)
 
 
-def test_the_step_in_the_warning_about_an_edited_handler_resets_the_plugin(developer):
+def test_the_remedy_in_the_edited_handler_warning_resets_the_plugin(developer):
     others = developer.work(jobs())
     with developer.start(jobs(factor=2)) as cluster:
         (warning,) = [text for text in cluster.status().warnings if NAME in text]

@@ -29,7 +29,7 @@ def options(**given: Any) -> NodeOptions:
         ({"encryption_key": KEY}, {}, "lacks: the node's encryption_key or key_file"),
     ],
 )
-def test_a_program_that_would_hide_the_node_is_refused_and_told_what_to_give(
+def test_omitting_a_recorded_listen_address_or_key_is_refused(
     tmp_path: Path, before: dict[str, Any], now: dict[str, Any], lacking: str
 ) -> None:
     reach.remember(str(tmp_path), options(**before))
@@ -50,7 +50,7 @@ def test_a_program_that_would_hide_the_node_is_refused_and_told_what_to_give(
         ({"encryption_key": KEY}, {"insecure": True}),
     ],
 )
-def test_who_says_where_the_node_is_to_be_reached_is_not_refused(
+def test_explicit_listen_and_key_options_are_accepted(
     tmp_path: Path, before: dict[str, Any], now: dict[str, Any]
 ) -> None:
     reach.remember(str(tmp_path), options(**before))
@@ -59,18 +59,18 @@ def test_who_says_where_the_node_is_to_be_reached_is_not_refused(
     reach.refuse_to_hide(str(tmp_path), options(**now))
 
 
-def test_a_node_kept_to_its_host_on_purpose_needs_no_options_any_more(tmp_path: Path) -> None:
+def test_an_explicit_loopback_address_clears_the_recorded_options(tmp_path: Path) -> None:
     reach.remember(str(tmp_path), options(**OPEN))
     reach.remember(str(tmp_path), options(listen=["127.0.0.1:0"]))
     reach.refuse_to_hide(str(tmp_path), options())
 
 
-def test_a_node_with_defaults_alone_leaves_no_file(tmp_path: Path) -> None:
+def test_remember_writes_no_file_for_default_options(tmp_path: Path) -> None:
     reach.remember(str(tmp_path), options())
     assert not list(tmp_path.iterdir())
 
 
-def test_a_full_disk_keeps_no_member_from_starting(
+def test_remember_only_warns_if_the_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def full(*_: object) -> None:

@@ -36,7 +36,7 @@ def backup(host, tmp_path):
     return tmp_path / "first.tar"
 
 
-def test_they_grow_when_backups_are_restored_in_any_order_on_hosts_that_know_nothing(host, backup, tmp_path):
+def test_tokens_and_ids_grow_across_restores_in_any_order_on_fresh_hosts(host, backup, tmp_path):
     issued, second = [host.issue()], tmp_path / "second.tar"
     for number, file in enumerate([backup, second, backup]):
         host = Host(tmp_path / f"host-{number}")
@@ -47,7 +47,7 @@ def test_they_grow_when_backups_are_restored_in_any_order_on_hosts_that_know_not
     assert_grows(issued)
 
 
-def test_they_grow_on_one_host_although_its_clock_was_ahead_during_an_earlier_restore(host, backup, monkeypatch):
+def test_tokens_and_ids_grow_after_a_restore_with_a_clock_that_was_ahead(host, backup, monkeypatch):
     host.run("set-aside")
     with monkeypatch.context() as patch:
         patch.setattr(SystemClock, "wall_ns", staticmethod(lambda: time.time_ns() + 10**17))
@@ -66,7 +66,7 @@ def test_an_operator_can_name_the_highest_token_and_keep_the_ids_small(backup, t
     assert token > 10**17 and (order, later) == (11, 1)
 
 
-def test_ids_of_an_older_level_are_raised_as_soon_as_the_level_is(tmp_path):
+def test_ids_jump_after_a_recovery_only_once_the_cluster_level_rises(tmp_path):
     host = Host(tmp_path / "old")
     host.issue(max_level=2)
     (warning,) = host.begin_anew("recover", "--yes")["warnings"]
@@ -97,7 +97,7 @@ def test_a_long_wait_for_a_lock_logs_the_hold_off_and_its_remaining_time(host, b
     )
 
 
-def test_below_level_4_the_command_itself_waits_and_says_why(tmp_path, monkeypatch):
+def test_below_level_4_recover_itself_waits_out_the_hold_off(tmp_path, monkeypatch):
     monkeypatch.setattr(logging.getLogger(), "handlers", [])  # the command prints no log if pytest has set one up
     host = Host(tmp_path / "old")
     host.issue(max_level=3)

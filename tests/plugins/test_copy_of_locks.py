@@ -247,7 +247,7 @@ def test_a_break_tells_the_holder_before_the_next_gets_the_lock(copy: Any, alice
     original.verify()
 
 
-def test_its_tokens_fence_writes(copy: Any, alice: Primitives) -> None:
+def test_the_copys_tokens_fence_writes(copy: Any, alice: Primitives) -> None:
     with copy.Lock(alice, "x") as hold:
         alice.fenced(hold.token).put("k", b"in time")
     with pytest.raises(errors.NotHolder):
@@ -255,7 +255,7 @@ def test_its_tokens_fence_writes(copy: Any, alice: Primitives) -> None:
     assert alice.get("k") == b"in time"
 
 
-def test_its_holds_can_be_watched(copy: Any, alice: Primitives, bob: Primitives) -> None:
+def test_the_copys_holds_can_be_watched(copy: Any, alice: Primitives, bob: Primitives) -> None:
     with bob.watch(copy.messages.HOLDS) as watch:
         with alice.lock("original"), copy.Lock(alice, "x") as hold:
             pass
@@ -265,7 +265,7 @@ def test_its_holds_can_be_watched(copy: Any, alice: Primitives, bob: Primitives)
     assert [(change.key, change.new) for change in released.changes] == [("x", None)]
 
 
-def test_its_holds_are_in_sql_and_in_the_metrics(copy: Any) -> None:
+def test_the_copys_holds_are_in_sql_and_in_the_metrics(copy: Any) -> None:
     with MemoryCluster() as cluster, copy.Lock(cluster, "x") as hold, cluster.lock("y") as original:
         assert list(cluster.sql("SELECT name, token FROM mutexes")) == [("x", hold.token)]
         assert list(cluster.sql("SELECT name, token FROM locks")) == [("y", original.token)]
@@ -274,7 +274,7 @@ def test_its_holds_are_in_sql_and_in_the_metrics(copy: Any) -> None:
         assert list(cluster.sql("SELECT key FROM history WHERE view = 'acme_mutex_holds'")) == [("x",)]
 
 
-def test_its_holds_are_renewed_or_expire(copy: Any) -> None:
+def test_the_copys_holds_are_renewed_or_expire(copy: Any) -> None:
     with MemoryCluster() as cluster:
         renewed = copy.Lock(cluster, "renewed", ttl=2).acquire()
         expiring = copy.Lock(cluster, "expiring", ttl=2, renew=False).acquire()
@@ -295,7 +295,7 @@ def operated(copy: Any, connect_commands_to: Any, monkeypatch: pytest.MonkeyPatc
         yield cluster
 
 
-def test_it_has_its_own_commands(copy: Any, operated: MemoryCluster, shell: Any) -> None:
+def test_the_copy_has_its_own_cli_commands(copy: Any, operated: MemoryCluster, shell: Any) -> None:
     hold = copy.Lock(operated, "x", reason="backfill").acquire()
     assert json.loads(shell("mutex", "info", "x", "--json")[1])["token"] == hold.token
     assert [one["name"] for one in json.loads(shell("--json", "mutex", "list")[1])["mutexes"]] == ["x"]
@@ -306,19 +306,21 @@ def test_it_has_its_own_commands(copy: Any, operated: MemoryCluster, shell: Any)
     assert "missing" not in shell("--help")[1]
 
 
-def test_it_runs_a_command_under_its_lock(operated: MemoryCluster, shell: Any) -> None:
+def test_mutex_run_runs_a_command_under_the_copys_lock(operated: MemoryCluster, shell: Any) -> None:
     with operated.lock("x"):
         assert shell("mutex", "run", "x", "--", "sh", "-c", 'test "$TAURAFT_TOKEN" -gt 0 && exit 7')[0] == 7
 
 
-def test_it_has_its_own_doctor_check(copy: Any, operated: MemoryCluster, shell: Any) -> None:
+def test_the_copy_has_its_own_doctor_check(copy: Any, operated: MemoryCluster, shell: Any) -> None:
     operated.submit(copy.messages.Acquire("x"))
     assert "was broken" not in shell("doctor")[1]
     operated.submit(copy.messages.Break("x", "it hangs"))
     assert shell("doctor")[1].count("the lock 'x' was broken") == 1
 
 
-def test_it_has_its_own_console_page_with_a_plot_and_an_action(copy: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_copy_has_its_own_console_page_with_a_plot_and_an_action(
+    copy: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("tauraft.http.server.EVERY_S", 0.01)
     with Cluster("/raft/copy", storage="memory") as cluster, serve(cluster, "127.0.0.1:0") as server:
         hold = copy.Lock(cluster, "nightly-copy").acquire()

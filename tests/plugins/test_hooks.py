@@ -58,7 +58,7 @@ class Telling:
         self.add("stopping", node)
 
 
-def test_a_plugin_is_told_when_a_node_starts_stops_and_gets_a_leader() -> None:
+def test_a_plugin_is_notified_when_a_node_starts_stops_and_gets_a_leader() -> None:
     telling = Telling()
     with MemoryCluster(plugins=[telling]) as cluster:
         _, namespace, leader, term, thread = telling.wait_for("leader")
@@ -130,7 +130,7 @@ def test_metrics_go_to_the_plugin_every_ten_seconds_and_once_at_the_end() -> Non
     assert plugin.value("tauraft_applied_index") > at_ten_seconds
 
 
-def test_a_plugin_that_fails_when_told_is_counted_and_the_node_goes_on() -> None:
+def test_a_failing_notification_hook_is_counted_and_the_node_keeps_working() -> None:
     plugin = Broken()
     with MemoryCluster(plugins=[plugin]) as cluster:
         cluster.kv.put("k", b"v")
@@ -185,7 +185,7 @@ FORBIDDEN = [
 
 
 @pytest.mark.parametrize(("action", "use"), FORBIDDEN)
-def test_what_a_plugin_forbids_is_refused_before_it_reaches_the_log(action: str, use: Callable[[Any], Any]) -> None:
+def test_an_action_that_the_authorize_hook_denies_never_reaches_the_log(action: str, use: Callable[[Any], Any]) -> None:
     with MemoryCluster(plugins=[Gate(action)]) as cluster:
         before = cluster.status().commit_index
         with pytest.raises(errors.Refused, match="tauraft_authorize") as refused:
@@ -198,7 +198,7 @@ def test_what_a_plugin_forbids_is_refused_before_it_reaches_the_log(action: str,
 
 
 @pytest.mark.parametrize(("action", "use"), FORBIDDEN[:-1])
-def test_what_no_plugin_forbids_is_allowed(action: str, use: Callable[[Any], Any]) -> None:
+def test_an_action_that_no_authorize_hook_denies_is_allowed(action: str, use: Callable[[Any], Any]) -> None:
     gate = Gate()
     with MemoryCluster(plugins=[gate]) as cluster:
         use(cluster)
@@ -206,7 +206,7 @@ def test_what_no_plugin_forbids_is_allowed(action: str, use: Callable[[Any], Any
         assert {peer for peer, _ in gate.asked} == {cluster.peer_id}
 
 
-def test_one_no_outweighs_every_yes() -> None:
+def test_one_denying_authorize_hook_overrides_all_that_allow() -> None:
     class Yes:
         @hookimpl
         def tauraft_authorize(self) -> bool:
@@ -216,7 +216,7 @@ def test_one_no_outweighs_every_yes() -> None:
         cluster.kv.put("k", b"v")
 
 
-def test_a_plugin_that_cannot_say_has_not_agreed() -> None:
+def test_an_authorize_hook_that_raises_denies_the_action() -> None:
     with MemoryCluster(plugins=[Gate("broken")]) as cluster:
         with pytest.raises(errors.Refused):
             cluster.kv.put("k", b"v")
@@ -224,7 +224,7 @@ def test_a_plugin_that_cannot_say_has_not_agreed() -> None:
 
 
 @pytest.mark.middle
-def test_clients_that_come_over_a_stream_are_asked_about_alike(tmp_path: Path) -> None:
+def test_the_authorize_hook_also_applies_to_connected_clients(tmp_path: Path) -> None:
     gate, room = Gate("submit:tauraft.kv/Put", "watch:", "call:sql"), MemoryRoom()
     data_dir = tmp_path / "node"
     with (
@@ -316,7 +316,7 @@ def in_the_room(room: MemoryRoom, **options: Any) -> Cluster:
 
 
 @pytest.mark.middle
-def test_nodes_find_and_reach_each_other_by_what_a_plugin_brings() -> None:
+def test_nodes_form_a_cluster_over_a_plugins_transport_and_discovery() -> None:
     room = MemoryRoom(Gate())
     one, other = in_the_room(room), in_the_room(room)
     starting = threading.Thread(target=one.start)
@@ -363,7 +363,9 @@ def test_a_peer_that_a_plugin_refuses_does_not_join() -> None:
 
 
 @pytest.mark.parametrize(("option", "value"), [("discovery", ["acme.nowhere"]), ("storage", "acme.nowhere")])
-def test_a_name_that_no_plugin_brings_is_told_at_the_start(tmp_path: Path, option: str, value: Any) -> None:
+def test_a_discovery_or_storage_name_that_no_plugin_provides_fails_the_start(
+    tmp_path: Path, option: str, value: Any
+) -> None:
     room = MemoryRoom()
     cluster = Cluster("/raft/room", data_dir=tmp_path / "node", plugins=[room], **{option: value})
     with pytest.raises(errors.InvalidOption, match="no plugin of this process provides it") as told:
@@ -372,7 +374,7 @@ def test_a_name_that_no_plugin_brings_is_told_at_the_start(tmp_path: Path, optio
 
 
 @pytest.mark.parametrize(("option", "value"), [("discovery", ["lokal"]), ("storage", "segmnt"), ("storage", "duckdb")])
-def test_a_name_without_a_dot_is_tauraft_s_own_or_wrong(option: str, value: Any) -> None:
+def test_an_unknown_built_in_discovery_or_storage_name_fails_the_constructor(option: str, value: Any) -> None:
     with pytest.raises(errors.InvalidOption) as told:
         Cluster("/raft/room", **{option: value})
     assert told.value.option == option
@@ -409,7 +411,7 @@ class Shelf:
 
 
 @pytest.mark.middle
-def test_the_log_is_kept_by_what_a_plugin_brings(tmp_path: Path) -> None:
+def test_a_node_restarts_from_a_plugins_log_store(tmp_path: Path) -> None:
     shelf = Shelf(MemoryRoom())
     options: dict[str, Any] = {"data_dir": tmp_path / "node", "storage": "acme.shelf", "plugins": [shelf]}
     with Cluster("/raft/room", force_bootstrap=True, preset="local", **options) as cluster:
@@ -434,7 +436,7 @@ class WithoutPrepare:
         return getattr(self._store, name)
 
 
-def test_a_log_need_not_have_the_method_that_the_first_release_did_not_ask_for(tmp_path: Path) -> None:
+def test_a_log_store_without_the_prepare_method_still_works(tmp_path: Path) -> None:
     class Brings:
         @hookimpl
         def tauraft_log_store(self, config: LogStoreConfig) -> Any:
@@ -472,7 +474,7 @@ class NoPlugin:
     ],
     ids=["unknown hook", "unknown argument", "no hook"],
 )
-def test_a_plugin_that_does_not_fit_is_refused_by_name(plugin: object, says: str) -> None:
+def test_a_plugin_with_invalid_or_no_hooks_is_refused_by_name(plugin: object, says: str) -> None:
     with pytest.raises(errors.InvalidOption, match=says) as told:
         MemoryCluster(plugins=[plugin]).start()
     assert type(plugin).__name__ in str(told.value)
@@ -492,12 +494,12 @@ class NoList:
     ],
     ids=["a class", "no list"],
 )
-def test_a_plugin_that_was_given_in_the_wrong_form_is_told_the_right_one(plugin: object, says: str) -> None:
+def test_a_plugin_class_or_a_wrong_hook_result_is_refused_with_the_remedy(plugin: object, says: str) -> None:
     with pytest.raises(errors.InvalidOption, match=says):
         MemoryCluster(plugins=[plugin]).start()
 
 
-def test_a_module_without_hooks_is_told_its_state_machines() -> None:
+def test_a_module_without_hooks_is_refused_and_its_state_machine_is_suggested() -> None:
     module = ModuleType("acme_board")
     vars(module).update(FSM=FSM, Board=Board)
     with pytest.raises(
@@ -520,7 +522,7 @@ def test_an_installed_plugin_that_cannot_be_imported_is_named_and_may_be_left_ou
             cluster.kv.put("k", b"v")
 
 
-def test_two_plugins_of_one_state_machine_and_version_are_told_apart_by_name() -> None:
+def test_two_classes_with_the_same_state_machine_name_and_version_are_refused() -> None:
     class Other(FSM, name=Board.fsm_name, version=Board.version):
         pass
 
@@ -528,7 +530,7 @@ def test_two_plugins_of_one_state_machine_and_version_are_told_apart_by_name() -
         MemoryCluster(plugins=[Board, Other]).start()
 
 
-def test_state_machines_come_by_hook_module_or_class() -> None:
+def test_a_state_machine_is_registered_by_a_hook_or_as_a_class() -> None:
     class Bringing:
         @hookimpl
         def tauraft_fsms(self) -> list[type[FSM]]:

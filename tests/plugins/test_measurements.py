@@ -61,12 +61,12 @@ class Brings:
         return self.fsms
 
 
-def test_a_plugin_adds_numbers_of_its_own() -> None:
+def test_a_plugin_adds_its_own_metrics() -> None:
     with MemoryCluster(plugins=[Brings(Shelf)]) as cluster:
         assert value(cluster, "acme_shelf_things", is_begun="True") == 0
 
 
-def test_a_plugin_that_fails_to_measure_is_logged_and_the_others_are_there(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_plugin_whose_measurements_fail_is_logged_and_other_metrics_remain(caplog: pytest.LogCaptureFixture) -> None:
     with MemoryCluster(plugins=[Brings(Broken, Shelf, Strange)]) as cluster:
         names = {sample.name for sample in cluster.metrics()}
         assert "acme_shelf_things" in names and not {"acme_broken", "acme_strange"} & names
@@ -80,13 +80,13 @@ def test_a_plugin_that_fails_to_measure_is_logged_and_the_others_are_there(caplo
     ]
 
 
-def test_of_a_plugin_that_measures_without_end_some_are_taken_and_that_is_told() -> None:
+def test_excess_measurements_of_a_plugin_are_dropped_and_reported() -> None:
     with MemoryCluster(plugins=[Brings(Talkative)]) as cluster:
         assert sum(sample.name == "acme_talk" for sample in cluster.metrics()) == MAX_MEASUREMENTS
         assert value(cluster, "tauraft_measurements_left_out", plugin="acme.talkative") == 1
 
 
-def test_queues_are_counted_by_state_and_their_oldest_item_grows_older() -> None:
+def test_queue_metrics_count_items_by_state_and_give_the_oldest_items_age() -> None:
     with MemoryCluster() as cluster:
         queue = cluster.queue("mail")
         queue.put(b"1")

@@ -30,9 +30,7 @@ class Tally(FSM, name="test.missing", version=1):
 
 @pytest.mark.middle
 @pytest.mark.parametrize("with_snapshot", [False, True])
-def test_a_start_without_a_plugin_that_the_cluster_runs_ends_at_once_and_names_it(
-    tmp_path: Path, with_snapshot: bool
-) -> None:
+def test_a_start_without_an_active_plugin_fails_at_once_and_names_it(tmp_path: Path, with_snapshot: bool) -> None:
     def cluster(*plugins: type[FSM]) -> Cluster:
         return Cluster("/raft/a", data_dir=tmp_path / "a", force_bootstrap=True, preset="local", plugins=plugins)
 
@@ -132,7 +130,7 @@ def seats(message: Any, row: type[Any], kind: Enum = Kind.WINDOW) -> type[FSM]:
         "stored schema of a row",
     ],
 )
-def test_a_start_with_a_class_that_was_edited_in_place_says_what_to_put_back(
+def test_a_start_with_a_class_edited_in_place_fails_and_says_which_edit_to_undo(
     tmp_path: Path, changed: Callable[[], type[FSM]], with_snapshot: bool, level: int, said: str
 ) -> None:
     """The error must not claim that the snapshot is corrupt, or that the other members run a newer release.

@@ -54,7 +54,7 @@ def test_a_new_plugin_is_installed_found_tested_and_typed_at_once(tmp_path: Path
         ("acme-" + "x" * 100, "longer than 100"),
     ],
 )
-def test_a_bad_name_is_refused_with_a_sentence_and_nothing_written(tmp_path: Path, name: str, why: str) -> None:
+def test_an_invalid_name_is_refused_with_its_reason_and_nothing_is_written(tmp_path: Path, name: str, why: str) -> None:
     package = tmp_path / "package"
     told = tauraft("new-plugin", "--directory", package, "--", name)
     assert why in str(told.exception)
@@ -62,7 +62,7 @@ def test_a_bad_name_is_refused_with_a_sentence_and_nothing_written(tmp_path: Pat
     assert not package.exists()
 
 
-def test_what_is_there_is_not_overwritten(tmp_path: Path) -> None:
+def test_new_plugin_does_not_overwrite_existing_files(tmp_path: Path) -> None:
     (tmp_path / "mine").write_text("mine", encoding="utf-8")
     told = tauraft("new-plugin", "acme-counter", "--directory", tmp_path)
     assert "is not an empty directory" in str(told.exception)
@@ -77,7 +77,7 @@ def test_what_is_there_is_not_overwritten(tmp_path: Path) -> None:
 HANDLE = "from acme.base import AsyncBase\n\nclass AsyncThing(AsyncBase):\n    async def go(self):\n        await self.start()\n"
 
 
-def test_a_twin_is_written_beside_its_source_and_checked(tmp_path: Path) -> None:
+def test_twin_generates_the_blocking_module_and_check_detects_a_stale_one(tmp_path: Path) -> None:
     source = tmp_path / "handle.py"
     source.write_text(HANDLE, encoding="utf-8")
     imports = ("--imports", "acme.base=acme._blocking_base")
@@ -104,14 +104,14 @@ def test_a_twin_is_written_beside_its_source_and_checked(tmp_path: Path) -> None
     ],
     ids=["a loop of its own", "no Python", "no text"],
 )
-def test_what_has_no_twin_is_told(tmp_path: Path, text: bytes, why: str) -> None:
+def test_twin_refuses_a_source_that_it_cannot_convert(tmp_path: Path, text: bytes, why: str) -> None:
     source = tmp_path / "handle.py"
     source.write_bytes(text)
     assert why in str(tauraft("twin", source).exception)
     assert not (tmp_path / "_blocking.py").exists()
 
 
-def test_a_twin_is_not_written_over_its_source(tmp_path: Path) -> None:
+def test_twin_does_not_overwrite_its_source(tmp_path: Path) -> None:
     source = tmp_path / "handle.py"
     source.write_text(HANDLE, encoding="utf-8")
     assert "would overwrite" in str(tauraft("twin", source, source).exception)

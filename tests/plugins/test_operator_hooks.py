@@ -136,7 +136,9 @@ BROKEN_COMMANDS = {
 
 
 @pytest.mark.parametrize("text", BROKEN_COMMANDS.values(), ids=BROKEN_COMMANDS)
-def test_a_broken_plugin_costs_only_its_own_commands(text: str, cluster: Any, installed: Install, shell: Shell) -> None:
+def test_a_broken_plugin_does_not_affect_the_commands_of_others(
+    text: str, cluster: Any, installed: Install, shell: Shell
+) -> None:
     installed("acme_broken", text)
     installed("acme_shop", SHOP)
     assert shell("counter", "add", "hamlet") == (0, "1\n", "")
@@ -150,7 +152,7 @@ def test_a_broken_plugin_costs_only_its_own_commands(text: str, cluster: Any, in
     assert code != 0 and "acme_broken" in said
 
 
-def test_of_two_plugins_with_one_command_the_first_by_name_keeps_it(installed: Install, shell: Shell) -> None:
+def test_a_duplicate_command_belongs_to_the_alphabetically_first_plugin(installed: Install, shell: Shell) -> None:
     installed("acme_shop", SHOP)
     installed("acme_theatre", hook("tauraft_cli(group)", "group.add_command(click.Command('seats'))"))
     assert "Count the seats." in shell("seats", "--help")[1]
@@ -304,14 +306,14 @@ HEALTHY = Contributes(lambda: [ConsolePage("acme.shop", "Shop", show)], lambda: 
         lambda: [ConsolePage("enter", "Mine", show)],
     ],
 )
-def test_a_broken_plugin_costs_only_its_own_pages(pages: Callable[[], Any]) -> None:
+def test_a_broken_plugin_does_not_affect_the_pages_of_others(pages: Callable[[], Any]) -> None:
     errors: list[tauraft.TauraftError] = []
     assert pages_of([Contributes(pages, list), HEALTHY], errors.append) == pages_of([HEALTHY], errors.append)
     assert ["Contributes" in str(error) for error in errors] == [True]
 
 
 @pytest.mark.parametrize("metrics", [lambda: 1 / 0, lambda: "acme_one_name", lambda: [["acme_nested"]]])
-def test_a_broken_plugin_costs_only_its_own_plots(metrics: Callable[[], Any]) -> None:
+def test_a_broken_plugin_does_not_affect_the_plots_of_others(metrics: Callable[[], Any]) -> None:
     errors: list[tauraft.TauraftError] = []
     names = plotted_metrics_of([Contributes(list, metrics), HEALTHY], errors.append)
     assert names == ["tauraft_locks_held", "tauraft_queue_items", "tauraft_queue_oldest_seconds", "acme_seats"]

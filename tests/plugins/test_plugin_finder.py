@@ -18,7 +18,7 @@ def without_ours(*, group: str) -> metadata.EntryPoints:
     return found.select(group=group)
 
 
-def test_a_frozen_program_has_what_tauraft_brings_though_it_has_no_metadata(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_frozen_program_loads_the_bundled_plugins_without_package_metadata(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without its bundled plugins, a frozen program's cluster would reject every call as an unknown command."""
     whole = load_plugins()
     monkeypatch.setattr(metadata, "entry_points", without_ours)

@@ -39,15 +39,15 @@ def tally(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleTyp
     monkeypatch.delitem(importlib.import_module("sys").modules, "acme_tally")
 
 
-def test_it_is_at_most_thirty_lines() -> None:
+def test_the_readme_plugin_has_at_most_thirty_lines() -> None:
     assert len(snippets()[0].splitlines()) <= 30
 
 
-def test_it_keeps_the_rules(tally: ModuleType) -> None:
+def test_the_readme_plugin_passes_check_fsm(tally: ModuleType) -> None:
     check_fsm(tally.Tally)
 
 
-def test_it_is_found_counts_and_is_in_sql_and_watched(tally: ModuleType) -> None:
+def test_the_readme_plugin_is_discovered_and_works_with_sql_and_watches(tally: ModuleType) -> None:
     with MemoryCluster() as cluster, cluster.watch(TableName("acme.tally", "sums", str, int), key="hits") as watch:
         assert cluster.submit(tally.Add("hits")) == 1
         assert cluster.submit(tally.Add("hits", 2)) == 3
@@ -61,7 +61,7 @@ def test_it_is_found_counts_and_is_in_sql_and_watched(tally: ModuleType) -> None
 
 
 @pytest.mark.middle
-def test_it_comes_back_from_its_snapshot(tally: ModuleType, tmp_path: Path) -> None:
+def test_the_readme_plugin_is_restored_from_a_snapshot(tally: ModuleType, tmp_path: Path) -> None:
     with Cluster("/raft/tally", data_dir=tmp_path / "node", force_bootstrap=True, preset="local") as cluster:
         cluster.submit(tally.Add("hits", 5))
         assert cluster.snapshot() > 0
@@ -70,7 +70,7 @@ def test_it_comes_back_from_its_snapshot(tally: ModuleType, tmp_path: Path) -> N
         assert cluster.query(tally.Total("hits")) == 6
 
 
-def test_it_survives_its_leader(tally: ModuleType) -> None:
+def test_the_readme_plugin_survives_a_leader_kill(tally: ModuleType) -> None:
     with SimulatedCluster() as cluster:
         client = cluster.client()
         client.submit(tally.Add("hits"))
@@ -81,7 +81,7 @@ def test_it_survives_its_leader(tally: ModuleType) -> None:
         cluster.restart(leader)
 
 
-def test_the_use_that_is_shown_runs(tally: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_readme_usage_example_runs(tally: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     import tauraft
 
     monkeypatch.setattr(tauraft, "Cluster", MemoryCluster)

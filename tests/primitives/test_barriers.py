@@ -60,7 +60,7 @@ def who_broke(reply: Reply[Any]) -> int | None:
 # ---- gates ----
 
 
-def test_a_gate_lets_all_pass_at_once_when_it_opens_and_holds_up_who_comes_after_it_closed(replica: Harness) -> None:
+def test_opening_a_gate_releases_all_waiters_and_closing_it_blocks_new_ones(replica: Harness) -> None:
     sessions = [replica.open() for _ in range(4)]
     waits = [session.run(PassGate("g")) for session in sessions]
     assert done(waits) == [False] * 4
@@ -78,7 +78,7 @@ def test_a_gate_lets_all_pass_at_once_when_it_opens_and_holds_up_who_comes_after
         _ = sessions[1].run(PassGate("g", patience=0.0)).value
 
 
-def test_who_gives_up_or_goes_waits_at_no_gate(replica: Harness) -> None:
+def test_a_gate_drops_waiters_that_withdraw_or_lose_their_session(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     alice.withdraw(alice.run(PassGate("g")))
     bob.run(PassGate("g"))
@@ -89,7 +89,7 @@ def test_who_gives_up_or_goes_waits_at_no_gate(replica: Harness) -> None:
 # ---- latches ----
 
 
-def test_a_latch_opens_at_zero_for_good(replica: Harness) -> None:
+def test_a_latch_opens_at_zero_and_stays_open(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     waits = [bob.run(AwaitLatch("l", 3)), carol.run(AwaitLatch("l", 3))]
     assert alice.run(CountDown("l", 3, 2)).value == 1
@@ -108,7 +108,7 @@ def test_a_latch_opens_at_zero_for_good(replica: Harness) -> None:
         _ = bob.run(AwaitLatch("l", 4)).value
 
 
-def test_a_latch_that_is_reset_tells_who_waits_and_one_that_nobody_used_is_forgotten(replica: Harness) -> None:
+def test_latch_reset_breaks_its_waiters_and_an_unused_latch_is_deleted(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     wait = alice.run(AwaitLatch("l", 2))
     assert bob.run(ResetLatch("l")).value is True
@@ -135,7 +135,7 @@ def in_round(replica: Harness, count: int, **options: Any) -> tuple[list[Session
     return sessions, [enter(session, count, **options) for session in sessions]
 
 
-def test_all_enter_together_and_all_leave_together_each_by_one_commit(replica: Harness) -> None:
+def test_a_double_barrier_admits_all_parties_in_one_commit_and_all_leave(replica: Harness) -> None:
     sessions = [replica.open() for _ in range(3)]
     entered = [enter(session) for session in sessions[:2]]
     assert done(entered) == [False, False]
@@ -148,7 +148,7 @@ def test_all_enter_together_and_all_leave_together_each_by_one_commit(replica: H
     assert done(left) == [True, True]
 
 
-def test_nobody_leaves_before_all_do(replica: Harness) -> None:
+def test_leaving_a_double_barrier_waits_for_all_parties(replica: Harness) -> None:
     sessions, entered = in_round(replica, 3)
     left = []
     for place in range(3):
@@ -159,7 +159,7 @@ def test_nobody_leaves_before_all_do(replica: Harness) -> None:
         _ = sessions[0].run(Leave("d", entered[0].value.place)).value
 
 
-def test_who_comes_while_others_are_in_waits_for_the_next_round(replica: Harness) -> None:
+def test_a_late_party_waits_for_the_next_round_of_a_double_barrier(replica: Harness) -> None:
     sessions, entered = in_round(replica, 2)
     late = [replica.open() for _ in range(2)]
     waits = [enter(session, 2) for session in late]
@@ -184,7 +184,7 @@ def test_a_try_that_does_not_complete_the_round_does_not_enter(replica: Harness)
     assert bob.run(Leave("d", second.value.place)).is_done, "who tried to leave has left"
 
 
-def test_who_gives_up_entering_has_not_arrived(replica: Harness) -> None:
+def test_a_withdrawn_enter_does_not_count_as_an_arrival(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     first = enter(alice, 2)
     alice.withdraw(first)
@@ -195,7 +195,7 @@ def test_who_gives_up_entering_has_not_arrived(replica: Harness) -> None:
 
 
 @pytest.mark.parametrize("how", ["gives up leaving", "never learned it was in", "departs", "is given back"])
-def test_nobody_waits_for_who_does_not_come_back(replica: Harness, how: str) -> None:
+def test_leave_does_not_wait_for_a_party_that_withdrew_or_departed(replica: Harness, how: str) -> None:
     (alice, bob), (first, second) = in_round(replica, 2, attempt=7)
     place = first.value.place
     if how == "gives up leaving":
@@ -213,7 +213,7 @@ def test_nobody_waits_for_who_does_not_come_back(replica: Harness, how: str) -> 
     assert bob.run(Leave("d", second.value.place)).is_done
 
 
-def test_a_party_lost_before_all_are_there_breaks_it_for_those_who_wait(replica: Harness) -> None:
+def test_a_party_lost_while_entering_breaks_the_double_barrier_for_waiters(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     waits = [enter(session) for session in (alice, bob)]
     alice.end()
@@ -222,7 +222,7 @@ def test_a_party_lost_before_all_are_there_breaks_it_for_those_who_wait(replica:
     assert done(again) == [True] * 3, "the next round is a new one"
 
 
-def test_a_party_lost_inside_breaks_it_for_all_who_are_in(replica: Harness) -> None:
+def test_a_party_lost_inside_a_double_barrier_breaks_the_current_round(replica: Harness) -> None:
     (alice, bob, carol), entered = in_round(replica, 3)
     leaves = bob.run(Leave("d", entered[1].value.place))
     late = enter(bob)
@@ -234,7 +234,7 @@ def test_a_party_lost_inside_breaks_it_for_all_who_are_in(replica: Harness) -> N
     assert not replica.query(AskDouble("d")).broken  # type: ignore[union-attr]
 
 
-def test_it_shrinks_by_a_lost_party(replica: Harness) -> None:
+def test_on_loss_shrink_reduces_the_parties_of_a_double_barrier(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     waits = [enter(session, on_loss="shrink") for session in (alice, bob)]
     alice.end()
@@ -246,7 +246,7 @@ def test_it_shrinks_by_a_lost_party(replica: Harness) -> None:
     assert leaves.value is None
 
 
-def test_a_lost_party_may_be_ignored(replica: Harness) -> None:
+def test_on_loss_ignore_drops_a_lost_party_without_breaking_the_double_barrier(replica: Harness) -> None:
     alice, bob, carol, dave = (replica.open() for _ in range(4))
     waits = [enter(session, on_loss="ignore") for session in (alice, bob)]
     alice.end()
@@ -271,7 +271,7 @@ def cyclic(replica: Harness) -> Any:
     return replica.query(AskCyclic("c"))
 
 
-def test_it_gives_the_order_of_arrival_again_and_again_by_one_commit(replica: Harness) -> None:
+def test_a_cyclic_barrier_returns_arrival_indexes_in_one_commit_each_round(replica: Harness) -> None:
     sessions = [replica.open() for _ in range(3)]
     for generation in range(1, 4):
         replies = [arrive(session) for session in sessions[:2]]
@@ -285,7 +285,7 @@ def test_it_gives_the_order_of_arrival_again_and_again_by_one_commit(replica: Ha
         replica.restore()
 
 
-def test_the_last_that_has_an_action_runs_it_before_anyone_goes_on(replica: Harness) -> None:
+def test_the_last_party_with_an_action_runs_it_before_the_others_are_released(replica: Harness) -> None:
     alice, bob, carol, dave = (replica.open() for _ in range(4))
     waits = [arrive(alice, has_action=True), arrive(bob, has_action=True), arrive(carol)]
     assert done(waits) == [False, True, False]
@@ -306,7 +306,7 @@ def test_the_last_that_has_an_action_runs_it_before_anyone_goes_on(replica: Harn
         _ = bob.run(Acted("c", acts.act)).value
 
 
-def test_an_action_that_fails_breaks_it_for_all(replica: Harness) -> None:
+def test_a_failed_action_breaks_the_cyclic_barrier_until_reset(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     waits = [arrive(alice, 2), arrive(bob, 2, has_action=True, attempt=5)]
     alice.run(GiveUp("c", 5))
@@ -320,7 +320,7 @@ def test_an_action_that_fails_breaks_it_for_all(replica: Harness) -> None:
 
 
 @pytest.mark.parametrize("on_loss", ["break", "shrink", "ignore"])
-def test_one_lost_while_it_acts_breaks_it_whatever_is_done_about_losses(replica: Harness, on_loss: str) -> None:
+def test_a_party_lost_during_its_action_breaks_the_barrier_whatever_on_loss_is(replica: Harness, on_loss: str) -> None:
     alice, bob = replica.open(), replica.open()
     wait = arrive(alice, 2, on_loss=on_loss)
     arrive(bob, 2, on_loss=on_loss, has_action=True)
@@ -328,7 +328,7 @@ def test_one_lost_while_it_acts_breaks_it_whatever_is_done_about_losses(replica:
     assert who_broke(wait) == bob.id
 
 
-def test_one_that_was_told_to_act_and_never_learned_it_breaks_it(replica: Harness) -> None:
+def test_withdrawing_the_party_chosen_for_the_action_breaks_the_barrier(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     wait = arrive(alice, 2)
     acts = arrive(bob, 2, has_action=True)
@@ -336,7 +336,7 @@ def test_one_that_was_told_to_act_and_never_learned_it_breaks_it(replica: Harnes
     assert who_broke(wait) == bob.id
 
 
-def test_one_lost_while_another_acts(replica: Harness) -> None:
+def test_on_loss_ignore_completes_the_round_if_a_party_is_lost_during_the_action(replica: Harness) -> None:
     sessions = [replica.open() for _ in range(3)]
     waits = [arrive(session, on_loss="ignore", has_action=session is sessions[0]) for session in sessions]
     late = arrive(replica.open(), on_loss="ignore")
@@ -346,7 +346,7 @@ def test_one_lost_while_another_acts(replica: Harness) -> None:
     assert not late.is_done
 
 
-def test_one_that_gives_up_breaks_it_for_all_and_for_who_comes(replica: Harness) -> None:
+def test_a_withdrawn_wait_breaks_the_cyclic_barrier_for_current_and_later_parties(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     waits = [arrive(alice), arrive(bob)]
     alice.withdraw(waits[0])
@@ -359,7 +359,7 @@ def test_one_that_gives_up_breaks_it_for_all_and_for_who_comes(replica: Harness)
     assert done([arrive(session) for session in (alice, bob, carol)]) == [True] * 3
 
 
-def test_abort_and_reset_break_it_for_those_inside(replica: Harness) -> None:
+def test_abort_and_reset_break_the_cyclic_barrier_for_its_waiters(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     wait = arrive(alice)
     bob.run(Reset("c"))
@@ -388,7 +388,7 @@ def test_a_party_lost_between_two_rounds_breaks_the_next_one_too(replica: Harnes
     assert cyclic(replica) is None, "a job that is run again finds a fresh one"
 
 
-def test_a_party_that_no_longer_takes_part_is_not_missed(replica: Harness) -> None:
+def test_losing_a_party_of_an_older_round_does_not_break_the_cyclic_barrier(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     for session in (alice, bob, bob, carol):
         arrive(session, 2)
@@ -397,7 +397,7 @@ def test_a_party_that_no_longer_takes_part_is_not_missed(replica: Harness) -> No
     assert not cyclic(replica).broken
 
 
-def test_a_cyclic_barrier_shrinks_by_those_who_are_lost_wherever_they_are(replica: Harness) -> None:
+def test_on_loss_shrink_removes_lost_cyclic_parties_whether_arrived_or_not(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     for session in (alice, bob, carol, carol):
         arrive(session, 4, on_loss="shrink")
@@ -419,7 +419,7 @@ def test_the_place_of_a_lost_party_is_taken_by_another_when_losses_are_ignored(r
     assert not first.is_done
 
 
-def test_another_number_of_parties_or_another_rule_is_a_mismatch(replica: Harness) -> None:
+def test_different_parties_or_on_loss_raise_mismatch(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     arrive(alice)
     enter(alice)
@@ -445,12 +445,12 @@ def test_another_number_of_parties_or_another_rule_is_a_mismatch(replica: Harnes
         (lambda: Abort("x", 2.0), TypeError),  # type: ignore[arg-type]
     ],
 )
-def test_what_cannot_be_meant_is_refused_when_it_is_made(make: Any, error: type[Exception]) -> None:
+def test_barrier_commands_validate_their_arguments_on_construction(make: Any, error: type[Exception]) -> None:
     with pytest.raises(error):
         make()
 
 
 @pytest.mark.middle
 @pytest.mark.parametrize("fsm", ALL)
-def test_they_replicate(fsm: type[FSM]) -> None:
+def test_the_barrier_state_machines_pass_check_fsm(fsm: type[FSM]) -> None:
     check_fsm(fsm, examples=30)

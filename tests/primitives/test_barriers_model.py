@@ -266,7 +266,7 @@ class Cycling(Meeting):
 
 @pytest.mark.middle
 @pytest.mark.parametrize("machine", [Doubling, Cycling])
-def test_random_stories_follow_the_model(machine: type[Meeting]) -> None:
+def test_random_barrier_operations_match_the_model(machine: type[Meeting]) -> None:
     run_state_machine_as_test(  # type: ignore[no-untyped-call]
         machine,
         settings=settings(

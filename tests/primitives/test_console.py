@@ -34,7 +34,7 @@ def node(replica: Harness) -> SessionOf:
     return replica.open()
 
 
-def test_a_code_opens_the_console_once(replica: Harness, node: SessionOf) -> None:
+def test_a_sign_in_code_can_be_used_only_once(replica: Harness, node: SessionOf) -> None:
     replica.open().run(AdmitOperator(CODE, Owner(host="laptop")))
     assert replica.query(WhoVisits(CODE)) is None, "a code is no visit"
     assert node.run(Enter("code", VISIT)).value
@@ -47,7 +47,7 @@ def test_a_code_opens_the_console_once(replica: Harness, node: SessionOf) -> Non
     assert replica.query(WhoVisits(VISIT)) is None
 
 
-def test_who_reads_the_state_cannot_sign_in_with_it_or_sign_others_out(node: SessionOf, replica: Harness) -> None:
+def test_stored_hashes_cannot_be_used_to_sign_in_or_to_sign_others_out(node: SessionOf, replica: Harness) -> None:
     """Every client can read all tables, including the hashes of an operator's sign-in code and browser cookie."""
     node.run(AdmitOperator(CODE))
     assert not node.run(Enter(CODE, hash_of("mine"))).value
@@ -56,7 +56,7 @@ def test_who_reads_the_state_cannot_sign_in_with_it_or_sign_others_out(node: Ses
     assert replica.query(WhoVisits(VISIT)) is not None
 
 
-def test_a_code_is_known_until_it_is_used(node: SessionOf, replica: Harness) -> None:
+def test_a_sign_in_code_is_valid_until_it_is_used(node: SessionOf, replica: Harness) -> None:
     assert not replica.query(IsAdmitted(CODE))
     node.run(Admit(CODE))
     assert replica.query(IsAdmitted(CODE))
@@ -64,7 +64,7 @@ def test_a_code_is_known_until_it_is_used(node: SessionOf, replica: Harness) -> 
     assert not replica.query(IsAdmitted(CODE)) and not replica.query(IsAdmitted(VISIT))
 
 
-def test_a_visit_cannot_be_entered_as_if_it_were_a_code(node: SessionOf, replica: Harness) -> None:
+def test_a_visit_cookie_cannot_be_used_as_a_sign_in_code(node: SessionOf, replica: Harness) -> None:
     node.run(Admit(CODE))
     node.run(Enter("code", VISIT))
     assert not node.run(Enter("visit", hash_of("mine"))).value
@@ -73,7 +73,7 @@ def test_a_visit_cannot_be_entered_as_if_it_were_a_code(node: SessionOf, replica
     assert visitor is not None and not visitor.is_operator
 
 
-def test_codes_and_visits_end(replica: Harness, node: SessionOf) -> None:
+def test_sign_in_codes_and_visits_expire(replica: Harness, node: SessionOf) -> None:
     node.run(Admit(CODE))
     replica.advance(121)
     assert not node.run(Enter("code", VISIT)).value
@@ -85,14 +85,14 @@ def test_codes_and_visits_end(replica: Harness, node: SessionOf) -> None:
     assert replica.query(WhoVisits(VISIT)) is None
 
 
-def test_the_oldest_make_way(replica: Harness, node: SessionOf) -> None:
+def test_the_oldest_sign_in_code_is_evicted_at_the_limit(replica: Harness, node: SessionOf) -> None:
     for number in range(MOST + 1):
         node.run(Admit(hash_of(str(number))))
     assert not node.run(Enter("0", VISIT)).value
     assert node.run(Enter("1", VISIT)).value
 
 
-def test_no_client_signs_operators_out_by_admitting_many(replica: Harness, node: SessionOf) -> None:
+def test_a_flood_of_client_codes_does_not_sign_operators_out(replica: Harness, node: SessionOf) -> None:
     node.run(AdmitOperator(CODE))
     node.run(Enter("code", VISIT))
     for number in range(MOST + 1):
@@ -100,13 +100,13 @@ def test_no_client_signs_operators_out_by_admitting_many(replica: Harness, node:
     assert replica.query(WhoVisits(VISIT)) is not None
 
 
-def test_only_operators_say_who_lets_people_in_and_where() -> None:
+def test_admit_operator_and_serve_are_operator_only_commands() -> None:
     """Otherwise, a client could announce its own address as the console, and receive operators' sign-in codes."""
     assert AdmitOperator.by_operator and Serve.by_operator
     assert not Admit.by_operator
 
 
-def test_it_is_served_as_long_as_the_session_of_its_node(replica: Harness, node: SessionOf) -> None:
+def test_a_console_address_is_removed_when_its_session_ends(replica: Harness, node: SessionOf) -> None:
     node.run(Serve("host-1", "127.0.0.1:8080"))
     assert [one.address for one in replica.query(WhereServed())] == ["127.0.0.1:8080"]
     node.end()
@@ -114,10 +114,10 @@ def test_it_is_served_as_long_as_the_session_of_its_node(replica: Harness, node:
 
 
 @pytest.mark.parametrize("wrong", ["", "secret", "A" * 64, "0" * 65])
-def test_the_secret_itself_is_refused(wrong: str) -> None:
+def test_admit_refuses_a_value_that_is_not_a_hash(wrong: str) -> None:
     with pytest.raises(InvalidArgument, match="hash"):
         Admit(wrong)
 
 
-def test_it_keeps_the_rules_of_state_machines() -> None:
+def test_the_console_state_machine_passes_check_fsm() -> None:
     check_fsm(Console)

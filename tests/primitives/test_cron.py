@@ -61,7 +61,7 @@ def test_a_due_tick_is_fired_once_run_once_and_has_one_row() -> None:
     assert len(rows(replica)) == 1
 
 
-def test_of_many_identical_processes_one_runs_a_tick_and_they_take_turns() -> None:
+def test_each_tick_goes_to_one_runner_in_round_robin_order() -> None:
     replica = Harness(Cron)
     declare(replica)
     runners = [Runner(replica, "job", "other") for _ in range(8)]
@@ -86,7 +86,7 @@ def test_a_tick_waits_for_a_runner_that_comes_later() -> None:
     assert states(replica) == ["OK"]
 
 
-def test_declaring_the_same_again_changes_nothing() -> None:
+def test_declaring_an_unchanged_job_is_idempotent() -> None:
     replica = Harness(Cron)
     first = declare(replica)
     replica.advance(4)
@@ -130,7 +130,7 @@ def test_a_tick_survives_a_snapshot_and_so_does_all_that_follows_from_it() -> No
     assert states(replica) == ["OK", "OK"]
 
 
-def test_a_run_is_anothers_business_only_by_its_token_and_its_session() -> None:
+def test_only_the_assigned_session_with_a_current_token_can_change_a_run() -> None:
     replica = Harness(Cron)
     declare(replica)
     runner = Runner(replica, "job")
@@ -162,7 +162,7 @@ def test_a_tick_has_a_token_that_fences_and_grows() -> None:
     assert tokens == sorted(set(tokens))
 
 
-def test_timers_are_not_for_sessions_and_serving_needs_a_registration() -> None:
+def test_sessions_cannot_send_timer_commands_or_serve_without_registering() -> None:
     replica = Harness(Cron)
     session = replica.open()
     for command in (Due("job"), Serve()):
@@ -173,7 +173,7 @@ def test_timers_are_not_for_sessions_and_serving_needs_a_registration() -> None:
 # ---- lost runners ----
 
 
-def test_a_lost_runner_of_at_least_once_runs_again_in_the_same_row_with_a_new_token() -> None:
+def test_at_least_once_reruns_a_lost_run_in_the_same_row_with_a_new_token() -> None:
     replica = Harness(Cron)
     declare(replica)
     first, second = Runner(replica, "job"), Runner(replica, "job")
@@ -188,7 +188,7 @@ def test_a_lost_runner_of_at_least_once_runs_again_in_the_same_row_with_a_new_to
     assert (row.state, row.attempts, row.token) == ("OK", 2, again.token)
 
 
-def test_a_lost_runner_of_at_most_once_is_lost() -> None:
+def test_at_most_once_records_a_lost_run_and_does_not_rerun_it() -> None:
     replica = Harness(Cron)
     declare(replica, delivery="at_most_once")
     first, second = Runner(replica, "job"), Runner(replica, "job")
@@ -200,7 +200,7 @@ def test_a_lost_runner_of_at_most_once_is_lost() -> None:
 
 
 @pytest.mark.parametrize("delivery", ["at_least_once", "at_most_once"])
-def test_a_runner_lost_before_it_began_has_not_run(delivery: str) -> None:
+def test_losing_a_runner_before_start_does_not_count_as_an_attempt(delivery: str) -> None:
     replica = Harness(Cron)
     declare(replica, delivery=delivery)
     first, second = Runner(replica, "job"), Runner(replica, "job")
@@ -211,7 +211,7 @@ def test_a_runner_lost_before_it_began_has_not_run(delivery: str) -> None:
     assert states(replica) == ["OK"]
 
 
-def test_a_tick_that_its_caller_never_learned_of_goes_to_another() -> None:
+def test_a_withdrawn_assignment_goes_to_another_runner() -> None:
     replica = Harness(Cron)
     declare(replica)
     first, second = Runner(replica, "job"), Runner(replica, "job")
@@ -222,7 +222,7 @@ def test_a_tick_that_its_caller_never_learned_of_goes_to_another() -> None:
     assert states(replica) == ["OK"]
 
 
-def test_a_run_that_was_not_begun_is_given_back() -> None:
+def test_give_back_reassigns_a_run_without_counting_an_attempt() -> None:
     replica = Harness(Cron)
     declare(replica)
     first = Runner(replica, "job")
@@ -234,7 +234,7 @@ def test_a_run_that_was_not_begun_is_given_back() -> None:
     assert second.run().attempt == 1
 
 
-def test_a_tick_that_kills_its_runners_is_not_run_for_ever() -> None:
+def test_a_tick_is_marked_lost_after_losing_too_many_runners() -> None:
     replica = Harness(Cron)
     declare(replica)
     replica.advance(10)
@@ -246,7 +246,7 @@ def test_a_tick_that_kills_its_runners_is_not_run_for_ever() -> None:
     assert states(replica) == ["LOST the runner was lost"]
 
 
-def test_a_waiting_runner_that_goes_away_is_not_given_anything() -> None:
+def test_a_runner_that_left_or_withdrew_gets_no_tick() -> None:
     replica = Harness(Cron)
     declare(replica)
     gone, left, stays = (Runner(replica, "job") for _ in range(3))
@@ -260,7 +260,7 @@ def test_a_waiting_runner_that_goes_away_is_not_given_anything() -> None:
 # ---- failures ----
 
 
-def test_an_exception_is_failed_with_its_text() -> None:
+def test_a_failed_run_is_recorded_with_its_error_text() -> None:
     replica = Harness(Cron)
     declare(replica)
     runner = Runner(replica, "job")
@@ -365,7 +365,7 @@ def test_forbidden_overlap_skips_what_comes_due_meanwhile() -> None:
 
 
 @pytest.mark.parametrize(("level", "second"), [(1, "SKIPPED misfire"), (levels.NEWEST, "FIRED")])
-def test_allowed_overlap_runs_beside(level: int, second: str) -> None:
+def test_overlap_allow_runs_ticks_concurrently(level: int, second: str) -> None:
     replica, runner, running = overlapping("allow", level)
     # At level 1, two ticks find no free runner, and the older one counts as a misfire.
     assert states(replica) == ["RUNNING", "FIRED", second, "FIRED"]
@@ -375,7 +375,7 @@ def test_allowed_overlap_runs_beside(level: int, second: str) -> None:
 
 
 @pytest.mark.parametrize("run_on", ["leader", "any", "group", "all"])
-def test_ticks_that_come_while_the_only_process_is_between_two_are_not_missed(run_on: str) -> None:
+def test_ticks_fired_while_the_only_runner_is_busy_are_not_misfires(run_on: str) -> None:
     replica = Harness(Cron)
     declare(replica, "@every 1h", overlap="allow", run_on=run_on)
     runner = Runner(replica, "job", label="group")
@@ -397,7 +397,7 @@ def test_ticks_that_come_while_the_only_process_is_between_two_are_not_missed(ru
         ("replace", ["SKIPPED overlap", "SKIPPED overlap", "OK triggered"]),
     ],
 )
-def test_a_tick_that_waits_for_a_process_which_is_there_counts_as_running(overlap: str, expected: list[str]) -> None:
+def test_a_tick_that_waits_for_a_busy_runner_counts_as_running_for_overlap(overlap: str, expected: list[str]) -> None:
     replica = Harness(Cron)
     declare(replica, "@every 1h", overlap=overlap)
     runner = Runner(replica, "job")
@@ -411,7 +411,7 @@ def test_a_tick_that_waits_for_a_process_which_is_there_counts_as_running(overla
     assert states(replica) == expected
 
 
-def test_each_tick_given_looks_at_one_job_however_many_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_cost_of_assigning_a_tick_does_not_grow_with_the_waiting_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     replica = Harness(Cron)
     jobs = [f"job/{number}" for number in range(100)]
     for job in jobs:
@@ -437,7 +437,7 @@ def test_each_tick_given_looks_at_one_job_however_many_wait(monkeypatch: pytest.
     assert settled[0] != settled[2] and sorted(settled) != settled, "no job is always the last"
 
 
-def test_queue_one_keeps_one_waiting() -> None:
+def test_overlap_queue_one_keeps_one_tick_waiting_and_skips_the_rest() -> None:
     replica, runner, running = overlapping("queue_one")
     assert states(replica) == ["RUNNING", "FIRED", "SKIPPED overlap", "SKIPPED overlap"]
     assert not runner.has_one
@@ -463,7 +463,7 @@ def test_replace_stops_what_runs_and_tells_its_runner() -> None:
     assert states(replica) == ["LOST replaced", "OK"]
 
 
-def test_whoever_waits_for_a_stop_is_told_when_the_run_is_over() -> None:
+def test_await_stop_is_answered_when_the_run_finishes() -> None:
     replica = Harness(Cron)
     declare(replica, overlap="replace")
     runner = Runner(replica, "job")
@@ -478,7 +478,7 @@ def test_whoever_waits_for_a_stop_is_told_when_the_run_is_over() -> None:
     assert not replica.fsm(Cron).stops
 
 
-def test_a_retry_counts_as_running() -> None:
+def test_a_pending_retry_counts_as_running_for_overlap() -> None:
     replica = Harness(Cron)
     declare(replica, retries=1, backoff=25)
     runner = Runner(replica, "job")
@@ -536,7 +536,7 @@ def test_misfire_skip_runs_only_what_is_on_time() -> None:
     assert not runner.has_one
 
 
-def test_grace_says_how_late_is_too_late() -> None:
+def test_missed_ticks_older_than_the_grace_period_are_skipped() -> None:
     replica, _ = missed("all", 45, grace=20)
     assert states(replica) == ["SKIPPED misfire", "SKIPPED misfire", "FIRED", "FIRED"]
 
@@ -559,14 +559,14 @@ def test_a_tick_that_finds_no_runner_within_its_grace_is_skipped() -> None:
         ("all", ["FIRED", "FIRED", "FIRED"]),
     ],
 )
-def test_ticks_that_nobody_was_there_to_run_were_missed(misfire: str, expected: list[str]) -> None:
+def test_ticks_without_a_runner_follow_the_misfire_policy(misfire: str, expected: list[str]) -> None:
     replica = Harness(Cron)
     declare(replica, misfire=misfire)
     replica.advance(30)
     assert states(replica) == expected
 
 
-def test_many_missed_ticks_are_bounded_and_the_rest_is_one_row() -> None:
+def test_catch_up_is_bounded_and_the_remaining_missed_ticks_share_one_row() -> None:
     replica, runner = missed("all", 10 * 86_400)
     fsm = replica.fsm(Cron)
     assert len(fsm.ticks) == cron_due.MAX_CAUGHT_UP + 1
@@ -576,7 +576,7 @@ def test_many_missed_ticks_are_bounded_and_the_rest_is_one_row() -> None:
     assert runner.has_one
 
 
-def test_ten_years_missed_by_a_job_of_every_second_is_a_handful_of_rows() -> None:
+def test_ten_years_of_missed_ticks_produce_a_bounded_number_of_rows() -> None:
     replica = Harness(Cron)
     declare(replica, "* * * * * *")
     jump(replica, 10 * 365 * 86_400)
@@ -591,7 +591,7 @@ def test_ten_years_missed_by_a_job_of_every_second_is_a_handful_of_rows() -> Non
 # ---- jitter ----
 
 
-def test_jitter_is_the_same_for_everybody_less_than_said_and_keeps_ticks_in_order() -> None:
+def test_jitter_is_deterministic_bounded_and_keeps_ticks_in_order() -> None:
     began = []
     for _ in range(2):
         replica = Harness(Cron)
@@ -615,7 +615,7 @@ def test_jitter_is_the_same_for_everybody_less_than_said_and_keeps_ticks_in_orde
 # ---- choice of the runner ----
 
 
-def test_on_the_leader_its_own_process_runs_then_its_stand_bys_then_anybody() -> None:
+def test_run_on_leader_prefers_the_leaders_process_then_standbys_then_any_runner() -> None:
     replica = Harness(Cron)
     declare(replica, run_on="leader")
     anybody = Runner(replica, "job", peer="follower", is_own=True)
@@ -635,7 +635,7 @@ def test_on_the_leader_its_own_process_runs_then_its_stand_bys_then_anybody() ->
     assert anybody.run()
 
 
-def test_a_leaders_process_with_its_hands_full_is_waited_for() -> None:
+def test_run_on_leader_waits_for_a_busy_leader_process() -> None:
     replica = Harness(Cron)
     declare(replica, run_on="leader")
     own = Runner(replica, "job", is_own=True)
@@ -648,7 +648,7 @@ def test_a_leaders_process_with_its_hands_full_is_waited_for() -> None:
 
 
 @pytest.mark.parametrize("leaves", [True, False])
-def test_a_leaders_process_that_goes_is_not_waited_for_any_longer(leaves: bool) -> None:
+def test_run_on_leader_falls_back_when_the_leader_process_leaves(leaves: bool) -> None:
     replica = Harness(Cron)
     declare(replica, run_on="leader")
     own = Runner(replica, "job", is_own=True)
@@ -663,7 +663,7 @@ def test_a_leaders_process_that_goes_is_not_waited_for_any_longer(leaves: bool) 
     assert other.run()
 
 
-def test_any_runs_on_any_and_a_group_on_those_who_call_themselves_so() -> None:
+def test_run_on_a_label_assigns_ticks_only_to_runners_with_that_label() -> None:
     replica = Harness(Cron)
     declare(replica, run_on="workers")
     outsider = Runner(replica, "job")
@@ -674,7 +674,7 @@ def test_any_runs_on_any_and_a_group_on_those_who_call_themselves_so() -> None:
     assert not outsider.has_one
 
 
-def test_all_run_on_every_process_that_registered_and_make_one_row() -> None:
+def test_run_on_all_runs_on_every_registered_process_and_records_one_row() -> None:
     replica = Harness(Cron)
     declare(replica, run_on="all")
     runners = [Runner(replica, "job") for _ in range(3)]
@@ -691,7 +691,7 @@ def test_all_run_on_every_process_that_registered_and_make_one_row() -> None:
     assert (row.state, row.attempts) == ("OK", 3)
 
 
-def test_all_have_failed_when_one_has_and_each_tries_again_itself() -> None:
+def test_run_on_all_retries_only_the_failing_process_and_fails_the_tick() -> None:
     replica = Harness(Cron)
     declare(replica, run_on="all", retries=1, backoff=1)
     good, bad = Runner(replica, "job"), Runner(replica, "job")
@@ -707,7 +707,7 @@ def test_all_have_failed_when_one_has_and_each_tries_again_itself() -> None:
 
 
 @pytest.mark.parametrize("begun", [True, False])
-def test_of_all_those_that_are_lost_do_not_hold_up_the_rest(begun: bool) -> None:
+def test_run_on_all_does_not_wait_for_lost_runners(begun: bool) -> None:
     replica = Harness(Cron)
     declare(replica, run_on="all", retries=1, backoff=5)
     stays, goes, tries = (Runner(replica, "job") for _ in range(3))
@@ -727,7 +727,7 @@ def test_of_all_those_that_are_lost_do_not_hold_up_the_rest(begun: bool) -> None
     assert stays.run()
 
 
-def test_all_wait_for_the_first_to_come() -> None:
+def test_run_on_all_keeps_a_tick_until_a_runner_registers() -> None:
     replica = Harness(Cron)
     declare(replica, run_on="all")
     replica.advance(10)
@@ -738,7 +738,7 @@ def test_all_wait_for_the_first_to_come() -> None:
     assert states(replica) == ["OK"]
 
 
-def test_registering_anew_moves_a_waiting_runner() -> None:
+def test_registering_again_changes_the_jobs_of_a_waiting_runner() -> None:
     replica = Harness(Cron)
     declare(replica)
     declare(replica, job="later")
@@ -753,7 +753,7 @@ def test_registering_anew_moves_a_waiting_runner() -> None:
     assert not (fsm.runners or fsm.crews or fsm.crew_of or fsm.crews_of or fsm.members or fsm.idle or fsm.waiting)
 
 
-def test_runners_that_add_jobs_one_by_one_share_a_few_crews_and_leave_nothing() -> None:
+def test_incremental_registration_shares_few_crews_and_unregistering_frees_them() -> None:
     replica = Harness(Cron)
     fsm, jobs = replica.fsm(Cron), [f"job{number}" for number in range(23)]
     runners = [Runner(replica, jobs[0]) for _ in range(2)]
@@ -781,7 +781,7 @@ def test_jobs_are_added_only_to_a_list_that_exists_and_has_capacity() -> None:
 # ---- operators ----
 
 
-def test_a_paused_job_is_not_due_and_makes_up_for_nothing() -> None:
+def test_a_paused_job_does_not_fire_or_catch_up_on_resume() -> None:
     replica = Harness(Cron)
     declare(replica, misfire="all")
     operator = replica.open()
@@ -797,7 +797,7 @@ def test_a_paused_job_is_not_due_and_makes_up_for_nothing() -> None:
     assert len(rows(replica)) == 1
 
 
-def test_pausing_skips_what_waits_for_a_runner() -> None:
+def test_pause_skips_ticks_that_wait_for_a_runner() -> None:
     replica = Harness(Cron)
     declare(replica)
     replica.advance(10)
@@ -806,7 +806,7 @@ def test_pausing_skips_what_waits_for_a_runner() -> None:
     assert not Runner(replica, "job").has_one
 
 
-def test_a_triggered_tick_is_one_more_and_obeys_overlap() -> None:
+def test_trigger_adds_an_extra_tick_that_obeys_the_overlap_policy() -> None:
     replica = Harness(Cron)
     declare(replica)
     operator = replica.open()
@@ -823,7 +823,7 @@ def test_a_triggered_tick_is_one_more_and_obeys_overlap() -> None:
     assert runner.run().scheduled_at == START + timedelta(seconds=10)
 
 
-def test_a_deleted_job_is_gone_but_for_what_it_did() -> None:
+def test_delete_stops_a_job_but_keeps_its_history() -> None:
     replica = Harness(Cron)
     declare(replica)
     runner, operator = Runner(replica, "job"), replica.open()
@@ -839,7 +839,7 @@ def test_a_deleted_job_is_gone_but_for_what_it_did() -> None:
     assert replica.machine.next_wall_deadline_ns() is None
 
 
-def test_deleting_ends_what_waits() -> None:
+def test_delete_ends_pending_ticks_and_retries() -> None:
     replica = Harness(Cron)
     declare(replica, retries=1, backoff=100, overlap="allow", misfire="all")
     runner = Runner(replica, "job")
@@ -866,7 +866,7 @@ def test_a_runner_lost_after_its_job_was_deleted_leaves_a_lost_tick() -> None:
     assert [row.state for row in rows(replica)] == ["LOST"]
 
 
-def test_what_is_asked_of_a_job_that_is_not_there_is_refused() -> None:
+def test_pause_trigger_and_next_refuse_an_unknown_job() -> None:
     replica = Harness(Cron)
     session = replica.open()
     for command in (Pause("no", True), Trigger("no")):
@@ -876,7 +876,7 @@ def test_what_is_asked_of_a_job_that_is_not_there_is_refused() -> None:
         replica.query(NextTicks("no"))
 
 
-def test_next_says_what_will_be_and_history_what_was() -> None:
+def test_next_lists_future_ticks_and_history_pages_past_ones() -> None:
     replica = Harness(Cron)
     declare(replica, "30 2 * * *", timezone="Europe/Berlin")
     declare(replica)
@@ -900,7 +900,7 @@ def test_jobs_are_listed_by_name_a_page_at_a_time() -> None:
     assert [info.name for info in replica.query(ListJobs("b", 2))] == ["c"]
 
 
-def test_a_moment_runs_once_also_one_that_has_passed() -> None:
+def test_a_one_off_job_runs_once_even_if_its_time_has_passed() -> None:
     replica = Harness(Cron)
     declare(replica, START + timedelta(seconds=7), job="once")
     declare(replica, START - timedelta(days=1), job="late")
@@ -965,7 +965,7 @@ def test_a_changed_policy_keeps_a_tick_that_jitter_holds_back() -> None:
     assert runner.has_one
 
 
-def test_newer_rules_of_a_zone_take_the_place_of_older_ones_and_older_ones_do_not() -> None:
+def test_newer_time_zone_rules_replace_older_ones_but_not_the_reverse() -> None:
     replica = Harness(Cron)
     session = replica.open()
     berlin = read_spec("0 12 * * *", "Europe/Berlin")
@@ -1022,9 +1022,7 @@ def test_a_clock_jump_of_ten_years_and_back_neither_floods_nor_stalls_the_schedu
 
 
 @pytest.mark.parametrize("misfire", ["latest", "earliest", "skip", "all"])
-def test_nothing_that_ran_while_the_clock_was_ahead_runs_again_when_it_gets_there(
-    misfire: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_ticks_run_while_the_clock_was_ahead_are_not_run_again(misfire: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cron_outcomes, "MAX_JOB_LEDGER", 3)  # the history is then too short to reveal duplicates
     for module in (cron_due, cron_firing):
         monkeypatch.setattr(module, "MAX_CAUGHT_UP", 30)
@@ -1065,7 +1063,7 @@ def test_a_clock_set_back_a_little_fires_nothing_twice() -> None:
     assert offsets(replica) == [10.0 * place for place in range(1, 13)]
 
 
-def test_a_pause_and_a_new_schedule_do_not_carry_a_clock_that_was_ahead_along() -> None:
+def test_resume_and_reschedule_use_the_corrected_clock_after_a_jump() -> None:
     replica = Harness(Cron)
     declare(replica, job="paused")
     declare(replica, job="changed")
@@ -1081,7 +1079,7 @@ def test_a_pause_and_a_new_schedule_do_not_carry_a_clock_that_was_ahead_along() 
         assert info.next_at < START + timedelta(days=1)
 
 
-def test_stretches_decided_ahead_of_the_clock_are_bounded_in_number() -> None:
+def test_repeated_clock_jumps_keep_a_bounded_number_of_decided_ranges() -> None:
     replica = Harness(Cron)
     declare(replica, "@every 1h")
     for years in range(1, 14):
@@ -1090,7 +1088,7 @@ def test_stretches_decided_ahead_of_the_clock_are_bounded_in_number() -> None:
     assert len(replica.fsm(Cron).stands["job"].islands) <= cron_due.MAX_ISLANDS
 
 
-def test_the_ledger_is_bounded_by_job_and_in_all(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_ledger_is_bounded_per_job_and_in_total(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cron_outcomes, "MAX_JOB_LEDGER", 3)
     monkeypatch.setattr(cron_outcomes, "MAX_LEDGER", 4)
     replica = Harness(Cron)
@@ -1107,7 +1105,7 @@ def test_the_ledger_is_bounded_by_job_and_in_all(monkeypatch: pytest.MonkeyPatch
     assert offsets(replica, "a")[-1] == 80
 
 
-def test_the_last_success_is_measured_and_how_often_the_job_has_failed_since() -> None:
+def test_metrics_report_the_last_success_and_the_failures_since() -> None:
     replica = Harness(Cron)
     declare(replica, retries=0)
     runner = Runner(replica, "job")

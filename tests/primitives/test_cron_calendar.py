@@ -49,7 +49,7 @@ def random_field(random: Random, low: int, high: int) -> str:
     return random.choice(["*", str(first), f"{first}-{last}", f"*/{step}", f"{first},{last}", f"{first}-{last}/{step}"])
 
 
-def test_cron_lines_are_due_when_their_parser_says() -> None:
+def test_cron_expressions_give_the_same_ticks_as_cronsim() -> None:
     random = Random(1)
     compared = 0
     while compared < 200:
@@ -83,7 +83,7 @@ def test_cron_lines_are_due_when_their_parser_says() -> None:
         ("@HOURLY", "0 * * * *"),
     ],
 )
-def test_names_stand_for_cron_lines(alias: str, line: str) -> None:
+def test_aliases_like_daily_equal_their_cron_expressions(alias: str, line: str) -> None:
     schedule = read_spec(alias, BERLIN)
     assert (schedule.calendar, schedule.text) == (read_spec(line, BERLIN).calendar, alias)
 
@@ -99,7 +99,7 @@ def test_intervals_lie_on_their_multiples_since_the_epoch(spec: str, seconds: fl
     assert first - start <= second - first == timedelta(seconds=seconds)
 
 
-def test_a_moment_is_due_once() -> None:
+def test_a_datetime_schedule_has_exactly_one_tick() -> None:
     at = datetime(2026, 1, 27, 14, 3, 7, 123_456, tzinfo=ZoneInfo(NEW_YORK))
     schedule = read_spec(at)
     assert ticks(schedule, at - timedelta(days=1), 3) == [at]
@@ -117,7 +117,7 @@ def test_rare_and_dense_schedules_are_found_in_bounded_steps() -> None:
     assert latest_tick(leap, micros(datetime(2024, 3, 1, tzinfo=UTC)), micros(datetime(2027, 1, 1, tzinfo=UTC))) is None
 
 
-def test_the_rules_of_a_zone_are_sent_along_and_others_are_refused() -> None:
+def test_a_schedule_embeds_its_time_zone_rules_and_invalid_rules_are_refused() -> None:
     schedule = read_spec("0 0 * * *", BERLIN)
     assert schedule.zone.startswith(b"TZif") and len(schedule.zone) < 4_096
     assert schedule.zone_version
@@ -163,7 +163,7 @@ STEADY = [
 
 
 @pytest.mark.parametrize(("zone", "line", "start", "run_after", "skip"), GAPS)
-def test_a_time_that_does_not_exist_runs_after_the_gap_or_not(
+def test_a_time_in_a_dst_gap_runs_after_the_gap_or_is_skipped(
     zone: str, line: str, start: str, run_after: list[str], skip: list[str]
 ) -> None:
     schedule = read_spec(line, zone)
@@ -172,7 +172,7 @@ def test_a_time_that_does_not_exist_runs_after_the_gap_or_not(
 
 
 @pytest.mark.parametrize(("zone", "line", "start", "first", "both"), REPEATS)
-def test_a_time_that_exists_twice_runs_the_first_time_or_both(
+def test_a_time_repeated_by_dst_runs_once_or_twice_by_policy(
     zone: str, line: str, start: str, first: list[str], both: list[str]
 ) -> None:
     schedule = read_spec(line, zone)
@@ -181,7 +181,9 @@ def test_a_time_that_exists_twice_runs_the_first_time_or_both(
 
 
 @pytest.mark.parametrize(("zone", "line", "start", "expected"), STEADY)
-def test_every_so_often_stays_every_so_often(zone: str, line: str, start: str, expected: list[str]) -> None:
+def test_wildcard_schedules_follow_the_clock_whatever_the_dst_policy(
+    zone: str, line: str, start: str, expected: list[str]
+) -> None:
     schedule = read_spec(line, zone)
     for gap in ("run_after", "skip"):
         for repeat in ("first", "both"):
@@ -190,7 +192,7 @@ def test_every_so_often_stays_every_so_often(zone: str, line: str, start: str, e
 
 @pytest.mark.parametrize("zone", [BERLIN, NEW_YORK, LORD_HOWE, "Antarctica/Troll", "America/Nuuk", "Africa/Casablanca"])
 @pytest.mark.parametrize("line", ["*/15 * * * *", "30 0,1,2,3,23 * * *", "17 */7 * * *"])
-def test_a_year_of_ticks_is_in_order_and_matches_the_wall(zone: str, line: str) -> None:
+def test_ticks_are_ordered_and_match_the_local_wall_clock(zone: str, line: str) -> None:
     schedule = read_spec(line, zone)
     assert schedule.calendar is not None
     found = ticks(schedule, datetime(2026, 1, 1, tzinfo=UTC), 2_000, repeat="both", gap="skip")

@@ -90,7 +90,9 @@ def test_a_closure_runs_in_another_process_with_its_tick(tmp_path: Path) -> None
         (lambda tick: os.kill(os.getpid(), signal.SIGKILL), Outcome("the process was killed by SIGKILL", 137)),
     ],
 )
-def test_a_failure_is_reported_in_words(job: Callable[[Any], object], outcome: Outcome) -> None:
+def test_each_kind_of_child_failure_gives_its_error_text_and_exit_code(
+    job: Callable[[Any], object], outcome: Outcome
+) -> None:
     assert run(job) == outcome
 
 

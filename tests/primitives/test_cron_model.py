@@ -446,11 +446,11 @@ class CronAgainstModelAtTheOldestLevel(CronAgainstModel):
 
 @pytest.mark.middle
 @pytest.mark.parametrize("model", [CronAgainstModel, CronAgainstModelAtTheOldestLevel])
-def test_any_sequence_of_commands_times_and_losses_gives_what_the_model_says(model: type[CronAgainstModel]) -> None:
+def test_random_cron_operations_match_the_model(model: type[CronAgainstModel]) -> None:
     chosen = settings(max_examples=60, stateful_step_count=40, deadline=None, derandomize=True)
     run_state_machine_as_test(model, settings=chosen)
 
 
 @pytest.mark.middle
-def test_it_replicates() -> None:
+def test_the_cron_state_machine_passes_check_fsm() -> None:
     check_fsm(Cron, examples=40)

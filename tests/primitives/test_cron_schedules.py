@@ -196,7 +196,7 @@ def test_an_interval_is_counted_from_its_start_and_stops_at_its_end():
     assert found(replica).next_at is None
 
 
-def test_a_start_in_the_past_anchors_the_interval_and_makes_up_for_nothing():
+def test_a_start_in_the_past_anchors_the_interval_without_catching_up():
     replica = Harness(Cron)
     assert put(replica, "job", start=after(-997), misfire="all").next_at == after(3)
 

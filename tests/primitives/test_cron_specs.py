@@ -43,7 +43,7 @@ from tauraft_primitives.cron.specs import read_spec
         ("0 9 */100,1-7 * MON", "0 9 */31,1-7 * 1"),
     ],
 )
-def test_it_means_the_same_as_the_clean_form(typed: str, clean: str) -> None:
+def test_alternative_spellings_parse_like_the_canonical_spec(typed: str, clean: str) -> None:
     assert replace(read_spec(typed), text=clean) == read_spec(clean)
 
 
@@ -93,7 +93,7 @@ def test_it_means_the_same_as_the_clean_form(typed: str, clean: str) -> None:
         ("2030-02-31T09:00Z", "expected ISO 8601"),
     ],
 )
-def test_what_can_mean_something_else_is_refused_and_the_error_says_why(typed: str, said: str) -> None:
+def test_an_invalid_or_ambiguous_spec_is_refused_with_the_reason(typed: str, said: str) -> None:
     with pytest.raises(InvalidSpec, match=said):
         read_spec(typed)
 

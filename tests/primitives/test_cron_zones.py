@@ -83,7 +83,7 @@ def rules_of(
         b"TZif1" + rules_of()[5:],
     ],
 )
-def test_rules_that_no_compiler_of_zones_writes_are_refused_by_the_command(rules: bytes) -> None:
+def test_declare_refuses_malformed_time_zone_rules(rules: bytes) -> None:
     schedule = Schedule("0 3 * * *", calendar=read_spec("0 3 * * *").calendar, timezone="Made/Up", zone=rules)
     declared = Harness(Cron).open().run(Declare("job", schedule))
     with pytest.raises(InvalidCommand, match="rules of the time zone"):
@@ -100,7 +100,7 @@ def test_rules_that_no_compiler_of_zones_writes_are_refused_by_the_command(rules
         (b"\nAAA0BBB,M12.5.0/0,M1.1.0/0\n", datetime(2028, 1, 1, 12)),
     ],
 )
-def test_a_footer_may_count_days(footer: bytes, summer: datetime) -> None:
+def test_tzif_footer_rules_give_the_right_dst_dates(footer: bytes, summer: datetime) -> None:
     zone = Zone(rules_of(footer=footer))
     assert summer.replace(tzinfo=zone).utcoffset() == timedelta(hours=1)
     assert (summer + timedelta(days=20)).replace(tzinfo=zone).utcoffset() == timedelta(0)
@@ -110,7 +110,7 @@ def test_a_footer_may_count_days(footer: bytes, summer: datetime) -> None:
     st.lists(st.tuples(st.integers(0, len(BERLIN) - 1), st.integers(0, 255)), min_size=1, max_size=4),
     st.datetimes(datetime(1, 1, 3), datetime(9999, 12, 28)),
 )
-def test_whatever_bytes_are_changed_it_is_refused_or_has_offsets(changes: list[tuple[int, int]], at: datetime) -> None:
+def test_corrupted_zone_data_is_refused_or_gives_valid_offsets(changes: list[tuple[int, int]], at: datetime) -> None:
     rules = bytearray(BERLIN)
     for place, value in changes:
         rules[place] = value

@@ -40,7 +40,7 @@ def leader(replica: Harness, name: str = "x") -> int | None:
     return None if found is None else found.owner.session
 
 
-def test_one_leads_and_the_others_follow_in_order_higher_priority_first(replica: Harness) -> None:
+def test_candidates_are_elected_by_priority_then_in_arrival_order(replica: Harness) -> None:
     first, low, high, other_high = (replica.open() for _ in range(4))
     terms = [stand(first, value=b"1"), stand(low), stand(high, priority=5), stand(other_high, priority=5)]
     assert [term.is_done for term in terms] == [True, False, False, False]
@@ -66,7 +66,7 @@ def test_a_change_of_leader_is_one_commit(replica: Harness) -> None:
 
 
 @pytest.mark.parametrize("learned", [False, True])
-def test_a_lost_session_makes_way_everywhere_each_term_with_a_token_of_its_own(replica: Harness, learned: bool) -> None:
+def test_a_lost_session_hands_over_all_its_terms_with_distinct_tokens(replica: Harness, learned: bool) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     stand(alice, "x")
     stand(alice, "y")
@@ -129,7 +129,7 @@ def test_the_next_leader_waits_until_the_minimum_tenure_is_over(replica: Harness
     assert stand(carol, patience=0.0).is_done, "the tenure of the term counts, not that of the election"
 
 
-def test_a_term_that_was_long_enough_makes_way_at_once_and_a_transfer_always_does(replica: Harness) -> None:
+def test_min_tenure_does_not_delay_a_handover_after_it_ends_or_on_transfer(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     first = stand(alice, min_tenure=10.0)
     second, third = stand(bob, min_tenure=10.0), stand(carol)
@@ -141,7 +141,7 @@ def test_a_term_that_was_long_enough_makes_way_at_once_and_a_transfer_always_doe
         _ = alice.run(TenureEnds("x")).value
 
 
-def test_a_try_leaves_nobody_standing(replica: Harness) -> None:
+def test_a_failed_non_blocking_campaign_leaves_no_candidate(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     stand(alice)
     with pytest.raises(WouldWait):
@@ -149,7 +149,7 @@ def test_a_try_leaves_nobody_standing(replica: Harness) -> None:
     assert not replica.query(AskElection("x")).candidates
 
 
-def test_a_withdrawn_candidate_is_gone_and_one_that_was_elected_without_learning_it_makes_way(replica: Harness) -> None:
+def test_withdrawing_a_campaign_removes_the_candidate_or_ends_its_term(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     first, second, third = stand(alice), stand(bob), stand(carol)
     bob.withdraw(second)
@@ -175,7 +175,7 @@ def test_elections_are_listed_by_name(replica: Harness) -> None:
     assert ([info.name for info in page.elections], page.after) == (["d"], "d"), "no answer is too large to send"
 
 
-def test_it_goes_on_from_a_snapshot(replica: Harness) -> None:
+def test_candidates_and_min_tenure_survive_a_snapshot(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     first, second = stand(alice, value=b"v", min_tenure=5.0), stand(bob)
     replica.restore()
@@ -198,12 +198,12 @@ def test_it_goes_on_from_a_snapshot(replica: Harness) -> None:
         (lambda: Transfer("x", 1, "2"), TypeError),  # type: ignore[arg-type]
     ],
 )
-def test_what_cannot_be_meant_is_refused_when_it_is_made(make: object, error: type[Exception]) -> None:
+def test_election_commands_validate_their_arguments_on_construction(make: object, error: type[Exception]) -> None:
     with pytest.raises(error):
         make()  # type: ignore[operator]
 
 
-def test_a_terms_token_fences() -> None:
+def test_a_terms_token_passes_check_hold_until_it_resigns() -> None:
     replica = Harness(*HOLDERS, Fencing)
     alice = replica.open()
     token = stand(alice).value.token
@@ -214,5 +214,5 @@ def test_a_terms_token_fences() -> None:
 
 
 @pytest.mark.middle
-def test_it_replicates() -> None:
+def test_the_elections_state_machine_passes_check_fsm() -> None:
     check_fsm(Elections, examples=60)

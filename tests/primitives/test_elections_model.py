@@ -145,7 +145,7 @@ class Electing(RuleBasedStateMachine):
 
 
 @pytest.mark.middle
-def test_random_stories_follow_the_model() -> None:
+def test_random_election_operations_match_the_model() -> None:
     run_state_machine_as_test(  # type: ignore[no-untyped-call]
         Electing,
         settings=settings(

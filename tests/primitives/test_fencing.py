@@ -33,7 +33,7 @@ from tests.primitives.harness import Harness
         (AcquireRw("x", "write"), ReleaseRw),
     ],
 )
-def test_a_write_depends_on_the_hold_of_its_token(
+def test_a_fenced_write_succeeds_only_while_its_token_is_held(
     take: Command[Grant], give_back: type[Release | ReleasePermits | ReleaseRw]
 ) -> None:
     replica = Harness(KeyValue, *HOLDERS, Fencing)
@@ -49,7 +49,7 @@ def test_a_write_depends_on_the_hold_of_its_token(
     assert found is not None and found.value == b"v"
 
 
-def test_what_is_not_active_holds_nothing() -> None:
+def test_check_hold_works_when_only_the_locks_plugin_is_active() -> None:
     replica = Harness(Locks, Fencing)
     alice = replica.open()
     token = alice.run(Acquire("x")).value.token
@@ -58,12 +58,12 @@ def test_what_is_not_active_holds_nothing() -> None:
         _ = alice.run(CheckHold(token + 1)).value
 
 
-def test_every_kind_of_hold_of_this_package_is_asked() -> None:
+def test_all_bundled_holders_implement_issues_tokens() -> None:
     assert set(HOLDERS) >= {Locks, Semaphores, RwLocks}
     assert all(issubclass(kind, IssuesTokens) for kind in HOLDERS)
 
 
-def test_a_token_is_a_number_above_zero() -> None:
+def test_check_hold_requires_a_positive_int_token() -> None:
     with pytest.raises(TypeError):
         CheckHold("7")  # type: ignore[arg-type]
     with pytest.raises(InvalidArgument):

@@ -50,7 +50,7 @@ def ids(replica: Harness, group: str = "g") -> list[str]:
     return [member.id for member in replica.query(ListMembers(group)).members]
 
 
-def test_members_join_say_what_they_are_and_leave(replica: Harness) -> None:
+def test_members_can_join_update_their_metadata_and_leave(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     first = alice.run(Join("g", "a", b"one")).value
     second = bob.run(Join("g", "b")).value
@@ -73,7 +73,7 @@ def test_members_join_say_what_they_are_and_leave(replica: Harness) -> None:
     assert bob.run(Join("g", "a")).value.token > first.token
 
 
-def test_a_member_that_returns_takes_the_place_of_itself_alone(replica: Harness) -> None:
+def test_a_rejoin_replaces_only_the_members_own_earlier_entry(replica: Harness) -> None:
     before, after, other = replica.open(), replica.open(), replica.open()
     lost = before.run(Join("g", "a")).value
     again = after.run(Join("g", "a", instead_of=lost.token)).value
@@ -86,7 +86,7 @@ def test_a_member_that_returns_takes_the_place_of_itself_alone(replica: Harness)
         _ = after.run(Join("g", "a", instead_of=again.token)).value
 
 
-def test_members_go_with_their_session_all_in_one_revision(replica: Harness) -> None:
+def test_session_end_removes_its_memberships_in_one_revision(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     for group in ("g", "h"):
         alice.run(Join(group, "a"))
@@ -97,7 +97,7 @@ def test_members_go_with_their_session_all_in_one_revision(replica: Harness) -> 
     assert (ids(replica), ids(replica, "h")) == (["b"], [])
 
 
-def test_a_join_that_its_caller_never_learned_of_is_given_back(replica: Harness) -> None:
+def test_give_back_member_undoes_only_the_join_of_that_attempt(replica: Harness) -> None:
     alice = replica.open()
     alice.run(Join("g", "a", attempt=3))
     alice.run(GiveBackMember("g", 4))
@@ -106,7 +106,7 @@ def test_a_join_that_its_caller_never_learned_of_is_given_back(replica: Harness)
     assert ids(replica) == []
 
 
-def test_many_members_are_told_in_pages_that_are_not_too_large(replica: Harness) -> None:
+def test_list_members_returns_pages_of_bounded_size(replica: Harness) -> None:
     alice = replica.open()
     for number in range(40):
         alice.run(Join("g", f"{number:02}", b"x" * (60 << 10)))
@@ -154,7 +154,7 @@ class WorkerOf:
         del self.calls[partition]
 
 
-def test_a_worker_alone_has_all_and_shares_with_who_comes_when_it_lets_go(replica: Harness) -> None:
+def test_a_new_worker_gets_partitions_only_after_their_holder_releases_them(replica: Harness) -> None:
     first = WorkerOf(replica.open())
     assert first.take_all() == [0, 1, 2, 3]
     assert len(set(first.held.values())) == 4, "a token each"
@@ -176,7 +176,7 @@ def test_a_worker_alone_has_all_and_shares_with_who_comes_when_it_lets_go(replic
     assert [part.next.session for part in info.partitions if part.next] == [second.session.id]
 
 
-def test_nobody_gives_up_more_than_it_must(replica: Harness) -> None:
+def test_rebalancing_is_even_and_moves_partitions_only_to_the_new_worker(replica: Harness) -> None:
     workers = [WorkerOf(replica.open(), 10)]
     workers[0].take_all()
     for count in range(2, 6):
@@ -196,7 +196,7 @@ def test_nobody_gives_up_more_than_it_must(replica: Harness) -> None:
 
 
 @pytest.mark.parametrize("how", ["leaves", "is lost", "is given back"])
-def test_what_a_worker_had_goes_to_the_others_when_it_goes(replica: Harness, how: str) -> None:
+def test_the_partitions_of_a_departed_worker_go_to_the_others(replica: Harness, how: str) -> None:
     first, second = WorkerOf(replica.open()), WorkerOf(replica.open())
     first.take_all()
     second.take_all()
@@ -222,7 +222,7 @@ def test_what_a_worker_had_goes_to_the_others_when_it_goes(replica: Harness, how
         _ = second.session.run(TakePartition("p", second.number)).value
 
 
-def test_a_taker_that_never_learned_what_it_got_gives_it_back(replica: Harness) -> None:
+def test_a_withdrawn_or_undone_take_frees_the_partition(replica: Harness) -> None:
     worker = WorkerOf(replica.open(), 1)
     alice = worker.session
     taken = alice.run(TakePartition("p", worker.number, attempt=5))
@@ -332,7 +332,7 @@ class Sharing(RuleBasedStateMachine):
 
 
 @pytest.mark.middle
-def test_random_stories_of_workers_never_overlap() -> None:
+def test_random_worker_operations_never_give_a_partition_two_holders() -> None:
     run_state_machine_as_test(  # type: ignore[no-untyped-call]
         Sharing,
         settings=settings(
@@ -356,12 +356,12 @@ def test_random_stories_of_workers_never_overlap() -> None:
         (lambda: JoinWorkers("p", 1 << 20), InvalidArgument),
     ],
 )
-def test_what_cannot_be_meant_is_refused_when_it_is_made(make: Any, error: type[Exception]) -> None:
+def test_group_commands_validate_their_arguments_on_construction(make: Any, error: type[Exception]) -> None:
     with pytest.raises(error):
         make()
 
 
 @pytest.mark.middle
 @pytest.mark.parametrize("fsm", [Groups, Partitions])
-def test_they_replicate(fsm: type[FSM]) -> None:
+def test_the_group_and_partition_state_machines_pass_check_fsm(fsm: type[FSM]) -> None:
     check_fsm(fsm, examples=40)

@@ -22,7 +22,7 @@ def test_a_wait_is_answered_by_a_later_command() -> None:
         _ = alice.run(Release("x", first.value.token)).value
 
 
-def test_time_fires_timers_and_patience() -> None:
+def test_advance_fires_timers_and_wait_timeouts() -> None:
     replica = Harness(Locks)
     alice, bob, carol = replica.open(), replica.open(), replica.open()
     alice.run(Acquire("x", ttl=10.0))
@@ -35,7 +35,7 @@ def test_time_fires_timers_and_patience() -> None:
     assert third.value.token
 
 
-def test_withdrawing_an_answer_gives_the_grant_back() -> None:
+def test_withdrawing_an_answer_releases_the_grant() -> None:
     replica = Harness(Locks)
     alice, bob = replica.open(), replica.open()
     first = alice.run(Acquire("x"))

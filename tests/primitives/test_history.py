@@ -96,7 +96,7 @@ def test_a_write_can_use_all_the_space_that_a_plugins_history_took(
     assert rows_of(replica, fsm) == 0
 
 
-def test_a_deduplication_window_gives_way_only_after_it_has_ended() -> None:
+def test_a_deduplication_window_is_evicted_only_after_it_has_ended() -> None:
     replica = Harness(Queues)
     session = replica.open()
     session.run(Enqueue("q", b"x", "id", dedupe_for=60))
@@ -108,7 +108,7 @@ def test_a_deduplication_window_gives_way_only_after_it_has_ended() -> None:
     assert rows_of(replica, Queues) == 0
 
 
-def test_dead_letters_and_unfinished_items_never_give_way() -> None:
+def test_dead_letters_and_unfinished_items_are_never_evicted() -> None:
     replica = Harness(Queues)
     session = replica.open()
     for delay in (0, 0, 0, 60):
@@ -175,7 +175,7 @@ def test_a_one_off_job_that_is_declared_again_does_not_run_again_after_its_histo
     assert states(replica) == [] and not runner.has_one
 
 
-def test_a_run_in_progress_never_gives_way() -> None:
+def test_a_run_in_progress_is_never_evicted() -> None:
     replica = Harness(Cron)
     declare(replica)
     runner = Runner(replica, "job")
@@ -216,7 +216,7 @@ def test_a_semaphore_can_be_resized_below_level_4() -> None:
             cluster.semaphore("s", 3).acquire()
 
 
-def test_a_semaphore_gives_way_once_it_has_its_original_size_again() -> None:
+def test_a_resized_semaphore_is_evicted_only_at_its_original_size() -> None:
     replica = Harness(Semaphores)
     use_semaphore(replica, "s")
     for permits in (1, 3):
@@ -236,7 +236,7 @@ def test_the_record_of_a_break_stays_while_the_broken_hold_lasts() -> None:
     assert last is not None and last.token == token and len(replica.fsm(Locks).broken) == 1
 
 
-def test_a_rate_limit_that_is_refilling_or_retuned_never_gives_way() -> None:
+def test_a_refilling_or_retuned_rate_limit_is_never_evicted() -> None:
     replica = Harness(Rates)
     session = replica.open()
     session.run(TryTokens("refilling", 0.001, 1))

@@ -53,7 +53,7 @@ def keys(replica: Harness) -> list[str]:
     return list(replica.query(Keys()))
 
 
-def test_revisions_and_versions_of_a_key(replica: Harness, alice: SessionOf) -> None:
+def test_a_key_tracks_its_revisions_and_restarts_its_version_after_delete(replica: Harness, alice: SessionOf) -> None:
     first = alice.run(Put("k", b"1")).value
     second = alice.run(Put("k", b"2")).value
     entry = replica.query(Get("k"))
@@ -79,7 +79,7 @@ def test_a_conditional_put_refuses_what_differs(replica: Harness, alice: Session
     assert entry.value == b"2"
 
 
-def test_a_ttl_runs_by_cluster_time_and_a_later_put_outlives_it(replica: Harness, alice: SessionOf) -> None:
+def test_a_key_expires_by_cluster_time_and_a_later_put_clears_its_ttl(replica: Harness, alice: SessionOf) -> None:
     alice.run(Put("gone", b"", 5))
     alice.run(Put("kept", b"", 5))
     replica.advance(3)
@@ -93,7 +93,7 @@ def test_a_ttl_runs_by_cluster_time_and_a_later_put_outlives_it(replica: Harness
     assert keys(replica) == ["kept"]
 
 
-def test_nobody_but_a_timer_expires_a_key_or_a_lease(replica: Harness, alice: SessionOf) -> None:
+def test_sessions_cannot_send_key_or_lease_expiry_commands(replica: Harness, alice: SessionOf) -> None:
     revision = alice.run(Put("k", b"", 5)).value
     grant = alice.run(GrantLease(5)).value
     for forged in (Expire("k", revision), LeaseEnds(grant.id, grant.token)):
@@ -120,7 +120,7 @@ def test_pages_are_of_one_revision_whatever_is_written_between_them(replica: Har
     assert keys(replica) == []
 
 
-def test_a_page_of_a_revision_that_is_forgotten_is_compacted(replica: Harness, alice: SessionOf) -> None:
+def test_a_read_at_a_compacted_revision_raises_compacted(replica: Harness, alice: SessionOf) -> None:
     for number in range(4):
         first = alice.run(Put(f"k{number}", b"")).value
     page = replica.query(Keys("", 2))
@@ -150,7 +150,7 @@ def test_a_page_of_large_values_is_cut_before_it_is_too_large_to_send(replica: H
 
 
 @pytest.mark.parametrize("cursor", ["", "x", "5", "5:other", ":", "99999999999999999999:k", "-1:k"])
-def test_a_cursor_of_something_else_is_refused(replica: Harness, alice: SessionOf, cursor: str) -> None:
+def test_a_malformed_or_foreign_cursor_is_refused(replica: Harness, alice: SessionOf, cursor: str) -> None:
     alice.run(Put("k", b""))
     with pytest.raises(errors.InvalidCommand):
         replica.query(Keys("k", 1, cursor))
@@ -192,7 +192,9 @@ def transact(*when: Compare, then: list[Message[Any]], otherwise: list[Message[A
         (Compare("k", "revision", ">", 1 << 40), False),
     ],
 )
-def test_each_condition(replica: Harness, alice: SessionOf, compare: Compare, holds: bool) -> None:
+def test_compare_evaluates_each_field_and_operator(
+    replica: Harness, alice: SessionOf, compare: Compare, holds: bool
+) -> None:
     alice.run(Put("k", b"a"))
     alice.run(Put("k", b"b"))
     assert alice.run(transact(compare, then=[])).value.succeeded is holds
@@ -214,7 +216,7 @@ def test_a_wrong_condition_is_refused_when_it_is_made(arguments: Any, error: typ
         Compare(*arguments)
 
 
-def test_a_transaction_runs_one_list_or_the_other_as_one_frame(replica: Harness, alice: SessionOf) -> None:
+def test_a_transaction_runs_its_then_or_otherwise_branch_as_one_frame(replica: Harness, alice: SessionOf) -> None:
     command = transact(
         Compare("k", "exists", "==", False), then=[Put("k", b"1"), Put("l", b"2"), Get("k")], otherwise=[Delete("k")]
     )
@@ -251,7 +253,7 @@ def test_a_transaction_takes_commands_of_any_plugin_and_one_refusal_undoes_all(
     assert keys(replica) == ["k"]
 
 
-def test_too_many_parts_are_refused_before_they_are_sent() -> None:
+def test_a_transaction_with_too_many_parts_is_refused_on_construction() -> None:
     with pytest.raises(errors.TooLarge):
         Transact((), (b"",) * 1_001, ())
 
@@ -259,7 +261,7 @@ def test_too_many_parts_are_refused_before_they_are_sent() -> None:
 # ---- leases ----
 
 
-def test_attached_keys_go_with_their_lease_in_one_revision(replica: Harness, alice: SessionOf) -> None:
+def test_lease_expiry_deletes_its_attached_keys_in_one_revision(replica: Harness, alice: SessionOf) -> None:
     grant = alice.run(GrantLease(5)).value
     for key in ("a", "b", "c"):
         alice.run(PutIf(key, b"", attach=grant.id))
@@ -278,7 +280,7 @@ def test_attached_keys_go_with_their_lease_in_one_revision(replica: Harness, ali
         alice.run(PutIf("d", b"", attach=grant.id)).value  # noqa: B018
 
 
-def test_a_renewal_gives_the_whole_ttl_and_only_to_the_holder(replica: Harness, alice: SessionOf) -> None:
+def test_a_lease_renewal_restarts_the_ttl_and_needs_the_current_token(replica: Harness, alice: SessionOf) -> None:
     grant = alice.run(GrantLease(5)).value
     replica.advance(4)
     alice.run(RenewLease(grant.id, grant.token)).value  # noqa: B018
@@ -292,7 +294,7 @@ def test_a_renewal_gives_the_whole_ttl_and_only_to_the_holder(replica: Harness, 
         alice.run(RenewLease(grant.id, grant.token)).value  # noqa: B018
 
 
-def test_a_transferred_lease_keeps_its_keys_and_fences_who_had_it(replica: Harness, alice: SessionOf) -> None:
+def test_a_transferred_lease_keeps_its_keys_and_fences_the_old_holder(replica: Harness, alice: SessionOf) -> None:
     bob = replica.open()
     grant = alice.run(GrantLease(5)).value
     alice.run(PutIf("k", b"", attach=grant.id))
@@ -312,7 +314,7 @@ def test_a_transferred_lease_keeps_its_keys_and_fences_who_had_it(replica: Harne
     assert keys(replica) == []
 
 
-def test_a_session_takes_its_leases_and_its_own_keys_along(replica: Harness, alice: SessionOf) -> None:
+def test_session_end_deletes_its_leases_and_attached_keys(replica: Harness, alice: SessionOf) -> None:
     bob = replica.open()
     grant = alice.run(GrantLease(500)).value
     alice.run(PutIf("leased", b"", attach=grant.id))
@@ -328,7 +330,7 @@ def test_a_session_takes_its_leases_and_its_own_keys_along(replica: Harness, ali
     assert frame.session is None
 
 
-def test_a_revoked_lease_ends_at_once_and_once(replica: Harness, alice: SessionOf) -> None:
+def test_revoke_deletes_a_leases_keys_and_a_second_revoke_is_refused(replica: Harness, alice: SessionOf) -> None:
     grant = alice.run(GrantLease(5)).value
     alice.run(PutIf("k", b"", attach=grant.id))
     alice.run(RevokeLease(grant.id, grant.token)).value  # noqa: B018
@@ -338,7 +340,7 @@ def test_a_revoked_lease_ends_at_once_and_once(replica: Harness, alice: SessionO
     replica.advance(10)
 
 
-def test_a_grant_that_nobody_learned_of_is_withdrawn(replica: Harness, alice: SessionOf) -> None:
+def test_withdrawing_a_lease_grant_ends_the_lease(replica: Harness, alice: SessionOf) -> None:
     reply = alice.run(GrantLease(5))
     token = reply.value.token
     alice.withdraw(reply)

@@ -48,7 +48,7 @@ def tokens(replies: Iterable[Reply[Grant]]) -> list[int]:
 # ---- one lock ----
 
 
-def test_one_holds_and_waiters_are_served_in_order(replica: Harness) -> None:
+def test_a_lock_has_one_holder_and_serves_waiters_in_order(replica: Harness) -> None:
     sessions = [replica.open() for _ in range(4)]
     replies = [session.run(Acquire("x")) for session in sessions]
     assert [reply.is_done for reply in replies] == [True, False, False, False]
@@ -80,7 +80,7 @@ def test_a_hand_over_is_one_commit(replica: Harness) -> None:
     assert second.value.waited and not first.value.waited
 
 
-def test_what_a_lost_session_held_goes_to_its_waiters_each_with_a_token_of_its_own(replica: Harness) -> None:
+def test_a_lost_sessions_locks_go_to_their_waiters_with_distinct_tokens(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     take(alice, "x", "y")
     (of_bob,) = take(bob, "x")
@@ -92,7 +92,7 @@ def test_what_a_lost_session_held_goes_to_its_waiters_each_with_a_token_of_its_o
     assert not replica.fsm(Locks).is_held(of_bob.value.token)
 
 
-def test_a_try_is_refused_at_once_and_leaves_nothing(replica: Harness) -> None:
+def test_a_non_blocking_acquire_fails_at_once_and_leaves_no_waiter(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     take(alice, "x")
     before = replica.machine.applied_index
@@ -113,7 +113,7 @@ def test_release_and_renewal_with_an_old_token_change_nothing(replica: Harness) 
     assert replica.query(Holds("x", second.value.token))
 
 
-def test_a_ttl_runs_out_by_cluster_time_and_a_renewal_gives_it_whole_again(replica: Harness) -> None:
+def test_a_ttl_expires_by_cluster_time_and_a_renewal_restarts_it(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     (first,) = take(alice, "x", ttl=10.0)
     (second,) = take(bob, "x")
@@ -127,7 +127,7 @@ def test_a_ttl_runs_out_by_cluster_time_and_a_renewal_gives_it_whole_again(repli
         _ = alice.run(Renew("x", first.value.token)).value
 
 
-def test_timers_are_nobody_elses_command(replica: Harness) -> None:
+def test_sessions_cannot_send_timer_commands(replica: Harness) -> None:
     alice = replica.open()
     (first,) = take(alice, "x", ttl=10.0)
     with pytest.raises(InvalidCommand):
@@ -135,7 +135,7 @@ def test_timers_are_nobody_elses_command(replica: Harness) -> None:
 
 
 @pytest.mark.parametrize("how", ["ttl", "session"])
-def test_a_lost_lock_cools_down(replica: Harness, how: str) -> None:
+def test_a_lost_lock_is_not_granted_during_its_lock_delay(replica: Harness, how: str) -> None:
     alice, bob = replica.open(), replica.open()
     take(alice, "x", ttl=10.0 if how == "ttl" else None, lock_delay=5.0)
     (second,) = take(bob, "x")
@@ -152,7 +152,7 @@ def test_a_lost_lock_cools_down(replica: Harness, how: str) -> None:
     assert second.is_done
 
 
-def test_a_lock_released_cleanly_does_not_cool_down(replica: Harness) -> None:
+def test_a_clean_release_skips_the_lock_delay(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     (first,) = take(alice, "x", lock_delay=5.0)
     (second,) = take(bob, "x")
@@ -160,7 +160,7 @@ def test_a_lock_released_cleanly_does_not_cool_down(replica: Harness) -> None:
     assert second.is_done
 
 
-def test_an_interrupted_attempt_is_given_back_without_its_token(replica: Harness) -> None:
+def test_give_back_releases_a_lock_by_session_and_attempt_without_a_token(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     alice.run(Acquire("x", attempt=7))
     bob.run(GiveBack(("x",), 7))
@@ -170,7 +170,7 @@ def test_an_interrupted_attempt_is_given_back_without_its_token(replica: Harness
     assert replica.query(Info("x")).token is None
 
 
-def test_a_break_is_on_record(replica: Harness) -> None:
+def test_a_break_records_its_reason_operator_and_holder(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     (first,) = take(alice, "x", who=Owner(host="host1", label="worker"))
     assert bob.run(Break("x", "it hangs", Owner(0, "peer", "host2", 12, "operator"))).value == first.value.token
@@ -186,7 +186,7 @@ def test_a_break_is_on_record(replica: Harness) -> None:
         Break("x", "")
 
 
-def test_an_operator_breaks_the_hold_that_they_saw_and_no_later_one(replica: Harness) -> None:
+def test_a_break_with_a_token_does_not_break_a_later_hold(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     seen = alice.run(Acquire("x")).value.token
     alice.run(Release("x", seen))
@@ -208,7 +208,7 @@ def test_the_records_of_breaks_are_bounded(replica: Harness, monkeypatch: pytest
     assert len(replica.fsm(Locks).broken) == 3
 
 
-def test_a_broken_lock_goes_to_the_next_when_its_holder_was_told_and_gave_it_back(replica: Harness) -> None:
+def test_a_broken_lock_is_recalled_and_handed_over_after_its_release(replica: Harness) -> None:
     alice, bob, operator = (replica.open() for _ in range(3))
     (held,) = take(alice, "x")
     (other,) = take(alice, "y")
@@ -232,9 +232,7 @@ def test_a_broken_lock_goes_to_the_next_when_its_holder_was_told_and_gave_it_bac
 
 
 @pytest.mark.parametrize("ttl", [None, 5.0])
-def test_of_a_holder_that_is_not_told_a_broken_lock_is_free_when_it_can_believe_in_it_no_longer(
-    replica: Harness, ttl: float | None
-) -> None:
+def test_a_broken_lock_of_an_unreachable_holder_is_freed_only_after_a_ttl(replica: Harness, ttl: float | None) -> None:
     alice, bob = replica.open(ttl_s=10), replica.open(ttl_s=1000)
     take(alice, "x", ttl=ttl)
     waits = bob.run(Acquire("x"))
@@ -245,7 +243,7 @@ def test_of_a_holder_that_is_not_told_a_broken_lock_is_free_when_it_can_believe_
     assert waits.is_done
 
 
-def test_who_listens_late_is_told_at_once_and_one_listener_takes_the_place_of_another(replica: Harness) -> None:
+def test_await_recall_replaces_the_previous_listener_and_reports_earlier_breaks(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     (held,) = take(alice, "x")
     first = alice.run(AwaitRecall(()))
@@ -257,7 +255,7 @@ def test_who_listens_late_is_told_at_once_and_one_listener_takes_the_place_of_an
     assert alice.run(AwaitRecall(())).value == (held.value.token,)
 
 
-def test_a_holder_may_wait_for_its_holds_end(replica: Harness) -> None:
+def test_await_end_is_answered_when_the_hold_ends(replica: Harness) -> None:
     alice = replica.open()
     (first,) = take(alice, "x")
     told, gives_up = alice.run(AwaitEnd("x", first.value.token)), alice.run(AwaitEnd("x", first.value.token))
@@ -269,7 +267,7 @@ def test_a_holder_may_wait_for_its_holds_end(replica: Harness) -> None:
     assert not replica.fsm(Locks).watchers
 
 
-def test_info_list_standing_and_explanation(replica: Harness) -> None:
+def test_lock_queries_report_the_holder_waiters_and_queue_position(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     (first,) = take(alice, "x", ttl=30.0, renews=True, reason="backfill", who=Owner(0, "", "host2", 812, "worker-3"))
     take(alice, "y")
@@ -292,7 +290,7 @@ def test_info_list_standing_and_explanation(replica: Harness) -> None:
 
 
 @pytest.mark.parametrize("clean", [True, False])
-def test_nothing_is_left_when_all_is_over(replica: Harness, clean: bool) -> None:
+def test_no_rows_or_timers_remain_after_all_holds_and_waits_end(replica: Harness, clean: bool) -> None:
     alice, bob = replica.open(), replica.open()
     held = take(alice, "x", "y", ttl=10.0)
     waiting = [bob.run(Acquire("x")), bob.run(AcquireAll(("x", "y")))]
@@ -335,7 +333,7 @@ def test_lock_all_does_not_starve(replica: Harness) -> None:
     assert later.is_done and not later_b.is_done
 
 
-def test_two_that_want_all_in_other_orders_both_get_it(replica: Harness) -> None:
+def test_lock_all_in_different_orders_does_not_deadlock(replica: Harness) -> None:
     holder, alice, bob = (replica.open() for _ in range(3))
     held = take(holder, "a", "b", "c")
     first = alice.run(AcquireAll(("c", "a")))
@@ -348,7 +346,7 @@ def test_two_that_want_all_in_other_orders_both_get_it(replica: Harness) -> None
     assert second.is_done
 
 
-def test_a_withdrawn_lock_all_lets_the_next_ones_on(replica: Harness) -> None:
+def test_a_withdrawn_lock_all_unblocks_the_waiters_behind_it(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     take(alice, "b")
     both = bob.run(AcquireAll(("a", "b")))
@@ -357,7 +355,7 @@ def test_a_withdrawn_lock_all_lets_the_next_ones_on(replica: Harness) -> None:
     assert of_carol.is_done
 
 
-def test_who_holds_what_lock_all_waits_for_is_let_past(replica: Harness) -> None:
+def test_a_holder_that_blocks_lock_all_may_overtake_it(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     (held,) = take(alice, "b")
     both = bob.run(AcquireAll(("a", "b")))
@@ -369,7 +367,7 @@ def test_who_holds_what_lock_all_waits_for_is_let_past(replica: Harness) -> None
     assert both.is_done
 
 
-def test_lock_all_is_passed_also_by_one_that_its_holder_waits_for(replica: Harness) -> None:
+def test_a_waiter_that_blocks_lock_all_indirectly_may_overtake_it(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     take(alice, "c")
     take(bob, "d")
@@ -381,7 +379,7 @@ def test_lock_all_is_passed_also_by_one_that_its_holder_waits_for(replica: Harne
     assert not all_of_it.is_done
 
 
-def test_lock_all_is_passed_when_the_lock_becomes_free_later(replica: Harness) -> None:
+def test_a_holder_that_blocks_lock_all_overtakes_it_when_the_lock_is_freed_later(replica: Harness) -> None:
     alice, bob, dave = (replica.open() for _ in range(3))
     (of_dave,) = take(dave, "a")
     take(alice, "b")
@@ -391,7 +389,7 @@ def test_lock_all_is_passed_when_the_lock_becomes_free_later(replica: Harness) -
     assert nested.is_done and not both.is_done
 
 
-def test_names_are_given_once_each() -> None:
+def test_lock_all_requires_a_tuple_of_distinct_non_empty_names() -> None:
     for names in ((), ("a", "a"), ("",)):
         with pytest.raises(InvalidArgument):
             AcquireAll(names)
@@ -402,7 +400,7 @@ def test_names_are_given_once_each() -> None:
 # ---- deadlock ----
 
 
-def test_the_youngest_waiter_of_a_cycle_is_told(replica: Harness) -> None:
+def test_the_youngest_waiter_of_a_cycle_gets_deadlock(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     take(alice, "a")
     (of_bob,) = take(bob, "b")
@@ -420,7 +418,7 @@ def test_the_youngest_waiter_of_a_cycle_is_told(replica: Harness) -> None:
     assert first.is_done
 
 
-def test_waiting_for_ever_for_what_one_holds_oneself_is_a_deadlock(replica: Harness) -> None:
+def test_waiting_for_an_own_lock_without_a_timeout_is_a_deadlock(replica: Harness) -> None:
     alice = replica.open()
     take(alice, "a")
     with pytest.raises(Deadlock) as told:
@@ -429,7 +427,7 @@ def test_waiting_for_ever_for_what_one_holds_oneself_is_a_deadlock(replica: Harn
     assert not alice.run(Acquire("a", patience=5.0)).is_done, "a time-out is not for ever"
 
 
-def test_threads_of_one_session_are_not_in_each_others_way(replica: Harness) -> None:
+def test_deadlock_detection_distinguishes_the_threads_of_a_session(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     take(alice, "a", party=1)
     take(bob, "b", party=1)
@@ -440,7 +438,7 @@ def test_threads_of_one_session_are_not_in_each_others_way(replica: Harness) -> 
         _ = (take(bob, "a", party=1) + take(alice, "b", party=1))[1].value
 
 
-def test_a_hold_that_runs_out_by_itself_keeps_nobody_for_ever(replica: Harness) -> None:
+def test_a_cycle_through_an_expiring_hold_is_not_a_deadlock(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     take(alice, "a", ttl=10.0)
     take(bob, "b")
@@ -451,7 +449,7 @@ def test_a_hold_that_runs_out_by_itself_keeps_nobody_for_ever(replica: Harness) 
     assert second.is_done
 
 
-def test_a_renewed_ttl_is_as_good_as_none_in_a_cycle(replica: Harness) -> None:
+def test_a_cycle_through_a_renewed_ttl_hold_is_a_deadlock(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     take(alice, "a", ttl=10.0, renews=True)
     take(bob, "b")
@@ -460,7 +458,7 @@ def test_a_renewed_ttl_is_as_good_as_none_in_a_cycle(replica: Harness) -> None:
         _ = take(bob, "a")[0].value
 
 
-def test_a_cycle_through_lock_all_has_its_victim_too(replica: Harness) -> None:
+def test_a_cycle_through_lock_all_is_a_deadlock(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     take(alice, "a")
     take(bob, "b")

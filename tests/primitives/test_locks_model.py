@@ -199,7 +199,7 @@ class Locking(RuleBasedStateMachine):
 
 
 @pytest.mark.middle
-def test_random_stories_follow_the_model() -> None:
+def test_random_lock_operations_match_the_model() -> None:
     run_state_machine_as_test(  # type: ignore[no-untyped-call]
         Locking,
         settings=settings(

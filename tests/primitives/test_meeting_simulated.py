@@ -10,7 +10,7 @@ from tauraft.testing import SimulatedCluster
 pytestmark = pytest.mark.middle
 
 
-def test_a_leader_that_is_cut_off_knows_it_before_another_is_elected() -> None:
+def test_a_partitioned_election_leader_loses_its_term_and_is_fenced() -> None:
     with SimulatedCluster(seed=3) as cluster:
         raft_leader = cluster.leader
         assert raft_leader is not None
@@ -44,7 +44,7 @@ def test_a_term_and_a_barrier_survive_the_kill_of_the_raft_leader() -> None:
         assert gate.is_open() and stays.latch("l", 2).count_down() == 0
 
 
-def test_raft_leadership_goes_where_raft_leads() -> None:
+def test_raft_leadership_follows_the_raft_leader_after_a_failover() -> None:
     with SimulatedCluster(seed=11) as cluster:
         raft_leader = cluster.leader
         assert raft_leader is not None
@@ -62,7 +62,7 @@ def test_raft_leadership_goes_where_raft_leads() -> None:
             term.check()
 
 
-def test_partitions_of_a_worker_that_is_cut_off_go_to_another_after_it_stopped() -> None:
+def test_an_isolated_worker_loses_its_partitions_to_another_worker() -> None:
     with SimulatedCluster(seed=13) as cluster:
         raft_leader = cluster.leader
         assert raft_leader is not None
@@ -81,7 +81,7 @@ def test_partitions_of_a_worker_that_is_cut_off_go_to_another_after_it_stopped()
             assert min(partition.token for partition in taken) > max(partition.token for partition in held)
 
 
-def test_the_logs_barrier_waits_until_what_was_committed_is_applied_here() -> None:
+def test_barrier_waits_until_the_local_replica_has_applied_committed_writes() -> None:
     with SimulatedCluster(seed=7) as cluster:
         raft_leader = cluster.leader
         assert raft_leader is not None

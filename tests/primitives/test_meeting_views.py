@@ -9,7 +9,7 @@ import tauraft
 pytestmark = pytest.mark.middle
 
 
-def test_all_that_meets_is_seen_in_sql() -> None:
+def test_coordination_primitives_appear_in_their_sql_views() -> None:
     with tauraft.Cluster("/raft/views", storage="memory") as cluster:
         term = cluster.election("x").campaign(b"v")
         cluster.gate("g").open()

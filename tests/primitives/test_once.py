@@ -37,7 +37,7 @@ def three(replica: Harness) -> tuple[list[SessionOf], list[Reply[Begun]]]:
     return sessions, [session.run(Begin("x")) for session in sessions]
 
 
-def test_one_runs_it_and_all_who_wait_are_told_the_result_by_one_commit(replica: Harness) -> None:
+def test_one_caller_runs_and_all_waiters_get_the_result_in_one_commit(replica: Harness) -> None:
     sessions, turns = three(replica)
     assert [turn.is_done for turn in turns] == [True, False, False]
     assert replica.query(AskOnce("x")).state == "running"
@@ -60,7 +60,7 @@ def test_one_runs_it_and_all_who_wait_are_told_the_result_by_one_commit(replica:
 @pytest.mark.parametrize(
     "how", ["gives up", "is lost", "is lost having learned it", "never learned it", "is given back"]
 )
-def test_a_runner_that_does_not_finish_makes_way_for_the_next(replica: Harness, how: str) -> None:
+def test_an_unfinished_turn_passes_to_the_next_waiter(replica: Harness, how: str) -> None:
     sessions, turns = three(replica)
     token = turns[0].value.token
     if how == "gives up":
@@ -83,7 +83,7 @@ def test_a_runner_that_does_not_finish_makes_way_for_the_next(replica: Harness, 
     assert turns[2].value.result == b"ok"
 
 
-def test_the_turn_fences(replica: Harness) -> None:
+def test_a_turns_token_passes_check_hold_until_it_finishes(replica: Harness) -> None:
     sessions, turns = three(replica)
     token = turns[0].value.token
     assert sessions[1].run(CheckHold(token)).value is None
@@ -93,7 +93,7 @@ def test_the_turn_fences(replica: Harness) -> None:
         _ = sessions[1].run(CheckHold(token)).value
 
 
-def test_who_gives_up_waiting_waits_no_more_and_a_try_does_not_wait(replica: Harness) -> None:
+def test_a_withdrawn_waiter_is_skipped_and_a_non_blocking_begin_does_not_wait(replica: Harness) -> None:
     sessions, turns = three(replica)
     sessions[1].withdraw(turns[1])
     with pytest.raises(WouldWait):
@@ -104,7 +104,7 @@ def test_who_gives_up_waiting_waits_no_more_and_a_try_does_not_wait(replica: Har
     assert replica.query(AskOnce("x")).state == "idle"
 
 
-def test_what_is_done_may_be_forgotten(replica: Harness) -> None:
+def test_forget_removes_only_a_finished_result(replica: Harness) -> None:
     alice = replica.open()
     assert alice.run(ForgetOnce("x")).value is False
     token = alice.run(Begin("x")).value.token
@@ -122,7 +122,7 @@ def test_what_is_done_may_be_forgotten(replica: Harness) -> None:
         (lambda: Finish("x", 1, b"x" * ((1 << 20) + 1)), TooLarge),
     ],
 )
-def test_what_cannot_be_meant_is_refused_when_it_is_made(make: Any, error: type[Exception]) -> None:
+def test_once_commands_validate_their_arguments_on_construction(make: Any, error: type[Exception]) -> None:
     with pytest.raises(error):
         make()
 
@@ -210,7 +210,7 @@ class Doing(RuleBasedStateMachine):
 
 
 @pytest.mark.middle
-def test_random_stories_follow_the_model() -> None:
+def test_random_once_operations_match_the_model() -> None:
     run_state_machine_as_test(  # type: ignore[no-untyped-call]
         Doing,
         settings=settings(
@@ -225,5 +225,5 @@ def test_random_stories_follow_the_model() -> None:
 
 
 @pytest.mark.middle
-def test_it_replicates() -> None:
+def test_the_once_state_machine_passes_check_fsm() -> None:
     check_fsm(Once, examples=40)

@@ -420,6 +420,6 @@ class QueueAgainstModel(RuleBasedStateMachine):
 
 
 @pytest.mark.middle
-def test_any_sequence_of_commands_times_and_losses_gives_what_the_model_says() -> None:
+def test_random_queue_operations_match_the_model() -> None:
     chosen = settings(max_examples=60, stateful_step_count=40, deadline=None, derandomize=True)
     run_state_machine_as_test(QueueAgainstModel, settings=chosen)

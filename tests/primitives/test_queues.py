@@ -115,7 +115,7 @@ def test_an_acknowledged_item_is_gone_and_its_body_with_it(replica: Harness) -> 
         _ = alice.run(Ack(job.token)).value
 
 
-def test_a_claim_that_ran_out_returns_by_cluster_time(replica: Harness) -> None:
+def test_an_expired_claim_is_redelivered_by_cluster_time(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     put(alice, "a")
     put(alice, "b")
@@ -135,7 +135,7 @@ def test_a_claim_that_ran_out_returns_by_cluster_time(replica: Harness) -> None:
     [lambda t: Ack(t), lambda t: Nack(t), lambda t: Bury(t, "bad"), lambda t: GiveBack(t)],
     ids=lambda e: str(e(0)),
 )
-def test_what_ends_a_claim_is_stale_after_its_time_and_nothing_is_lost(replica: Harness, end: Any) -> None:
+def test_an_expired_claim_cannot_settle_or_extend_its_redelivered_item(replica: Harness, end: Any) -> None:
     alice, bob = replica.open(), replica.open()
     put(alice, "a")
     old = claim(alice, visibility=5)
@@ -149,7 +149,7 @@ def test_what_ends_a_claim_is_stale_after_its_time_and_nothing_is_lost(replica: 
     assert bob.run(Ack(new.token)).value is None
 
 
-def test_an_extended_claim_runs_out_from_then(replica: Harness) -> None:
+def test_extend_restarts_the_visibility_timeout(replica: Harness) -> None:
     alice = replica.open()
     put(alice)
     job = claim(alice, visibility=10)
@@ -226,7 +226,7 @@ def test_claimers_of_any_item_and_of_a_group_are_served_in_one_order(replica: Ha
     assert [reply.value[0].body for reply in waiting] == [b"1", b"2", b"3", b"4"]
 
 
-def test_items_that_return_together_go_best_first(replica: Harness) -> None:
+def test_items_that_return_together_are_redelivered_by_priority(replica: Harness) -> None:
     alice, bob, carol = replica.open(), replica.open(), replica.open()
     put(alice, "low")
     put(alice, "high", priority=1)
@@ -236,7 +236,7 @@ def test_items_that_return_together_go_best_first(replica: Harness) -> None:
     assert [first.value[0].body, second.value[0].body] == [b"high", b"low"]
 
 
-def test_a_wait_that_ran_out_leaves_nothing_claimed(replica: Harness) -> None:
+def test_a_withdrawn_or_timed_out_wait_leaves_nothing_claimed(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     waiting = wait_for_claim(bob, groups=("a", "b", "a"))
     bob.withdraw(waiting)
@@ -248,7 +248,7 @@ def test_a_wait_that_ran_out_leaves_nothing_claimed(replica: Harness) -> None:
     assert stats(alice).ready == 1
 
 
-def test_a_claim_whose_answer_was_never_learned_is_as_if_it_had_not_been_made(replica: Harness) -> None:
+def test_a_withdrawn_claim_returns_its_items_without_counting_an_attempt(replica: Harness) -> None:
     alice, bob, carol = replica.open(), replica.open(), replica.open()
     at_once = bob.run(TakeItems("q", count=5))
     bob.withdraw(at_once)
@@ -284,7 +284,7 @@ def test_a_session_that_ends_while_it_waits_is_given_nothing(replica: Harness) -
     assert len(replica.fsm(Queues).waiters) == 0
 
 
-def test_a_claim_of_many_takes_what_there_is_and_waits_for_the_first(replica: Harness) -> None:
+def test_a_batch_claim_waits_only_for_the_first_item(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     waiting = wait_for_claim(bob, count=3)
     put(alice, "a")
@@ -313,7 +313,7 @@ def test_a_wait_inside_a_transaction_is_refused(replica: Harness) -> None:
 # ---- delays and ttl ----
 
 
-def test_a_delayed_item_is_not_there_before_its_time(replica: Harness) -> None:
+def test_a_delayed_item_cannot_be_claimed_before_its_delay_ends(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     put(alice, "late", delay=10)
     put(alice, "now")
@@ -340,7 +340,7 @@ def test_a_nack_with_a_delay_hides_the_item_for_so_long(replica: Harness) -> Non
     assert again.attempts == 2
 
 
-def test_an_item_with_a_ttl_goes_where_nobody_claims_it(replica: Harness) -> None:
+def test_an_unclaimed_item_expires_after_its_ttl(replica: Harness) -> None:
     alice = replica.open()
     put(alice, id="waits", ttl=10)
     put(alice, id="later", ttl=10, delay=20)
@@ -375,7 +375,7 @@ def test_an_acknowledged_item_leaves_no_timer(replica: Harness) -> None:
 # ---- dead letters ----
 
 
-def test_an_item_claimed_too_often_is_dead_with_its_history_and_comes_back_by_redrive(replica: Harness) -> None:
+def test_an_item_over_max_attempts_is_dead_lettered_and_can_be_redriven(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     alice.run(Declare("q", 3))
     put(alice, "a", id="i")
@@ -400,7 +400,7 @@ def test_an_item_claimed_too_often_is_dead_with_its_history_and_comes_back_by_re
 
 
 @pytest.mark.parametrize(("level", "dies"), [(1, False), (2, True)])
-def test_where_no_limit_was_declared_an_item_is_dead_after_twenty_claims(level: int, dies: bool) -> None:
+def test_max_attempts_defaults_to_twenty_from_level_2(level: int, dies: bool) -> None:
     """At level 1 there is no default limit, because members that run tauraft's first version do not have one."""
     replica = Harness(Queues, level=level)
     alice = replica.open()
@@ -412,7 +412,7 @@ def test_where_no_limit_was_declared_an_item_is_dead_after_twenty_claims(level: 
     assert (claim(alice) is None) == dies
 
 
-def test_the_last_declaration_holds(replica: Harness) -> None:
+def test_the_latest_declaration_of_max_attempts_applies(replica: Harness) -> None:
     alice = replica.open()
     alice.run(Declare("q", 1))
     alice.run(Declare("q", 2))
@@ -424,7 +424,7 @@ def test_the_last_declaration_holds(replica: Harness) -> None:
     assert claim(alice) is None
 
 
-def test_a_waiting_claim_passes_over_what_is_exhausted(replica: Harness) -> None:
+def test_a_waiting_claim_skips_an_item_that_has_used_up_its_attempts(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     alice.run(Declare("q", 1))
     put(alice, "first", id="first", group="g")
@@ -437,7 +437,7 @@ def test_a_waiting_claim_passes_over_what_is_exhausted(replica: Harness) -> None
     assert dead(replica) == [("first", "max-attempts")]
 
 
-def test_what_burying_opens_up_is_offered_to_the_others_that_wait(replica: Harness) -> None:
+def test_bury_hands_the_groups_next_item_to_a_waiting_claim(replica: Harness) -> None:
     alice, bob, carol = replica.open(), replica.open(), replica.open()
     alice.run(Declare("q", 1))
     put(alice, "first", group="g")
@@ -464,7 +464,7 @@ def test_a_buried_item_stays_dead_with_its_reason_whatever_its_ttl(replica: Harn
     assert stats(alice).ready == 1
 
 
-def test_redrive_and_purge_go_in_steps_and_leave_alone_what_came_since(replica: Harness) -> None:
+def test_redrive_and_purge_work_in_batches_and_purge_spares_newer_items(replica: Harness) -> None:
     alice = replica.open()
     fsm_ = replica.fsm(Queues)
     alice.run(Transaction(tuple(replica.registry.encode(Enqueue("q", b"")) for _ in range(110))))
@@ -513,7 +513,7 @@ def test_a_returned_or_delayed_item_holds_up_its_group(replica: Harness) -> None
     assert claim_bodies(alice) == ["1"]
 
 
-def test_a_group_goes_on_past_what_expired_was_purged_or_is_dead(replica: Harness) -> None:
+def test_a_group_continues_past_expired_and_dead_items(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     for body, ttl in (("expires", 5.0), ("dies", None), ("lives", None)):
         put(alice, body, group="g", ttl=ttl)
@@ -540,7 +540,7 @@ def test_a_redriven_item_does_not_overtake_the_one_in_flight(replica: Harness) -
     assert claim_bodies(alice) == ["1"]
 
 
-def test_a_claim_of_groups_takes_from_these_alone_best_first(replica: Harness) -> None:
+def test_a_claim_with_groups_gets_only_their_items_by_priority(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     put(alice, "none")
     put(alice, "a", group="a")
@@ -558,7 +558,7 @@ def test_a_claim_of_groups_takes_from_these_alone_best_first(replica: Harness) -
 # ---- ids ----
 
 
-def test_an_id_is_one_item_while_it_is_present(replica: Harness) -> None:
+def test_a_put_with_the_id_of_an_unfinished_item_is_a_duplicate(replica: Harness) -> None:
     alice = replica.open()
     first = put(alice, "a", id="i")
     again = put(alice, "b", id="i")
@@ -584,7 +584,7 @@ def test_an_id_is_remembered_for_dedupe_for_after_its_ack(replica: Harness) -> N
     assert put(alice, "b", id="i").duplicate is False
 
 
-def test_an_item_without_an_id_gets_one_that_nothing_else_has(replica: Harness) -> None:
+def test_a_generated_item_id_does_not_collide_with_an_existing_one(replica: Harness) -> None:
     alice = replica.open()
     guessed = f"revision-{replica.machine.revision + 2}"
     put(alice, "a", id=guessed)
@@ -596,7 +596,7 @@ def test_an_item_without_an_id_gets_one_that_nothing_else_has(replica: Harness) 
 # ---- the ledger ----
 
 
-def test_the_ledger_keeps_the_last_of_what_has_ended_and_forgets_the_rest(
+def test_the_ledger_keeps_only_the_most_recently_finished_items(
     replica: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fsm, "MAX_LEDGER", 3)
@@ -611,7 +611,7 @@ def test_the_ledger_keeps_the_last_of_what_has_ended_and_forgets_the_rest(
     assert len(replica.fsm(Queues).ledger) == 2
 
 
-def test_a_queue_of_which_there_is_nothing_to_say_has_no_row(replica: Harness) -> None:
+def test_an_empty_queue_with_default_settings_has_no_row(replica: Harness) -> None:
     alice = replica.open()
     put(alice)
     alice.run(Pause("q", True))
@@ -623,7 +623,7 @@ def test_a_queue_of_which_there_is_nothing_to_say_has_no_row(replica: Harness) -
 # ---- pause, purge, pop, peek and statistics ----
 
 
-def test_a_paused_queue_takes_puts_and_acks_and_gives_nothing(replica: Harness) -> None:
+def test_a_paused_queue_accepts_puts_and_acks_but_delivers_nothing(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     put(alice, "a")
     job = claim(alice)
@@ -640,7 +640,7 @@ def test_a_paused_queue_takes_puts_and_acks_and_gives_nothing(replica: Harness) 
     assert [reply.value[0].body for reply in waiting] == [b"b", b"c"]
 
 
-def test_purge_drops_what_nobody_holds_and_leaves_claims_to_their_claimers(replica: Harness) -> None:
+def test_purge_drops_only_unclaimed_items(replica: Harness) -> None:
     alice = replica.open()
     put(alice, "held", id="held")
     job = claim(alice)
@@ -656,7 +656,7 @@ def test_purge_drops_what_nobody_holds_and_leaves_claims_to_their_claimers(repli
     assert state_of(replica, "held") == "acked"
 
 
-def test_pop_peek_and_length(replica: Harness) -> None:
+def test_peek_shows_the_first_item_and_pop_removes_it(replica: Harness) -> None:
     alice = replica.open()
     assert replica.query(Peek("q")) is None
     assert alice.run(Pop("q")).value is None
@@ -670,7 +670,7 @@ def test_pop_peek_and_length(replica: Harness) -> None:
     assert replica.query(Length("q")) == 1
 
 
-def test_stats_tell_the_age_of_the_oldest_item_that_is_not_done(replica: Harness) -> None:
+def test_stats_report_the_age_of_the_oldest_unfinished_item(replica: Harness) -> None:
     alice = replica.open()
     assert stats(alice) == QueueStats(0, 0, 0, 0, None)
     put(alice, "old")
@@ -686,7 +686,7 @@ def test_stats_tell_the_age_of_the_oldest_item_that_is_not_done(replica: Harness
 # ---- together with other primitives ----
 
 
-def test_an_outbox_is_one_step_or_nothing() -> None:
+def test_an_enqueue_in_a_fenced_transaction_is_atomic() -> None:
     replica = Harness(KeyValue, *HOLDERS, Fencing)
     alice, bob = replica.open(), replica.open()
     token = alice.run(Acquire("x")).value.token
@@ -718,7 +718,7 @@ def test_a_write_may_depend_on_a_claim_still_being_in_force() -> None:
         _ = alice.run(write).value
 
 
-def test_timers_commands_are_refused_to_sessions(replica: Harness) -> None:
+def test_sessions_cannot_send_timer_commands(replica: Harness) -> None:
     alice = replica.open()
     put(alice, id="i", delay=5)
     with pytest.raises(errors.InvalidCommand):
@@ -743,7 +743,7 @@ def test_a_queue_survives_a_snapshot_partly_claimed(replica: Harness) -> None:
 
 
 @pytest.mark.middle
-def test_of_consumers_killed_at_random_no_item_is_lost_and_each_ends_once(replica: Harness) -> None:
+def test_each_item_finishes_exactly_once_when_consumers_die_at_random(replica: Harness) -> None:
     """benchmarks/queue_soak.py runs this scenario at full size, with real processes."""
     terminal = {"acked", "dead", "expired"}
     ended: Tally[str] = Tally()

@@ -21,7 +21,7 @@ def replica() -> Harness:
     return Harness(Rates)
 
 
-def test_a_burst_and_then_so_many_a_second(replica: Harness) -> None:
+def test_a_bucket_allows_its_burst_and_then_refills_at_its_rate(replica: Harness) -> None:
     alice = replica.open()
     tries = [alice.run(TryTokens("r", 2.0, 3)).value for _ in range(4)]
     assert tries == [True, True, True, False]
@@ -32,7 +32,7 @@ def test_a_burst_and_then_so_many_a_second(replica: Harness) -> None:
     assert replica.query(AskRate("r")).available == 3, "it never holds more than the burst"  # type: ignore[union-attr]
 
 
-def test_waiters_are_served_in_their_order_as_tokens_come(replica: Harness) -> None:
+def test_waiters_are_served_in_order_as_tokens_refill(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     assert alice.run(TakeTokens("r", 1.0, 5, 5)).is_done
     many = alice.run(TakeTokens("r", 1.0, 5, 3))
@@ -48,7 +48,7 @@ def test_waiters_are_served_in_their_order_as_tokens_come(replica: Harness) -> N
     assert few.is_done
 
 
-def test_who_gives_up_takes_nothing_and_makes_way(replica: Harness) -> None:
+def test_a_withdrawn_request_uses_no_tokens_and_unblocks_the_next_waiter(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     alice.run(TakeTokens("r", 1.0, 4, 4))
     first, second = alice.run(TakeTokens("r", 1.0, 4, 4)), bob.run(TakeTokens("r", 1.0, 4, 1))
@@ -64,7 +64,7 @@ def test_who_gives_up_takes_nothing_and_makes_way(replica: Harness) -> None:
     assert not third.is_done and replica.query(AskRate("r")).waiters == 0  # type: ignore[union-attr]
 
 
-def test_what_a_lost_session_was_granted_counts_as_used(replica: Harness) -> None:
+def test_tokens_granted_to_a_lost_session_are_not_refunded(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     assert alice.run(TakeTokens("r", 1.0, 2, 2)).is_done
     alice.end()
@@ -92,7 +92,7 @@ def test_another_rate_is_a_mismatch_until_it_is_retuned(replica: Harness) -> Non
     assert replica.query(AskRate("r")).rate == 10.0  # type: ignore[union-attr]
 
 
-def test_one_that_is_full_is_retuned_all_the_same(replica: Harness) -> None:
+def test_retune_applies_to_a_full_bucket(replica: Harness) -> None:
     alice = replica.open()
     alice.run(Retune("r", 10.0, 2, 1.0, 4))
     replica.advance(100)
@@ -112,14 +112,14 @@ def test_a_full_bucket_is_forgotten(replica: Harness) -> None:
     assert len(replica.fsm(Rates).full) == 1
 
 
-def test_timers_are_nobody_elses_command(replica: Harness) -> None:
+def test_sessions_cannot_send_timer_commands(replica: Harness) -> None:
     with pytest.raises(InvalidCommand):
         _ = replica.open().run(TokensDue("r")).value
 
 
 @settings(max_examples=60, deadline=None, derandomize=True, database=None)
 @given(st.lists(st.tuples(st.integers(0, 2_000), st.integers(1, 4)), max_size=30), st.sampled_from([0.7, 1.0, 3.0]))
-def test_it_never_gives_more_than_a_bucket_would(steps: list[tuple[int, int]], rate: float) -> None:
+def test_the_rate_limit_matches_an_exact_token_bucket(steps: list[tuple[int, int]], rate: float) -> None:
     replica = Harness(Rates)
     alice = replica.open()
     burst = 4
@@ -146,11 +146,11 @@ def test_it_never_gives_more_than_a_bucket_would(steps: list[tuple[int, int]], r
         lambda: Retune("r", -1.0, 1, 1.0, 1),
     ],
 )
-def test_what_cannot_be_meant_is_refused_when_it_is_made(make: Any) -> None:
+def test_rate_commands_validate_their_arguments_on_construction(make: Any) -> None:
     with pytest.raises(InvalidArgument):
         make()
 
 
 @pytest.mark.middle
-def test_it_replicates() -> None:
+def test_the_rates_state_machine_passes_check_fsm() -> None:
     check_fsm(Rates, examples=40)

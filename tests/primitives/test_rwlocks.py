@@ -24,7 +24,7 @@ def write(session: SessionOf, party: int = 0) -> Reply[Grant]:
     return session.run(AcquireRw("x", "write", party=party))
 
 
-def test_readers_share_and_a_writer_is_alone(replica: Harness) -> None:
+def test_readers_share_the_lock_and_a_writer_excludes_them(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     first, second = read(alice), read(bob)
     assert first.is_done and second.is_done
@@ -49,7 +49,7 @@ def test_a_reader_that_comes_after_a_waiting_writer_is_behind_it(replica: Harnes
     assert later.is_done and not last.is_done
 
 
-def test_readers_in_a_row_get_in_together(replica: Harness) -> None:
+def test_consecutive_waiting_readers_are_granted_in_one_commit(replica: Harness) -> None:
     holder, *others = (replica.open() for _ in range(6))
     writer = write(holder)
     readers = [read(session) for session in others[:4]]
@@ -61,7 +61,7 @@ def test_readers_in_a_row_get_in_together(replica: Harness) -> None:
     assert len({reader.value.token for reader in readers}) == 4
 
 
-def test_upgrading_is_refused_and_what_is_held_stays(replica: Harness) -> None:
+def test_an_upgrade_is_refused_and_the_read_lock_stays_held(replica: Harness) -> None:
     alice = replica.open()
     reader = read(alice)
     with pytest.raises(UpgradeRefused):
@@ -70,7 +70,7 @@ def test_upgrading_is_refused_and_what_is_held_stays(replica: Harness) -> None:
     assert not write(alice, party=2).is_done, "another thread of the session just waits"
 
 
-def test_a_writer_that_asks_again_for_ever_is_told(replica: Harness) -> None:
+def test_a_writer_that_reacquires_without_a_timeout_gets_deadlock(replica: Harness) -> None:
     alice = replica.open()
     write(alice)
     for again in (read, write):

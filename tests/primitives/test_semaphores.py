@@ -30,7 +30,7 @@ def available(replica: Harness, name: str = "x") -> int:
     return found.available
 
 
-def test_no_more_permits_than_there_are_first_come_first_served(replica: Harness) -> None:
+def test_permits_are_limited_and_granted_in_arrival_order(replica: Harness) -> None:
     sessions = [replica.open() for _ in range(4)]
     replies = [session.run(AcquirePermits("x", 2)) for session in sessions]
     assert [reply.is_done for reply in replies] == [True, True, False, False]
@@ -39,7 +39,7 @@ def test_no_more_permits_than_there_are_first_come_first_served(replica: Harness
     assert len({reply.value.token for reply in replies[:3]}) == 3
 
 
-def test_one_that_wants_many_is_not_overtaken(replica: Harness) -> None:
+def test_a_request_for_many_permits_is_not_overtaken_by_a_smaller_one(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     first = alice.run(AcquirePermits("x", 3, 2))
     many = bob.run(AcquirePermits("x", 3, 3))
@@ -65,7 +65,7 @@ def test_another_number_of_permits_is_a_mismatch(replica: Harness) -> None:
             make()
 
 
-def test_a_resize_lets_the_next_ones_in_and_takes_from_nobody(replica: Harness) -> None:
+def test_resize_admits_waiters_and_never_revokes_held_permits(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     first = alice.run(AcquirePermits("x", 1))
     second = bob.run(AcquirePermits("x", 1))
@@ -95,7 +95,7 @@ def test_a_pool_may_be_sized_before_it_is_used(replica: Harness) -> None:
         _ = alice.run(AcquirePermits("x", 3)).value
 
 
-def test_tries_stale_releases_and_interrupted_attempts(replica: Harness) -> None:
+def test_give_back_frees_only_the_sessions_own_permit_and_makes_its_token_stale(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     first = alice.run(AcquirePermits("x", 1, attempt=4))
     with pytest.raises(WouldWait):

@@ -32,7 +32,7 @@ from tauraft_primitives.semaphores.messages import AcquirePermits
 from tests.primitives.harness import Harness
 
 
-def test_locks_go_first_then_claims_candidacies_places_and_memberships_whatever_was_taken_first() -> None:
+def test_session_end_releases_locks_claims_terms_barriers_and_partitions_in_order() -> None:
     replica = Harness(KeyValue, Partitions, CyclicBarriers, Elections, Queues, Locks)
     alice, bob, carol = (replica.open() for _ in range(3))
     for session in (alice, bob, carol):
@@ -57,7 +57,7 @@ def test_locks_go_first_then_claims_candidacies_places_and_memberships_whatever_
     assert tokens == sorted(tokens) and len(set(tokens)) == 5
 
 
-def test_what_was_waited_for_is_withdrawn_in_that_order_too() -> None:
+def test_unacknowledged_grants_are_withdrawn_in_teardown_order() -> None:
     replica = Harness(Elections, Locks)
     alice, bob = replica.open(), replica.open()
     unlearned = alice.run(Campaign("e")), alice.run(Acquire("l"))  # answered, and never acknowledged
@@ -67,7 +67,7 @@ def test_what_was_waited_for_is_withdrawn_in_that_order_too() -> None:
     assert holds.value.token < leads.value.token
 
 
-def test_the_order_of_the_bundled_machines() -> None:
+def test_bundled_state_machines_have_a_strict_teardown_order() -> None:
     places = [kind.teardown for kind in (Locks, Queues, Elections, DoubleBarriers, Groups, KeyValue)]
     assert places == sorted(set(places))
 
@@ -86,7 +86,7 @@ HELD = {
 
 
 @pytest.mark.parametrize("what", HELD)
-def test_a_session_that_held_very_much_gives_it_back_in_portions_and_each_portion_is_one_frame(what: str) -> None:
+def test_a_large_session_is_released_in_batches_of_one_frame_each(what: str) -> None:
     kind, take, table = HELD[what]
     replica = Harness(kind)
     alice, bob = replica.open(), replica.open()
@@ -108,7 +108,7 @@ def test_a_session_that_held_very_much_gives_it_back_in_portions_and_each_portio
     assert left == [250, 150, 50, 0]
 
 
-def test_what_it_was_granted_and_did_not_learn_of_is_taken_back_in_portions_and_none_of_its_own_waits_gets_it() -> None:
+def test_unacknowledged_grants_are_withdrawn_in_batches_and_go_to_other_sessions() -> None:
     replica = Harness(Locks)
     alice, bob = replica.open(), replica.open()
     count = 2 * MAX_WAITS_ENDED + 1
@@ -125,7 +125,7 @@ def test_what_it_was_granted_and_did_not_learn_of_is_taken_back_in_portions_and_
     assert not any(wait.is_done for wait in own)
 
 
-def test_below_that_level_all_goes_at_once() -> None:
+def test_below_the_batching_level_a_session_is_released_in_one_step() -> None:
     replica = Harness(Locks, level=levels.ENDS_IN_PORTIONS - 1)
     alice = replica.open()
     for number in range(2 * PORTION):

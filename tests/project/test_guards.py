@@ -125,7 +125,7 @@ def occurs_once(text: str, file: str) -> bool:
     return (ROOT / file).read_text(encoding="utf-8").count(text) == 1
 
 
-def test_each_edit_has_one_place_and_a_test() -> None:
+def test_each_guards_edit_matches_exactly_once_and_its_test_exists() -> None:
     tests = [guard.test.split("[")[0].split("::") for guard in GUARDS.values()]
     assert [test for file, test in tests if not occurs_once(f"def {test}(", file)] == []
     assert [guard.edit for guard in GUARDS.values() if not occurs_once(guard.edit[1], guard.edit[0])] == []
@@ -179,7 +179,7 @@ def test_the_packages_are_imported_from_the_tree_that_contains_the_tests(tmp_pat
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("guard", GUARDS.values(), ids=GUARDS)
-def test_without_its_rule_a_test_fails(guard: Guard, tree: Path) -> None:
+def test_each_guards_test_fails_when_its_safety_rule_is_broken(guard: Guard, tree: Path) -> None:
     assert passes_without_edits(guard.test, tree)
     file = tree / guard.edit[0]
     original, status = file.read_text(encoding="utf-8"), file.stat()

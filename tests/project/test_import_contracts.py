@@ -36,33 +36,33 @@ def never(graph: ImportGraph, sources: list[str], forbidden: list[str]) -> bool:
     ("imported", "kept"),
     [("us.core.log", True), ("struct", True), ("us.node", False), ("us.core_extras", False), ("trio", False)],
 )
-def test_only_lets_a_package_import_itself_and_the_standard_library(imported: str, kept: bool) -> None:
+def test_the_only_contract_allows_the_listed_packages_and_the_standard_library(imported: str, kept: bool) -> None:
     assert only(graph_of(("us.core.raft", imported)), ["us.core"], ["us.core"]) is kept
 
 
-def test_only_says_nothing_of_other_modules() -> None:
+def test_the_only_contract_ignores_imports_of_other_modules() -> None:
     assert only(graph_of(("us.node", "trio")), ["us.core"], ["us.core"])
 
 
 @pytest.mark.parametrize(
     ("imported", "kept"), [("them.kv.messages", True), ("them.kv.handle", False), ("them.messages", False)]
 )
-def test_a_star_is_one_name(imported: str, kept: bool) -> None:
+def test_a_star_in_a_pattern_matches_one_name_component(imported: str, kept: bool) -> None:
     assert only(graph_of(("us", imported)), ["us"], ["them.*.messages"]) is kept
 
 
 @pytest.mark.parametrize(("imported", "kept"), [("us", True), ("us.core", False), ("usual", False)])
-def test_a_dollar_is_a_module_alone(imported: str, kept: bool) -> None:
+def test_a_dollar_in_a_pattern_matches_a_module_without_its_submodules(imported: str, kept: bool) -> None:
     assert only(graph_of(("them", imported)), ["them"], ["us$"]) is kept
 
 
-def test_never_follows_a_chain_of_imports() -> None:
+def test_the_never_contract_detects_indirect_imports() -> None:
     graph = graph_of(("us.client", "us.session"), ("us.session", "us.types"), ("us.types", "us.node.driver"))
     assert not never(graph, ["us.client"], ["us.node"])
     assert never(graph, ["us.client"], ["us.storage"])
 
 
-def test_not_even_types_tie_packages_into_a_circle() -> None:
+def test_packages_have_no_import_cycle_even_under_type_checking() -> None:
     """The import contracts ignore imports under ``TYPE_CHECKING``. This test includes them."""
     graph = build_graph("tauraft", cache_dir=None)
     # Two modules are exempt. For type checkers only, the top-level package imports every public name, and the hook
@@ -77,7 +77,7 @@ def test_not_even_types_tie_packages_into_a_circle() -> None:
 
 
 @pytest.mark.middle
-def test_the_tree_keeps_its_contracts() -> None:
+def test_the_source_tree_passes_lint_imports() -> None:
     finished = subprocess.run(
         [Path(sys.executable).with_name("lint-imports"), "--no-logo", "--no-cache"],
         cwd=ROOT,

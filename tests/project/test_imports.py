@@ -60,7 +60,7 @@ def test_importing_loads_nothing_heavy(statement: str) -> None:
     assert not loaded & HEAVY
 
 
-def test_a_plugin_author_pays_for_no_network_and_no_database() -> None:
+def test_importing_the_plugin_api_loads_no_network_or_database_module() -> None:
     code = "from tauraft import hookimpl; import tauraft.fsm, json, sys; print(json.dumps(list(sys.modules)))"
     assert not set(json.loads(in_fresh_process(code))) & HEAVY
 
@@ -83,14 +83,14 @@ def test_every_module_can_be_imported_first() -> None:
     assert json.loads(in_fresh_process(IMPORT_EACH, json.dumps(every_module()))) == {}
 
 
-def test_every_exported_name_is_there_and_in_dir() -> None:
+def test_every_exported_name_resolves_and_is_listed_by_dir() -> None:
     for module, names in tauraft._EXPORTS.items():
         for name in names:
             assert getattr(tauraft, name) is getattr(sys.modules[module], name)
             assert name in dir(tauraft)
 
 
-def test_public_modules_are_there_without_an_import_of_their_own() -> None:
+def test_public_modules_are_available_after_a_plain_import_of_tauraft() -> None:
     """The pages use names such as ``tauraft.commands.Add`` after a plain ``import tauraft``."""
     code = "import tauraft; print([getattr(tauraft, name).__name__ for name in tauraft._MODULES], set(tauraft._MODULES) <= set(dir(tauraft)))"
     assert in_fresh_process(code) == f"{[f'tauraft.{name}' for name in tauraft._MODULES]} True\n"
@@ -101,7 +101,7 @@ def test_no_name_is_exported_by_two_modules() -> None:
     assert len(names) == len(set(names))
 
 
-def test_type_checkers_are_told_the_same_names() -> None:
+def test_the_type_stub_lists_exactly_the_exported_names() -> None:
     told = ast.parse(Path(tauraft.__file__).with_name("_exported.pyi").read_text(encoding="utf-8"))
     imported = {
         (statement.module, alias.name)

@@ -16,7 +16,7 @@ LARGEST = (1 << 63) - 1
 PEER = "12D3KooW" + "x" * 44
 
 
-def test_what_a_caller_gives_fits_its_command_and_its_answer() -> None:
+def test_name_value_and_page_limits_fit_within_the_command_and_answer_limits() -> None:
     assert limits.MAX_NAME_BYTES < limits.MAX_KEY_BYTES
     assert limits.MAX_VALUE_BYTES < limits.MAX_BATCH_BYTES < limits.MAX_COMMAND_BYTES
     assert limits.PAGE_BYTES + limits.MAX_VALUE_BYTES < limits.MAX_ANSWER_BYTES
@@ -46,7 +46,7 @@ def test_the_largest_messages_of_clients_and_to_them_fit_a_frame() -> None:
         assert len(encode(message)) <= limits.MAX_FRAME_BYTES
 
 
-def test_a_row_keeps_any_command_and_its_change_can_be_watched() -> None:
+def test_the_largest_command_fits_a_row_and_the_largest_row_fits_a_watch_event() -> None:
     """A timer's row holds the command that it runs."""
     assert limits.MAX_COMMAND_BYTES + 4 * limits.MAX_NAME_BYTES <= limits.MAX_ROW_BYTES
     row = bytes(limits.MAX_ROW_BYTES)
@@ -55,12 +55,12 @@ def test_a_row_keeps_any_command_and_its_change_can_be_watched() -> None:
     assert limits.MAX_ROW_BYTES + limits.MAX_KEY_BYTES + WRAPPING_BYTES < limits.MAX_ANSWER_BYTES
 
 
-def test_the_length_of_a_frame_can_be_written_and_two_of_them_may_wait() -> None:
+def test_the_largest_frame_fits_its_length_field_and_two_fit_the_send_queue() -> None:
     frame = packed(bytes(limits.MAX_FRAME_BYTES))
     assert int.from_bytes(frame[1:4], "big") == limits.MAX_FRAME_BYTES
     assert 2 * len(frame) <= limits.MAX_QUEUED_BYTES
 
 
-def test_a_piece_of_a_snapshot_fits_its_frame() -> None:
+def test_a_snapshot_chunk_fits_a_bulk_frame() -> None:
     piece = wire.pack(wire.CHUNK, [bytes(32), LARGEST, bytes(limits.SNAPSHOT_PIECE_BYTES)])
     assert len(piece) <= limits.MAX_BULK_FRAME_BYTES

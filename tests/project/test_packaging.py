@@ -44,11 +44,11 @@ def imported_by(source: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_types_are_marked_in_every_package(package: str) -> None:
+def test_every_package_has_a_py_typed_marker(package: str) -> None:
     assert (ROOT / package / "py.typed").is_file()
 
 
-def test_all_that_is_imported_is_declared() -> None:
+def test_every_imported_package_is_a_declared_dependency() -> None:
     project = PROJECT["project"]
     declared = {normal(requirement) for requirement in project["dependencies"]}
     declared |= {normal(requirement) for extra in project["optional-dependencies"].values() for requirement in extra}
@@ -57,7 +57,7 @@ def test_all_that_is_imported_is_declared() -> None:
     assert {normal(name) for name in imported} <= declared | {"pytest", "hypothesis"}
 
 
-def test_the_lock_holds_every_dependency_with_its_hash() -> None:
+def test_the_lock_file_pins_every_dependency_with_a_hash() -> None:
     wanted = {normal(requirement) for requirement in PROJECT["project"]["dependencies"]}
     wanted |= {normal(requirement) for requirement in PROJECT["dependency-groups"]["dev"]}
     assert wanted <= locked()
@@ -65,7 +65,7 @@ def test_the_lock_holds_every_dependency_with_its_hash() -> None:
     assert all("--hash=sha256:" in requirement for requirement in requirements)
 
 
-def test_the_lock_names_no_machine_and_no_index() -> None:
+def test_the_lock_file_contains_no_local_path_or_index_url() -> None:
     assert re.findall(r"https?://|file:|^-|(?<!\w)/\w+/", LOCK, flags=re.MULTILINE) == []
 
 
@@ -81,7 +81,7 @@ def test_every_bundled_plugin_is_listed_and_the_released_entry_points_remain() -
     assert PROJECT["project"]["entry-points"]["tauraft"] == listed
 
 
-def test_rooms_that_may_use_clocks_and_threads_are_there() -> None:
+def test_files_exempt_from_the_banned_api_rule_exist() -> None:
     """When a file is renamed, its exemption from the banned-API rule (TID251) must not remain under the old name."""
     exempt = PROJECT["tool"]["ruff"]["lint"]["per-file-ignores"]
     rooms = [room for room, rules in exempt.items() if "TID251" in rules and room.endswith(".py") and "*" not in room]

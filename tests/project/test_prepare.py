@@ -77,18 +77,18 @@ def machine(tmp_path: Path) -> Machine:
     return made
 
 
-def test_a_machine_that_has_all_is_told_nothing(machine: Machine) -> None:
+def test_prepare_prints_no_warning_when_all_requirements_are_met(machine: Machine) -> None:
     finished = machine.prepare()
     assert (finished.returncode, finished.stderr) == (0, "")
     assert finished.stdout == f"with-libp2p\n{machine.directory}/python3\n"
 
 
-def test_a_shim_that_does_not_work_is_passed_over(machine: Machine) -> None:
+def test_a_broken_python_shim_is_skipped(machine: Machine) -> None:
     machine.put("python3.13", SHIM)
     assert machine.prepare().stdout == f"with-libp2p\n{machine.directory}/python3\n"
 
 
-def test_a_python_with_venv_is_better_than_a_newer_one_without(machine: Machine) -> None:
+def test_a_python_with_venv_is_preferred_to_a_newer_one_without(machine: Machine) -> None:
     machine.put_python("python3.13", version="3.13", has_venv=False)
     machine.put_python("python3.12", version="3.12")
     assert machine.prepare().stdout == f"with-libp2p\n{machine.directory}/python3.12\n"
@@ -133,7 +133,7 @@ def test_a_python_without_py_libp2p_is_refused_if_that_is_required(machine: Mach
     )
 
 
-def test_missing_headers_are_told_in_one_sentence_with_the_command(machine: Machine) -> None:
+def test_missing_headers_are_reported_with_the_install_command(machine: Machine) -> None:
     machine.put("cc", COMPILER.format(lacks="gmp.h Python.h"))
     finished = machine.prepare(requires_libp2p=True)
     assert finished.returncode == 1
@@ -144,7 +144,7 @@ def test_missing_headers_are_told_in_one_sentence_with_the_command(machine: Mach
     assert machine.asked_of_apt == []
 
 
-def test_without_a_compiler_all_that_it_compiles_is_asked_for_at_once(machine: Machine) -> None:
+def test_a_missing_compiler_is_reported_together_with_the_headers(machine: Machine) -> None:
     (machine.directory / "cc").unlink()
     assert machine.prepare(requires_libp2p=True).stderr == (
         "Missing: a C compiler, the headers of Python and GMP. "
@@ -152,7 +152,7 @@ def test_without_a_compiler_all_that_it_compiles_is_asked_for_at_once(machine: M
     )
 
 
-def test_root_on_debian_gets_it_installed(machine: Machine) -> None:
+def test_prepare_installs_missing_headers_as_root_on_debian(machine: Machine) -> None:
     machine.put_user(0)
     machine.put("cc", COMPILER.format(lacks="gmp.h"))
     # The fake apt-get replaces the compiler with one that finds the header.
@@ -165,7 +165,7 @@ def test_root_on_debian_gets_it_installed(machine: Machine) -> None:
     assert machine.asked_of_apt == ["apt-get -qq update", "apt-get -qq -y install --no-install-recommends libgmp-dev"]
 
 
-def test_root_is_told_when_apt_could_not(machine: Machine) -> None:
+def test_prepare_fails_as_root_if_headers_are_still_missing_after_apt(machine: Machine) -> None:
     machine.put_user(0)
     machine.put("cc", COMPILER.format(lacks="gmp.h"))
     finished = machine.prepare(requires_libp2p=True)

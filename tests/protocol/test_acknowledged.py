@@ -12,7 +12,7 @@ MESSAGES = st.lists(st.tuples(st.integers(1, 30), st.frozensets(st.integers(1, 2
 
 
 @given(MESSAGES)
-def test_it_is_the_union_of_all_that_was_said(messages: list[tuple[int, frozenset[int]]]) -> None:
+def test_acknowledged_is_the_union_of_all_acknowledgements(messages: list[tuple[int, frozenset[int]]]) -> None:
     told, union = Acknowledged(), set[int]()
     for below, kept in messages:
         before = set(union)

@@ -58,7 +58,7 @@ def _decode(message: Any, frame: bytes) -> Any:
 @pytest.mark.parametrize(
     ("message", "golden"), GOLDEN, ids=lambda value: type(value).__name__ if not isinstance(value, str) else ""
 )
-def test_every_message_keeps_its_bytes(message: Any, golden: str) -> None:
+def test_every_message_matches_its_golden_frame(message: Any, golden: str) -> None:
     assert protocol.encode(message).hex() == golden
     assert _decode(message, bytes.fromhex(golden)) == message
 
@@ -76,7 +76,7 @@ def test_a_message_of_the_other_direction_is_refused() -> None:
 @pytest.mark.parametrize(
     ("message", "golden"), GOLDEN, ids=lambda value: type(value).__name__ if not isinstance(value, str) else ""
 )
-def test_a_frame_cut_or_grown_anywhere_is_refused(message: Any, golden: str) -> None:
+def test_a_truncated_or_padded_frame_is_refused(message: Any, golden: str) -> None:
     frame = bytes.fromhex(golden)
     for end in range(len(frame)):
         with pytest.raises(MalformedFrame):
@@ -91,7 +91,7 @@ def test_a_frame_cut_or_grown_anywhere_is_refused(message: Any, golden: str) -> 
 @pytest.mark.parametrize(
     "wrong", [-1, 2**63, 1.5, True, None, [], {}, "x" * 5000, [["a"]]], ids=lambda value: repr(value)[:12]
 )
-def test_a_field_of_a_wrong_type_is_refused_or_kept_as_its_type_says(message: Any, golden: str, wrong: Any) -> None:
+def test_a_scalar_field_of_a_wrong_type_is_refused(message: Any, golden: str, wrong: Any) -> None:
     parts = msgpack.unpackb(bytes.fromhex(golden))
     for place in range(1, len(parts)):
         changed = [*parts[:place], wrong, *parts[place + 1 :]]
@@ -104,7 +104,7 @@ def test_a_field_of_a_wrong_type_is_refused_or_kept_as_its_type_says(message: An
         assert is_right or name in ("arguments", "addresses", "members", "kept"), f"{name} took {wrong!r}"
 
 
-def test_limits_are_checked_before_anything_is_built() -> None:
+def test_oversized_or_deeply_nested_frames_are_refused() -> None:
     with pytest.raises(MalformedFrame, match="over the limit"):
         protocol.decode_to_replica(b"\x00" * (limits.MAX_FRAME_BYTES + 1))
     with pytest.raises(MalformedFrame):
@@ -119,7 +119,7 @@ def test_limits_are_checked_before_anything_is_built() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_a_message_or_malformed(frame: bytes) -> None:
+def test_decoding_arbitrary_bytes_raises_only_malformed_frame(frame: bytes) -> None:
     for decode in (protocol.decode_to_replica, protocol.decode_to_client):
         try:
             decode(frame)
@@ -128,7 +128,7 @@ def test_any_bytes_are_a_message_or_malformed(frame: bytes) -> None:
 
 
 @given(st.data())
-def test_a_flipped_byte_never_raises_anything_else(data: st.DataObject) -> None:
+def test_decoding_a_frame_with_a_flipped_byte_raises_only_malformed_frame(data: st.DataObject) -> None:
     message, golden = data.draw(st.sampled_from(GOLDEN))
     frame = bytearray.fromhex(golden)
     frame[data.draw(st.integers(0, len(frame) - 1))] ^= data.draw(st.integers(1, 255))
@@ -139,7 +139,7 @@ def test_a_flipped_byte_never_raises_anything_else(data: st.DataObject) -> None:
 
 
 @given(st.binary(max_size=100))
-def test_any_bytes_are_records_of_a_watch_or_malformed(data: bytes) -> None:
+def test_decoding_arbitrary_watch_records_raises_only_malformed_frame(data: bytes) -> None:
     try:
         protocol.decode_records(data)
     except MalformedFrame:
@@ -161,6 +161,6 @@ def test_any_bytes_are_records_of_a_watch_or_malformed(data: bytes) -> None:
         [[False, True, 1, None, 1]],
     ],
 )
-def test_records_of_another_form_are_refused(records: Any) -> None:
+def test_malformed_watch_records_are_refused(records: Any) -> None:
     with pytest.raises(MalformedFrame):
         protocol.decode_records(msgpack.packb(records))

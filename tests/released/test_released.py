@@ -79,7 +79,7 @@ def install_orders(processes: Processes) -> None:
 
 
 @pytest.mark.parametrize("release", RELEASES[1:])
-def test_three_members_of_a_release_start_and_have_everything(processes: Processes, release: str) -> None:
+def test_three_members_start_from_a_releases_data_directories_with_all_data(processes: Processes, release: str) -> None:
     unpack(release, processes.directory)
     has_orders = release != "26de0d3"
     if has_orders:
@@ -99,7 +99,7 @@ def test_three_members_of_a_release_start_and_have_everything(processes: Process
     assert members[1].ask("cluster.lock('another').acquire().token") > token
 
 
-def test_three_members_of_816798e_go_on_after_the_command_that_the_error_names(processes: Processes) -> None:
+def test_data_of_the_first_release_is_migrated_by_the_command_that_the_error_names(processes: Processes) -> None:
     unpack("816798e", processes.directory)
     folder = processes.directory / "d0" / "raft-kept"
     before = content_of(folder)
@@ -168,7 +168,7 @@ def tauraft_fsms():
 """
 
 
-def test_the_released_code_ends_with_the_migration_that_has_started_it(processes: Processes) -> None:
+def test_the_old_releases_subprocess_exits_when_its_migration_is_killed(processes: Processes) -> None:
     """Otherwise the orphaned subprocess would write into the folder that the next attempt removes and fills again."""
     unpack("816798e", processes.directory)
     site = processes.directory / "site"
@@ -183,7 +183,7 @@ def test_the_released_code_ends_with_the_migration_that_has_started_it(processes
     assert "old_data" in tauraft(processes, 0, "migrate", "--yes", *NO_WAIT)
 
 
-def test_snapshots_in_a_directory_of_their_own_are_read_there(processes: Processes) -> None:
+def test_migrate_reads_snapshots_from_a_separate_snapshot_dir(processes: Processes) -> None:
     """A node that ran with ``snapshot_dir`` has only the tail of its log in the data directory, and no snapshot."""
     unpack("816798e", processes.directory)
     folder = processes.directory / "d0" / "raft-kept"

@@ -34,7 +34,7 @@ def test_the_surface_has_each_name_that_pages_and_examples_import(release: str) 
 
 
 @pytest.mark.middle
-def test_what_programs_of_a_release_name_is_there_and_is_called_as_before() -> None:
+def test_the_public_names_and_signatures_of_each_release_remain_compatible() -> None:
     today = surface()
     found, known = {}, {}
     for release in RELEASES:
@@ -54,7 +54,7 @@ def test_what_programs_of_a_release_name_is_there_and_is_called_as_before() -> N
         ("(name, ttl=...)", "(name=..., ttl=...)"),
     ],
 )
-def test_a_call_of_a_release_may_gain_what_is_optional(release: str, today: str) -> None:
+def test_the_checker_accepts_backward_compatible_signature_changes(release: str, today: str) -> None:
     assert broken_by({f"call tauraft.f{today}"}, [f"call tauraft.f{release}"]) == []
 
 
@@ -71,11 +71,11 @@ def test_a_call_of_a_release_may_gain_what_is_optional(release: str, today: str)
         ("(name, count=..., /)", "(name, count, /)", "needs 'count'"),
     ],
 )
-def test_a_call_of_a_release_that_fails_today_is_found(release: str, today: str, why: str) -> None:
+def test_the_checker_reports_breaking_signature_changes(release: str, today: str, why: str) -> None:
     assert broken_by({f"call tauraft.f{today}"}, [f"call tauraft.f{release}"]) == [f"call tauraft.f{release}: {why}"]
 
 
-def test_what_is_gone_is_found_and_what_is_asked_for_besides() -> None:
+def test_the_checker_reports_removed_names_and_new_requirements() -> None:
     release = [
         "command tauraft up()", "flag tauraft up --http=", "metric tauraft_sessions", "name acme.Log", "view locks.name",
     ]  # fmt: skip

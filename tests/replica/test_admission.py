@@ -49,7 +49,7 @@ def test_a_field_of_a_later_level_stays_out_of_the_log_so_that_a_rollback_remain
         leader.admission.admit(Item(5, 2, 0, 0, encode_message(Enqueue("q", b"", more=(b"",)))))
 
 
-def test_the_next_leader_goes_on_from_the_last_stamp_of_its_log_also_where_it_had_led_itself() -> None:
+def test_a_reelected_leader_continues_from_the_last_timestamp_in_its_log() -> None:
     """Another leader's entries overwrite those of a former leader.
 
     The former leader must read the timestamps of the new entries, and not assume that it wrote those entries itself.

@@ -22,7 +22,7 @@ def entries(megabytes: int) -> list[Entry]:
     return [Entry(number, 1, EntryKind.BATCH, bytes(MIB)) for number in range(1, megabytes + 1)]
 
 
-def test_the_log_is_kept_from_where_the_last_member_on_its_way_is() -> None:
+def test_compaction_keeps_the_entries_that_the_slowest_member_needs() -> None:
     kept = LogRetention(0, 0)
     kept.compact_to(1_000, 0, 250, [])
     assert kept.compact_to(2_000, 0, 250, [2_100, 1_990]) == 1_000  # the previous snapshot is the fallback
@@ -30,7 +30,7 @@ def test_the_log_is_kept_from_where_the_last_member_on_its_way_is() -> None:
     assert kept.compact_to(3_010, 0, 250, []) == 2_760
 
 
-def test_it_is_kept_within_a_bound_that_grows_with_the_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_retention_has_a_limit_that_grows_with_the_snapshot_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "KEPT_LOG_BYTES", 10 * MIB)
     for snapshot_bytes, last_dropped in ((0, 3_000), (9 * MIB, 2_000), (12 * MIB, 1_000)):
         kept = LogRetention(0, 0)
@@ -120,13 +120,13 @@ def test_a_slow_follower_catches_up_with_one_snapshot(slow: Callable[[World, Sim
 
 
 @pytest.mark.middle
-def test_two_that_are_slow_do_not_hold_each_other_up() -> None:
+def test_two_slow_followers_catch_up_with_one_snapshot_each() -> None:
     assert catches_up(slow_link, replicas=5, away=2) == 1
 
 
 @pytest.mark.middle
 @pytest.mark.simulation(seed=6)
-async def test_over_a_slow_link_too_a_state_that_differs_is_replaced_by_the_first_snapshot_that_is_sent(
+async def test_a_diverged_replica_resyncs_with_one_snapshot_over_a_slow_link(
     world: World,
 ) -> None:
     """The diverged replica is not missing any log entries, so it gets a snapshot only if it requests one itself."""

@@ -98,7 +98,7 @@ def test_without_a_confirmed_round_now_advances_one_election_timeout_at_most() -
     assert cluster_clock.stamp()[0] == ELECTION_NS
 
 
-def test_time_in_which_the_process_was_stopped_is_not_made_up_in_one_leap() -> None:
+def test_now_advances_only_one_election_timeout_after_a_process_pause() -> None:
     clock = HandClock()
     cluster_clock = leading(clock)
     clock.advance(3_600)
@@ -118,7 +118,7 @@ def test_a_fast_leader_clock_is_limited_to_the_median_of_the_voters() -> None:
     assert cluster_clock.stamp()[0] <= 10 * SECOND_NS * 101 // 100 + ELECTION_NS
 
 
-def test_delayed_answers_slow_the_clock_by_one_delay_and_not_by_each() -> None:
+def test_heartbeat_reply_delays_do_not_accumulate_in_the_clock() -> None:
     clock = HandClock()
     cluster_clock = leading(clock)
     late_ns = SECOND_NS // 50
@@ -128,7 +128,7 @@ def test_delayed_answers_slow_the_clock_by_one_delay_and_not_by_each() -> None:
     assert 5 * SECOND_NS - late_ns <= cluster_clock.stamp()[0] < 5 * SECOND_NS
 
 
-def test_now_never_goes_faster_than_the_leaders_clock_to_make_up_for_what_it_did_not_count() -> None:
+def test_now_does_not_jump_forward_after_falling_behind() -> None:
     """If `now` jumped forward to catch up, a lock granted while `now` was behind would expire too early."""
     clock = HandClock()
     cluster_clock = leading(clock)
@@ -161,11 +161,11 @@ def test_wall_is_clamped_to_the_voters_median() -> None:
     assert cluster_clock.stamp()[1] == honest + WALL_BOUND_NS
 
 
-def test_the_median_of_an_even_number_is_the_cautious_one() -> None:
+def test_median_of_an_even_count_is_the_lower_middle_value() -> None:
     assert median([4, 1, 3, 2]) == 2
 
 
-def test_a_leader_knows_how_long_it_takes_until_now_reaches_a_deadline() -> None:
+def test_until_now_ns_returns_the_time_left_to_a_deadline() -> None:
     clock = HandClock()
     cluster_clock = leading(clock)
     clock.advance(0.25)
@@ -174,7 +174,7 @@ def test_a_leader_knows_how_long_it_takes_until_now_reaches_a_deadline() -> None
     assert cluster_clock.until_now_ns(SECOND_NS // 4) == 0
 
 
-def test_a_deadline_that_now_cannot_reach_without_a_quorum_is_not_waited_for() -> None:
+def test_until_now_ns_is_none_if_the_deadline_needs_a_quorum_round() -> None:
     """The clock has stopped just before the deadline, so a leader that waited for it would wake up continuously."""
     clock = HandClock()
     cluster_clock = leading(clock)
@@ -185,7 +185,7 @@ def test_a_deadline_that_now_cannot_reach_without_a_quorum_is_not_waited_for() -
     assert cluster_clock.until_now_ns(deadline) == 1
 
 
-def test_now_that_ran_ahead_of_the_voters_is_waited_for_until_they_have_caught_up() -> None:
+def test_until_now_ns_includes_the_time_for_lagging_voters_to_catch_up() -> None:
     clock = HandClock()
     cluster_clock = leading(clock)
     clock.advance(0.5)
@@ -197,7 +197,7 @@ def test_now_that_ran_ahead_of_the_voters_is_waited_for_until_they_have_caught_u
     assert cluster_clock.stamp()[0] == ahead + 1
 
 
-def test_a_wall_deadline_beyond_what_the_voters_allow_is_not_waited_for() -> None:
+def test_until_wall_ns_is_none_beyond_the_voters_wall_clock_bound() -> None:
     clock = HandClock()
     cluster_clock = leading(clock)
     start = clock.wall
@@ -208,7 +208,7 @@ def test_a_wall_deadline_beyond_what_the_voters_allow_is_not_waited_for() -> Non
     assert cluster_clock.until_wall_ns(start + WALL_BOUND_NS) == 0
 
 
-def test_the_wall_stands_still_until_a_quorum_has_answered_the_new_leader() -> None:
+def test_wall_time_is_frozen_until_a_quorum_answers_the_new_leader() -> None:
     clock = HandClock()
     honest = clock.wall
     cluster_clock = ClusterClock(clock, ELECTION_NS)
@@ -220,7 +220,7 @@ def test_the_wall_stands_still_until_a_quorum_has_answered_the_new_leader() -> N
     assert cluster_clock.stamp()[1] == honest + SECOND_NS + WALL_BOUND_NS
 
 
-def test_the_wall_is_to_be_set_back_once_the_voters_clocks_are_far_behind_it() -> None:
+def test_wall_time_is_set_back_only_if_far_ahead_of_the_voters_clocks() -> None:
     clock = HandClock()
     cluster_clock = leading(clock)
     ahead = clock.wall + SET_BACK_NS
@@ -233,7 +233,7 @@ def test_the_wall_is_to_be_set_back_once_the_voters_clocks_are_far_behind_it() -
     assert cluster_clock.stamp()[1] == clock.wall
 
 
-def test_a_new_leader_takes_the_wall_from_its_log_even_if_that_was_set_back() -> None:
+def test_a_new_leader_takes_wall_time_from_its_log_even_if_it_was_set_back() -> None:
     clock = HandClock()
     cluster_clock = ClusterClock(clock, ELECTION_NS)
     cluster_clock.start_leading(2, LogEnd({1}, 5, clock.wall + 3_600 * SECOND_NS))
@@ -241,7 +241,7 @@ def test_a_new_leader_takes_the_wall_from_its_log_even_if_that_was_set_back() ->
     assert cluster_clock.stamp()[1] == clock.wall
 
 
-def test_one_clock_that_is_off_and_one_that_is_not_heard_do_not_set_the_wall_back() -> None:
+def test_one_skewed_and_one_silent_voter_do_not_set_wall_time_back() -> None:
     clock = HandClock()
     cluster_clock = leading(clock)
     wall = cluster_clock.stamp()[1]
@@ -265,7 +265,7 @@ def answer(rounds: Rounds, member: Member, clock_ns: int, *, to: int | None = No
     )
 
 
-def test_the_clocks_of_all_voters_that_answer_count_and_not_what_a_silent_one_said_long_ago() -> None:
+def test_rounds_report_only_the_wall_clocks_of_voters_that_replied_recently() -> None:
     rounds = Rounds()
     rounds.start(100)
     assert answer(rounds, ONE, 1_100), "it makes the quorum"
@@ -280,7 +280,7 @@ def test_the_clocks_of_all_voters_that_answer_count_and_not_what_a_silent_one_sa
     assert rounds.walls(VOTERS) == [1_300 + CLOCK_ROUNDS - 1]
 
 
-def test_an_answer_that_takes_longer_than_the_next_heartbeat_confirms_the_round_that_it_answers() -> None:
+def test_a_late_heartbeat_reply_confirms_its_own_round() -> None:
     rounds = Rounds()
     for sent_ns in range(100, 600, 100):
         rounds.start(sent_ns)
@@ -291,7 +291,7 @@ def test_an_answer_that_takes_longer_than_the_next_heartbeat_confirms_the_round_
     assert rounds.leads(VOTERS) == [0, 0]
 
 
-def test_a_voter_whose_machine_was_started_anew_counts_on_from_where_it_was() -> None:
+def test_a_voters_clock_offset_is_preserved_across_its_reboot() -> None:
     """A reboot resets the voter's monotonic clock.
 
     Cluster time must not stop until that clock regains its old value.
@@ -310,7 +310,7 @@ def test_a_voter_whose_machine_was_started_anew_counts_on_from_where_it_was() ->
     assert rounds.leads(VOTERS) == [-10]
 
 
-def test_a_voter_that_comes_later_does_not_let_a_fast_leader_go() -> None:
+def test_a_voter_that_first_replies_late_inherits_the_known_clock_offset() -> None:
     rounds = Rounds()
     rounds.start(1_000)
     answer(rounds, ONE, 0)
@@ -320,7 +320,7 @@ def test_a_voter_that_comes_later_does_not_let_a_fast_leader_go() -> None:
     assert rounds.leads(VOTERS) == [-500, -500]
 
 
-def test_time_for_which_many_timers_held_the_clock_back_is_never_made_up() -> None:
+def test_now_does_not_catch_up_after_a_timer_backlog_held_it_back() -> None:
     """Otherwise a lease that was renewed while the clock was held back would expire too early."""
     clock = HandClock()
     cluster_clock = leading(clock)

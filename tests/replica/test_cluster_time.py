@@ -27,7 +27,7 @@ async def passed(world: World, seconds: float) -> float:
 
 
 @pytest.mark.simulation(seed=1)
-async def test_it_goes_on_when_the_machine_of_a_voter_was_started_anew(world: World) -> None:
+async def test_cluster_time_advances_after_a_voter_reboots(world: World) -> None:
     """A reboot resets the voter's monotonic clock. If cluster time stalled, dead clients' locks would not expire."""
     world.start_all()
     leader = await world.wait_for_leader()
@@ -41,7 +41,7 @@ async def test_it_goes_on_when_the_machine_of_a_voter_was_started_anew(world: Wo
 
 
 @pytest.mark.simulation(seed=1)
-async def test_it_goes_on_where_an_answer_takes_longer_than_the_next_heartbeat(world: World) -> None:
+async def test_cluster_time_advances_when_round_trips_exceed_the_heartbeat_interval(world: World) -> None:
     for one in world.nodes:
         for other in world.nodes:
             if one is not other:
@@ -64,9 +64,7 @@ async def write_now_and_then(client: SimulatedClient) -> None:
 
 @pytest.mark.parametrize("stopped_s", [0.5, 0.9, 3.0])
 @pytest.mark.simulation(seed=3)
-async def test_a_hold_that_is_granted_when_the_leader_goes_on_lasts_as_long_as_its_holder_counts(
-    world: World, stopped_s: float
-) -> None:
+async def test_a_lock_granted_after_a_leader_pause_lasts_its_full_ttl(world: World, stopped_s: float) -> None:
     """If the resumed leader added the time of its pause to the cluster clock, the new lock would expire too early."""
     world.start_all()
     leader = await world.wait_for_leader()

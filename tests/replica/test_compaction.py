@@ -35,7 +35,7 @@ async def applied_again(node: SimulatedNode) -> int:
 
 
 @pytest.mark.simulation(seed=1)
-async def test_commands_make_a_snapshot_due_however_few_entries_they_are_in(world: World) -> None:
+async def test_snapshots_are_triggered_by_command_count_not_entry_count(world: World) -> None:
     world.snapshot_commands = 400
     world.start_all()
     await world.wait_for_leader()
@@ -46,7 +46,7 @@ async def test_commands_make_a_snapshot_due_however_few_entries_they_are_in(worl
 
 
 @pytest.mark.simulation(seed=2)
-async def test_large_commands_make_one_due_sooner(world: World) -> None:
+async def test_large_commands_trigger_a_snapshot_sooner(world: World) -> None:
     world.snapshot_commands = 1_000
     world.start_all()
     await world.wait_for_leader()
@@ -56,7 +56,7 @@ async def test_large_commands_make_one_due_sooner(world: World) -> None:
 
 
 @pytest.mark.simulation(seed=3)
-async def test_a_replica_that_is_closed_leaves_next_to_nothing_to_apply(world: World) -> None:
+async def test_the_final_snapshot_leaves_few_commands_to_replay(world: World) -> None:
     world.snapshot_commands = 10_000
     world.start_all()
     await world.wait_for_leader()
@@ -72,7 +72,7 @@ async def test_a_replica_that_is_closed_leaves_next_to_nothing_to_apply(world: W
 
 
 @pytest.mark.simulation(seed=4, replicas=1)
-async def test_each_life_lets_the_log_go_up_to_the_snapshot_that_it_started_from(world: World) -> None:
+async def test_the_log_is_compacted_with_only_one_snapshot_per_restart(world: World) -> None:
     """Otherwise a replica that takes only one snapshot between restarts would never compact its log."""
     world.snapshot_commands = 10_000
     (node,) = world.nodes
@@ -91,7 +91,7 @@ async def test_each_life_lets_the_log_go_up_to_the_snapshot_that_it_started_from
     assert all(first > last - 10 for (_, last), (first, _) in pairwise(ends)), ends
 
 
-def test_a_large_state_is_written_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_state_is_snapshotted_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tauraft.replica.snapshots.compaction.SMALL_SNAPSHOT_COST", 50)
     taken: list[int] = []
     take = SnapshotMover.take
@@ -114,7 +114,7 @@ def test_a_large_state_is_written_less_often(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.simulation(seed=6, replicas=1)
-async def test_small_commands_do_not_rewrite_a_few_large_rows_again_and_again(
+async def test_small_commands_rarely_trigger_a_snapshot_of_a_few_large_rows(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tauraft.replica.snapshots.compaction.FEW_COMMANDS", 50)
@@ -137,7 +137,7 @@ async def test_small_commands_do_not_rewrite_a_few_large_rows_again_and_again(
 
 
 @pytest.mark.simulation(seed=7, replicas=1)
-async def test_commands_that_change_many_rows_make_a_snapshot_due_by_their_rows(world: World) -> None:
+async def test_changed_rows_count_towards_the_snapshot_threshold(world: World) -> None:
     world.snapshot_commands = 400
     world.start_all()
     node = await world.wait_for_leader()
@@ -150,7 +150,7 @@ async def test_commands_that_change_many_rows_make_a_snapshot_due_by_their_rows(
 
 
 @pytest.mark.simulation(seed=7, replicas=1)
-async def test_the_replay_of_a_large_state_is_kept_to_a_tenth_of_its_rows(
+async def test_replay_after_a_restart_is_bounded_by_a_fraction_of_the_row_count(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tauraft.replica.snapshots.compaction.QUICK_REPLAY", 10)

@@ -37,14 +37,14 @@ A, B, C, D, E = (Member(name, 1) for name in "ABCDE")
 # ---- when a checkpoint is due ----
 
 
-def test_a_checkpoint_is_due_when_the_clusters_second_changes_or_enough_rows_have_changed() -> None:
+def test_a_checkpoint_is_due_each_second_or_after_enough_changed_rows() -> None:
     found = Checkpoints()
     assert [found.is_due(SECOND_NS + n, 1) for n in range(3)] == [True, False, False]
     assert found.is_due(2 * SECOND_NS, 0)
     assert [found.is_due(2 * SECOND_NS, ROWS_BETWEEN // 2) for _ in range(4)] == [False, True, False, True]
 
 
-def test_after_a_snapshot_a_replica_counts_with_the_others_from_the_next_second_on() -> None:
+def test_the_checkpoint_schedule_realigns_after_a_snapshot_is_loaded() -> None:
     always, restarted = Checkpoints(), Checkpoints()
     always.is_due(SECOND_NS, 0)
     always.is_due(SECOND_NS, ROWS_BETWEEN // 2)
@@ -59,7 +59,7 @@ def test_after_a_snapshot_a_replica_counts_with_the_others_from_the_next_second_
     assert [restarted.is_due(*due) for due in dues] == [False, False, False, True]
 
 
-def test_only_so_many_checkpoints_are_kept_and_the_newest_answers_for_one_that_is_gone() -> None:
+def test_old_checkpoints_are_evicted_and_requests_for_them_get_the_newest() -> None:
     found = Checkpoints()
     for index in range(1, 1_000):
         found.add(index, parts(b"%d" % index))
@@ -112,14 +112,14 @@ def test_a_checkpoint_that_is_not_a_map_from_names_to_digests_is_refused(parts: 
         unpack_parts(msgpack.packb(parts))
 
 
-def test_who_agrees_raises_no_question() -> None:
+def test_a_matching_or_unknown_checkpoint_starts_no_divergence_check() -> None:
     court = Court(parts())
     court.hears("B", parts())
     court.hears("C", parts(b"another"), index=8)
     assert court.jury.asked == 0 and court.counts is None
 
 
-def test_a_difference_is_asked_about_at_its_very_index_until_a_majority_agrees() -> None:
+def test_a_mismatch_is_checked_at_the_same_index_until_a_majority_agrees() -> None:
     court = Court(parts(b"x"))
     court.hears("B", parts(b"other"))
     assert court.jury.asked == 7
@@ -131,14 +131,14 @@ def test_a_difference_is_asked_about_at_its_very_index_until_a_majority_agrees()
     assert court.counts == parts(b"x") and court.jury.asked == 0
 
 
-def test_the_leader_itself_may_be_the_one_that_differs() -> None:
+def test_the_majoritys_digest_wins_over_the_leaders() -> None:
     court = Court(parts(k=b"x"))
     for name in "BBC":
         court.hears(name, parts(k=b"y"))
     assert court.counts == parts(k=b"y")
 
 
-def test_a_learner_is_judged_and_does_not_judge() -> None:
+def test_learners_are_checked_for_divergence_but_do_not_vote() -> None:
     court = Court(parts(b"x"))
     for name in "DDE":
         court.hears(name, parts(b"y"))
@@ -147,14 +147,14 @@ def test_a_learner_is_judged_and_does_not_judge() -> None:
     assert court.counts == parts(b"x")
 
 
-def test_half_is_no_majority() -> None:
+def test_an_even_split_of_voters_yields_no_majority_digest() -> None:
     court = Court(parts(b"x"), "ABCD")
     for name, system in (("D", b"y"), ("D", b"y"), ("B", b"x"), ("C", b"y")):
         court.hears(name, parts(system))
     assert court.counts == {}
 
 
-def test_a_question_nobody_can_answer_any_more_is_dropped() -> None:
+def test_a_divergence_check_is_dropped_when_its_checkpoint_is_evicted() -> None:
     court = Court(parts())
     court.hears("B", parts(b"y"))
     assert court.jury.asked == 7
@@ -163,7 +163,7 @@ def test_a_question_nobody_can_answer_any_more_is_dropped() -> None:
     assert court.jury.asked == 0
 
 
-def test_a_plugin_that_differs_again_within_the_hour_is_a_suspect_and_one_that_differs_once_is_not() -> None:
+def test_a_plugin_becomes_a_suspect_only_if_it_diverges_twice_in_an_hour() -> None:
     court = Court(parts(k=b"x", other=b"o"))
     for index, hours, suspects in ((7, 0, set()), (8, 2, set()), (9, 2.5, {"k"})):
         court.own.add(index, parts(k=b"x", other=b"o"))
@@ -174,7 +174,7 @@ def test_a_plugin_that_differs_again_within_the_hour_is_a_suspect_and_one_that_d
         assert set(court.jury.suspects) == suspects
 
 
-def test_a_member_that_differs_counts_though_it_answers_after_the_majority_and_once_though_it_answers_twice() -> None:
+def test_a_divergence_is_counted_once_despite_late_duplicate_replies() -> None:
     court = Court(parts(k=b"x"))
     for index, suspects in ((7, set()), (8, {"k"})):
         court.own.add(index, parts(k=b"x"))
@@ -186,7 +186,7 @@ def test_a_member_that_differs_counts_though_it_answers_after_the_majority_and_o
         assert set(court.jury.suspects) == suspects
 
 
-def test_a_plugin_without_a_majority_is_a_suspect_and_once_it_is_suspended_the_leaders_rows_count() -> None:
+def test_a_plugin_without_a_majority_is_suspected_and_uses_the_leaders_rows_once_suspended() -> None:
     court = Court(parts(k=b"1", other=b"o"))
     for name, state in (("B", b"2"), ("B", b"2")):
         court.hears(name, parts(b"also another", k=state, other=b"o"))
@@ -198,7 +198,7 @@ def test_a_plugin_without_a_majority_is_a_suspect_and_once_it_is_suspended_the_l
     assert court.counts == parts(k=b"1", other=b"o")
 
 
-def test_who_could_decide_is_not_waited_for_without_end() -> None:
+def test_a_divergence_check_times_out_if_the_deciding_voter_is_silent() -> None:
     court = Court(parts(k=b"1"))
     court.hears("B", parts(k=b"2"))
     court.now_ns = 10 * SECOND_NS
@@ -212,7 +212,7 @@ def test_who_could_decide_is_not_waited_for_without_end() -> None:
 @pytest.mark.parametrize(
     ("one", "other", "are_equal"), [((0,), (0,), True), ((0,), (1,), False), ((0,), (0, 1), False)]
 )
-def test_the_checkpoints_of_equal_entries_are_equal_where_states_and_answers_are(
+def test_checkpoints_match_only_if_states_and_answers_match(
     one: tuple[int, ...], other: tuple[int, ...], are_equal: bool
 ) -> None:
     taken = []
@@ -270,7 +270,7 @@ def values_of(node: SimulatedNode) -> dict[str, int]:
 
 @pytest.mark.parametrize("leads", [False, True])
 @pytest.mark.simulation(seed=3)
-async def test_a_plugins_rows_that_differ_are_taken_from_the_majority_again_and_the_second_time_it_is_suspended(
+async def test_a_diverged_plugin_is_resynced_first_and_suspended_if_it_diverges_again(
     world: World, leads: bool
 ) -> None:
     start_biased(world, (1, 0, 0))
@@ -301,7 +301,7 @@ async def test_a_plugins_rows_that_differ_are_taken_from_the_majority_again_and_
 
 
 @pytest.mark.simulation(seed=3)
-async def test_a_plugin_that_differs_everywhere_is_suspended_and_the_rest_goes_on(world: World) -> None:
+async def test_a_plugin_that_diverges_everywhere_is_suspended_while_others_serve(world: World) -> None:
     start_biased(world, (0, 1, 2))
     await world.wait_for_leader()
     async with world.client() as client:
@@ -330,7 +330,7 @@ async def move_leadership(world: World, target: SimulatedNode) -> None:
 
 
 @pytest.mark.simulation(seed=3)
-async def test_without_a_majority_all_stop_serving_and_nobody_halts(world: World) -> None:
+async def test_replicas_suspend_but_do_not_halt_if_no_majority_agrees(world: World) -> None:
     start_biased(world, (0, 0, 0))
     await world.wait_for_leader()
     async with world.client() as client:
@@ -357,7 +357,7 @@ async def test_without_a_majority_all_stop_serving_and_nobody_halts(world: World
 
 
 @pytest.mark.simulation(seed=3)
-async def test_once_a_majority_agrees_again_it_serves_on(world: World) -> None:
+async def test_a_suspended_cluster_resumes_once_a_majority_agrees(world: World) -> None:
     start_biased(world, (0, 0, 0))
     await world.wait_for_leader()
     await move_leadership(world, world.nodes[1])
@@ -379,7 +379,7 @@ async def test_once_a_majority_agrees_again_it_serves_on(world: World) -> None:
 
 
 @pytest.mark.simulation(seed=3)
-async def test_when_the_leader_dies_those_that_take_its_state_lead_with_their_own(world: World) -> None:
+async def test_resyncing_followers_elect_a_leader_when_the_leader_dies(world: World) -> None:
     """The followers that await the leader's state form a majority, and may have entries that nobody else has."""
     start_biased(world, (0, 0, 0))
     leader = await world.wait_for_leader()
@@ -400,7 +400,7 @@ async def test_when_the_leader_dies_those_that_take_its_state_lead_with_their_ow
 
 
 @pytest.mark.simulation(seed=3)
-async def test_who_waits_for_a_lock_gets_it_though_the_state_is_replaced_at_that_moment(world: World) -> None:
+async def test_a_waiter_gets_its_lock_even_if_a_resync_skips_the_granting_entry(world: World) -> None:
     """The waiting client's replica skips exactly one entry, which is the entry that grants the lock."""
     start_biased(world, (0, 0, 0))
     leader = await world.wait_for_leader()

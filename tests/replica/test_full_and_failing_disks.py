@@ -33,7 +33,7 @@ def suspended(node: SimulatedNode) -> bool:
 
 
 @pytest.mark.simulation(seed=11)
-async def test_a_leader_whose_disk_is_full_makes_way_and_the_cluster_serves_on(world: World) -> None:
+async def test_a_leader_with_a_full_disk_steps_down_and_the_cluster_keeps_serving(world: World) -> None:
     await start(world)
     full = await world.wait_for_leader()
     async with world.client() as client:
@@ -55,7 +55,7 @@ async def test_a_leader_whose_disk_is_full_makes_way_and_the_cluster_serves_on(w
 
 
 @pytest.mark.simulation(seed=11)
-async def test_while_the_disk_is_full_its_own_clients_are_told_and_may_read_what_is_there(world: World) -> None:
+async def test_an_isolated_member_with_a_full_disk_serves_only_stale_reads(world: World) -> None:
     await start(world)
     leader = await world.wait_for_leader()
     node = next(node for node in world.nodes if node is not leader)
@@ -86,7 +86,7 @@ async def test_while_the_disk_is_full_its_own_clients_are_told_and_may_read_what
 
 
 @pytest.mark.simulation(seed=11, replicas=1)
-async def test_the_write_under_way_when_the_disk_fills_up_is_uncertain_and_nothing_says_otherwise(world: World) -> None:
+async def test_a_write_in_flight_when_the_disk_fills_has_an_unknown_outcome(world: World) -> None:
     """The write waits for the disk and takes effect once there is space, even if its caller has stopped waiting."""
     await start(world)
     (node,) = world.nodes
@@ -117,7 +117,7 @@ def mark_as_local(node: SimulatedNode) -> None:
 
 
 @pytest.mark.simulation(seed=11)
-async def test_a_client_from_elsewhere_goes_to_another_replica(world: World) -> None:
+async def test_a_remote_client_avoids_a_replica_with_a_full_disk(world: World) -> None:
     await start(world)
     leader = await world.wait_for_leader()
     node = next(node for node in world.nodes if node is not leader)
@@ -130,7 +130,7 @@ async def test_a_client_from_elsewhere_goes_to_another_replica(world: World) -> 
 
 
 @pytest.mark.simulation(seed=11)
-async def test_when_all_disks_are_full_nothing_is_acknowledged_and_all_come_back_by_themselves(world: World) -> None:
+async def test_the_cluster_recovers_from_all_disks_full_without_losing_writes(world: World) -> None:
     await start(world)
     async with world.client(ttl_s=120) as client:
         await client.opened()
@@ -153,7 +153,7 @@ async def test_when_all_disks_are_full_nothing_is_acknowledged_and_all_come_back
 
 
 @pytest.mark.simulation(seed=11)
-async def test_a_snapshot_that_finds_no_space_waits_and_stops_nothing(world: World) -> None:
+async def test_a_snapshot_on_a_full_disk_is_retried_while_writes_continue(world: World) -> None:
     await start(world, snapshot_commands=20)
     leader = await world.wait_for_leader()
     assert leader.replica is not None
@@ -294,7 +294,7 @@ async def test_a_leader_sends_again_what_a_follower_lost_after_acknowledging_it(
 
 
 @pytest.mark.simulation(seed=11, replicas=1)
-async def test_a_lone_voter_whose_tail_may_be_lost_refuses_and_names_the_way_out(world: World) -> None:
+async def test_a_lone_voter_with_a_damaged_tail_refuses_to_start_and_names_the_remedy(world: World) -> None:
     await start(world)
     (node,) = world.nodes
     world.may_stop = lambda node, error: True

@@ -218,7 +218,7 @@ def test_a_member_that_gets_heartbeats_but_no_entries_is_slow_and_does_not_count
     assert tolerated(cluster, "ab") == [1, 1]
 
 
-def test_nobody_is_ready_if_a_majority_stores_nothing() -> None:
+def test_no_member_is_ready_if_a_majority_cannot_store_entries() -> None:
     cluster = started("abcde")
     drop_large_frames(cluster, "cde")
     write(cluster)
@@ -237,7 +237,9 @@ def test_a_follower_on_a_congested_link_notices_that_its_heartbeats_are_old() ->
     assert tolerated(cluster) == [0, 0, 0]
 
 
-def test_a_member_that_stores_but_does_not_apply_counts_and_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_member_that_stores_but_does_not_apply_counts_for_quorum_but_is_not_ready(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     cluster = started()
     monkeypatch.setattr(cluster["c"].applying, "apply", lambda entries: None)
     keep_writing(cluster, 5 * SECOND, 1_000)
@@ -268,7 +270,7 @@ def test_a_new_leader_learns_of_a_full_disk_too() -> None:
     assert cluster["b"].is_leader and seen(cluster, "a", C).state == "disk-full"
 
 
-def test_an_older_member_with_a_full_disk_does_not_count() -> None:
+def test_an_older_member_with_a_full_disk_adds_no_failure_tolerance() -> None:
     cluster = started(old="c")
     fill_disk(cluster, "c")
     cluster.tick(4 * SECOND)
@@ -308,7 +310,7 @@ def test_a_restarted_member_is_not_ready_before_it_has_heard_how_long_the_log_is
 
 
 @pytest.mark.parametrize("old", ["", "a"])
-def test_a_restarted_member_catches_up_even_on_one_recent_entry(old: str) -> None:
+def test_a_restarted_member_that_lacks_one_recent_entry_is_not_ready(old: str) -> None:
     cluster = started(old=old)
     repair = drop_large_frames(cluster, "c")
     write(cluster)
@@ -322,7 +324,7 @@ def test_a_restarted_member_catches_up_even_on_one_recent_entry(old: str) -> Non
     assert is_ready(cluster, "c")
 
 
-def test_the_leader_counts_a_restarted_member_by_the_time_that_it_says_it_is_ready() -> None:
+def test_a_restarted_member_is_ready_only_once_the_leader_counts_it() -> None:
     cluster = started()
     restart(cluster, "c")
     repair = also_drop(cluster, lambda sender, to, frame: frame[0] == wire.REPORT)
@@ -409,7 +411,7 @@ def test_a_snapshot_that_does_not_fit_shows_as_a_full_disk(monkeypatch: pytest.M
     assert tolerated(cluster) == [1, 1, 1]
 
 
-def test_under_an_older_leader_a_connection_counts_and_few_reports_are_sent() -> None:
+def test_a_follower_of_an_older_release_leader_is_ready_and_stops_sending_reports() -> None:
     cluster = started(old="a")
     keep_writing(cluster, 4 * SECOND)
     kinds = record_kinds(cluster)

@@ -44,7 +44,7 @@ def says(boot: int, last_index: int, *, is_tail_suspect: bool = False, answers: 
 # ---- ``Watch``, which checks heartbeat replies for signs of a copied disk ----
 
 
-def test_a_log_shorter_than_what_it_acknowledged_is_a_restored_one_unless_it_says_what_it_lost() -> None:
+def test_a_log_shorter_than_acknowledged_is_classed_as_restored_or_lost_tail() -> None:
     watch = Watch()
     watch.start_round(1, {B: 10})
     assert watch.heard(B, says(1, 10)) is Finding.SOUND
@@ -53,7 +53,7 @@ def test_a_log_shorter_than_what_it_acknowledged_is_a_restored_one_unless_it_say
     assert watch.heard(C, says(1, 0)) is Finding.SOUND, "it never acknowledged anything"
 
 
-def test_a_process_that_lives_before_and_after_another_is_a_copy() -> None:
+def test_interleaved_boot_ids_are_detected_as_a_clone() -> None:
     watch = Watch()
     found = []
     for number, boot in enumerate([1, 1, 2, 2, 3, 2, 3], 1):
@@ -62,7 +62,7 @@ def test_a_process_that_lives_before_and_after_another_is_a_copy() -> None:
     assert found == [Finding.SOUND] * 5 + [Finding.CLONED] * 2
 
 
-def test_restarts_and_answers_that_come_late_doubled_or_in_any_order_are_no_copies() -> None:
+def test_restarts_with_late_duplicate_or_reordered_replies_are_not_clones() -> None:
     """The member restarts at random, and each of its replies may arrive at any later time, any number of times."""
     for seed in range(200):
         random, watch, sent, boot = Random(seed), Watch(), [], 1
@@ -77,7 +77,7 @@ def test_restarts_and_answers_that_come_late_doubled_or_in_any_order_are_no_copi
 
 
 @pytest.mark.parametrize("given", [LeaderSays(1, 2, 3, 4, 5, b"d"), MemberSays(1, 2, 3, 4, 5, True, 7, b"d")])
-def test_what_heartbeats_carry_comes_out_as_it_went_in_and_nothing_else_does(given: LeaderSays | MemberSays) -> None:
+def test_heartbeat_payloads_round_trip_and_malformed_ones_are_refused(given: LeaderSays | MemberSays) -> None:
     assert heartbeats.decode(type(given), given.encode()) == given
     values = msgpack.unpackb(given.encode())
     for wrong in ([*values, 1], values[:-1], [str(values[0]), *values[1:]], 5, [None] * len(values)):
@@ -97,7 +97,7 @@ def answers_to(cluster: Cluster, sender: str) -> list[list[object]]:
     [(B, Member("a", 99)), (Member("b", 99), A)],
     ids=["meant for another disk of mine", "from another disk than the member's"],
 )
-def test_a_message_of_another_incarnation_has_no_effect_and_is_answered(sender: Member, to: Member) -> None:
+def test_a_message_with_a_wrong_incarnation_gets_one_mismatch_reply(sender: Member, to: Member) -> None:
     cluster = Cluster("abc").start()
     replica = cluster["a"]
     frame = wire.encode_message(TimeoutNow(sender, to, 0, CLUSTER_ID))
@@ -115,7 +115,7 @@ def test_another_clusters_message_is_not_answered() -> None:
     assert cluster.frames == []
 
 
-def test_who_is_answered_knows_and_says_it() -> None:
+def test_a_mismatch_reply_makes_the_leader_warn() -> None:
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     leader.frames_received("b", [wire.pack(wire.MISMATCH, [CLUSTER_ID, 99, 1, 1])])
@@ -125,7 +125,7 @@ def test_who_is_answered_knows_and_says_it() -> None:
 
 
 @pytest.mark.simulation(seed=5)
-async def test_a_disk_that_comes_back_empty_takes_the_place_of_the_old_one_in_one_change(world: World) -> None:
+async def test_a_member_with_a_wiped_disk_replaces_its_old_incarnation(world: World) -> None:
     world.start_all()
     leader = await world.wait_for_leader()
     lost = next(node for node in world.nodes if node is not leader)
@@ -150,7 +150,7 @@ async def test_a_disk_that_comes_back_empty_takes_the_place_of_the_old_one_in_on
 
 
 @pytest.mark.simulation(seed=5)
-async def test_a_node_with_a_copied_identity_does_not_put_the_member_out_that_it_was_copied_from(world: World) -> None:
+async def test_a_copied_identity_cannot_replace_the_running_member(world: World) -> None:
     world.start_all()
     leader = await world.wait_for_leader()
     original = next(node for node in world.nodes if node is not leader)
@@ -162,7 +162,7 @@ async def test_a_node_with_a_copied_identity_does_not_put_the_member_out_that_it
 
 
 @pytest.mark.simulation(seed=6)
-async def test_a_restored_backup_is_taken_out_of_service_for_good_and_nothing_is_lost(world: World) -> None:
+async def test_a_member_on_a_restored_disk_halts_permanently_and_no_write_is_lost(world: World) -> None:
     world.start_all()
     leader = await world.wait_for_leader()
     old = next(node for node in world.nodes if node is not leader)
@@ -189,7 +189,7 @@ async def test_a_restored_backup_is_taken_out_of_service_for_good_and_nothing_is
         assert entry is not None and entry.value == b"2"
 
 
-def test_only_its_leader_takes_a_member_out_of_service() -> None:
+def test_a_member_accepts_an_exclusion_only_from_its_leader() -> None:
     cluster = Cluster("abc").start()
     cluster.elect("a")
     frame = wire.pack(wire.EXCLUDED, [CLUSTER_ID, 1, "an older copy"])
@@ -203,7 +203,7 @@ def test_only_its_leader_takes_a_member_out_of_service() -> None:
         load_member(cluster.nodes["c"].files, "/node")
 
 
-def test_two_copies_that_answer_in_turns_are_both_told() -> None:
+def test_a_cloned_member_is_halted_and_the_leader_warns() -> None:
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     copied = cluster["b"]
@@ -220,7 +220,7 @@ def test_two_copies_that_answer_in_turns_are_both_told() -> None:
     assert cluster.nodes["b"].files.exists("/node/halted")
 
 
-def test_a_copy_of_the_leader_is_named_by_those_that_hear_both_until_it_is_gone() -> None:
+def test_a_follower_warns_of_a_cloned_leader_until_the_clone_stops() -> None:
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     follower = cluster["b"]
@@ -264,7 +264,7 @@ def heartbeat_answers(cluster: Cluster, sender: str, to: str, *, hold_back: bool
     return gathered
 
 
-def test_what_was_said_to_one_leader_is_not_heard_by_the_next() -> None:
+def test_a_late_heartbeat_reply_after_a_transfer_causes_no_false_warning() -> None:
     cluster = Cluster("abc").start()
     cluster.elect("a")
     cluster.tick()  # b tells a how long its log is
@@ -292,7 +292,7 @@ def hand_over(cluster: Cluster, letter: str) -> None:
     assert cluster[letter].is_leader
 
 
-def test_a_heartbeat_of_one_leadership_says_nothing_of_an_earlier_one_of_the_same_member() -> None:
+def test_a_reelected_leader_sends_no_heartbeat_payload_from_its_earlier_term() -> None:
     cluster = Cluster("abc").start()
     cluster.elect("a")
     cluster.tick(3)
@@ -311,7 +311,7 @@ def test_a_heartbeat_of_one_leadership_says_nothing_of_an_earlier_one_of_the_sam
     assert [message.payload for message in sent if isinstance(message, Heartbeat)] == [b"", b""]
 
 
-def test_a_term_that_is_won_in_the_turn_of_a_tick_begins_with_round_one() -> None:
+def test_a_term_won_during_a_tick_starts_at_heartbeat_round_one() -> None:
     cluster = Cluster("abc").start()
     cluster.elect("a")
     cluster.tick(3)
@@ -335,7 +335,7 @@ def test_a_term_that_is_won_in_the_turn_of_a_tick_begins_with_round_one() -> Non
     assert winner.leadership is not None and winner.leadership.rounds.number == 1
 
 
-def test_a_late_copy_of_what_a_member_said_before_its_restart_is_no_second_process() -> None:
+def test_a_duplicate_reply_from_before_a_restart_is_not_reported_as_a_clone() -> None:
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     cluster.tick(3)
@@ -351,7 +351,7 @@ def test_a_late_copy_of_what_a_member_said_before_its_restart_is_no_second_proce
     assert len(copies) > 1 and not leader.trust.warnings
 
 
-def test_a_late_heartbeat_does_not_shorten_the_log_that_a_member_must_have_before_it_votes_again() -> None:
+def test_a_late_heartbeat_does_not_let_a_member_with_a_suspect_tail_vote_early() -> None:
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     early: list[bytes] = []

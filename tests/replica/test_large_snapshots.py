@@ -198,7 +198,7 @@ async def test_a_member_stays_stopped_if_a_small_snapshot_needs_a_missing_plugin
 
 
 @pytest.mark.simulation(seed=7)
-async def test_diverged_rows_are_replaced_in_the_same_way(world: World) -> None:
+async def test_a_resync_loads_a_large_snapshot_without_losing_writes(world: World) -> None:
     async with scene(world) as it:
         it.replica.applying.renew("tauraft.kv")
         await it.writer.submit(Put("before", b"skipped"))
@@ -220,7 +220,7 @@ async def test_a_loading_member_relays_the_stale_reads_that_it_cannot_answer(wor
 
 
 @pytest.mark.simulation(seed=8)
-async def test_a_watch_that_is_sending_the_state_begins_again_with_the_new_one(world: World) -> None:
+async def test_a_watch_gets_a_complete_state_if_a_snapshot_loads_while_it_is_sent(world: World) -> None:
     async with scene(world) as it, Roamer(world, "roamer", 600.0) as roamer:
         roamer.stays_with = it.node.peer_id
         await roamer.opened()
@@ -254,7 +254,7 @@ async def test_rows_that_do_not_match_the_digest_are_noticed_before_the_old_ones
 
 
 @pytest.mark.simulation(seed=10)
-async def test_a_row_that_its_class_refuses_stops_the_applying(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_row_that_fails_to_load_stops_the_replica(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     add = RowLoader.add
 
     def refuse(loader: RowLoader, name: str, *rows: Any) -> None:
@@ -285,7 +285,7 @@ async def test_a_snapshot_that_is_damaged_during_the_load_stops_the_member(
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_random_faults_break_no_promise_when_every_snapshot_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invariants_hold_under_random_faults_when_every_snapshot_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
     loads, discard_rows = [], Machine.discard_rows
 
     def counted(machine: Machine) -> list[Any]:

@@ -25,7 +25,7 @@ def test_a_new_cluster_is_at_the_newest_level_that_its_founders_know() -> None:
     assert report.held_back(cluster["a"]) == ""
 
 
-def test_one_member_with_max_level_keeps_all_at_it_until_it_starts_without() -> None:
+def test_max_level_on_one_member_caps_the_cluster_level_until_it_is_unset() -> None:
     cluster = Cluster("abc")
     cluster.nodes["c"].max_level = 1
     cluster.start().elect("a")
@@ -40,7 +40,7 @@ def test_one_member_with_max_level_keeps_all_at_it_until_it_starts_without() -> 
     assert levels_of(cluster) == {levels.NEWEST}
 
 
-def test_a_level_that_was_raised_is_kept_by_a_member_that_would_not_have_let_it_rise() -> None:
+def test_max_level_does_not_lower_a_level_that_was_already_raised() -> None:
     cluster = Cluster("abc").start()
     cluster.elect("a")
     cluster.tick(20)

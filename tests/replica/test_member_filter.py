@@ -46,7 +46,7 @@ def test_messages_from_a_non_member_have_no_effect(at: Member, forge: object) ->
     assert leader.is_leader
 
 
-def test_a_member_that_missed_a_change_of_members_hears_the_leader_which_it_brought() -> None:
+def test_a_member_accepts_a_leader_added_by_a_membership_change_that_it_missed() -> None:
     cluster = Cluster("abc", "de").start()
     leader = cluster.elect("a")
     cluster.drops = lambda sender, to, frame: "c" in (sender, to)
@@ -64,7 +64,7 @@ def test_a_member_that_missed_a_change_of_members_hears_the_leader_which_it_brou
     assert cluster["c"].raft.membership == cluster["d"].raft.membership
 
 
-def test_plugins_are_asked_about_what_another_member_forwards() -> None:
+def test_the_leader_authorizes_forwarded_commands() -> None:
     """The forwarding member may lack the plugin that forbids the command."""
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
@@ -84,7 +84,7 @@ def test_plugins_are_asked_about_what_another_member_forwards() -> None:
     assert leader.raft.last_index == last
 
 
-def test_members_are_asked_once_a_second_at_most_and_whom_they_name_is_heard_until_removed() -> None:
+def test_member_filter_rate_limits_queries_and_accepts_introduced_peers_until_removed() -> None:
     speakers = MemberFilter("a", Membership(frozenset({A, B})))
     assert speakers.whom_to_ask(0) == ["b"]
     assert speakers.whom_to_ask(ASK_EVERY_NS - 1) == []

@@ -90,11 +90,11 @@ class Line:
         return statistics.median(took)
 
 
-def test_a_put_takes_at_most_twice_as_long_beside_a_client_that_sends_large_ones_without_end() -> None:
+def test_a_stream_of_large_puts_at_most_doubles_another_clients_latency() -> None:
     alone_ns = Line().median_put_ns()
     assert Line().median_put_ns(Put("large", bytes(MIB))) <= 2 * alone_ns
 
 
-def test_a_put_takes_at_most_twice_as_long_beside_a_client_that_has_thousands_under_way() -> None:
+def test_thousands_of_puts_in_flight_at_most_double_another_clients_latency() -> None:
     alone_ns = Line().median_put_ns()
     assert Line().median_put_ns(Put("small", b"x"), at_once=5_000) <= 2 * alone_ns

@@ -33,18 +33,18 @@ def story() -> Story:
     return Story()
 
 
-def test_who_hears_nobody_ticks_once_in_a_heartbeat(story: Story) -> None:
+def test_the_pacer_ticks_once_per_heartbeat_interval_without_a_leader(story: Story) -> None:
     assert [story.at(beats) for beats in (0.5, 1, 1.2, 2.1, 3)] == [0, 1, 0, 1, 1]
 
 
-def test_a_stall_owes_one_tick(story: Story) -> None:
+def test_a_long_stall_counts_as_one_tick(story: Story) -> None:
     assert story.at(1) == 1
     assert story.at(8.3) == 1
     assert story.next_at == pytest.approx(8.8)
     assert story.at(8.8) == 1
 
 
-def test_what_an_idle_leader_slept_on_purpose_counts_in_full(story: Story) -> None:
+def test_an_idle_leaders_planned_sleep_counts_as_several_ticks(story: Story) -> None:
     story.may_idle = True
     assert story.at(1) == 1
     assert story.next_at == 3
@@ -68,7 +68,7 @@ def test_a_follower_whose_leader_is_silent_ticks_by_itself(story: Story) -> None
     assert story.at(3.45) == 1
 
 
-def test_a_follower_of_an_idle_leader_waits_longer_and_counts_what_it_waited(story: Story) -> None:
+def test_a_follower_of_an_idle_leader_waits_longer_and_counts_the_skipped_ticks(story: Story) -> None:
     assert story.at(0.95, heard=True) == 1
     assert story.at(2.45) == 1
     assert story.at(2.95, heard=True) == 0, "it ticked just before, and waits for the next"
@@ -77,13 +77,13 @@ def test_a_follower_of_an_idle_leader_waits_longer_and_counts_what_it_waited(sto
     assert story.at(7.95) == 3
 
 
-def test_heartbeats_that_come_too_often_are_no_ticks(story: Story) -> None:
+def test_heartbeats_that_arrive_too_early_do_not_count_as_ticks(story: Story) -> None:
     assert story.at(1, heard=True) == 1
     assert [story.at(beats, heard=True) for beats in (1.1, 1.5, 1.8)] == [0, 0, 0]
     assert story.at(1.9, heard=True) == 1
 
 
-def test_who_is_alone_ticks_twice_in_an_election_and_once_a_peer_is_there_within_a_heartbeat(story: Story) -> None:
+def test_a_lone_member_ticks_slowly_until_a_peer_appears(story: Story) -> None:
     story.pacer.set_alone(True, 0)
     story.may_idle = True
     assert story.at(1) == 1

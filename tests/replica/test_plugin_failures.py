@@ -157,7 +157,7 @@ def alice_expires(replica: Harness) -> int:
 
 
 @pytest.mark.parametrize("how", EVERYTHING)
-def test_whatever_a_timer_raises_is_undone_and_it_does_not_fire_again(how: str) -> None:
+def test_a_timer_that_raises_is_rolled_back_and_does_not_fire_again(how: str) -> None:
     replica = Harness(Clumsy)
     alice = replica.open()
     alice.run(Soon(how))
@@ -167,7 +167,7 @@ def test_whatever_a_timer_raises_is_undone_and_it_does_not_fire_again(how: str) 
 
 
 @pytest.mark.parametrize("how", EVERYTHING)
-def test_whatever_a_withdrawal_or_a_sessions_end_raises_ends_them_all_the_same(how: str) -> None:
+def test_withdrawal_and_session_end_complete_even_if_their_handlers_raise(how: str) -> None:
     replica = Harness(Clumsy)
     alice, bob = replica.open(), replica.open()
     waits = alice.run(Stay(how))
@@ -180,7 +180,7 @@ def test_whatever_a_withdrawal_or_a_sessions_end_raises_ends_them_all_the_same(h
 
 
 @pytest.mark.parametrize("levels", [100, 600, 880, 940, 985, 2_000])
-def test_how_deep_a_handler_may_recurse_does_not_depend_on_who_called_the_replica(levels: int) -> None:
+def test_a_handlers_recursion_limit_does_not_depend_on_the_callers_stack_depth(levels: int) -> None:
     answers, states = set(), set()
     for frames in (0, 150, 400):
         replica = Harness(Clumsy)
@@ -214,7 +214,7 @@ class Deep(FSM, name="test.deep", version=1):
         below(command.frames, lambda: self.rows.__setitem__(0, row))
 
 
-def test_a_write_near_the_end_of_the_stack_succeeds_whoever_called_the_replica() -> None:
+def test_a_write_near_the_recursion_limit_succeeds_from_a_deep_caller() -> None:
     replica = Harness(Deep)
     alice = replica.open()
     free_frames = sys.getrecursionlimit() - len(inspect.stack(0)) - 100
@@ -223,7 +223,7 @@ def test_a_write_near_the_end_of_the_stack_succeeds_whoever_called_the_replica()
         assert below(100, partial(alice.run, WriteDeep(frames))).value is None
 
 
-def test_what_runs_out_of_stack_leaves_no_scope_open() -> None:
+def test_a_command_that_overflows_the_stack_is_rolled_back() -> None:
     replica = Harness(Clumsy)
     alice = replica.open()
     alice.run(Descend(3))
@@ -233,12 +233,12 @@ def test_what_runs_out_of_stack_leaves_no_scope_open() -> None:
     assert list(replica.fsm(Clumsy).rows) == [0, 1, 2, 3]
 
 
-def test_a_query_that_leaves_with_system_exit_does_not_take_the_engine_along() -> None:
+def test_system_exit_in_a_query_becomes_a_runtime_error() -> None:
     with pytest.raises(RuntimeError, match="SystemExit"):
         Harness(Clumsy).query(Leave())
 
 
-def test_what_a_handler_raised_is_in_the_log_with_its_traceback_once_for_each_place(
+def test_a_handlers_traceback_is_logged_once_per_location(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The caller gets only the exception's name, so the plugin's author needs the traceback to find the bug."""
@@ -263,7 +263,7 @@ class ClumsyV2(FSM, name=NAME, version=2):
     descend = Clumsy.descend
 
 
-def test_timers_and_waits_of_a_message_that_a_later_version_dropped_are_over() -> None:
+def test_an_upgrade_that_drops_a_message_ends_its_timers_and_waits() -> None:
     """Logs of level 3 may contain such an upgrade. From level 4 on, it is refused until they have ended."""
     states = set()
     for knows_them in (True, False):

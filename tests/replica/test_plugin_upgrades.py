@@ -37,7 +37,7 @@ def activate(replica: Harness, next_version: type[FSM]) -> None:
     replica.system(Activate(NAME, version, digest))
 
 
-def test_rows_go_over_and_what_is_dropped_can_be_read_by_the_upgrade() -> None:
+def test_an_upgrade_keeps_rows_and_can_read_dropped_tables() -> None:
     replica = upgraded(Wise, "a", "b")
     alice = replica.open()
     assert alice.run(Add("a")).value == 2
@@ -50,7 +50,7 @@ def test_rows_go_over_and_what_is_dropped_can_be_read_by_the_upgrade() -> None:
 
 
 @pytest.mark.parametrize("next_version", [Forgetful, Picky])
-def test_an_upgrade_that_fails_when_it_is_activated_is_undone_and_on_record(next_version: type[FSM]) -> None:
+def test_an_upgrade_that_fails_on_activation_is_rolled_back_and_recorded(next_version: type[FSM]) -> None:
     replica = upgraded(next_version, "a", "b")
     twin = Harness(Tally)
     alice, of_twin = replica.open(), twin.open()
@@ -67,7 +67,7 @@ def test_an_upgrade_that_fails_when_it_is_activated_is_undone_and_on_record(next
     assert replica.open().run(Add("b")).value == 3
 
 
-def test_a_result_of_an_earlier_trial_counts_for_nothing() -> None:
+def test_a_result_of_an_earlier_trial_is_ignored() -> None:
     replica = Harness(Tally)
     replica.registry.add(Wise)
     ((_, version, digest),) = [one for one in replica.registry.supported() if one[1] == 2]

@@ -32,19 +32,19 @@ def take(queue: ProposalQueue, cost_ns: dict[type, int]) -> int:
     return len(messages)
 
 
-def test_a_batch_of_slow_commands_is_small_from_the_first_on() -> None:
+def test_batches_of_slow_commands_are_small_from_the_start() -> None:
     queue = queue_of(*[Barrier()] * 100)
     sizes = [take(queue, {Barrier: 50 * MILLISECOND_NS}) for _ in range(3)]
     assert sizes == [BATCH_NS // MILLISECOND_NS, 1, 1]
 
 
-def test_quick_commands_fill_a_batch_as_soon_as_they_are_known() -> None:
+def test_fast_commands_fill_a_batch_once_their_cost_is_measured() -> None:
     queue = queue_of(*[Barrier()] * (2 * MAX_BATCH_ITEMS))
     sizes = [take(queue, {Barrier: 10_000}) for _ in range(2)]
     assert sizes == [BATCH_NS // MILLISECOND_NS, MAX_BATCH_ITEMS]
 
 
-def test_what_is_slow_is_told_from_what_was_with_it() -> None:
+def test_cost_estimates_separate_slow_and_fast_commands_of_one_batch() -> None:
     costs = {Barrier: 10_000, Tick: 10 * MILLISECOND_NS}
     queue = queue_of(*[Barrier(), Tick()] * 50, *[Barrier()] * 3_000)
     sizes = []
@@ -53,20 +53,20 @@ def test_what_is_slow_is_told_from_what_was_with_it() -> None:
     assert max(sizes[:10]) <= BATCH_NS // MILLISECOND_NS and MAX_BATCH_ITEMS in sizes
 
 
-def test_large_commands_are_not_taken_to_be_as_quick_as_small_ones_of_their_type() -> None:
+def test_large_commands_do_not_inherit_the_cost_estimate_of_small_ones() -> None:
     queue = queue_of(*[Barrier()] * 20)
     take(queue, {Barrier: 10_000})
     queue.add([Item(1, number, 1, 0, bytes(30_000), Barrier()) for number in range(100, 110)])
     assert [take(queue, {Barrier: 100 * MILLISECOND_NS}) for _ in range(3)] == [1, 1, 1]
 
 
-def test_large_commands_that_are_quick_share_an_entry_as_soon_as_that_is_known() -> None:
+def test_fast_large_commands_share_an_entry_once_their_cost_is_measured() -> None:
     queue = ProposalQueue()
     queue.add([Item(1, number, 1, 0, bytes(30_000), Barrier()) for number in range(1, 11)])
     assert [take(queue, {Barrier: 10_000}) for _ in range(2)] == [1, 9]
 
 
-def test_one_command_does_not_stand_behind_the_thousands_of_another_session() -> None:
+def test_a_command_does_not_queue_behind_another_sessions_backlog() -> None:
     queue = queue_of(*[Barrier()] * 5_000)
     take(queue, {Barrier: 10_000})
     queue.add(items_of(Barrier(), session=2))
@@ -77,7 +77,7 @@ def test_one_command_does_not_stand_behind_the_thousands_of_another_session() ->
     assert of_first == sorted(of_first), "each session's commands keep their order"
 
 
-def test_what_waits_for_the_log_waits_here_while_that_has_enough_to_do() -> None:
+def test_the_queue_holds_commands_back_while_enough_entries_are_in_flight() -> None:
     queue = queue_of(*[Barrier()] * 10_000)
     take(queue, {Barrier: 20_000})
     entries = 0
@@ -91,7 +91,7 @@ def test_what_waits_for_the_log_waits_here_while_that_has_enough_to_do() -> None
     assert queue.take(0)
 
 
-def test_over_a_long_way_more_is_under_way() -> None:
+def test_high_latency_allows_more_entries_in_flight() -> None:
     queue = queue_of(*[Barrier()] * 10_000)
     far_ns = 100 * MILLISECOND_NS
     first = [item.message for item in queue.take(0)]
@@ -102,7 +102,7 @@ def test_over_a_long_way_more_is_under_way() -> None:
     assert entries > 8
 
 
-def test_what_the_log_did_not_take_keeps_its_place() -> None:
+def test_a_batch_that_was_not_proposed_returns_to_the_front_of_the_queue() -> None:
     queue = queue_of(*[Barrier()] * 100)
     batch = queue.take(0)
     queue.not_proposed(batch)
@@ -114,7 +114,7 @@ def large_items(count: int, *, session: int) -> list[Item]:
     return [Item(session, number, 1, 0, bytes(MIB), Barrier()) for number in range(1, count + 1)]
 
 
-def test_who_is_alone_has_several_large_commands_under_way() -> None:
+def test_a_lone_session_may_have_several_large_commands_in_flight() -> None:
     queue = ProposalQueue()
     queue.add(large_items(10, session=1))
     entries = 0
@@ -123,7 +123,7 @@ def test_who_is_alone_has_several_large_commands_under_way() -> None:
     assert entries > 1
 
 
-def test_beside_others_one_large_command_is_under_way_and_then_none_for_twice_as_long_as_it_took() -> None:
+def test_under_contention_large_commands_pause_for_twice_their_duration() -> None:
     queue = queue_of(Barrier(), session=2)
     queue.add(large_items(10, session=1))
     queue.add(large_items(10, session=3))
@@ -138,7 +138,7 @@ def test_beside_others_one_large_command_is_under_way_and_then_none_for_twice_as
     assert [item.session for item in queue.take(60 * MILLISECOND_NS)] == [3]
 
 
-def test_beside_others_a_session_fills_the_log_with_a_few_milliseconds_of_work() -> None:
+def test_under_contention_a_session_has_few_milliseconds_of_work_in_flight() -> None:
     queue = queue_of(*[Barrier()] * 10_000)
     take(queue, {Barrier: 20_000})
     queue.add(items_of(Barrier(), session=2))
@@ -159,15 +159,15 @@ def size_beside(session: int) -> int:
     return len(batch)
 
 
-def test_who_writes_again_and_again_beside_a_crowd_that_came_long_ago_never_waits_for_a_long_entry() -> None:
+def test_a_steady_writer_keeps_the_entries_of_an_old_backlog_short() -> None:
     assert size_beside(2) == SHARED_NS // 20_000
 
 
-def test_the_systems_commands_make_no_entry_of_a_lone_session_smaller() -> None:
+def test_system_commands_do_not_shrink_a_lone_sessions_batches() -> None:
     assert size_beside(0) == BATCH_NS // 20_000
 
 
-def test_how_slow_a_kind_is_is_not_learnt_from_its_largest() -> None:
+def test_a_large_command_does_not_raise_the_cost_estimate_of_small_ones() -> None:
     queue = queue_of(*[Barrier()] * 100)
     take(queue, {Barrier: 10_000})
     queue.add(large_items(1, session=1))
@@ -178,7 +178,7 @@ def test_how_slow_a_kind_is_is_not_learnt_from_its_largest() -> None:
     assert len(queue.take(0)) == MAX_BATCH_ITEMS
 
 
-def test_after_a_large_command_that_an_election_held_up_others_do_not_wait_as_long() -> None:
+def test_the_pause_after_a_delayed_large_command_is_capped_at_one_second() -> None:
     queue = queue_of(Barrier(), session=2)
     take(queue, {Barrier: MILLISECOND_NS})
     queue.add(large_items(2, session=1))
@@ -190,7 +190,7 @@ def test_after_a_large_command_that_an_election_held_up_others_do_not_wait_as_lo
     assert queue.resumes_ns == ended_ns + 1_000 * MILLISECOND_NS
 
 
-def test_a_command_that_takes_longer_than_the_log_counts_as_shared_is_still_followed_by_a_pause() -> None:
+def test_a_large_command_that_outlasts_the_contention_window_still_causes_a_pause() -> None:
     queue = queue_of(Barrier(), session=2)
     take(queue, {Barrier: MILLISECOND_NS})
     queue.add(large_items(2, session=1))
@@ -201,7 +201,7 @@ def test_a_command_that_takes_longer_than_the_log_counts_as_shared_is_still_foll
     assert queue.take(queue.resumes_ns)
 
 
-def test_the_pause_after_a_large_command_does_not_hang_on_one_that_was_held_up_before() -> None:
+def test_the_pause_after_a_large_command_ignores_earlier_delays() -> None:
     queue = queue_of(Barrier(), session=2)
     take(queue, {Barrier: MILLISECOND_NS})
     queue.add(large_items(3, session=1))
@@ -217,7 +217,7 @@ def test_the_pause_after_a_large_command_does_not_hang_on_one_that_was_held_up_b
     assert queue.take(now_ns)
 
 
-def test_a_large_command_goes_on_after_several_whatever_rounding_leaves_of_them() -> None:
+def test_rounding_errors_in_the_cost_in_flight_do_not_block_large_commands() -> None:
     queue = queue_of(Barrier())
     queue.take(0)
     queue.took([Barrier()], 0, 33_331)
@@ -235,7 +235,7 @@ def test_a_large_command_goes_on_after_several_whatever_rounding_leaves_of_them(
     assert taken and len(taken[0].payload) > MIB // 2
 
 
-def test_a_session_whose_commands_are_never_all_taken_does_not_keep_others_waiting() -> None:
+def test_a_session_with_a_partly_taken_backlog_does_not_starve_others() -> None:
     queue = queue_of(Barrier(), session=2)
     take(queue, {Barrier: 300_000})
     queue.add([Item(1, number, 1, 0, bytes(32_000), Barrier()) for number in range(1, 41)])
@@ -244,7 +244,7 @@ def test_a_session_whose_commands_are_never_all_taken_does_not_keep_others_waiti
     assert queue.take(0)[0].session == 2
 
 
-def test_sessions_that_have_to_wait_for_a_pause_keep_their_turns() -> None:
+def test_sessions_held_back_by_a_pause_are_not_starved() -> None:
     """Meanwhile, another session sends enough commands to fill every entry."""
     queue, now_ns = queue_of(Barrier(), session=5), 0
     take(queue, {Barrier: 20_000})
@@ -263,7 +263,7 @@ def test_sessions_that_have_to_wait_for_a_pause_keep_their_turns() -> None:
     assert all(sum(session in entry for entry in entries) > 3 for session in waiting), entries
 
 
-def test_beside_large_commands_a_heavy_entry_has_as_many_small_ones_as_otherwise() -> None:
+def test_queued_large_commands_do_not_shrink_a_batch_of_small_ones() -> None:
     queue = queue_of(Barrier(), session=3)
     take(queue, {Barrier: 20_000})
     queue.add(items_of(*[Barrier()] * 5_000, session=1))
@@ -274,7 +274,7 @@ def test_beside_large_commands_a_heavy_entry_has_as_many_small_ones_as_otherwise
     assert [item.session for item in queue.take(100 * MILLISECOND_NS)] == [2], "it has kept its turn"
 
 
-def test_many_commands_of_the_system_wait_for_no_pause() -> None:
+def test_system_commands_are_never_paused() -> None:
     queue = queue_of(Barrier(), session=1)
     queue.add([Item(0, 0, 0, 0, b"", KeepAlive(((number, 1),))) for number in range(1_000)])
     queue.add(items_of(Barrier(), session=2))
@@ -285,7 +285,7 @@ def test_many_commands_of_the_system_wait_for_no_pause() -> None:
     assert not len(queue), "however many there are"
 
 
-def test_over_a_long_way_a_session_with_thousands_of_commands_gets_its_third_beside_others() -> None:
+def test_a_bulk_session_keeps_a_share_of_throughput_at_high_latency() -> None:
     queue, way_ns, cost_ns = queue_of(Barrier(), session=2), 150 * MILLISECOND_NS, 20_000
     queue.take(0)
     queue.took([Barrier()], way_ns, way_ns + cost_ns)
@@ -304,7 +304,7 @@ def test_over_a_long_way_a_session_with_thousands_of_commands_gets_its_third_bes
     assert done > 1_000 * MILLISECOND_NS // cost_ns // 5
 
 
-def test_what_is_proposed_again_while_it_waits_is_not_there_twice() -> None:
+def test_a_retried_proposal_is_not_queued_twice() -> None:
     """A replica retries an unanswered proposal after a second, unaware that the first copy is still queued."""
     queue = queue_of(*[Barrier()] * 5_000)
     queue.add(items_of(*[Barrier()] * 5_000, session=1))
@@ -316,7 +316,7 @@ def test_what_is_proposed_again_while_it_waits_is_not_there_twice() -> None:
 
 
 @pytest.mark.parametrize(("count", "size_bytes"), [(10_000, 0), (8, MIB)])
-def test_where_several_sessions_send_all_they_can_there_is_room_for_another_one(count: int, size_bytes: int) -> None:
+def test_several_flooding_sessions_leave_queue_capacity_for_another(count: int, size_bytes: int) -> None:
     queue = ProposalQueue()
     for session in range(1, 6):
         for number in range(1, count + 1):

@@ -47,7 +47,7 @@ class Callers:
             done(index)
 
 
-def test_those_that_come_together_are_one_question() -> None:
+def test_concurrent_reads_share_one_read_index_request() -> None:
     callers = Callers()
     callers.read("a", "b")
     first = callers.ask()
@@ -60,7 +60,7 @@ def test_those_that_come_together_are_one_question() -> None:
     assert callers.told == [("c", 8), ("a", 7), ("b", 7)]
 
 
-def test_a_lost_question_is_asked_again_and_its_late_answer_is_nobodys() -> None:
+def test_a_lost_read_index_request_is_retried_and_its_late_reply_ignored() -> None:
     callers = Callers()
     callers.read("a")
     lost = callers.ask()
@@ -76,7 +76,7 @@ def test_a_lost_question_is_asked_again_and_its_late_answer_is_nobodys() -> None
     assert callers.told == [("a", 6)]
 
 
-def test_without_a_leader_those_that_wait_are_told_and_questions_under_way_go_on() -> None:
+def test_losing_the_leader_fails_queued_reads_but_not_those_in_flight() -> None:
     callers = Callers()
     callers.read("a")
     asked = callers.ask()
@@ -90,7 +90,7 @@ def test_without_a_leader_those_that_wait_are_told_and_questions_under_way_go_on
 
 
 @pytest.mark.parametrize("next_leader", [Member("b", 2), Member("a", 1)], ids=["another", "the same, elected again"])
-def test_the_next_leader_is_asked_at_once_what_the_last_one_was(next_leader: Member) -> None:
+def test_pending_reads_are_resent_to_a_new_leader_at_once(next_leader: Member) -> None:
     callers = Callers()
     callers.read("a")
     lost = callers.ask()
@@ -105,7 +105,7 @@ def test_the_next_leader_is_asked_at_once_what_the_last_one_was(next_leader: Mem
     assert callers.told == [("a", 6)]
 
 
-def test_giving_up_tells_each_once() -> None:
+def test_give_up_fails_each_pending_read_once() -> None:
     callers = Callers()
     callers.read("a")
     asked = callers.ask()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tauraft.replica.refused_peers import KEPT_S, MOST, Refusals
 
 
-def test_a_refusal_says_how_old_it_is_and_is_forgotten() -> None:
+def test_a_refusal_shows_its_age_and_expires() -> None:
     now_s = 0
     refusals = Refusals(lambda: now_s * 10**9)
     refusals.note("peer", "another key", lambda peer_id: False)
@@ -17,7 +17,7 @@ def test_a_refusal_says_how_old_it_is_and_is_forgotten() -> None:
     assert refusals.texts() == []
 
 
-def test_strangers_do_not_push_out_members() -> None:
+def test_refusals_of_non_members_do_not_evict_those_of_members() -> None:
     refusals = Refusals(lambda: 0)
     for peer_id in ("member", *map(str, range(2 * MOST))):
         refusals.note(peer_id, peer_id, lambda peer_id: peer_id == "member")

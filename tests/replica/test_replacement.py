@@ -33,7 +33,7 @@ def without(cluster: Cluster, *letters: str) -> None:
     cluster.drops = lambda sender, to, frame: sender in letters or to in letters
 
 
-def test_a_learner_votes_in_the_place_of_a_dead_voter_which_comes_back_as_a_learner() -> None:
+def test_a_learner_replaces_a_dead_voter_which_returns_as_a_learner() -> None:
     cluster, leader = with_learners(D)
     without(cluster, "c")
     cluster.tick(DEAD_AFTER - 30)
@@ -48,7 +48,7 @@ def test_a_learner_votes_in_the_place_of_a_dead_voter_which_comes_back_as_a_lear
     assert cluster["c"].raft.membership.voters == {A, B, D}
 
 
-def test_a_voter_that_is_heard_now_and_then_stays_one() -> None:
+def test_an_intermittently_reachable_voter_is_not_replaced() -> None:
     cluster, leader = with_learners(D)
     for _ in range(6):
         without(cluster, "c")
@@ -58,7 +58,7 @@ def test_a_voter_that_is_heard_now_and_then_stays_one() -> None:
     assert leader.raft.membership.voters == {A, B, C}
 
 
-def test_a_member_without_a_vote_that_nobody_hears_is_removed_in_the_end() -> None:
+def test_a_long_unreachable_learner_is_removed() -> None:
     cluster, leader = with_learners(D, E)
     for node in cluster.nodes.values():
         node.replica.membership_upkeep._forget_after_ns = 2 * DEAD_AFTER_NS
@@ -71,7 +71,7 @@ def test_a_member_without_a_vote_that_nobody_hears_is_removed_in_the_end() -> No
     assert not leader.raft.membership.learners and leader.raft.membership.voters == {A, B, E}
 
 
-def test_a_leader_that_was_stopped_does_not_take_the_others_for_silent() -> None:
+def test_a_leaders_own_pause_does_not_count_as_other_members_absence() -> None:
     cluster, leader = with_learners(D)
     for node in cluster.nodes.values():
         node.replica.membership_upkeep._forget_after_ns = 2 * DEAD_AFTER_NS
@@ -81,7 +81,7 @@ def test_a_leader_that_was_stopped_does_not_take_the_others_for_silent() -> None
     assert upkeep.change(now_ns + 3 * DEAD_AFTER_NS) is None
 
 
-def test_a_learner_that_is_away_or_behind_takes_nobodys_place() -> None:
+def test_an_unreachable_learner_does_not_replace_a_dead_voter() -> None:
     cluster, leader = with_learners(D)
     without(cluster, "c", "d")
     cluster.tick(2 * DEAD_AFTER)
@@ -112,7 +112,7 @@ def test_of_two_dead_voters_the_second_is_replaced_half_a_minute_after_the_first
     assert leader.raft.membership.voters == {A, B, C, D, E}
 
 
-def test_who_shares_no_disk_with_the_other_voters_is_preferred() -> None:
+def test_replacement_prefers_a_learner_that_shares_no_disk_with_a_voter() -> None:
     cluster, leader = with_learners(D, E)
     for letter, disk in (("a", "x"), ("b", "y"), ("c", "z"), ("d", "x"), ("e", "w")):
         cluster[letter].upkeep.whereabouts = Whereabouts((), letter, f"machine of {disk}", disk)

@@ -72,13 +72,13 @@ def crashed_before_the_reset(tail_term: int, tail_to: int) -> Cluster:
 
 
 @pytest.mark.parametrize("tail_to", [4, 8, 12], ids=["shorter", "as long", "longer"])
-def test_a_log_that_parts_from_a_snapshot_that_had_arrived_is_reset_at_it(tail_to: int) -> None:
+def test_a_restart_resets_a_log_that_conflicts_with_the_received_snapshot(tail_to: int) -> None:
     raft = crashed_before_the_reset(tail_term=2, tail_to=tail_to).nodes["b"].start().raft
     assert (raft.log.last_index, raft.log.last_term, raft.log.applied) == (8, 3, 8)
     assert raft.term >= 3, "it knows of term 3, and must not campaign in it"
 
 
-def test_a_log_that_agrees_with_a_snapshot_that_had_arrived_keeps_what_follows() -> None:
+def test_a_restart_keeps_a_log_that_matches_the_received_snapshot() -> None:
     raft = crashed_before_the_reset(tail_term=3, tail_to=12).nodes["b"].start().raft
     assert (raft.log.last_index, raft.log.applied) == (12, 8)
 
@@ -111,7 +111,7 @@ def test_a_snapshot_that_was_reaped_while_it_was_fetched_is_replaced_by_a_newer_
     assert cluster["c"].applied_index == leader.applied_index
 
 
-def test_a_replica_that_renews_its_state_applies_nothing_twice() -> None:
+def test_a_resyncing_replica_applies_no_entry_twice() -> None:
     """The replica gets the leader's snapshot before it learns that the snapshot's last entries are committed."""
     cluster = Cluster("abc").start()
     leader, late = cluster.elect("a"), cluster["c"]
@@ -136,7 +136,7 @@ def test_a_replica_that_renews_its_state_applies_nothing_twice() -> None:
     assert (late.machine.applied_index, late.machine.revision) == (leader.applied_index, leader.machine.revision)
 
 
-def test_a_replica_that_was_renewed_sends_others_what_it_was_given() -> None:
+def test_a_resynced_replica_offers_the_leaders_snapshot_and_not_its_own() -> None:
     """The replica must not send its own earlier snapshot, which holds the diverged rows."""
     cluster = Cluster("abc").start()
     leader, renewed = cluster.elect("a"), cluster["c"]
@@ -201,7 +201,7 @@ def test_learners_that_catch_up_during_a_transfer_are_promoted_after_it() -> Non
 # Ticks and timing.
 
 
-def test_changes_of_membership_let_no_more_ticks_pass_than_time_did() -> None:
+def test_membership_changes_cause_no_extra_ticks() -> None:
     cluster = Cluster("abc").start()
     cluster.elect("a")
     follower = cluster["b"]
@@ -218,7 +218,7 @@ def test_changes_of_membership_let_no_more_ticks_pass_than_time_did() -> None:
     assert ticks <= 1, "a voter that restarted waits in ticks, and a leader judges its quorum by them"
 
 
-def test_who_has_much_to_catch_up_with_does_it_in_turns_of_some_milliseconds() -> None:
+def test_a_lagging_follower_applies_its_backlog_over_several_turns() -> None:
     """If the engine's loop blocked while applying the whole backlog, the replica would miss heartbeats."""
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
@@ -246,7 +246,7 @@ def test_who_has_much_to_catch_up_with_does_it_in_turns_of_some_milliseconds() -
     assert late.machine.tables.digest() == leader.machine.tables.digest()
 
 
-def test_what_a_dead_leader_had_sent_does_not_make_it_the_leader_again() -> None:
+def test_queued_frames_from_a_disconnected_leader_do_not_reinstate_it() -> None:
     """A busy follower learns that the leader's connection has closed before it has processed all frames from it."""
     cluster = Cluster("abc").start()
     leader, follower = cluster.elect("a"), cluster["b"]
@@ -258,7 +258,7 @@ def test_what_a_dead_leader_had_sent_does_not_make_it_the_leader_again() -> None
     assert follower.raft.leader is None
 
 
-def test_where_a_member_is_now_is_told_to_the_transport(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_members_new_address_is_passed_to_the_transport(monkeypatch: pytest.MonkeyPatch) -> None:
     """This includes addresses in the log at a restart. Otherwise the replica would use those from its last snapshot."""
     cluster = Cluster("ab").start()
     cluster.elect("a")
@@ -275,7 +275,7 @@ def test_where_a_member_is_now_is_told_to_the_transport(monkeypatch: pytest.Monk
     assert told["b"] == ("/ip4/10.0.0.9/tcp/4001",)
 
 
-def test_a_keepalive_goes_with_the_next_heartbeat_or_the_next_command() -> None:
+def test_a_keepalive_is_batched_with_the_next_heartbeat_or_command() -> None:
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     cluster.tick(2)
@@ -304,7 +304,7 @@ def test_a_keepalive_goes_with_the_next_heartbeat_or_the_next_command() -> None:
     assert log.last_index == end + 3, "a session that lasts a second cannot wait for a heartbeat"
 
 
-def test_who_is_alone_has_no_heartbeat_for_a_keepalive_to_go_with() -> None:
+def test_a_lone_voter_appends_a_keepalive_at_once() -> None:
     leader = Cluster("a").start().elect("a")
     leader.membership_applied(leader.raft.membership)
     end = leader.raft.log.last_index
@@ -313,7 +313,7 @@ def test_who_is_alone_has_no_heartbeat_for_a_keepalive_to_go_with() -> None:
     assert leader.raft.log.last_index == end + 1
 
 
-def test_who_is_alone_no_more_ticks_within_a_heartbeat() -> None:
+def test_a_lone_voter_ticks_within_a_heartbeat_once_a_peer_is_added() -> None:
     cluster = Cluster("a").start()
     leader = cluster.elect("a")
     leader.membership_applied(leader.raft.membership)
@@ -360,7 +360,7 @@ def test_who_is_alone_no_more_ticks_within_a_heartbeat() -> None:
         "a reply of one number",
     ],
 )
-def test_a_frame_that_no_honest_replica_sends_is_dropped_and_stops_nobody(frame: bytes) -> None:
+def test_a_malformed_frame_does_not_stop_the_leader(frame: bytes) -> None:
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     leader.frames_received("b", [frame])
@@ -371,7 +371,7 @@ def test_a_frame_that_no_honest_replica_sends_is_dropped_and_stops_nobody(frame:
 # Who may attach to a session (SAFETY 34).
 
 
-def test_who_may_attach_to_a_session_knows_its_secret_and_is_its_peer() -> None:
+def test_may_attach_requires_the_sessions_secret_and_peer_id() -> None:
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     secret = b"s" * 32
@@ -387,7 +387,7 @@ def test_who_may_attach_to_a_session_knows_its_secret_and_is_its_peer() -> None:
         assert not replica.may_attach(session.id + 1, secret, "peer")
 
 
-def test_a_leader_that_leads_again_does_not_take_its_older_entries_for_new_ones() -> None:
+def test_a_reelected_leader_does_not_measure_latency_with_its_older_entries() -> None:
     """Otherwise the leader would underestimate the round-trip time, and keep too few entries in flight."""
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
@@ -411,7 +411,7 @@ def test_a_leader_that_leads_again_does_not_take_its_older_entries_for_new_ones(
     assert leader.proposer.queue._least_delay_ns >= 2 * way_ns
 
 
-def test_a_timer_that_falls_due_behind_an_entry_is_proposed_in_the_turn_that_applies_that(monkeypatch) -> None:
+def test_a_timer_due_during_replication_is_proposed_as_soon_as_the_entry_is_applied(monkeypatch) -> None:
     cluster = Cluster("abc").start()
     a, clock = cluster.elect("a"), cluster.clock
     cluster.tick(10)

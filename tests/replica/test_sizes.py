@@ -103,7 +103,7 @@ def fill(replica: Harness) -> None:
         session.run(Add(bytes(MIB)))
 
 
-def test_a_row_grows_to_its_limit_and_a_command_that_would_pass_it_changes_nothing() -> None:
+def test_a_command_that_exceeds_the_row_size_limit_changes_nothing() -> None:
     replica = Harness(Shelf)
     fill(replica)
     shelf, session = replica.fsm(Shelf), replica.open()
@@ -115,7 +115,7 @@ def test_a_row_grows_to_its_limit_and_a_command_that_would_pass_it_changes_nothi
     assert len(replica.fsm(Shelf).rows["row"]) == before[0]
 
 
-def test_an_answer_that_fits_no_message_undoes_its_command() -> None:
+def test_a_command_with_an_oversized_answer_is_rolled_back() -> None:
     replica = Harness(Shelf)
     fill(replica)
     session = replica.open()
@@ -124,14 +124,14 @@ def test_an_answer_that_fits_no_message_undoes_its_command() -> None:
     assert len(session.run(Take()).value) == MAX_ROW_BYTES // MIB * MIB, "it is still there"
 
 
-def test_a_query_is_refused_an_answer_that_fits_no_message() -> None:
+def test_an_oversized_query_answer_raises_too_large() -> None:
     replica = Harness(Shelf)
     fill(replica)
     with pytest.raises(TooLarge):
         encode_answer(Look(2), replica.query(Look(2)))
 
 
-def test_the_parts_of_a_transaction_answer_with_no_more_than_fits_one_message() -> None:
+def test_a_transaction_whose_answers_together_are_too_large_is_rolled_back() -> None:
     replica = Harness(KeyValue)
     session = replica.open()
     for number in range(8):
@@ -174,7 +174,7 @@ def test_a_command_over_the_limit_is_refused_before_the_log() -> None:
         cluster["a"].propose([Item(session, 1, 0, 0, payload + bytes(200))])
 
 
-def test_what_a_follower_has_to_forward_goes_in_frames_that_can_be_sent() -> None:
+def test_a_follower_splits_forwarded_commands_to_fit_the_frame_limit() -> None:
     """The follower's clients submit fourteen values of 1 MiB at once, which is too much for one frame."""
     cluster = Cluster("abc").start()
     cluster.elect("a")
@@ -196,7 +196,7 @@ def test_what_a_follower_has_to_forward_goes_in_frames_that_can_be_sent() -> Non
         assert isinstance(stored, tuple) and stored.kind is AnswerKind.VALUE
 
 
-def test_what_a_leader_has_queued_is_forwarded_in_frames_that_can_be_sent_when_it_leads_no_more() -> None:
+def test_a_deposed_leader_forwards_its_queue_within_the_frame_limit() -> None:
     cluster = Cluster("abc").start()
     leader = cluster.elect("a")
     cluster.tick(2)
@@ -222,13 +222,13 @@ def test_the_leader_runs_the_encoded_command_and_not_the_callers_object() -> Non
     assert found == dict.fromkeys("abc", b"said")
 
 
-def test_a_mapping_has_one_order_however_it_was_filled() -> None:
+def test_a_handler_sees_a_mapping_in_sorted_order() -> None:
     replica = Harness(Shelf)
     replica.open().run(Rank({"second": 2, "first": 1}))
     assert list(replica.fsm(Shelf).order.values()) == ["first 1.0", "second 2.0"]
 
 
-def test_an_error_keeps_what_it_brings_along_where_that_fits() -> None:
+def test_an_error_keeps_a_maximum_size_value_through_encoding() -> None:
     failed = errors.CompareFailed("another value", entry=bytes(MAX_VALUE_BYTES))
     found = errors.decode(errors.encode(failed))
     assert isinstance(found, errors.CompareFailed) and len(found.entry) == MAX_VALUE_BYTES

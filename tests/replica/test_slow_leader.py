@@ -53,18 +53,18 @@ def test_a_stall_that_passes_causes_no_handover(durations_ms: list[int | None]) 
     assert Leader(B, C).writes(durations_ms) == []
 
 
-def test_nothing_happens_if_all_disks_are_slow() -> None:
+def test_no_handover_happens_if_all_disks_are_slow() -> None:
     assert Leader(replace(B, sync_ns=300 * MS), replace(C, sync_ns=900 * MS)).writes(SLOW * 5) == []
 
 
-def test_nothing_happens_if_no_voter_reports() -> None:
+def test_no_handover_happens_if_no_voter_reports_its_sync_time() -> None:
     assert Leader(Voter(B.member), Voter(C.member)).writes(SLOW * 5) == []
 
 
 @pytest.mark.parametrize(
     "others", [(B,), (B, Voter(C.member)), (B, replace(C, is_ready=False)), (B, C, Voter(D.member), Voter(E.member))]
 )
-def test_the_leader_stays_if_the_next_one_would_need_its_disk_for_a_majority(others: tuple[Voter, ...]) -> None:
+def test_a_slow_leader_stays_if_the_others_have_no_fast_majority(others: tuple[Voter, ...]) -> None:
     assert set(Leader(*others).writes(SLOW * 5)) == {Decision(obstacle=slow_leader.NO_FAST_MAJORITY)}
 
 
@@ -72,7 +72,7 @@ def test_a_voter_that_is_not_ready_is_no_successor_however_fast_its_disk() -> No
     assert Leader(replace(B, is_ready=False), C, D, E).writes(SLOW)[0] == Decision(C.member)
 
 
-def test_a_leader_that_has_been_slow_ever_since_it_followed_a_slow_one_stays() -> None:
+def test_a_leader_that_is_slow_from_the_start_after_a_slow_predecessor_stays() -> None:
     decisions = Leader(replace(B, was_slow_leader=True), C).writes(SLOW * 5)
     assert set(decisions) == {Decision(obstacle=slow_leader.FOLLOWS_LEADERSHIP)}
 
@@ -92,12 +92,12 @@ def test_a_leader_that_was_already_slow_as_a_follower_hands_over() -> None:
     assert leader.writes(SLOW)[0] == Decision(C.member)
 
 
-def test_leadership_does_not_go_round_again() -> None:
+def test_a_slow_leader_does_not_hand_over_to_former_slow_leaders() -> None:
     leader = Leader(replace(B, was_slow_leader=True), replace(C, was_slow_leader=True))
     assert set(leader.writes([1] * 10 + SLOW * 5)) == {Decision(obstacle=slow_leader.ALL_WERE_SLOW)}
 
 
-def test_failed_transfers_are_repeated_ever_more_rarely_and_to_each_voter_in_turn() -> None:
+def test_failed_transfers_are_retried_with_backoff_on_each_voter_in_turn() -> None:
     decisions = Leader(B, C).writes(SLOW * 10)
     attempts = [(second, one.successor) for second, one in enumerate(decisions) if one.successor]
     assert attempts == [(0, B.member), (10, C.member), (30, B.member), (70, C.member)]

@@ -69,7 +69,9 @@ def write(cluster: Cluster, count: int) -> None:
 
 
 @pytest.mark.parametrize("crash", CRASHES)
-def test_a_crash_while_a_snapshot_is_taken_and_older_ones_are_reaped(crash: Callable[[Node, Random], None]) -> None:
+def test_a_replica_recovers_from_a_crash_at_any_step_of_taking_a_snapshot(
+    crash: Callable[[Node, Random], None],
+) -> None:
     begun = Cluster("a").start()
     for _ in range(4):
         write(begun, 3)
@@ -92,7 +94,7 @@ def test_a_crash_while_a_snapshot_is_taken_and_older_ones_are_reaped(crash: Call
             return
 
 
-def test_a_disk_that_fills_up_while_a_snapshot_is_taken_costs_that_one_at_most() -> None:
+def test_a_full_disk_during_a_snapshot_keeps_the_earlier_snapshots() -> None:
     begun = Cluster("a").start()
     for _ in range(4):
         write(begun, 3)
@@ -162,7 +164,9 @@ def led_by_a(disks: dict[str, MemoryFileSystem]) -> Cluster:
 
 
 @pytest.mark.parametrize("crash", CRASHES)
-def test_a_crash_while_a_snapshot_is_received_and_installed(crash: Callable[[Node, Random], None]) -> None:
+def test_a_follower_catches_up_after_a_crash_at_any_step_of_a_snapshot_install(
+    crash: Callable[[Node, Random], None],
+) -> None:
     disks = one_behind_a_snapshot()
     for operation in range(100):
         cluster = led_by_a(disks)
@@ -181,7 +185,7 @@ def test_a_crash_while_a_snapshot_is_received_and_installed(crash: Callable[[Nod
             return
 
 
-def test_a_disk_that_fills_up_while_a_snapshot_is_received_and_installed_holds_it_up_and_no_more() -> None:
+def test_a_full_disk_only_delays_a_snapshot_install() -> None:
     disks = one_behind_a_snapshot()
     for operation in range(100):
         cluster = led_by_a(disks)

@@ -78,7 +78,7 @@ def test_a_snapshot_read_ahead_is_adopted_at_once(mover: SnapshotMover) -> None:
     assert fresh.generation == 1
 
 
-def test_large_rows_are_encoded_some_at_a_time(mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_rows_are_encoded_in_bounded_batches(mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch) -> None:
     """Encoding 2,000 rows of 1 MiB in one batch would need ten gigabytes of memory."""
     replica = filled(10)
     session = replica.open()
@@ -172,7 +172,9 @@ def test_a_snapshot_pauses_while_it_passes_over_rows_that_were_added_after_it_be
     assert sum(walked) > 300 and max(walked) <= 30
 
 
-def test_large_sessions_are_written_one_after_the_other(mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_large_session_is_written_before_the_next_is_encoded(
+    mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch
+) -> None:
     replica = filled(10)
     for _ in range(4):
         session = replica.machine.sessions.get(replica.open().id)
@@ -199,14 +201,16 @@ def test_large_sessions_are_written_one_after_the_other(mover: SnapshotMover, mo
     assert steps == 4 * "ew", "each is written before the next is encoded"
 
 
-def test_what_was_read_ahead_and_does_not_reach_the_log_is_not_used(mover: SnapshotMover) -> None:
+def test_a_read_ahead_snapshot_that_ends_before_the_log_starts_is_not_used(mover: SnapshotMover) -> None:
     replica = filled(10)
     meta = trio.run(mover.take, replica.machine, always)
     trio.run(mover.read_ahead, Machine(replica.registry))
     assert mover.restore_newest(Machine(replica.registry), meta.index + 1) is None
 
 
-def test_a_walk_that_loses_a_row_is_no_snapshot(mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_snapshot_that_misses_a_row_raises_snapshot_corrupt(
+    mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch
+) -> None:
     replica = filled(20)
 
     def forgetful(view: FrozenView, table: Any, key: Any, old: Any) -> None:
@@ -224,7 +228,7 @@ def test_a_walk_that_loses_a_row_is_no_snapshot(mover: SnapshotMover, monkeypatc
         trio.run(mover.take, replica.machine, write)
 
 
-def test_the_digest_is_folded_up_before_the_view_is_taken(
+def test_most_stale_rows_are_hashed_before_the_state_is_frozen(
     mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots, "ROWS_A_FOLD", 50)
@@ -337,16 +341,14 @@ def pieces_sent(mover: SnapshotMover, piece_s: float, way_s: float, most_s: floa
     return sent
 
 
-def test_a_slow_connection_that_stands_still_now_and_then_carries_little_of_a_snapshot_twice(
+def test_a_slow_stalling_connection_resends_few_snapshot_pieces(
     mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot_transfer, "SNAPSHOT_PIECE_BYTES", 2 << 10)
     assert pieces_sent(mover, piece_s=0.25, way_s=0.075, most_s=100) < 1.1 * 300
 
 
-def test_over_a_long_way_many_pieces_of_a_snapshot_are_under_way(
-    mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_snapshot_pieces_are_pipelined_at_high_latency(mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_transfer, "SNAPSHOT_PIECE_BYTES", 2 << 10)
     assert pieces_sent(mover, piece_s=0.0005, way_s=0.075, most_s=1.5) < 1.1 * 300
 
@@ -383,7 +385,7 @@ def test_a_fetched_snapshot_is_read_before_the_core_is_told(mover: SnapshotMover
     trio.run(waiting.pop())  # this task frees the old rows
 
 
-def test_a_disk_that_is_full_when_a_snapshot_has_arrived_drops_it(
+def test_a_received_snapshot_is_dropped_if_the_disk_is_full_at_commit(
     mover: SnapshotMover, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     replica = filled(20)
@@ -404,7 +406,7 @@ def test_a_disk_that_is_full_when_a_snapshot_has_arrived_drops_it(
     assert len(fetched(mover, new_mover(), meta, Machine(replica.registry))) == 1
 
 
-def test_a_machine_that_changes_over_leaves_its_old_rows_to_others() -> None:
+def test_adopt_switches_to_the_prepared_state_and_returns_the_old_rows() -> None:
     replica = filled(50)
     other = filled(3)
     view = other.machine.freeze()

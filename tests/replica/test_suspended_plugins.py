@@ -87,7 +87,7 @@ class Repaired(FSM, name=NAME, version=2):
 
 
 @pytest.mark.parametrize(("has_restarted", "is_resumed"), [(False, False), (True, False), (False, True)])
-def test_what_happens_while_a_plugin_is_suspended_happens_to_its_next_version(
+def test_a_suspended_plugin_gets_its_missed_calls_when_resumed_or_upgraded(
     has_restarted: bool, is_resumed: bool
 ) -> None:
     replica = Harness(Seat)

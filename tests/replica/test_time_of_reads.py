@@ -72,7 +72,7 @@ def cluster() -> Cluster:
 
 
 @pytest.mark.parametrize("reader", ["A", "B"])
-def test_time_goes_on_for_readers_while_nothing_is_written(cluster: Cluster, reader: str) -> None:
+def test_read_time_advances_without_writes(cluster: Cluster, reader: str) -> None:
     replica = cluster[reader]
     began, applied = read_now_ns(cluster, replica), replica.applied_index
     cluster.tick(30)
@@ -81,7 +81,7 @@ def test_time_goes_on_for_readers_while_nothing_is_written(cluster: Cluster, rea
     assert abs(passed_ns - 30 * HEARTBEAT_NS) <= HEARTBEAT_NS
 
 
-def test_whoever_reads_later_reads_a_later_time_on_whichever_replica(cluster: Cluster) -> None:
+def test_read_time_is_monotonic_across_replicas(cluster: Cluster) -> None:
     last_ns = 0
     for reader in "ABCABCCBA":
         cluster.clock.now_ns += HEARTBEAT_NS // 20
@@ -90,7 +90,7 @@ def test_whoever_reads_later_reads_a_later_time_on_whichever_replica(cluster: Cl
         last_ns = now_ns
 
 
-def test_after_a_change_of_the_leader_a_client_reads_no_earlier_time_than_before(cluster: Cluster) -> None:
+def test_a_lagging_replica_reads_no_earlier_time_than_the_client_has_seen(cluster: Cluster) -> None:
     cluster.clock.now_ns += HEARTBEAT_NS // 2
     seen_ns = read_now_ns(cluster, cluster["A"])
     assert cluster["B"].now_of_reads_ns(0) < seen_ns, "no heartbeat has told it since"
@@ -99,7 +99,7 @@ def test_after_a_change_of_the_leader_a_client_reads_no_earlier_time_than_before
 
 
 @pytest.mark.parametrize("clock", ["cluster", "wall"])
-def test_what_has_a_deadline_is_read_before_it_until_its_timer_has_fired(clock: Literal["cluster", "wall"]) -> None:
+def test_read_time_stays_before_a_deadline_until_its_timer_fires(clock: Literal["cluster", "wall"]) -> None:
     harness = Harness(Candles)
     harness.open().run(Light("one", 5 * SECOND_NS, clock))
     lit_ns = harness.now_ns

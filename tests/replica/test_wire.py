@@ -30,30 +30,30 @@ EVERY = [
 ]
 
 
-def test_every_kind_of_message_is_covered_here() -> None:
+def test_every_message_type_has_a_sample() -> None:
     # Compare names, because a dataclass with slots also leaves its original class in ``__subclasses__()``.
     names = {kind.__name__ for kind in core.Message.__subclasses__()}
     assert {type(message).__name__ for message in EVERY} == names
 
 
 @pytest.mark.parametrize("message", EVERY, ids=lambda m: type(m).__name__)
-def test_a_message_comes_out_as_it_went_in(message: core.Message) -> None:
+def test_every_message_round_trips(message: core.Message) -> None:
     assert wire.decode_message(wire.encode_message(message), A.peer_id, B.peer_id) == message
 
 
 @pytest.mark.parametrize("message", EVERY, ids=lambda m: type(m).__name__)
-def test_no_field_of_a_message_is_left_behind(message: core.Message) -> None:
+def test_every_message_field_survives_a_round_trip(message: core.Message) -> None:
     kept = wire.decode_message(wire.encode_message(message), A.peer_id, B.peer_id)
     for field in dataclasses.fields(message):
         assert getattr(kept, field.name) == getattr(message, field.name), field.name
 
 
-def test_the_bytes_are_those_of_every_release() -> None:
+def test_encoded_messages_match_the_golden_digest() -> None:
     frames = b"".join(wire.encode_message(message) for message in EVERY)
     assert sha256(frames).hexdigest() == "65074fcf605ff3d183ef870045072cdfe34cd04915a42b89140703f6c90b9f86"
 
 
-def test_strange_bytes_are_refused_and_nothing_else_is_raised() -> None:
+def test_decoding_a_corrupted_frame_raises_only_wire_error() -> None:
     random = Random(1)
     frames = [wire.encode_message(message) for message in EVERY]
     refused = 0

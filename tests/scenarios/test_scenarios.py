@@ -15,7 +15,7 @@ _SCENARIOS = sorted(Path(__file__).parent.glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", _SCENARIOS, ids=lambda path: path.stem)
-def test_scenario(path: Path, request: pytest.FixtureRequest) -> None:
+def test_each_scenario_produces_its_recorded_output(path: Path, request: pytest.FixtureRequest) -> None:
     told = run(path)
     if request.config.getoption("--rewrite"):
         path.write_text(told, encoding="utf-8")
@@ -23,6 +23,6 @@ def test_scenario(path: Path, request: pytest.FixtureRequest) -> None:
 
 
 @pytest.mark.parametrize("path", _SCENARIOS, ids=lambda path: path.stem)
-def test_every_scenario_says_first_what_it_shows(path: Path) -> None:
+def test_every_scenario_begins_with_a_description(path: Path) -> None:
     opening = parse(path.read_text(encoding="utf-8"))[0].prose
     assert len([line for line in opening if line.startswith("# ")]) >= 2

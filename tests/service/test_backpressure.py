@@ -42,7 +42,7 @@ class Narrow:
 
 
 @pytest.mark.virtual_clock
-async def test_what_finds_no_room_is_sent_in_its_order_as_the_client_reads_on(nursery: trio.Nursery) -> None:
+async def test_buffered_responses_are_sent_in_order_as_the_client_reads(nursery: trio.Nursery) -> None:
     stream: Any = Narrow(2)
     end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
     served = []
@@ -59,7 +59,7 @@ async def test_what_finds_no_room_is_sent_in_its_order_as_the_client_reads_on(nu
 
 
 @pytest.mark.virtual_clock
-async def test_while_a_full_connection_is_not_read_no_answer_is_made_for_it(nursery: trio.Nursery) -> None:
+async def test_queries_are_postponed_while_the_connection_is_full(nursery: trio.Nursery) -> None:
     """Otherwise each of a client's streams could keep a maximum-size answer in memory."""
     stream: Any = Narrow(0)
     end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
@@ -91,7 +91,7 @@ class Slow(Narrow):
 
 
 @pytest.mark.virtual_clock
-async def test_who_reads_slowly_is_not_cut_off(nursery: trio.Nursery) -> None:
+async def test_a_slow_reader_is_not_disconnected(nursery: trio.Nursery) -> None:
     stream: Any = Slow(1)
     end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
     end.deliver(Response(1, 0, b"", 0))
@@ -100,7 +100,7 @@ async def test_who_reads_slowly_is_not_cut_off(nursery: trio.Nursery) -> None:
 
 
 @pytest.mark.virtual_clock
-async def test_who_reads_nothing_is_cut_off(nursery: trio.Nursery) -> None:
+async def test_a_client_that_stops_reading_is_disconnected_after_the_timeout(nursery: trio.Nursery) -> None:
     stream: Any = Narrow(1)
     end = StreamConnection(stream, "peer", "", nursery.start_soon, PeerLog(logging.getLogger("test")))
     for number in range(3):
@@ -112,7 +112,7 @@ async def test_who_reads_nothing_is_cut_off(nursery: trio.Nursery) -> None:
 
 
 @pytest.mark.virtual_clock
-async def test_answers_that_are_made_together_travel_together(nursery: trio.Nursery) -> None:
+async def test_consecutive_responses_are_sent_together(nursery: trio.Nursery) -> None:
     """Otherwise an answer that follows the answer to a lock release would be sent one loop iteration later."""
     stream: Any = Narrow(5)
     later: list[bytes] = []

@@ -47,7 +47,7 @@ ACTIONS: dict[str, tuple[Callable[[CommandService, Client], object], int]] = {
 
 
 @pytest.mark.parametrize("action", ACTIONS)
-def test_an_action_costs_the_same_beside_ten_times_as_many_waiting_clients(action: str) -> None:
+def test_an_actions_cost_does_not_grow_with_the_number_of_waiting_clients(action: str) -> None:
     act, dropped = ACTIONS[action]
 
     async def lines(count: int) -> int:

@@ -43,7 +43,7 @@ from tests.service.recording_client import Heard
 
 @pytest.mark.parametrize("ttl_ns", [1, SECOND_NS - 1, 3_601 * SECOND_NS, 1 << 62])
 @pytest.mark.virtual_clock
-async def test_a_session_that_would_last_too_long_or_too_short_is_refused_with_the_bound(ttl_ns: int) -> None:
+async def test_a_session_ttl_out_of_range_is_refused_with_the_limits(ttl_ns: int) -> None:
     async with world() as here:
         heard = Heard()
         here.service.connect_local(heard).send(Open(b"nonce", b"hash", ttl_ns))
@@ -62,7 +62,7 @@ async def test_a_client_whose_session_is_refused_says_why_it_did_not_start() -> 
         assert "1 to 3600 s" in here.session.refusal
 
 
-def test_one_peer_leaves_places_for_the_sessions_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_peer_gets_at_most_half_of_the_session_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session_runner, "MAX_SESSIONS", 10)
     machine = (harness := Harness()).machine
 
@@ -81,7 +81,7 @@ def test_one_peer_leaves_places_for_the_sessions_of_others(monkeypatch: pytest.M
     assert len(machine.sessions) == 0 and opened("greedy", 20) == 5, "those that have ended give their places back"
 
 
-def test_one_host_leaves_places_for_others_though_each_of_its_clients_is_another_peer(
+def test_many_peers_on_one_host_get_at_most_half_of_the_session_slots(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """This happens when a program creates a client for each request and never closes any."""
@@ -95,7 +95,7 @@ def test_one_host_leaves_places_for_others_though_each_of_its_clients_is_another
 
 
 @pytest.mark.virtual_clock
-async def test_who_greets_again_and_again_is_cut_off() -> None:
+async def test_a_second_hello_closes_the_connection() -> None:
     async with world() as here:
         heard = Heard()
         link = here.service.connect_local(heard)
@@ -129,7 +129,7 @@ class Flood:
 
 
 @pytest.mark.virtual_clock
-async def test_others_are_answered_while_much_comes_from_one() -> None:
+async def test_a_flood_from_one_client_does_not_starve_others() -> None:
     async with world() as here, trio.open_nursery() as nursery:
         count = 20 * MESSAGES_A_SLICE
         asks = [Ask(number, "stale", encode_message(Count("a")), 0) for number in range(1, count + 1)]
@@ -163,7 +163,7 @@ class Patient(Flood):
 
 
 @pytest.mark.parametrize("reads_at_once", [True, False])
-def test_others_have_their_turn_while_one_is_given_large_answers(
+def test_the_service_yields_to_the_event_loop_between_large_answers(
     reads_at_once: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a few clients that each request 200 MiB could block a leader until it loses its leadership."""
@@ -215,7 +215,9 @@ class Greedy(Flood):
 
 
 @pytest.mark.parametrize("bound", ["MAX_UNANSWERED", "MAX_UNANSWERED_BYTES"])
-def test_of_who_has_much_unanswered_no_more_is_read(bound: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_service_stops_reading_from_a_client_at_its_unanswered_limit(
+    bound: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     most = 100 * (len(encode_message(Take("lock"))) if bound.endswith("BYTES") else 1)
     monkeypatch.setattr(pending_commands, bound, most)
 
@@ -239,7 +241,7 @@ def test_of_who_has_much_unanswered_no_more_is_read(bound: str, monkeypatch: pyt
 
 
 @pytest.mark.virtual_clock
-async def test_endless_queries_of_one_client_keep_no_other_from_sql_and_end_with_its_link() -> None:
+async def test_a_clients_sql_queries_are_limited_and_cancelled_on_disconnect() -> None:
     async with world() as here:
         running: list[str] = []
 
@@ -271,7 +273,7 @@ async def test_endless_queries_of_one_client_keep_no_other_from_sql_and_end_with
 
 
 @pytest.mark.parametrize("what", ["call", "query"])
-def test_a_request_that_fails_again_and_again_is_in_the_log_once(
+def test_a_repeatedly_failing_request_logs_one_traceback(
     what: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Otherwise a client in a retry loop would fill the disk with tracebacks."""
@@ -303,7 +305,7 @@ def test_a_request_that_fails_again_and_again_is_in_the_log_once(
 
 
 @pytest.mark.virtual_clock
-async def test_thousands_of_unanswered_commands_are_looked_at_some_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unanswered_commands_are_swept_in_bounded_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pending_commands, "SWEPT_AT_ONCE", 10)
     async with world() as here:
         await attached(here)

@@ -88,7 +88,7 @@ async def held_by_killed(host: Host, *presences: str) -> None:
 
 
 @pytest.mark.virtual_clock
-async def test_what_the_last_process_held_is_free_when_the_next_one_opens_its_session(host: Host) -> None:
+async def test_the_locks_of_a_dead_process_are_released_before_a_new_session_opens(host: Host) -> None:
     await held_by_killed(host, "old")
     host.ended.add("old")
     async with host.node() as service, host.program(service, "new") as session:
@@ -97,7 +97,7 @@ async def test_what_the_last_process_held_is_free_when_the_next_one_opens_its_se
 
 
 @pytest.mark.virtual_clock
-async def test_its_session_ends_although_the_first_words_of_it_are_lost(host: Host) -> None:
+async def test_the_session_of_a_dead_process_ends_even_if_the_first_close_is_lost(host: Host) -> None:
     await held_by_killed(host, "old")
     host.ended.add("old")
     propose, lost = host.replica.propose, list[Item]()
@@ -117,7 +117,7 @@ async def test_its_session_ends_although_the_first_words_of_it_are_lost(host: Ho
 
 
 @pytest.mark.virtual_clock
-async def test_new_sessions_wait_for_the_first_look_however_late_it_is(host: Host) -> None:
+async def test_new_sessions_wait_for_the_first_check_for_dead_processes(host: Host) -> None:
     await held_by_killed(host, "old")
     host.ended.add("old")
     confirmed: list[Callable[[int | None], object]] = []
@@ -131,7 +131,7 @@ async def test_new_sessions_wait_for_the_first_look_however_late_it_is(host: Hos
 
 
 @pytest.mark.virtual_clock
-async def test_who_lives_keeps_his_session_linked_or_not(host: Host) -> None:
+async def test_a_disconnected_process_keeps_its_session_until_it_exits(host: Host) -> None:
     await held_by_killed(host, "stopped", "killed")
     host.ended.add("killed")
     async with host.node() as service, host.program(service, "new") as session:
@@ -144,7 +144,7 @@ async def test_who_lives_keeps_his_session_linked_or_not(host: Host) -> None:
 
 
 @pytest.mark.virtual_clock
-async def test_late_news_of_an_ended_process_ends_no_session_of_the_next_one(host: Host) -> None:
+async def test_a_replayed_close_of_a_dead_process_spares_its_successors_session(host: Host) -> None:
     await held_by_killed(host, "old")
     host.ended.add("old")
     async with host.node() as service, host.program(service, "new") as session:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from tauraft.service.fair_limit import FairLimit
 
 
-def test_each_takes_at_most_as_many_as_it_leaves_free() -> None:
+def test_fair_limit_gives_each_client_half_of_the_free_slots() -> None:
     places = FairLimit(100)
     taken = [sum(places.try_acquire(name) for _ in range(200)) for name in "abcdef"]
     assert taken == [50, 25, 13, 6, 3, 2]
     assert places.try_acquire("somebody new")
 
 
-def test_what_is_given_back_is_there_for_all() -> None:
+def test_fair_limit_makes_released_slots_available_to_others() -> None:
     places = FairLimit(10)
     while places.try_acquire("greedy"):
         pass
@@ -22,7 +22,7 @@ def test_what_is_given_back_is_there_for_all() -> None:
     assert sum(places.try_acquire("other") for _ in range(20)) == 5
 
 
-def test_bytes_are_shared_alike() -> None:
+def test_fair_limit_shares_bytes_like_slots() -> None:
     places = FairLimit(100, 1_000)
     assert sum(places.try_acquire("greedy", 100) for _ in range(20)) == 5
     assert not places.try_acquire("greedy", 1) and places.try_acquire("other", 250)

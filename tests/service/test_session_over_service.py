@@ -114,7 +114,7 @@ async def test_a_stale_read_shows_at_least_what_its_client_has_seen_elsewhere() 
 
 
 @pytest.mark.virtual_clock
-async def test_an_index_that_the_cluster_never_had_is_refused_and_keeps_no_place() -> None:
+async def test_a_seen_index_beyond_the_log_is_refused_and_leaks_no_request_slot() -> None:
     async with world() as here:
         await attached(here)
         here.session.seen_index = 1 << 62
@@ -136,7 +136,7 @@ async def test_an_index_that_the_cluster_never_had_is_refused_and_keeps_no_place
 
 
 @pytest.mark.virtual_clock
-async def test_messages_are_handled_in_their_order_also_where_one_makes_the_replica_end_a_turn() -> None:
+async def test_messages_are_handled_in_order_even_if_a_handler_ends_the_turn() -> None:
     """Ending the turn must not handle the remaining messages while the service is still working through them.
 
     Otherwise the service would fail and stop its node.
@@ -159,7 +159,7 @@ async def test_messages_are_handled_in_their_order_also_where_one_makes_the_repl
 
 
 @pytest.mark.virtual_clock
-async def test_a_client_that_asks_for_all_leaves_places_to_others() -> None:
+async def test_one_client_gets_at_most_half_of_the_request_slots() -> None:
     async with world() as here:
         await attached(here)
         here.service._requests._shares = FairLimit(100)
@@ -186,7 +186,7 @@ async def test_a_client_that_asks_for_all_leaves_places_to_others() -> None:
 
 
 @pytest.mark.virtual_clock
-async def test_an_answer_that_a_snapshot_brought_is_given() -> None:
+async def test_a_waiter_gets_an_answer_that_arrives_in_a_snapshot() -> None:
     async with world() as here:
         first = await here.do(Take("lock"))
         waiter = here.begin(Take("lock"))
@@ -200,7 +200,7 @@ async def test_an_answer_that_a_snapshot_brought_is_given() -> None:
 
 
 @pytest.mark.virtual_clock
-async def test_the_end_of_a_session_that_a_snapshot_brought_is_told() -> None:
+async def test_a_waiter_gets_session_lost_if_a_snapshot_lacks_its_session() -> None:
     async with world() as here:
         await here.do(Take("lock"))
         waiter = here.begin(Take("lock"))
@@ -214,7 +214,7 @@ async def test_the_end_of_a_session_that_a_snapshot_brought_is_told() -> None:
 
 
 @pytest.mark.virtual_clock
-async def test_a_wait_does_not_keep_the_answers_of_what_was_done_beside_it() -> None:
+async def test_a_pending_wait_does_not_block_acknowledging_later_answers() -> None:
     async with world() as here:
         first = await here.do(Take("lock"))
         waiter = here.begin(Take("lock"))
@@ -231,7 +231,7 @@ async def test_a_wait_does_not_keep_the_answers_of_what_was_done_beside_it() -> 
 
 
 @pytest.mark.virtual_clock
-async def test_more_than_a_replica_takes_at_once_is_sent_as_there_is_room() -> None:
+async def test_commands_over_the_unanswered_bytes_limit_are_sent_as_capacity_frees() -> None:
     async with world() as here:
         await attached(here)
         name = "x" * (MAX_UNANSWERED_BYTES // 4)
@@ -249,7 +249,7 @@ async def test_more_than_a_replica_takes_at_once_is_sent_as_there_is_room() -> N
 
 
 @pytest.mark.virtual_clock
-async def test_what_had_no_room_is_sent_though_nobody_takes_the_answers_before_it() -> None:
+async def test_held_back_commands_are_sent_before_earlier_answers_are_consumed() -> None:
     """A caller reports that it has received an answer only with its next request, so sending must not wait for that."""
     async with world() as here:
         await attached(here)
@@ -287,7 +287,7 @@ async def test_a_command_goes_out_as_soon_as_there_is_a_leader_again() -> None:
 
 
 @pytest.mark.virtual_clock
-async def test_a_wait_that_runs_out_is_withdrawn_and_nothing_is_held() -> None:
+async def test_a_wait_that_times_out_is_withdrawn_and_holds_nothing() -> None:
     async with world() as here:
         await attached(here)
         await here.do(Take("lock"))
@@ -322,7 +322,7 @@ def test_a_grant_that_races_with_a_cancellation_is_released_in_either_order() ->
 
 
 @pytest.mark.virtual_clock
-async def test_a_grant_whose_caller_was_cancelled_before_taking_it_is_given_back() -> None:
+async def test_a_grant_is_released_if_its_caller_is_cancelled_before_receiving_it() -> None:
     async with world() as here:
         waiter = here.begin(Take("lock"))
         await waiter.value()
@@ -334,7 +334,7 @@ async def test_a_grant_whose_caller_was_cancelled_before_taking_it_is_given_back
 
 
 @pytest.mark.virtual_clock
-async def test_an_interrupt_right_after_taking_still_gives_back() -> None:
+async def test_a_grant_is_released_if_its_caller_is_interrupted_right_after_receiving_it() -> None:
     async with world() as here:
         waiter = here.begin(Take("lock"))
         await waiter.value()
@@ -345,7 +345,7 @@ async def test_an_interrupt_right_after_taking_still_gives_back() -> None:
 
 
 @pytest.mark.virtual_clock
-async def test_without_a_quorum_a_wait_ends_unknown_after_its_grace_and_is_withdrawn_later() -> None:
+async def test_a_wait_without_a_quorum_has_an_unknown_outcome_and_is_withdrawn_later() -> None:
     async with world(ttl_s=60) as here:
         await attached(here)
         await here.do(Take("lock"))
@@ -364,7 +364,7 @@ async def test_without_a_quorum_a_wait_ends_unknown_after_its_grace_and_is_withd
 
 
 @pytest.mark.virtual_clock
-async def test_a_plain_command_says_whether_it_may_have_happened() -> None:
+async def test_a_failed_command_is_not_applied_if_unsent_and_unknown_if_sent() -> None:
     async with world(ttl_s=60) as here:
         await attached(here)
         here.dialer.is_down = True
@@ -386,7 +386,7 @@ async def test_a_plain_command_says_whether_it_may_have_happened() -> None:
 
 
 @pytest.mark.virtual_clock
-async def test_a_withdrawal_that_comes_after_a_plain_command_returns_its_value() -> None:
+async def test_a_command_that_commits_before_its_withdrawal_returns_its_value() -> None:
     async with world(ttl_s=60) as here:
         await attached(here)
         here.replica.lose_proposals = 1000
@@ -425,7 +425,7 @@ async def test_the_session_is_lost_by_the_local_deadline_before_the_cluster_ends
 
 
 @pytest.mark.virtual_clock
-async def test_a_session_outlives_every_time_without_a_leader_that_ends_before_its_deadline() -> None:
+async def test_a_session_survives_leaderless_periods_that_end_before_its_deadline() -> None:
     async with world(ttl_s=10) as here:
         await attached(here)
         for tenths in range(20):
@@ -438,7 +438,7 @@ async def test_a_session_outlives_every_time_without_a_leader_that_ends_before_i
 
 
 @pytest.mark.virtual_clock
-async def test_a_late_answer_to_an_older_keepalive_never_counts_from_the_younger_one() -> None:
+async def test_a_late_keepalive_reply_renews_from_the_send_time_of_its_own_request() -> None:
     async with world(ttl_s=10) as here:
         await attached(here)
         here.replica.lose_leader()
@@ -494,7 +494,7 @@ async def test_a_client_whose_session_cannot_be_opened_yet_is_told_why() -> None
 
 
 @pytest.mark.virtual_clock
-async def test_a_full_session_refuses_before_it_gives_a_sequence() -> None:
+async def test_a_session_at_its_unanswered_limit_raises_overloaded() -> None:
     async with world() as here:
         await attached(here)
         here.session._max_unanswered = 3
@@ -508,7 +508,7 @@ async def test_a_full_session_refuses_before_it_gives_a_sequence() -> None:
 
 
 @pytest.mark.virtual_clock
-async def test_queries_are_confirmed_together_and_asked_again_after_a_break() -> None:
+async def test_queries_share_a_read_index_and_are_resent_after_a_reconnect() -> None:
     async with world() as here:
         await here.do(Add("a"))
         confirmed = 0
@@ -579,7 +579,7 @@ async def test_a_connection_that_uses_a_session_without_attaching_it_is_closed(p
 
 
 @pytest.mark.virtual_clock
-async def test_a_message_that_crosses_the_end_of_its_session_is_no_violation_of_the_protocol() -> None:
+async def test_a_message_for_a_closed_session_gets_gone_and_keeps_the_connection() -> None:
     async with world() as here:
         await attached(here)
         session, heard, closed = here.session.id, list[ToClient](), list[str]()
@@ -596,7 +596,7 @@ async def test_a_message_that_crosses_the_end_of_its_session_is_no_violation_of_
 
 
 @pytest.mark.virtual_clock
-async def test_a_command_does_not_wait_because_another_session_s_was_refused_in_the_same_turn() -> None:
+async def test_an_overloaded_session_does_not_delay_another_sessions_command() -> None:
     async with world() as here:
         await attached(here)
         heard: list[ToClient] = []
@@ -644,7 +644,7 @@ class _Older:
 
 
 @pytest.mark.virtual_clock
-async def test_what_comes_late_over_an_older_link_takes_no_answer_away() -> None:
+async def test_a_late_duplicate_on_an_old_connection_does_not_divert_the_answer() -> None:
     """A duplicate of a waiting command arrives over an old connection, which then closes.
 
     The answer must still go to the new connection. Otherwise the caller would wait forever while holding the lock.
@@ -670,7 +670,7 @@ async def test_what_comes_late_over_an_older_link_takes_no_answer_away() -> None
 
 
 @pytest.mark.virtual_clock
-async def test_an_older_link_that_attaches_late_does_not_take_the_session_over() -> None:
+async def test_a_late_attach_on_an_old_connection_does_not_take_over_the_session() -> None:
     async with world(ttl_s=5) as here:
         await attached(here)
         older = _Older(here)
@@ -686,7 +686,7 @@ async def test_an_older_link_that_attaches_late_does_not_take_the_session_over()
 
 @pytest.mark.parametrize("because", ["a leader came", "there was no answer"])
 @pytest.mark.virtual_clock
-async def test_who_is_refused_when_it_was_proposed_before_is_told_that_it_may_have_taken_effect(because: str) -> None:
+async def test_a_refused_retry_of_a_proposed_command_has_an_unknown_outcome(because: str) -> None:
     """The first leader may have the command in its log even though the retry is refused.
 
     This can happen if a member with an older tauraft version, which cannot read the command, joins in between.
@@ -709,7 +709,7 @@ async def test_who_is_refused_when_it_was_proposed_before_is_told_that_it_may_ha
 
 
 @pytest.mark.virtual_clock
-async def test_a_session_asked_for_again_over_a_newer_link_is_opened_there() -> None:
+async def test_an_open_repeated_on_a_new_connection_is_answered_there() -> None:
     """The old connection closes after the request is repeated on the new one, which must still get the reply."""
     async with world() as here:
         await attached(here)

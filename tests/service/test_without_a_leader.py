@@ -44,7 +44,7 @@ async def test_a_client_that_only_reads_is_served_without_a_leader_and_leaves_no
         assert closed.is_set(), "there is nobody to ask"
 
 
-def test_clients_and_the_log_are_told_why_there_is_no_leader_and_when_there_is_one_again(
+def test_the_reason_for_having_no_leader_is_sent_to_clients_and_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def story() -> None:
@@ -74,7 +74,7 @@ def test_clients_and_the_log_are_told_why_there_is_no_leader_and_when_there_is_o
     assert [WAITING in said[0], "has a leader again" in said[1], len(said)] == [True, True, 2]
 
 
-def test_a_node_that_knows_no_leader_because_its_disk_is_full_does_not_say_that_there_is_none(
+def test_a_node_with_a_full_disk_reports_the_disk_and_not_a_missing_leader(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def story() -> None:
@@ -106,7 +106,7 @@ class FromElsewhere:
         return [encode(Hello(1, "", "host", 1)), encode(Open(b"nonce", b"hash", 10 * S))]
 
 
-def test_a_client_from_elsewhere_is_told_that_the_disk_is_full_however_often_it_comes_and_the_log_is_not(
+def test_remote_clients_get_the_full_disk_error_without_warnings_in_the_log(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def story() -> None:
@@ -139,7 +139,7 @@ class Lacking:
 
 
 @pytest.mark.parametrize("waits", [True, False])
-def test_a_node_by_itself_outlasts_a_missing_plugin_and_an_application_is_told(waits: bool) -> None:
+def test_a_connector_waits_for_a_missing_plugin_or_raises_as_configured(waits: bool) -> None:
     async def story() -> None:
         made = World(None)
         made.connector.dialer = lacking = Lacking(made.dialer)
@@ -161,7 +161,7 @@ def test_a_node_by_itself_outlasts_a_missing_plugin_and_an_application_is_told(w
         assert isinstance(only(told.value), errors.PluginMissing)
 
 
-def test_a_client_that_comes_while_a_node_waits_to_form_hears_what_for_and_is_not_kept_for_ever() -> None:
+def test_a_client_of_a_forming_node_gets_the_reason_and_is_disconnected() -> None:
     sent: list[bytes] = []
     node = SimpleNamespace(is_holder=True)
     namespace = Namespace(cast(Any, node), cluster_options("/raft/test", {}), None)

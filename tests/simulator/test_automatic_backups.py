@@ -318,7 +318,7 @@ async def test_a_new_node_waits_while_a_member_of_the_old_cluster_runs(
 
 
 @pytest.mark.simulation(seed=1, replicas=1)
-async def test_an_outage_does_not_count_as_silence(world: World, tmp_path: Path) -> None:
+async def test_a_storage_outage_restarts_the_wait_before_a_restore(world: World, tmp_path: Path) -> None:
     storage = await start_with_backups(world)
     await back_up(world, storage, b"1")
     await world.nodes[0].kill()
@@ -332,7 +332,7 @@ async def test_an_outage_does_not_count_as_silence(world: World, tmp_path: Path)
 
 
 @pytest.mark.simulation(seed=1, replicas=1)
-async def test_a_storage_counts_as_empty_only_if_it_shows_a_write(world: World, tmp_path: Path) -> None:
+async def test_a_storage_counts_as_empty_only_if_it_lists_a_test_write(world: World, tmp_path: Path) -> None:
     storage = world.backup_storage = MemoryBackupStorage()
     listing = storage.list
 
@@ -369,7 +369,9 @@ async def test_a_new_node_waits_if_the_newest_backup_needs_a_missing_plugin(worl
 
 
 @pytest.mark.simulation(seed=1, replicas=1)
-async def test_a_stopped_cluster_does_not_vouch_for_one_with_a_newer_backup(world: World, tmp_path: Path) -> None:
+async def test_a_stop_marker_does_not_skip_the_wait_for_another_clusters_newer_backup(
+    world: World, tmp_path: Path
+) -> None:
     storage = await start_with_backups(world)
     await put(world, b"1")
     await world.nodes[0].stop_gracefully()

@@ -61,7 +61,7 @@ def test_an_unknown_write_may_show_late_or_never() -> None:
     check_linearizable(history(unknown, operation("get", None, None, 2, 3)))
 
 
-def test_an_unknown_write_may_not_come_and_go() -> None:
+def test_an_unknown_write_that_is_read_and_then_vanishes_is_not_linearizable() -> None:
     unknown = operation("put", 7, None, 0, 1, Known.UNKNOWN)
     with pytest.raises(NotLinearizable):
         check_linearizable(history(unknown, operation("get", None, 7, 2, 3), operation("get", None, None, 4, 5)))

@@ -219,12 +219,12 @@ async def clocks_run_ahead_and_are_set_back(world: World) -> None:
 
 
 @pytest.mark.middle
-def test_clocks_ten_years_ahead_and_back_make_no_storm_and_no_standstill() -> None:
+def test_a_ten_year_clock_jump_neither_floods_nor_stalls_cron_runs() -> None:
     run_world(0, clocks_run_ahead_and_are_set_back)
 
 
 @pytest.mark.middle
-def test_each_tick_has_one_row_that_is_over_whoever_leads_and_whoever_dies() -> None:
+def test_each_tick_has_one_finished_row_despite_leader_changes_and_crashes() -> None:
     story = Story(jobs=4, seconds=45, leader_changes=9)
     run_world(2, story.play)
     assert story.changed == 9

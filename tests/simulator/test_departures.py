@@ -242,7 +242,7 @@ def test_a_learner_that_is_too_small_gets_a_vote_only_from_the_last_voter(voters
 
 
 @pytest.mark.simulation(seed=1, replicas=2)
-async def test_the_last_voter_stays_at_once_if_its_only_learner_has_long_been_dead(world: World) -> None:
+async def test_the_last_voter_gives_up_leaving_at_once_if_its_only_learner_is_long_dead(world: World) -> None:
     old, dead = await form(world, 1)
     await dead.kill()
     await trio.sleep(10)

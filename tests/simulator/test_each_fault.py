@@ -81,7 +81,7 @@ LIMITS_OF_SEEDS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_fault_by_itself_breaks_no_promise(fault: str) -> None:
+def test_invariants_hold_under_each_single_fault(fault: str) -> None:
     seed, rounds = FAULTS[fault]
     outcome = play(seed, rounds=rounds, only=(fault,))
     assert any(done.endswith(f" {fault}") for done in outcome.faults), outcome.faults
@@ -89,7 +89,7 @@ def test_a_fault_by_itself_breaks_no_promise(fault: str) -> None:
 
 
 @pytest.mark.parametrize(("hazard", "seed"), HAZARD_RUNS)
-def test_what_some_clients_do_costs_nobody_else_anything(hazard: str, seed: int) -> None:
+def test_invariants_hold_and_writes_continue_under_each_hazard(hazard: str, seed: int) -> None:
     expected = [LIMITS_OF_SEEDS[seed]] if hazard == "go_to_the_limits" else []
     with counting(expected) as reached:
         outcome = play(seed, rounds=1, only=("flap",), hazards=(hazard,))
@@ -97,7 +97,7 @@ def test_what_some_clients_do_costs_nobody_else_anything(hazard: str, seed: int)
     assert outcome.acknowledged > 10, "the others hardly worked"
 
 
-def test_a_far_member_that_was_away_catches_up_while_the_others_write_on() -> None:
+def test_a_distant_member_catches_up_after_an_absence_while_writes_continue() -> None:
     outcome = play(2, rounds=2, only=("stay_away",), hazards=("far_member",))
     assert outcome.reached["snapshot installed from the leader"], "no member was away long enough to need a snapshot"
     assert outcome.acknowledged > 10, "the others hardly worked"
@@ -225,7 +225,7 @@ class Alarms(FSM, name="test.alarms", version=1):
 
 
 @pytest.mark.simulation(seed=3)
-async def test_timers_fire_once_whoever_leads_when_they_are_due(world: World) -> None:
+async def test_timers_fire_exactly_once_across_leader_changes(world: World) -> None:
     """Each leader proposes the timers that are due by its own clock, even a deposed leader that is still unaware."""
     world.plugins = (Alarms,)
     world.start_all()

@@ -48,7 +48,7 @@ def test_nodes_with_different_discovery_windows_form_one_cluster(seed: int, coun
     play(seed, count, with_different_windows)
 
 
-def test_two_founders_that_hold_each_other_to_be_late_do_not_wait_for_ever() -> None:
+def test_two_competing_founders_do_not_deadlock() -> None:
     """In this seed, two nodes with different bootstrap timeouts each choose themselves as the founder.
 
     The remaining nodes have promised to follow one of the two, so the other would wait for their promises forever.
@@ -62,7 +62,7 @@ def test_two_founders_that_hold_each_other_to_be_late_do_not_wait_for_ever() -> 
 @pytest.mark.middle
 @pytest.mark.parametrize("count", [3, 5])
 @pytest.mark.parametrize("seed", range(15))
-def test_with_expect_no_kill_and_no_cut_makes_a_second_cluster(seed: int, count: int) -> None:
+def test_with_expect_crashes_and_partitions_never_form_a_second_cluster(seed: int, count: int) -> None:
     play(seed, count, expected)
 
 
@@ -122,9 +122,7 @@ def test_two_groups_of_expect_nodes_that_never_met_form_two_clusters() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.simulation(count=3)
-async def test_an_author_that_dies_with_its_genesis_begins_no_second_cluster_when_expected(
-    forming: Forming, seed: int
-) -> None:
+async def test_with_expect_a_crash_of_the_genesis_author_forms_no_second_cluster(forming: Forming, seed: int) -> None:
     """A chosen genesis is final. The other nodes form that cluster, and its author rejoins it after a restart."""
     for name in forming.names:
         # The node with the lowest peer id proposes the genesis.

@@ -30,7 +30,9 @@ def locking(client: Any) -> Operation:
 
 
 @pytest.mark.parametrize(("begin", "most"), [(putting, 605), (getting, 312), (locking, 1390)])
-def test_an_operation_enters_few_functions(begin: Callable[[Any], Operation], most: int, monkeypatch) -> None:
+def test_an_operation_stays_within_its_budget_of_python_calls(
+    begin: Callable[[Any], Operation], most: int, monkeypatch
+) -> None:
     """``most`` is just above the measured count, which is slightly higher if the process has run other tests.
 
     Lower the limit whenever a change saves calls. Raise it only for a good reason.

@@ -16,7 +16,7 @@ ITEMS = 40
 
 @pytest.mark.middle
 @pytest.mark.parametrize("seed", range(2))
-def test_every_item_ends_once_whoever_dies(seed: int) -> None:
+def test_every_queue_item_is_settled_once_despite_crashes(seed: int) -> None:
     run_world(seed, story)
 
 

@@ -106,7 +106,7 @@ FAULTS: dict[str, Callable[[World, SimulatedNode, SimulatedNode], object]] = {
     + [pytest.param(fault, marks=pytest.mark.slow) for fault in ("sends nothing", "hears nothing", "full disk")],
 )
 @pytest.mark.simulation(seed=1)
-async def test_clients_keep_their_sessions_and_each_command_runs_once_there_and_back(world: World, fault: str) -> None:
+async def test_sessions_survive_and_commands_run_once_as_relaying_starts_and_stops(world: World, fault: str) -> None:
     leader, here, _ = await start_members(world)
     here = leader if fault == "full disk of the leader" else here
     sums: list[int] = []
@@ -145,9 +145,7 @@ async def test_clients_keep_their_sessions_and_each_command_runs_once_there_and_
 
 @pytest.mark.parametrize("waits_for", ["keepalive", "read", "command"])
 @pytest.mark.simulation(seed=1)
-async def test_any_unanswered_request_reveals_a_member_that_knows_a_leader_but_is_behind(
-    world: World, waits_for: str
-) -> None:
+async def test_any_unanswered_request_makes_a_lagging_member_relay(world: World, waits_for: str) -> None:
     leader, here, _ = await start_members(world)
     async with world.client(host=here, ttl_s=10 if waits_for == "keepalive" else 600) as client:
         await client.opened()
@@ -196,7 +194,7 @@ def test_an_election_moves_no_client() -> None:
 
 
 @pytest.mark.simulation(seed=1)
-async def test_clients_return_later_each_time_that_the_link_fails_again(world: World) -> None:
+async def test_the_delay_before_relaying_ends_grows_with_each_link_failure(world: World) -> None:
     leader, here, _ = await start_members(world)
     delays_s = []
     for _ in range(3):
@@ -209,7 +207,7 @@ async def test_clients_return_later_each_time_that_the_link_fails_again(world: W
 
 
 @pytest.mark.simulation(seed=1, replicas=5)
-async def test_clients_move_on_when_the_other_member_fails_too(world: World) -> None:
+async def test_the_relay_switches_members_when_its_target_is_unreachable(world: World) -> None:
     world.start_all()
     leader = await world.wait_for_leader()
     here = next(node for node in world.nodes if node is not leader)
@@ -363,7 +361,7 @@ async def test_a_process_that_restarts_behind_a_broken_link_finds_its_old_lock_f
         await client.submit(Acquire("job", patience=0.0), waits=True)
 
 
-def test_a_member_that_does_not_know_the_relay_s_calls_serves_it_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_member_without_the_relay_calls_still_serves_relayed_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command_service, "RELAY_CALLS", frozenset())
 
     async def story(world: World, leader: SimulatedNode, here: SimulatedNode, third: SimulatedNode) -> None:
@@ -384,7 +382,7 @@ def test_a_member_that_does_not_know_the_relay_s_calls_serves_it_all_the_same(mo
         (Rank.MEMBER, SET_PRESENCE, {"presence": "a" * 1_000}, None),
     ],
 )
-def test_only_a_member_closes_sessions_and_only_its_own(
+def test_only_a_member_may_close_relayed_sessions_and_only_its_own(
     rank: Rank, method: str, arguments: dict[str, Any], closes: list[int] | None
 ) -> None:
     end: Any = SimpleNamespace(rank=rank, is_of_host=False, peer_id="caller", presence="")

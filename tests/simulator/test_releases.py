@@ -82,7 +82,7 @@ async def test_a_new_field_is_used_once_every_member_knows_it(world: World, seed
 
 
 @pytest.mark.parametrize("is_part", [False, True])
-def test_who_cannot_read_what_the_others_could_stops_before_it_and_goes_on_with_their_release(is_part: bool) -> None:
+def test_a_downgraded_member_stops_before_a_command_with_an_unknown_field(is_part: bool) -> None:
     """A member has been downgraded, and the leader does not know yet that it cannot read the new field."""
     old = Harness(OldNotes)
     session = old.open()

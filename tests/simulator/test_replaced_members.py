@@ -63,7 +63,7 @@ async def replace_all_but(hosts: SimulatedHosts, away: SimulatedHost) -> None:
 @pytest.mark.parametrize("says_who", [True, False])
 @pytest.mark.parametrize("runs", [True, False])
 @pytest.mark.simulation(seed=1, count=5)
-async def test_who_was_away_while_all_others_were_replaced_finds_those_who_came(
+async def test_an_absent_member_finds_the_cluster_after_all_others_were_replaced(
     hosts: SimulatedHosts, runs: bool, says_who: bool
 ) -> None:
     """If ``runs`` is true, the absent member is partitioned from the cluster. Otherwise it is switched off."""
@@ -87,7 +87,7 @@ async def test_who_was_away_while_all_others_were_replaced_finds_those_who_came(
 
 
 @pytest.mark.simulation(seed=1, count=5)
-async def test_who_was_removed_meanwhile_finds_them_and_is_let_in_again(hosts: SimulatedHosts) -> None:
+async def test_a_member_removed_while_absent_finds_the_new_members_and_rejoins(hosts: SimulatedHosts) -> None:
     hosts.says_who = False
     await form(hosts)
     away = hosts.by_name["n2"]

@@ -25,7 +25,7 @@ SEEDS_OF_CI = range(200)
 
 @pytest.mark.middle
 @pytest.mark.timeout(400)
-def test_the_first_seeds_break_no_promise() -> None:
+def test_invariants_hold_for_the_quick_seeds() -> None:
     # A guard of SAFETY 15 needs a run in which an old leader returns. It comes first, so that the guard ends early.
     winners: list[str] = []
     with counting(
@@ -42,7 +42,7 @@ def test_the_first_seeds_break_no_promise() -> None:
 @pytest.mark.middle
 @pytest.mark.slow
 @pytest.mark.timeout(3_600)  # CI runs this test only on the processor time that other tests leave unused
-def test_two_hundred_seeds_break_no_promise_and_reach_every_mechanism() -> None:
+def test_two_hundred_seeds_keep_the_invariants_and_reach_every_mechanism() -> None:
     counts = []
     for played in play_all(SEEDS_OF_CI, jobs=2):
         assert played.outcome is not None, played.traceback
@@ -52,7 +52,7 @@ def test_two_hundred_seeds_break_no_promise_and_reach_every_mechanism() -> None:
 
 @pytest.mark.middle
 @pytest.mark.slow
-def test_a_seed_is_the_same_run_in_a_fresh_process_whatever_its_hashes() -> None:
+def test_a_seed_replays_identically_in_a_new_process_with_any_hash_seed() -> None:
     seed = next(
         seed for seed in count() if (plan := draw_plan(seed)).restores and plan.delegates and plan.other_namespaces
     )

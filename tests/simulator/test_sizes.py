@@ -146,7 +146,7 @@ async def test_any_admitted_command_can_be_applied_answered_stored_and_watched(w
 
 
 @pytest.mark.simulation(seed=1)
-async def test_a_client_may_ask_for_more_at_once_than_fits_its_connection(world: World) -> None:
+async def test_concurrent_answers_larger_than_the_connection_buffer_all_arrive(world: World) -> None:
     world.plugins = (Store,)
     world.start_all()
     await world.wait_for_leader()

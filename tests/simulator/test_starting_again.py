@@ -13,7 +13,7 @@ from tauraft.simulator.world import TIMING, World, run_world
 
 
 @pytest.mark.parametrize(("replicas", "away"), [(3, 0), (3, 1), (5, 0), (5, 2)])
-def test_those_that_start_again_elect_a_leader_without_waiting_out_a_time_out(replicas: int, away: int) -> None:
+def test_a_restarted_cluster_elects_a_leader_before_the_election_timeout(replicas: int, away: int) -> None:
     took = []
 
     async def story(world: World) -> None:
@@ -43,7 +43,7 @@ def test_those_that_start_again_elect_a_leader_without_waiting_out_a_time_out(re
 
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.simulation
-async def test_a_member_that_starts_again_leaves_the_leader_alone(world: World, seed: int) -> None:
+async def test_a_restarted_follower_does_not_depose_the_leader(world: World, seed: int) -> None:
     world.start_all()
     leader = await world.wait_for_leader()
     assert leader.replica is not None

@@ -94,7 +94,7 @@ async def test_the_time_of_an_idle_cluster_survives_a_leader_that_sends_no_heart
 
 @pytest.mark.parametrize("is_at_leader", [False, True])
 @pytest.mark.simulation(seed=1)
-async def test_what_a_read_saw_expire_stays_expired_after_all_members_restart(world: World, is_at_leader: bool) -> None:
+async def test_read_time_does_not_go_back_after_all_members_restart(world: World, is_at_leader: bool) -> None:
     leader, follower, third = await start_members(world)
     client = await connect(world, leader if is_at_leader else follower)
     await trio.sleep(2)

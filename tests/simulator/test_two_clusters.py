@@ -22,7 +22,7 @@ def hosts() -> Simulation:
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.simulation(count=5)
-async def test_of_two_that_nobody_has_written_to_one_joins_the_other(hosts: SimulatedHosts, seed: int) -> None:
+async def test_two_empty_clusters_merge_into_the_one_with_the_lower_id(hosts: SimulatedHosts, seed: int) -> None:
     await hosts.formed_apart(["n0", "n1", "n2"], ["n3", "n4"])
     stays = min(one for one in hosts.clusters() if one)
     hosts.network.heal()
@@ -30,7 +30,7 @@ async def test_of_two_that_nobody_has_written_to_one_joins_the_other(hosts: Simu
 
 
 @pytest.mark.simulation(seed=1, count=2)
-async def test_a_program_notices_nothing_of_it_and_its_declarations_come_along(hosts: SimulatedHosts) -> None:
+async def test_a_client_keeps_working_and_keeps_its_declarations_across_a_merge(hosts: SimulatedHosts) -> None:
     """A client declares a cron job in a cluster without data, and then writes while its node joins the other
     cluster.
     """
@@ -50,7 +50,7 @@ async def test_a_program_notices_nothing_of_it_and_its_declarations_come_along(h
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.simulation(count=4)
-async def test_a_member_that_was_away_follows_the_others(hosts: SimulatedHosts, seed: int) -> None:
+async def test_a_member_that_missed_a_merge_joins_the_surviving_cluster(hosts: SimulatedHosts, seed: int) -> None:
     """The member restarts with the old cluster's data, but that cluster no longer has enough members for a majority."""
     await hosts.formed_apart(["n0", "n1", "n2"], ["n3"])
     await hosts.until(lambda: len(hosts.by_name["n0"].voters) == 3)
@@ -72,7 +72,9 @@ def test_no_acknowledged_write_is_lost_when_two_clusters_meet(seed: int) -> None
 
 @pytest.mark.middle
 @pytest.mark.parametrize("seed", range(20))
-def test_people_who_heal_at_once_and_in_vain_leave_one_cluster_and_all_data(seed: int, tmp_path: Path) -> None:
+def test_concurrent_conflicting_heals_leave_one_cluster_and_keep_or_archive_all_writes(
+    seed: int, tmp_path: Path
+) -> None:
     """Operators run ``heal`` concurrently and disagree on which cluster to keep, while nodes are killed.
 
     Afterwards, ``heal`` is repeated without faults until one cluster remains.
@@ -119,9 +121,7 @@ def test_people_who_heal_at_once_and_in_vain_leave_one_cluster_and_all_data(seed
 
 @pytest.mark.slow
 @pytest.mark.simulation(seed=1, count=2, limit_s=100_000)
-async def test_two_that_were_apart_for_a_day_find_each_other_and_are_healed(
-    hosts: SimulatedHosts, tmp_path: Path
-) -> None:
+async def test_heal_merges_two_clusters_after_a_day_long_partition(hosts: SimulatedHosts, tmp_path: Path) -> None:
     one, other = hosts.by_name.values()
     await hosts.formed_apart(["n0"], ["n1"])
     for _ in range(24):

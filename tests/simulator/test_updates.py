@@ -83,7 +83,7 @@ def test_the_level_rises_with_the_last_member_and_all_write_the_same_rows(seed: 
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_members_are_set_back_until_all_were_updated_and_not_afterwards(seed: int) -> None:
+def test_a_rollback_is_possible_only_until_all_members_are_upgraded(seed: int) -> None:
     async def act(world: World, client: SimulatedClient) -> None:
         first, second, third = world.nodes
         for release in (NEXT, FIRST, NEXT):

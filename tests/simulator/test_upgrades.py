@@ -144,7 +144,7 @@ async def test_a_voter_that_blocks_the_election_is_named_and_installing_its_pack
 
 
 @pytest.mark.simulation(seed=3)
-async def test_a_replica_that_is_sent_a_snapshot_of_a_version_it_lacks_keeps_it_and_votes_on(world: World) -> None:
+async def test_a_replica_keeps_voting_after_a_snapshot_of_a_plugin_version_it_lacks(world: World) -> None:
     world.snapshot_commands = 5
     laggard = world.nodes[0]
     await upgraded_without(world, laggard)
@@ -174,7 +174,7 @@ async def with_snapshots_of_both(world: World) -> None:
 
 
 @pytest.mark.simulation(seed=1)
-async def test_a_version_that_is_taken_back_where_a_snapshot_needs_it_costs_nobody_the_vote(world: World) -> None:
+async def test_a_member_downgraded_below_its_snapshots_plugin_version_still_votes(world: World) -> None:
     await with_snapshots_of_both(world)
     laggard = world.nodes[0]
     await restart_with(laggard, (TallyV1,))
@@ -193,7 +193,7 @@ async def test_a_version_that_is_taken_back_where_a_snapshot_needs_it_costs_nobo
 
 
 @pytest.mark.simulation(seed=1, replicas=1)
-async def test_a_downgrade_of_what_a_snapshot_holds_is_refused_where_nobody_else_votes(world: World) -> None:
+async def test_a_lone_voter_refuses_a_downgrade_below_its_snapshots_plugin_version(world: World) -> None:
     await with_snapshots_of_both(world)
     stopped: list[BaseException] = []
     world.may_stop = lambda node, error: node.is_doomed or stopped.append(error) is None
@@ -255,7 +255,7 @@ async def warned(nodes: Sequence[SimulatedNode], *words: str) -> None:
     ("how", "why"), [("raises", "KeyError: 'not there'"), ("differs", "gives different states on")]
 )
 @pytest.mark.simulation(seed=2)
-async def test_a_version_that_cannot_take_over_is_not_activated_until_it_is_repaired(
+async def test_a_version_that_fails_its_trial_is_not_activated_until_it_is_fixed(
     world: World, how: str, why: str
 ) -> None:
     await started(world)
@@ -276,7 +276,7 @@ async def test_a_version_that_cannot_take_over_is_not_activated_until_it_is_repa
 
 
 @pytest.mark.simulation(seed=4)
-async def test_a_voter_that_dies_while_it_tries_a_version_is_waited_for_and_tries_it_when_it_is_back(
+async def test_activation_waits_for_a_voter_that_crashed_during_the_trial(
     world: World,
 ) -> None:
     await started(world)
@@ -296,7 +296,7 @@ async def test_a_voter_that_dies_while_it_tries_a_version_is_waited_for_and_trie
 
 
 @pytest.mark.simulation(seed=5)
-async def test_the_log_of_a_voter_without_the_version_goes_with_the_snapshots_of_others(world: World) -> None:
+async def test_a_voter_without_the_version_compacts_its_log_with_received_snapshots(world: World) -> None:
     world.snapshot_commands = 50
     laggard = world.nodes[0]
     await upgraded_without(world, laggard)
@@ -319,7 +319,7 @@ async def test_the_log_of_a_voter_without_the_version_goes_with_the_snapshots_of
 
 
 @pytest.mark.simulation(seed=6)
-async def test_large_commands_let_such_a_log_go_as_soon_as_that_of_others(world: World) -> None:
+async def test_large_commands_trigger_compaction_on_a_voter_without_the_version(world: World) -> None:
     """If only the number of entries triggered compaction, 10,000 commands of 1 MiB would fill the laggard's disk."""
     world.snapshot_commands = 200
     laggard = world.nodes[0]

@@ -21,7 +21,7 @@ WAYS_S = 10 * ONE_WAY_S
 
 @pytest.mark.parametrize("begin", [putting, getting])
 @pytest.mark.parametrize("follower", [1, 2])
-def test_a_follower_that_stands_still_delays_one_call_a_little(begin, follower):
+def test_a_stalled_follower_delays_only_one_call_briefly(begin, follower):
     with SimulatedCluster() as cluster:
         make_links_alike(cluster)
         leader = cluster.leader
@@ -78,7 +78,7 @@ def lag_behind_a_busy_writer_s(cluster, client, between=lambda: None):
     return lag_s
 
 
-def test_a_spare_member_lags_where_nobody_would_notice_and_gets_the_last_write_as_soon_as_ever():
+def test_an_unattended_spare_member_lags_under_load_but_gets_the_last_write_promptly():
     with SimulatedCluster() as cluster:
         make_links_alike(cluster)
         client = cluster.client(cluster.leader)
@@ -89,7 +89,7 @@ def test_a_spare_member_lags_where_nobody_would_notice_and_gets_the_last_write_a
 
 
 @pytest.mark.parametrize("how", ["watches", "waits", "reads stale"])
-def test_no_member_lags_while_somebody_attends_a_follower(how):
+def test_no_member_lags_while_a_follower_has_a_watcher_holder_or_stale_reader(how):
     with SimulatedCluster() as cluster, ExitStack() as stack:
         make_links_alike(cluster)
         client, other = cluster.client(cluster.leader), cluster.client((cluster.leader + 1) % 3)

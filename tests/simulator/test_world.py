@@ -26,7 +26,7 @@ def test_a_world_in_which_time_stands_still_is_reported_with_its_seed() -> None:
 
 
 @pytest.mark.simulation(seed=2)
-async def test_a_process_that_is_stopped_does_nothing_and_knows_nothing_new_when_it_goes_on(world: World) -> None:
+async def test_a_paused_process_keeps_its_stale_state_until_it_is_resumed(world: World) -> None:
     world.start_all()
     first = await world.wait_for_leader()
     assert first.replica is not None
@@ -45,7 +45,7 @@ async def test_a_process_that_is_stopped_does_nothing_and_knows_nothing_new_when
     await world.wait_until(lambda: first.is_up)
 
 
-def test_a_run_that_fails_says_how_it_is_played_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_run_reports_the_command_that_replays_it(monkeypatch: pytest.MonkeyPatch) -> None:
     def check(history: History) -> None:
         raise AssertionError("wrong")
 

@@ -119,7 +119,7 @@ def test_a_revision_of_which_a_crash_left_some_blocks_is_recorded_once(
         assert desk.ask("SELECT count(*) FROM kv", as_of=before) == [(10,)]
 
 
-def test_deleted_rows_may_wait_although_they_exceed_the_limit_for_new_ones(
+def test_deletions_are_recorded_even_if_their_rows_exceed_the_backlog_limit(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(desk, 5, VALUE)

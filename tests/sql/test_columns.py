@@ -109,19 +109,19 @@ def rows_of(shape: TableShape, key: Any, row: Any) -> tuple[list[str], list[str]
         (type(None), None, "VARCHAR"),
     ],
 )
-def test_a_value_keeps_its_type_and_itself(hint: Any, value: Any, kind: str) -> None:
+def test_a_value_gets_its_sql_type_and_round_trips(hint: Any, value: Any, kind: str) -> None:
     names, kinds, row = rows_of(describe_table("acme.thing/rows", str, hint), "k", value)
     assert names == ["key", "value"]
     assert kinds == ["VARCHAR", kind]
     assert row == ("k", list(value) if isinstance(value, tuple) else value)
 
 
-def test_nan_is_nan() -> None:
+def test_nan_round_trips() -> None:
     _, _, row = rows_of(describe_table("a/b", str, float), "k", math.nan)
     assert math.isnan(row[1])
 
 
-def test_a_rows_fields_are_columns_nested_as_they_are() -> None:
+def test_a_rows_fields_become_columns_and_keep_their_nesting() -> None:
     at = datetime(2026, 1, 27, 14, 3, 0, 5, tzinfo=UTC)
     value = Row(
         "x", Inner(b"\xff", 0.5), (Inner(b"a"),), {"k": b"\0"}, Ticket(1, 2, 3), (7, "seven"), Colour.BLUE, "text",
@@ -146,7 +146,7 @@ def test_a_rows_fields_are_columns_nested_as_they_are() -> None:
     assert dict(zip(names, kinds, strict=True))["either"] == "JSON"
 
 
-def test_large_bytes_take_little_more_room_than_they_are() -> None:
+def test_large_bytes_round_trip_with_little_encoding_overhead() -> None:
     data = bytes(range(256)) * 1_000
     value = Large(data, None, (Inner(data),))
     shape = describe_table("acme.thing/rows", str, Large)
@@ -154,12 +154,12 @@ def test_large_bytes_take_little_more_room_than_they_are() -> None:
     assert len(shape.row_to_json(Large(data, data, ()))) < 1.4 * 2 * len(data)
 
 
-def test_a_tuple_as_key_is_a_column_for_each_part() -> None:
+def test_a_tuple_key_gets_one_column_per_element() -> None:
     names, kinds, row = rows_of(describe_table("a.b/c", tuple[str, int], int), ("x", -1), 5)
     assert (names, kinds, row) == (["key_0", "key_1", "value"], ["VARCHAR", "BIGINT", "BIGINT"], ("x", -1, 5))
 
 
-def test_a_dataclass_without_fields_has_a_key() -> None:
+def test_a_row_without_fields_has_only_the_key_column() -> None:
     names, _, row = rows_of(describe_table("a/b", int, Empty), 3, Empty())
     assert (names, row) == (["key"], (3,))
 

@@ -47,7 +47,7 @@ def begun(disk: FileSystem) -> HistoryFiles:
     return history
 
 
-def test_it_goes_on_where_it_was(disk: MemoryFileSystem) -> None:
+def test_a_reopened_history_continues_at_its_last_position(disk: MemoryFileSystem) -> None:
     history = begun(disk)
     history.append(line(1), HistoryEnd(1, 10))
     history.append(line(2) + line(3), HistoryEnd(4, 12))
@@ -59,7 +59,7 @@ def test_it_goes_on_where_it_was(disk: MemoryFileSystem) -> None:
     assert again.oldest() == (0, 0)
 
 
-def test_what_is_synced_survives_a_power_cut(disk: MemoryFileSystem) -> None:
+def test_synced_history_survives_a_power_cut(disk: MemoryFileSystem) -> None:
     history = begun(disk)
     history.append(line(1), HistoryEnd(1, 10))
     history.sync()
@@ -69,7 +69,7 @@ def test_what_is_synced_survives_a_power_cut(disk: MemoryFileSystem) -> None:
     assert stand == HistoryEnd(1, 10)
 
 
-def test_a_flipped_byte_ends_it_there(disk: MemoryFileSystem) -> None:
+def test_history_is_truncated_at_a_corrupt_block(disk: MemoryFileSystem) -> None:
     history = begun(disk)
     history.append(line(1), HistoryEnd(1, 10))
     at = len(b"".join(history.live_lines()))
@@ -91,7 +91,7 @@ def test_a_flipped_byte_ends_it_there(disk: MemoryFileSystem) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"\0" * 4096, b"garbage\n", b"1\t2\t#\t3\t4\t5\nxyz", b"9" * 100_000])
-def test_garbage_in_its_place_is_no_history(disk: MemoryFileSystem, content: bytes) -> None:
+def test_a_history_file_full_of_garbage_counts_as_no_history(disk: MemoryFileSystem, content: bytes) -> None:
     history = begun(disk)
     path = history.parts()[-1].path
     history.close()
@@ -114,7 +114,7 @@ def test_another_clusters_history_is_removed(disk: MemoryFileSystem) -> None:
     assert other.parts() == []
 
 
-def test_full_files_are_sealed_and_the_oldest_go(disk: MemoryFileSystem) -> None:
+def test_full_files_are_sealed_and_the_oldest_are_deleted(disk: MemoryFileSystem) -> None:
     history, _ = opened(disk, max_bytes=4 * 64 << 10)
     history.begin(HistoryEnd(0, 0), continues=False)
     revision = 0
@@ -130,7 +130,7 @@ def test_full_files_are_sealed_and_the_oldest_go(disk: MemoryFileSystem) -> None
     assert parts[0].start > 0
 
 
-def test_a_gap_ends_what_is_without_one(disk: MemoryFileSystem) -> None:
+def test_the_oldest_revision_moves_to_the_end_of_a_gap(disk: MemoryFileSystem) -> None:
     history = begun(disk)
     history.append(line(1), HistoryEnd(1, 10))
     history.begin(HistoryEnd(5, 20), continues=False)
@@ -139,7 +139,7 @@ def test_a_gap_ends_what_is_without_one(disk: MemoryFileSystem) -> None:
     assert len(history.parts()) == 3
 
 
-def test_power_lost_at_any_operation_costs_at_most_the_end(disk: MemoryFileSystem) -> None:
+def test_a_power_cut_at_any_operation_loses_only_the_unsynced_tail(disk: MemoryFileSystem) -> None:
     """Everything that was synced survives. The result is a prefix of what was written, and accepts new appends."""
     for operations in range(1, 60):
         files = MemoryFileSystem()
@@ -196,7 +196,7 @@ def test_a_full_file_becomes_parquet_of_the_same_changes(tmp_path: Path) -> None
     assert groups == [(2,)]
 
 
-def test_a_file_without_changes_becomes_an_empty_one(tmp_path: Path) -> None:
+def test_a_file_without_changes_becomes_an_empty_parquet_file(tmp_path: Path) -> None:
     (tmp_path / "live.tsv").write_text("6\t99\t#\t0\t0\t1\n")
     seal_lines(f"{tmp_path}/live.tsv", f"{tmp_path}/sealed.parquet")
     assert duckdb.sql(f"SELECT * FROM '{tmp_path}/sealed.parquet'").fetchall() == []

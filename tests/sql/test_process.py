@@ -66,7 +66,7 @@ def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return program
 
 
-def test_sql_finds_a_python_where_a_server_has_one_built_in(program: Path) -> None:
+def test_sql_finds_a_matching_interpreter_when_python_is_embedded(program: Path) -> None:
     found = interpreter()
     told = subprocess.run([found, "-c", "import sys; print(sys.version)"], capture_output=True, text=True, check=True)
     assert told.stdout.strip() == sys.version.strip()
@@ -107,7 +107,7 @@ def test_times_are_in_utc_wherever_the_host_is(tmp_path: Path, monkeypatch: pyte
         "SELECT len(list(r)) FROM range(2000000000) t(r)",
     ],
 )
-def test_a_query_that_asks_for_more_memory_than_there_is_for_sql_is_refused_and_the_next_is_answered(
+def test_a_query_over_the_memory_limit_is_refused_and_the_next_is_answered(
     database: DatabaseProcess, query: str
 ) -> None:
     with pytest.raises(Refused, match="sql_memory_bytes"):
@@ -133,7 +133,7 @@ def test_the_process_can_write_no_file_whatever_it_is_asked(tmp_path: Path, monk
         database.close()
 
 
-def test_its_end_is_told_to_who_asks_and_who_writes(database: DatabaseProcess) -> None:
+def test_queries_and_writes_raise_database_gone_after_the_process_is_killed(database: DatabaseProcess) -> None:
     os.kill(database.pid, signal.SIGKILL)
     with pytest.raises(DatabaseGone):
         ask(database, "SELECT 1")
@@ -143,7 +143,7 @@ def test_its_end_is_told_to_who_asks_and_who_writes(database: DatabaseProcess) -
 
 
 @pytest.mark.middle
-def test_it_ends_with_the_process_that_started_it(tmp_path: Path) -> None:
+def test_the_sql_process_exits_when_its_parent_is_killed(tmp_path: Path) -> None:
     program = (
         "import os, signal; from tauraft.sql.process import DatabaseProcess; "
         f"database = DatabaseProcess(None, {MEMORY_BYTES}); print(database.pid, flush=True); os.kill(os.getpid(), signal.SIGKILL)"
@@ -217,7 +217,7 @@ def test_a_query_that_does_not_stop_in_time_ends_its_process_and_the_next_one_st
 
 
 @pytest.mark.parametrize("how", [signal.SIGSTOP, signal.SIGKILL])
-def test_a_process_that_hangs_or_ends_costs_a_query_and_never_what_follows_history(
+def test_recording_and_queries_continue_after_the_sql_process_hangs_or_dies(
     desk: Desk, how: signal.Signals, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tauraft.sql.process.WRITE_S", 0.5)
@@ -233,7 +233,7 @@ def test_a_process_that_hangs_or_ends_costs_a_query_and_never_what_follows_histo
     trio.run(story)
 
 
-async def test_who_asks_is_told_when_the_process_ends(desk: Desk) -> None:
+async def test_a_running_query_raises_unavailable_when_the_sql_process_dies(desk: Desk) -> None:
     async def ask() -> None:
         with pytest.raises(Unavailable, match="SQL process on this node exited"):
             await desk.ask(ENDLESS)
@@ -245,7 +245,7 @@ async def test_who_asks_is_told_when_the_process_ends(desk: Desk) -> None:
         os.kill(desk.processes[0].pid, signal.SIGKILL)
 
 
-async def test_a_query_whose_asker_is_gone_is_stopped(desk: Desk) -> None:
+async def test_a_cancelled_query_is_stopped_without_restarting_the_sql_process(desk: Desk) -> None:
     await desk.ask("SELECT 1")
     with trio.move_on_after(0.2):
         await desk.ask(ENDLESS)

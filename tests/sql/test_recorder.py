@@ -84,7 +84,7 @@ def on_disk(tmp_path: Path) -> Iterator[Desk]:
         yield desk
 
 
-def test_every_table_is_a_view_and_the_state_follows(desk: Desk) -> None:
+def test_sql_views_reflect_the_current_rows_of_the_tables(desk: Desk) -> None:
     session = desk.replica.open()
     session.run(Put("a", b"1"))
     assert desk.ask("SELECT key, value, version FROM tauraft_kv_kv") == [("a", b"1", 1)]
@@ -106,7 +106,7 @@ def test_a_plugin_does_not_take_the_short_name_of_a_bundled_one(caplog: pytest.L
     assert "a plugin's SQL view was left out: kv: another view already has this name" in caplog.text
 
 
-def test_a_query_says_up_to_where_it_saw(desk: Desk) -> None:
+def test_a_query_result_carries_the_applied_index(desk: Desk) -> None:
     desk.replica.open().run(Put("a", b"1"))
     for _ in range(2):
         told = trio.run(desk.recorder.ask, Question("SELECT 1 AS one"), 30.0)
@@ -128,7 +128,7 @@ def test_history_has_every_change_once(on_disk: Desk) -> None:
     assert found[0][2] == WALL_START
 
 
-def test_the_past_is_the_present_undone(on_disk: Desk) -> None:
+def test_as_of_a_revision_returns_the_state_at_that_revision(on_disk: Desk) -> None:
     """For every past revision, a query with ``as_of`` returns the state at that revision."""
     session = on_disk.replica.open()
     seen: dict[int, list[tuple[str, bytes]]] = {}
@@ -147,7 +147,7 @@ def test_the_past_is_the_present_undone(on_disk: Desk) -> None:
         on_disk.ask("SELECT 1", as_of=on_disk.replica.machine.revision + 1)
 
 
-def test_a_moment_is_the_last_revision_before_it(on_disk: Desk) -> None:
+def test_as_of_a_time_uses_the_last_revision_up_to_that_time(on_disk: Desk) -> None:
     session = on_disk.replica.open()
     for minute in range(3):
         session.run(Put("k", b"%d" % minute))
@@ -246,7 +246,7 @@ def test_an_entry_of_which_a_crash_left_a_part_is_completed(
         assert desk.recorder.gaps == 0
 
 
-def test_history_behind_the_snapshot_has_a_gap(on_disk: Desk) -> None:
+def test_changes_missed_while_the_recorder_was_closed_leave_a_gap(on_disk: Desk) -> None:
     session = on_disk.replica.open()
     old = session.run(Put("k", b"1")).value
     trio.run(on_disk.recorder.flush)
@@ -263,7 +263,9 @@ def test_history_behind_the_snapshot_has_a_gap(on_disk: Desk) -> None:
 
 
 @pytest.mark.parametrize("damage", ["deleted", "garbage", "empty", "directory"])
-def test_whatever_is_done_to_its_files_is_harmless(on_disk: Desk, tmp_path: Path, damage: str) -> None:
+def test_queries_work_after_the_history_files_are_damaged_or_deleted(
+    on_disk: Desk, tmp_path: Path, damage: str
+) -> None:
     session = on_disk.replica.open()
     session.run(Put("k", b"1"))
     trio.run(on_disk.recorder.flush)
@@ -281,7 +283,7 @@ def test_whatever_is_done_to_its_files_is_harmless(on_disk: Desk, tmp_path: Path
     assert on_disk.ask("SELECT value FROM kv") == [(b"2",)]
 
 
-def test_a_disk_that_fails_costs_history_not_the_node(
+def test_a_failed_history_write_is_logged_and_queries_keep_working(
     on_disk: Desk, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     session = on_disk.replica.open()
@@ -297,7 +299,9 @@ def test_a_disk_that_fails_costs_history_not_the_node(
     assert "No space left" in caplog.text
 
 
-def test_a_revision_is_never_cut_in_two(on_disk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_revision_of_several_frames_is_recorded_whole_and_once(
+    on_disk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """When a lock is handed over, the grant is a separate frame with the same revision as the release."""
     monkeypatch.setattr(text, "BLOCK_BYTES", 1)
     alice, bob = on_disk.replica.open(), on_disk.replica.open()
@@ -312,7 +316,9 @@ def test_a_revision_is_never_cut_in_two(on_disk: Desk, monkeypatch: pytest.Monke
     assert len(on_disk.ask("SELECT * FROM locks")) == 1
 
 
-def test_who_falls_behind_gets_a_gap_not_a_growing_queue(on_disk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_recorder_that_falls_behind_leaves_a_gap_and_bounds_its_backlog(
+    on_disk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sql, "MAX_CHANGES", 50)
     session = on_disk.replica.open()
     session.run(Put("k", b"before"))
@@ -326,7 +332,7 @@ def test_who_falls_behind_gets_a_gap_not_a_growing_queue(on_disk: Desk, monkeypa
         on_disk.ask("SELECT 1", as_of=3)
 
 
-def test_large_values_count_too(on_disk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_backlog_over_the_byte_limit_leaves_a_gap(on_disk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sql, "MAX_BYTES", 100_000)
     session = on_disk.replica.open()
     for _ in range(5):
@@ -392,7 +398,7 @@ def activate(replica: Harness, *version: Any) -> None:
 
 
 @pytest.mark.parametrize("how", ["upgraded", "retired and resumed"])
-def test_an_upgrade_ends_the_past_of_that_plugin_alone(how: str, tmp_path: Path) -> None:
+def test_an_upgrade_cuts_off_the_history_of_only_the_upgraded_plugin(how: str, tmp_path: Path) -> None:
     with desk_at(tmp_path, replica=with_store_v1()) as desk:
         replica, session = desk.replica, desk.replica.open()
         session.run(Put("k", b"old"))
@@ -440,7 +446,7 @@ def test_retention_drops_the_oldest_files(tmp_path: Path) -> None:
             desk.ask("SELECT 1", as_of=4)
 
 
-def test_sealed_files_count_once(tmp_path: Path) -> None:
+def test_changes_in_sealed_files_appear_once_in_history(tmp_path: Path) -> None:
     """This must hold both while the query database stays open and after it is reloaded."""
     with desk_at(tmp_path, max_bytes=8 << 20) as desk:
         desk.recorder._files._file_bytes = 4_000  # type: ignore[union-attr]
@@ -487,7 +493,7 @@ def test_sealed_files_count_once(tmp_path: Path) -> None:
         "SELECT ?",
     ],
 )
-def test_sql_only_looks_and_only_here(on_disk: Desk, tmp_path: Path, query: str) -> None:
+def test_writes_file_access_and_invalid_statements_are_refused(on_disk: Desk, tmp_path: Path, query: str) -> None:
     secret = {"a": 1}
     assert secret
     on_disk.ask("SELECT 1")
@@ -504,7 +510,7 @@ def test_a_query_can_be_explained(desk: Desk, options: str) -> None:
     assert desk.ask(f"EXPLAIN {options} SELECT key FROM kv WHERE key = 'a'")
 
 
-def test_values_come_back_as_python_knows_them(desk: Desk) -> None:
+def test_sql_values_are_returned_as_python_types(desk: Desk) -> None:
     now = datetime(2026, 1, 27, 14, 3, tzinfo=UTC)
     ((row),) = desk.ask(
         "SELECT $1, CAST('2026-01-27' AS DATE), 1.50, 170141183460469231731687303715884105727::HUGEINT, [1, NULL], "
@@ -525,7 +531,7 @@ def test_values_come_back_as_python_knows_them(desk: Desk) -> None:
     ["SELECT at FROM history", "SELECT max(at) AS at FROM history WHERE at < now()", "SELECT history.at, at::DATE FROM history",
      "SELECT 'at', \"at\" FROM history -- at\nORDER BY at", "SELECT at AT TIME ZONE 'UTC' FROM history"],
 )  # fmt: skip
-def test_at_is_a_name_like_any_other(desk: Desk, query: str) -> None:
+def test_the_column_at_can_be_used_without_quotes(desk: Desk, query: str) -> None:
     desk.ask(query)
 
 
@@ -553,7 +559,9 @@ def test_a_long_query_is_stopped(desk: Desk) -> None:
     trio.run(story)
 
 
-def test_writes_while_duckdb_is_filled_are_seen_once(on_disk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_during_the_initial_load_into_duckdb_are_applied_once(
+    on_disk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sql, "ROWS_A_SLICE", 10)
     monkeypatch.setattr(sql, "ROWS_A_LOAD", 20)
     session = on_disk.replica.open()

@@ -47,7 +47,7 @@ def backup() -> bytes:
     return b"".join(pieces)
 
 
-def test_tar_reads_it(backup: bytes) -> None:
+def test_a_backup_is_a_standard_tar_file(backup: bytes) -> None:
     with tarfile.open(fileobj=io.BytesIO(backup)) as tar:
         assert tar.getnames() == ["about.json", "manifest", "rows.parquet", "empty"]
         page, rows = tar.extractfile("about.json"), tar.extractfile("rows.parquet")
@@ -57,7 +57,7 @@ def test_tar_reads_it(backup: bytes) -> None:
 
 
 @pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress])
-def test_its_snapshot_comes_back_also_from_a_compressed_one(
+def test_copy_into_restores_the_snapshot_from_a_plain_or_compressed_backup(
     tmp_path: Path, backup: bytes, compress: Callable[[bytes], bytes]
 ) -> None:
     path = tmp_path / "app.tar"
@@ -69,9 +69,7 @@ def test_its_snapshot_comes_back_also_from_a_compressed_one(
     assert (meta.index, reader.manifest.extra, reader.read(0, 9_999)) == (7, b"revision 9", CONTENT)
 
 
-def test_a_backup_that_is_cut_off_or_changed_anywhere_is_refused_and_leaves_nothing(
-    tmp_path: Path, backup: bytes
-) -> None:
+def test_a_damaged_backup_is_refused_cleanly_or_yields_the_intact_rows(tmp_path: Path, backup: bytes) -> None:
     path = tmp_path / "app.tar"
     end = backup.index(CONTENT) + len(CONTENT)
     for place in range(0, end, 97):
@@ -89,7 +87,7 @@ def test_a_backup_that_is_cut_off_or_changed_anywhere_is_refused_and_leaves_noth
                 assert reader is not None and reader.read(0, 9_999) == CONTENT
 
 
-def test_something_else_is_refused(tmp_path: Path) -> None:
+def test_a_foreign_unreadable_or_newer_format_file_is_refused(tmp_path: Path) -> None:
     other = tmp_path / "other"
     with tarfile.open(other, "w") as tar:
         tar.add(__file__, "about.json")

@@ -30,7 +30,7 @@ def contents(path: Path) -> dict[str, bytes | None]:
     return {str(found.relative_to(path)): found.read_bytes() if found.is_file() else None for found in path.rglob("*")}
 
 
-def test_a_new_directory_is_private_and_found_again(tmp_path: Path) -> None:
+def test_a_new_directory_is_private_and_can_be_reopened(tmp_path: Path) -> None:
     path = tmp_path / "node"
     directory = prepare(path)
     assert path.stat().st_mode & 0o777 == 0o700
@@ -40,7 +40,7 @@ def test_a_new_directory_is_private_and_found_again(tmp_path: Path) -> None:
     prepare(path)
 
 
-def test_the_identity_is_kept_whole_and_private(tmp_path: Path) -> None:
+def test_the_identity_is_written_privately_and_only_under_the_lock(tmp_path: Path) -> None:
     directory = prepare(tmp_path)
     with pytest.raises(ValueError, match="without holding the data directory's lock"):
         directory.write_identity(b"key")
@@ -115,7 +115,9 @@ def make_identity_open_to_all(path: Path) -> None:
         (make_link, "links are not followed"),
     ],
 )
-def test_what_is_not_ours_is_refused_and_not_touched(tmp_path: Path, make: Callable[[Path], None], says: str) -> None:
+def test_an_unsafe_or_foreign_directory_is_refused_and_left_unchanged(
+    tmp_path: Path, make: Callable[[Path], None], says: str
+) -> None:
     path = tmp_path / "node"
     make(path)
     before, mode = contents(tmp_path), path.stat().st_mode
@@ -126,7 +128,7 @@ def test_what_is_not_ours_is_refused_and_not_touched(tmp_path: Path, make: Calla
     assert (contents(tmp_path), path.stat().st_mode) == (before, mode)
 
 
-def test_an_empty_directory_that_was_open_to_all_is_closed_to_them(tmp_path: Path) -> None:
+def test_an_empty_world_writable_directory_is_made_private(tmp_path: Path) -> None:
     path = tmp_path / "node"
     path.mkdir()
     path.chmod(0o777)
@@ -134,7 +136,7 @@ def test_an_empty_directory_that_was_open_to_all_is_closed_to_them(tmp_path: Pat
     assert path.stat().st_mode & 0o777 == 0o700
 
 
-def test_the_root_of_a_disk_of_its_own_is_taken_for_a_data_directory(tmp_path: Path) -> None:
+def test_a_mount_point_with_only_lost_and_found_is_accepted(tmp_path: Path) -> None:
     path = tmp_path / "mounted"
     (path / "lost+found").mkdir(parents=True)
     if os.geteuid() == 0:
@@ -145,7 +147,7 @@ def test_the_root_of_a_disk_of_its_own_is_taken_for_a_data_directory(tmp_path: P
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to another user")
 @pytest.mark.parametrize("name", ["", "identity", "raft-a"])
-def test_what_belongs_to_another_user_is_refused(tmp_path: Path, name: str) -> None:
+def test_files_owned_by_another_user_are_refused(tmp_path: Path, name: str) -> None:
     path = tmp_path / "node"
     locked_with_identity(path)
     (path / "raft-a").mkdir()
@@ -159,13 +161,13 @@ def test_a_parent_that_is_missing_is_named(tmp_path: Path) -> None:
         prepare(tmp_path / "none" / "node")
 
 
-def test_a_machine_without_an_id_checks_nothing(tmp_path: Path) -> None:
+def test_the_machine_check_is_skipped_without_a_machine_id(tmp_path: Path) -> None:
     locked_with_identity(tmp_path / "node")
     assert prepare(tmp_path / "node", "").read_identity() == b"key"
     assert isinstance(read_machine_id(), str)
 
 
-def test_one_holder_at_a_time(tmp_path: Path) -> None:
+def test_the_directory_lock_has_one_holder_at_a_time(tmp_path: Path) -> None:
     first, second = prepare(tmp_path), prepare(tmp_path)
     assert first.try_lock()
     assert first.try_lock()
@@ -231,7 +233,7 @@ def test_a_lock_that_is_a_link_is_refused(tmp_path: Path) -> None:
     assert target.read_bytes() == b"content"
 
 
-def test_each_namespace_has_its_places(tmp_path: Path) -> None:
+def test_a_namespace_gets_log_projection_and_snapshot_directories(tmp_path: Path) -> None:
     paths = prepare(tmp_path).namespace("/raft/cron")
     paths.make()
     paths.make()
@@ -243,7 +245,7 @@ def test_each_namespace_has_its_places(tmp_path: Path) -> None:
 namespaces = st.text(max_size=80).map(lambda text: f"/raft/{text}")
 
 
-def test_snapshots_are_not_put_where_another_user_was_first(tmp_path: Path) -> None:
+def test_a_snapshot_directory_that_others_can_access_is_refused(tmp_path: Path) -> None:
     """In a shared directory, one user can predict the name of another user's folder and create it first."""
     paths = prepare(tmp_path / "node").namespace("/raft/app")
     shared = tmp_path / "shared"
@@ -266,11 +268,11 @@ def test_two_namespaces_never_share_a_directory(one: str, other: str) -> None:
     ("namespace", "name"),
     [("/raft/cron", "raft-cron"), ("/raft/a/b", "raft-a-b"), ("/raft/a-b", "raft-a_2db"), ("/raft/A", "raft-_41")],
 )
-def test_encodings_are_for_ever(namespace: str, name: str) -> None:
+def test_namespace_directory_names_are_stable(namespace: str, name: str) -> None:
     assert encode_namespace(namespace) == name
 
 
-def test_long_namespaces_are_bounded_and_still_differ() -> None:
+def test_long_namespaces_get_bounded_and_distinct_directory_names() -> None:
     one, other = (encode_namespace("/raft/" + "é" * 300 + end) for end in "ab")
     assert one != other
     assert max(len(one), len(other)) <= 100

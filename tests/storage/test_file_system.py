@@ -41,7 +41,7 @@ def put(files: FileSystem, path: str, data: bytes, *, sync: bool = True) -> None
     file.close()
 
 
-def test_what_is_written_is_read(files_and_root: tuple[FileSystem, str]) -> None:
+def test_a_file_supports_write_read_truncate_and_preallocate(files_and_root: tuple[FileSystem, str]) -> None:
     files, root = files_and_root
     file = files.open(f"{root}/a", create=True, exclusive=True)
     file.write(3, b"def")
@@ -60,7 +60,7 @@ def test_what_is_written_is_read(files_and_root: tuple[FileSystem, str]) -> None
     file.close()
 
 
-def test_names_come_go_and_change(files_and_root: tuple[FileSystem, str]) -> None:
+def test_directory_entries_can_be_created_renamed_and_removed(files_and_root: tuple[FileSystem, str]) -> None:
     files, root = files_and_root
     files.make_directory(f"{root}/d")
     files.make_directory(f"{root}/d")
@@ -98,7 +98,7 @@ def test_names_come_go_and_change(files_and_root: tuple[FileSystem, str]) -> Non
         (lambda files, root: files.open(f"{root}/file", writable=False).write(0, b"x"), OSError),
     ],
 )
-def test_wrong_use_raises_what_the_system_raises(
+def test_invalid_operations_raise_the_standard_os_errors(
     files_and_root: tuple[FileSystem, str], call: Callable[[FileSystem, str], object], kind: type[OSError]
 ) -> None:
     files, root = files_and_root
@@ -130,7 +130,7 @@ def test_one_flipped_bit_anywhere_in_a_small_record_is_noticed() -> None:
             read_checked(files, "/member")
 
 
-def test_an_atomic_write_is_old_or_new_wherever_the_power_goes() -> None:
+def test_an_atomic_write_leaves_the_old_or_new_content_after_any_power_cut() -> None:
     outcomes = set()
     for operation in range(8):
         for seed in range(10):
@@ -161,7 +161,7 @@ def test_real_files_are_private_and_links_are_not_followed(tmp_path: Path) -> No
     assert loop.value.errno == errno.ELOOP
 
 
-def test_what_was_not_synced_is_lost_with_the_power() -> None:
+def test_a_power_cut_loses_unsynced_data_and_directory_entries() -> None:
     files = MemoryFileSystem()
     put(files, "/kept", b"kept")
     files.sync_directory("/")
@@ -175,7 +175,7 @@ def test_what_was_not_synced_is_lost_with_the_power() -> None:
         file.read(0, 1)
 
 
-def test_a_write_under_way_is_torn_at_bytes_or_at_sectors() -> None:
+def test_a_power_cut_tears_an_unsynced_write_at_a_byte_or_sector() -> None:
     shapes = set()
     for seed in range(100):
         files = MemoryFileSystem()
@@ -192,7 +192,7 @@ def test_a_write_under_way_is_torn_at_bytes_or_at_sectors() -> None:
     assert shapes == {"at a byte", "a hole"}
 
 
-def test_a_test_may_lose_what_was_not_synced_sector_by_sector() -> None:
+def test_write_back_persists_only_the_chosen_unsynced_sectors() -> None:
     files = MemoryFileSystem()
     put(files, "/f", b"-" * (4 * SECTOR_BYTES))
     files.sync_directory("/")
@@ -214,7 +214,7 @@ def test_a_test_may_lose_what_was_not_synced_sector_by_sector() -> None:
     assert len(files.unsynced_sectors()) == 4, "the disk it was copied from is as it was"
 
 
-def test_a_test_may_keep_names_that_were_not_synced() -> None:
+def test_write_back_names_persists_unsynced_directory_entries() -> None:
     files = MemoryFileSystem()
     put(files, "/kept", b"kept")
     files.write_back_names("/")
@@ -223,7 +223,7 @@ def test_a_test_may_keep_names_that_were_not_synced() -> None:
     assert files.list_directory("/") == ["kept"]
 
 
-def test_a_failed_sync_keeps_the_bytes_readable_and_loses_them() -> None:
+def test_data_of_a_failed_sync_stays_readable_but_is_lost_at_reboot() -> None:
     files = MemoryFileSystem()
     put(files, "/f", b"old")
     files.sync_directory("/")
@@ -238,7 +238,7 @@ def test_a_failed_sync_keeps_the_bytes_readable_and_loses_them() -> None:
     assert read_whole(files, "/f") == b"old"
 
 
-def test_a_full_disk_takes_what_fits_and_says_so() -> None:
+def test_a_full_disk_writes_partially_and_raises_enospc() -> None:
     files = MemoryFileSystem(capacity_bytes=10)
     file = files.open("/f", create=True)
     with pytest.raises(OSError) as full:
@@ -253,9 +253,7 @@ def test_a_full_disk_takes_what_fits_and_says_so() -> None:
     assert files.used_bytes == 0
 
 
-def test_where_a_file_system_has_no_full_sync_an_ordinary_one_is_made(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_sync_fully_falls_back_to_fsync_if_unsupported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """macOS refuses a full sync on network volumes. On Linux, an unknown ``fcntl`` command simulates that error."""
     unknown = 9_999
     synced: list[int] = []

@@ -77,7 +77,7 @@ def assert_reopens_as(files: MemoryFileSystem, models: list[Model], where: str) 
 
 
 @pytest.mark.parametrize("name", CHANGES)
-def test_what_finds_no_space_is_done_again_when_there_is_some(name: str) -> None:
+def test_an_operation_that_failed_on_a_full_disk_can_be_retried(name: str) -> None:
     change = CHANGES[name]
     for where, files, log, model in a_full_disk(change):
         assert log.read(1, log.last_index + 1, 1 << 20) == model.entries
@@ -89,7 +89,7 @@ def test_what_finds_no_space_is_done_again_when_there_is_some(name: str) -> None
 
 
 @pytest.mark.parametrize("name", CHANGES)
-def test_what_is_written_after_it_is_not_hidden(name: str) -> None:
+def test_writes_after_a_full_disk_error_survive_a_power_cut(name: str) -> None:
     """The next write may differ from the failed one, and a smaller write may even fit on the full disk."""
     for where, files, log, model in a_full_disk(CHANGES[name]):
         if files.operations % 2:
@@ -108,7 +108,7 @@ def test_what_is_written_after_it_is_not_hidden(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", CHANGES)
-def test_a_power_cut_under_the_next_write_is_not_taken_for_damage(name: str) -> None:
+def test_a_power_cut_after_a_full_disk_error_is_not_reported_as_corruption(name: str) -> None:
     """Bytes from the write that failed on the full disk may remain where the next write would have gone."""
     change = CHANGES[name]
     for where, files, log, model in a_full_disk(change):
@@ -126,7 +126,7 @@ def test_a_power_cut_under_the_next_write_is_not_taken_for_damage(name: str) -> 
 
 
 @pytest.mark.parametrize("name", CHANGES)
-def test_a_crash_of_a_full_machine_loses_nothing_acknowledged(name: str) -> None:
+def test_a_crash_with_a_full_disk_loses_nothing_acknowledged(name: str) -> None:
     change = CHANGES[name]
     for where, files, _, model in a_full_disk(change):
         attempted = model.copy()

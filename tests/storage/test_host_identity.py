@@ -39,7 +39,7 @@ def reboot(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("ids", [("a", "b", "c"), ("a", "", "b"), ("", "a", "b"), ("a", "b", "a")])
 @pytest.mark.parametrize("boots", [False, True])
 @pytest.mark.usefixtures("in_a_container")
-def test_each_image_of_a_container_may_have_another_id(
+def test_a_directory_opens_in_a_container_whose_machine_id_has_changed(
     tmp_path: Path, ids: tuple[str, ...], boots: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for machine_id in ids:
@@ -50,13 +50,13 @@ def test_each_image_of_a_container_may_have_another_id(
 
 
 @pytest.mark.usefixtures("on_a_machine")
-def test_a_machine_may_get_another_id_while_it_runs(tmp_path: Path) -> None:
+def test_a_directory_opens_if_the_machine_id_changes_without_a_reboot(tmp_path: Path) -> None:
     for machine_id in "abc":
         run_node(tmp_path / "node", machine_id)
 
 
 @pytest.mark.usefixtures("on_a_machine")
-def test_a_disk_that_is_in_another_machine_is_refused_until_that_adopts_it(
+def test_a_directory_moved_to_another_machine_is_refused_until_adopted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_node(tmp_path, "a")
@@ -80,7 +80,7 @@ def test_a_copy_is_refused_in_a_container_too(tmp_path: Path) -> None:
         prepare(tmp_path / "copy", "b")
 
 
-def test_a_directory_of_a_release_without_the_record_opens_in_the_next_image(
+def test_a_directory_without_a_machine_record_accepts_a_new_id_only_in_a_container(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_node(tmp_path, "a")
@@ -93,7 +93,7 @@ def test_a_directory_of_a_release_without_the_record_opens_in_the_next_image(
     run_node(tmp_path, "b")
 
 
-def test_an_id_that_lasts_for_one_boot_is_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_transient_machine_id_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If /etc is read-only, systemd mounts a temporary machine id over the file, and that id changes at each boot."""
     (tmp_path / "of-this-boot").write_text("1" * 32)
     monkeypatch.setattr(data_dir, "_ID_OF_THIS_BOOT", str(tmp_path / "of-this-boot"))
@@ -113,7 +113,9 @@ def test_an_id_that_lasts_for_one_boot_is_none(tmp_path: Path, monkeypatch: pyte
         ("run/systemd", "/ / rw - overlay", False),  # a real machine with an immutable root file system
     ],
 )
-def test_a_container_is_known_by_its_engine_or_its_root(tmp_path: Path, mark: str, mount: str, is_one: bool) -> None:
+def test_is_container_detects_engine_markers_and_overlay_roots(
+    tmp_path: Path, mark: str, mount: str, is_one: bool
+) -> None:
     (tmp_path / "proc/self").mkdir(parents=True)
     (tmp_path / "proc/self/mountinfo").write_text(f"28 1 254:0 {mount} none rw\n29 28 0:5 / /proc rw - proc none rw\n")
     (tmp_path / "run").mkdir()

@@ -44,11 +44,13 @@ def place_of(kind: str, tmp_path: Path) -> Place:
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 @pytest.mark.parametrize("kind", ["segment", "segment, small", "segment, memory"])
-def test_conformance(kind: str, check: Callable[[Place], None], tmp_path: Path) -> None:
+def test_the_segment_log_passes_the_conformance_checks(
+    kind: str, check: Callable[[Place], None], tmp_path: Path
+) -> None:
     check(place_of(kind, tmp_path))
 
 
-def test_the_suite_finds_a_log_that_forgets() -> None:
+def test_the_conformance_suite_rejects_a_log_that_loses_entries_on_restart() -> None:
     with pytest.raises(AssertionError, match="what_was_appended_is_there_after_a_restart"):
         check_log_store(lambda: lambda: small_segment_log(MemoryFileSystem()))
 

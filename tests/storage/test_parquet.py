@@ -36,18 +36,18 @@ def read(path: Path) -> Iterator[list[Row]]:
     return map(file.group, range(file.group_count))
 
 
-def test_rows_come_back_as_they_went(tmp_path: Path) -> None:
+def test_rows_round_trip(tmp_path: Path) -> None:
     path = tmp_path / "it's a.parquet"
     write(path)
     assert [row for chunk in read(path) for row in chunk] == ROWS
 
 
-def test_another_tool_reads_the_same_rows(tmp_path: Path) -> None:
+def test_duckdb_reads_the_same_rows(tmp_path: Path) -> None:
     write(tmp_path / "rows.parquet")
     assert duckdb.sql(f"FROM '{tmp_path}/rows.parquet'").fetchall() == ROWS
 
 
-def test_the_columns_are_what_they_are_documented_to_be(tmp_path: Path) -> None:
+def test_the_columns_are_table_key_and_value(tmp_path: Path) -> None:
     write(tmp_path / "rows.parquet")
     described = duckdb.sql(f"DESCRIBE SELECT * FROM '{tmp_path}/rows.parquet'").fetchall()
     assert [(name, kind) for name, kind, *_ in described] == [("table", "VARCHAR"), ("key", "BLOB"), ("value", "BLOB")]
@@ -60,7 +60,7 @@ def test_no_rows_make_an_empty_file(tmp_path: Path) -> None:
     assert list(read(path)) == []
 
 
-def test_large_rows_are_written_and_read_some_at_a_time(tmp_path: Path) -> None:
+def test_large_rows_are_written_and_read_in_bounded_batches(tmp_path: Path) -> None:
     path, most = tmp_path / "large.parquet", ROW_GROUP_BYTES + MIB
     pieces = []
     with path.open("xb") as file:
@@ -74,7 +74,7 @@ def test_large_rows_are_written_and_read_some_at_a_time(tmp_path: Path) -> None:
     assert sum(sizes) == 20 * MIB and max(sizes) <= most
 
 
-def test_what_compresses_is_compressed(tmp_path: Path) -> None:
+def test_repetitive_rows_are_compressed(tmp_path: Path) -> None:
     path = tmp_path / "many.parquet"
     with path.open("xb") as file:
         writer = TableWriter(file.write)
@@ -85,7 +85,7 @@ def test_what_compresses_is_compressed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"PAR1", b"no parquet at all" * 10])
-def test_what_is_no_parquet_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_a_file_that_is_not_parquet_raises_snapshot_corrupt(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "bad.parquet"
     path.write_bytes(content)
     with pytest.raises(SnapshotCorrupt):

@@ -35,7 +35,7 @@ def open_to_others(directory: Path) -> list[str]:
     return [path.name for path in directory.rglob("*") if path.lstat().st_mode & 0o077 and not path.is_symlink()]
 
 
-def test_what_a_mount_opens_for_a_group_is_closed_again(tmp_path: Path) -> None:
+def test_group_permissions_added_by_a_volume_mount_are_removed(tmp_path: Path) -> None:
     environment = {"TAURAFT_STATE_DIR": str(tmp_path / "state")}
     (tmp_path / "shared").mkdir()
     keys, peers = set(), tmp_path / "state/peers/raft-a"
@@ -53,7 +53,7 @@ def test_what_a_mount_opens_for_a_group_is_closed_again(tmp_path: Path) -> None:
     assert len(keys) == 1
 
 
-def test_only_what_a_mount_opened_is_taken_back(tmp_path: Path) -> None:
+def test_take_back_ignores_modes_and_paths_that_a_mount_did_not_change(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     (tmp_path / "elsewhere").mkdir()
     mount_for_a_group(tmp_path / "elsewhere")
@@ -76,7 +76,7 @@ def umask(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("umask")
-def test_no_mask_opens_what_is_made(tmp_path: Path) -> None:
+def test_created_files_are_private_under_any_umask(tmp_path: Path) -> None:
     environment = {"TAURAFT_STATE_DIR": str(tmp_path / "home/.local/state/tauraft")}
     user_key(environment)
     prepare(tmp_path / "node").namespace("/raft/a").make()
@@ -85,7 +85,7 @@ def test_no_mask_opens_what_is_made(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory to another user")
-def test_in_a_volume_of_another_user_a_directory_in_it_is_named(tmp_path: Path) -> None:
+def test_the_error_for_another_users_volume_suggests_a_subdirectory(tmp_path: Path) -> None:
     """This happens with OpenShift's arbitrary user ids: root owns the volume, and the pod's group may write to it."""
     (tmp_path / "volume").mkdir()
     os.chown(tmp_path / "volume", 65534, 65534)
@@ -111,7 +111,9 @@ def test_a_user_without_a_home_is_told_to_name_a_directory(monkeypatch: pytest.M
     assert state_directory({"TAURAFT_STATE_DIR": "/state\r"}) == "/state"
 
 
-def test_nobody_is_told_to_remove_what_cannot_be_opened_now(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_running_out_of_file_descriptors_is_reported_as_temporary(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     environment = {"TAURAFT_STATE_DIR": str(tmp_path / "state")}
     user_key(environment)
     prepare(tmp_path / "node")

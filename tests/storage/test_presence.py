@@ -24,7 +24,7 @@ def path(tmp_path: Path) -> str:
     return DataDirectory.prepare(tmp_path / "node", "machine").path
 
 
-def test_it_lasts_until_it_is_closed_and_others_do_not_end_it(path: str) -> None:
+def test_a_presence_ends_only_when_its_owner_closes_it(path: str) -> None:
     one, other = Presence(path, Random(1)), Presence(path, Random(2))
     assert one.name != other.name
     assert not has_ended(path, one.name), "also asked by the process that has it"
@@ -59,7 +59,7 @@ time.sleep(60)
         assert has_ended(path, name)
 
 
-def test_a_file_that_was_put_back_from_a_copy_proves_nothing(path: str) -> None:
+def test_has_ended_is_false_if_the_marker_file_was_replaced_by_a_copy(path: str) -> None:
     presence = Presence(path, Random(1))
     marker = os.path.join(path, "format")
     shutil.copy(marker, f"{marker}.copy")
@@ -70,13 +70,13 @@ def test_a_file_that_was_put_back_from_a_copy_proves_nothing(path: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "nonsense", "1.2.3", "zz.1", "-1.-1", f"{1 << 70:x}.{1 << 70:x}"])
-def test_what_is_no_presence_of_ours_has_not_ended(path: str, name: str) -> None:
+def test_has_ended_is_false_for_an_invalid_name(path: str, name: str) -> None:
     assert not has_ended(path, name)
     inode = f"{os.stat(os.path.join(path, 'format')).st_ino:x}"
     assert not has_ended(path, f"{inode}.{1 << 70:x}")
 
 
-def test_without_a_directory_nobody_is_present(tmp_path: Path) -> None:
+def test_a_presence_in_a_missing_directory_has_an_empty_name(tmp_path: Path) -> None:
     assert Presence(str(tmp_path / "none"), Random(1)).name == ""
     assert not has_ended(str(tmp_path / "none"), "1.1")
 

@@ -15,7 +15,7 @@ from tests.storage.data_directories import prepare
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells who has a lock")
-def test_only_the_process_that_has_the_lock_is_taken_for_the_holder(
+def test_a_recorded_pid_counts_as_the_holder_only_if_it_has_the_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = prepare(tmp_path)

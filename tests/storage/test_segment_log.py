@@ -74,7 +74,7 @@ def copy_of(files: FileSystem, content: bytes) -> MemoryFileSystem:
 
 
 @pytest.mark.parametrize("padding", ["zeros", "end of file"])
-def test_a_log_cut_at_any_byte_holds_what_was_whole(padding: str) -> None:
+def test_a_log_truncated_at_any_byte_keeps_its_complete_records(padding: str) -> None:
     files, models, sizes = small_log()
     content = read_whole(files, FIRST)
     for cut in range(sizes[0], sizes[-1]):
@@ -93,7 +93,7 @@ def test_a_log_cut_at_any_byte_holds_what_was_whole(padding: str) -> None:
 
 
 @pytest.mark.parametrize("mask", [0x01, 0x80, 0xFF])
-def test_any_flipped_byte_is_found_or_made_harmless(mask: int) -> None:
+def test_any_flipped_byte_is_detected_or_harmless(mask: int) -> None:
     files, models, sizes = small_log()
     content = read_whole(files, FIRST)
     outcomes = {"corrupt": 0, "suspect": 0, "harmless": 0}
@@ -141,7 +141,7 @@ def test_a_suspect_tail_stays_suspect_until_it_is_confirmed() -> None:
     assert recovered.hard_state == HardState(3, None, 3)
 
 
-def test_a_damaged_segment_is_suspected_at_each_start_until_that_is_written_down() -> None:
+def test_a_damaged_segments_suspect_tail_is_reported_at_every_open() -> None:
     """The segment's only write may have been acknowledged, and the damaged segment is the only evidence of it."""
     for offset in range(0, 75, 5):  # offsets within the segment's first record
         files = MemoryFileSystem()
@@ -162,7 +162,7 @@ def test_a_damaged_segment_is_suspected_at_each_start_until_that_is_written_down
         assert "0000000002.segment" not in files.list_directory("/log")
 
 
-def test_a_reset_does_not_clear_a_suspicion() -> None:
+def test_a_reset_does_not_clear_the_suspect_tail_flag() -> None:
     """The lost entries may predate the reset, and the member may have voted on the basis of them."""
     files, _, sizes = small_log()
     files.flip(FIRST, sizes[-1] - 300)
@@ -173,7 +173,7 @@ def test_a_reset_does_not_clear_a_suspicion() -> None:
     assert recovered.is_tail_suspect
 
 
-def test_a_bad_tail_is_kept_for_whoever_wants_to_look_at_it() -> None:
+def test_a_damaged_tail_is_preserved_for_inspection() -> None:
     files, _, sizes = small_log()
     files.flip(FIRST, sizes[-1] - 300)
     damaged = read_whole(files, FIRST)
@@ -224,12 +224,12 @@ def test_a_missing_segment_is_named() -> None:
     assert files.list_directory("/log") == before
 
 
-def test_a_log_that_must_exist_is_not_begun_anew() -> None:
+def test_must_exist_refuses_to_create_a_missing_log() -> None:
     with pytest.raises(LogCorrupt, match="gone"):
         open_log(MemoryFileSystem(), must_exist=True)
 
 
-def test_a_log_of_another_kind_is_named_and_not_taken_for_a_lost_one() -> None:
+def test_a_log_of_another_storage_backend_is_reported_as_such() -> None:
     files = MemoryFileSystem()
     files.make_directory("/log")
     files.open("/log/0000000001.duckdb", create=True).close()
@@ -368,7 +368,7 @@ def test_a_write_cut_short_by_a_full_disk_is_never_written_over() -> None:
     assert (recovered.last_index, recovered.is_tail_suspect) == (2, False)
 
 
-def test_a_failed_sync_is_final() -> None:
+def test_a_failed_sync_makes_all_later_calls_fail() -> None:
     files = MemoryFileSystem()
     log, _ = open_log(files)
     log.append(make_entries(1, 3))
@@ -421,7 +421,7 @@ def interrupted_log(size: int, dies_after: int | None) -> MemoryFileSystem:
 
 @pytest.mark.parametrize("size", [10, 1_950])  # the larger one starts a new segment
 @pytest.mark.parametrize("dies_after", [None, *range(12)])
-def test_what_open_finds_is_durable_although_it_was_never_synced(size: int, dies_after: int | None) -> None:
+def test_open_makes_unsynced_entries_durable(size: int, dies_after: int | None) -> None:
     """A restarted replica may read an entry from the page cache and acknowledge it just before the power fails."""
     files = interrupted_log(size, dies_after)
     found = open_log(files)[1].last_index
@@ -431,7 +431,7 @@ def test_what_open_finds_is_durable_although_it_was_never_synced(size: int, dies
 
 @pytest.mark.parametrize("size", [10, 1_950])
 @pytest.mark.parametrize("dies_after", [None, *range(12)])
-def test_what_open_found_unsynced_is_no_hole_behind_later_records(size: int, dies_after: int | None) -> None:
+def test_entries_appended_after_unsynced_recovered_ones_survive_a_power_cut(size: int, dies_after: int | None) -> None:
     files = interrupted_log(size, dies_after)
     log, recovered = open_log(files)
     last = recovered.last_index + 1
@@ -440,7 +440,7 @@ def test_what_open_found_unsynced_is_no_hole_behind_later_records(size: int, die
     assert open_log(files)[1].last_index == last
 
 
-def test_a_failed_write_is_final() -> None:
+def test_a_failed_write_makes_later_appends_fail() -> None:
     files = _FailingWrites()
     log, _ = open_log(files)
     files.is_failing = True
@@ -451,7 +451,7 @@ def test_a_failed_write_is_final() -> None:
         log.append(make_entries(1, 1))
 
 
-def test_a_failed_write_is_final_whatever_was_written() -> None:
+def test_a_write_failure_at_any_step_stops_the_log_and_loses_nothing_acknowledged() -> None:
     """The failing write may be a record, the preallocation of the next segment, or the index of a full segment."""
     for writes in range(30):
         files = _FailingWrites()
@@ -467,7 +467,7 @@ def test_a_failed_write_is_final_whatever_was_written() -> None:
         reopened.close()
 
 
-def test_what_comes_next_is_prepared_when_nobody_waits_and_at_the_latest_before_the_next_append() -> None:
+def test_the_next_segment_is_created_by_prepare_or_by_the_next_append() -> None:
     files = MemoryFileSystem()
     log, _ = open_log(files, segment_bytes=4096, first_segment_bytes=4096)
     log.append(make_entries(1, 1, size=2500))
@@ -487,7 +487,7 @@ def test_what_comes_next_is_prepared_when_nobody_waits_and_at_the_latest_before_
     log.close()
 
 
-def test_a_failed_sync_of_the_segment_being_prepared_is_final_too() -> None:
+def test_a_failed_sync_of_the_next_segment_makes_later_appends_fail() -> None:
     files = MemoryFileSystem()
     log, _ = open_log(files, segment_bytes=4096, first_segment_bytes=4096)
     files.fail_syncs(1, prefix="/log/0000000002")
@@ -503,7 +503,7 @@ def test_a_failed_sync_of_the_segment_being_prepared_is_final_too() -> None:
     reopened.close()
 
 
-def test_the_bytes_are_those_of_format_2() -> None:
+def test_a_segment_matches_the_golden_bytes_of_format_2() -> None:
     """Changing these bytes creates a new format, which needs a new format number and a migration from the old one."""
     files = MemoryFileSystem()
     log, _ = open_log(files)

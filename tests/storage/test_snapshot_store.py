@@ -47,7 +47,7 @@ def write(store: SnapshotStore, index: int, content: bytes = b"rows") -> Manifes
     return writer.commit(b"revision 9")
 
 
-def test_what_was_committed_is_the_newest(tmp_path: Path) -> None:
+def test_newest_returns_the_last_committed_snapshot(tmp_path: Path) -> None:
     store = open_store(RealFileSystem(), str(tmp_path))
     assert store.newest() is None
     write(store, 5)
@@ -66,7 +66,7 @@ def test_what_was_committed_is_the_newest(tmp_path: Path) -> None:
     reader.close()
 
 
-def test_a_finished_or_cancelled_snapshot_takes_no_more(tmp_path: Path) -> None:
+def test_a_committed_or_cancelled_writer_refuses_writes(tmp_path: Path) -> None:
     store = open_store(RealFileSystem(), str(tmp_path))
     writer = store.begin(make_meta(1, 1))
     with pytest.raises(ValueError, match=r"call add_file\(\) before write"):
@@ -95,7 +95,7 @@ def test_an_unknown_snapshot_is_not_found() -> None:
         store.find(b"\0" * 32)
 
 
-def test_the_oldest_are_reaped_and_a_reader_reads_on() -> None:
+def test_reap_deletes_the_oldest_snapshots_without_breaking_open_readers() -> None:
     files = MemoryFileSystem()
     store = open_store(files)
     first = write(store, 1)
@@ -109,7 +109,7 @@ def test_the_oldest_are_reaped_and_a_reader_reads_on() -> None:
     assert reader.read(0, 18) == b"rows, more of them"
 
 
-def test_reaping_cut_short_leaves_nothing_that_looks_corrupt(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_interrupted_reap_leaves_no_corrupt_snapshot(caplog: pytest.LogCaptureFixture) -> None:
     for operation in range(20):
         files = MemoryFileSystem()
         store = open_store(files)
@@ -178,7 +178,7 @@ def test_a_damaged_snapshot_does_not_count_among_those_kept() -> None:
     assert [manifest.meta.index for manifest in store.list()] == [2, 1]
 
 
-def test_half_written_ones_are_swept_whoever_wrote_them() -> None:
+def test_opening_the_store_deletes_all_partial_snapshots() -> None:
     files = MemoryFileSystem()
     store = open_store(files)
     writer = store.begin(make_meta(1, 1))
@@ -193,7 +193,7 @@ def test_half_written_ones_are_swept_whoever_wrote_them() -> None:
     write(store, 3)
 
 
-def test_a_power_cut_at_any_operation_leaves_all_or_nothing() -> None:
+def test_a_snapshot_is_atomic_under_a_power_cut_at_any_operation() -> None:
     def life(files: MemoryFileSystem) -> int:
         """Write snapshots until the power fails, and return how many were completed."""
         done = 0
@@ -223,7 +223,7 @@ def test_a_power_cut_at_any_operation_leaves_all_or_nothing() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_chunks_come_in_any_order_and_more_than_once(seed: int) -> None:
+def test_a_receiver_accepts_reordered_and_duplicate_chunks(seed: int) -> None:
     random = Random(seed)
     source = open_store(MemoryFileSystem())
     reader = source.find(write(source, 9, b"x" * 3000).meta.id)
@@ -264,7 +264,7 @@ def test_a_chunk_that_was_changed_on_the_way_is_noticed() -> None:
     assert target.list() == []
 
 
-def test_receiving_what_is_there_already_replaces_it() -> None:
+def test_receiving_a_snapshot_again_replaces_its_damaged_copy() -> None:
     files = MemoryFileSystem()
     store = open_store(files)
     manifest = write(store, 9)
@@ -300,7 +300,7 @@ def test_a_hostile_manifest_is_refused(change: Callable[[list[SnapshotFile]], li
 
 
 @pytest.mark.parametrize("encoded", [b"", b"\xc1", b"\x90", b"\x01", b"\xff" * 100, b"\x96\x02" + b"\x00" * 5])
-def test_what_is_no_manifest_is_refused(encoded: bytes) -> None:
+def test_a_malformed_manifest_is_refused(encoded: bytes) -> None:
     with pytest.raises(SnapshotCorrupt):
         decode_manifest(encoded)
 

@@ -61,9 +61,7 @@ def log_of(path: Path, files: Exhausted, last: int = 59) -> SegmentLog:
 
 
 @pytest.mark.parametrize("refusal", TRANSIENT)
-def test_a_log_that_could_not_be_read_or_written_for_a_moment_goes_on(
-    tmp_path: Path, files: Exhausted, refusal: int
-) -> None:
+def test_the_log_recovers_from_transient_read_and_write_errors(tmp_path: Path, files: Exhausted, refusal: int) -> None:
     log = log_of(tmp_path, files)
     with files.exhausted(refusal):
         with pytest.raises(StorageFull):
@@ -80,7 +78,7 @@ def test_a_log_that_could_not_be_read_or_written_for_a_moment_goes_on(
     again.close()
 
 
-def test_a_new_directory_entry_that_could_not_be_synced_for_lack_of_descriptors_is_made_again(
+def test_an_append_can_be_retried_after_emfile_in_a_directory_sync(
     tmp_path: Path, files: Exhausted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = log_of(tmp_path, files, last=3)
@@ -102,7 +100,7 @@ def test_a_new_directory_entry_that_could_not_be_synced_for_lack_of_descriptors_
     log.close()
 
 
-def test_a_failed_sync_stays_final_whatever_it_says(
+def test_a_failed_sync_is_fatal_even_with_a_transient_errno(
     tmp_path: Path, files: Exhausted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = log_of(tmp_path, files, last=3)
@@ -131,7 +129,9 @@ def test_the_core_waits_for_entries_that_cannot_be_read_now(tmp_path: Path, file
     store.close()
 
 
-def test_a_snapshot_is_not_passed_over_for_an_older_one(tmp_path: Path, files: Exhausted) -> None:
+def test_newest_raises_on_a_transient_error_instead_of_using_an_older_snapshot(
+    tmp_path: Path, files: Exhausted
+) -> None:
     store = SnapshotStore(str(tmp_path), files=files)
     for index in (1, 2):
         writer = store.begin(SnapshotMeta(index, 1, Membership(())))

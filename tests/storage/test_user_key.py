@@ -12,7 +12,7 @@ from tauraft.errors import DataDirectoryError
 from tauraft.storage.user_key import user_key
 
 
-def test_all_who_ask_at_once_get_the_key_of_the_first(tmp_path: Path) -> None:
+def test_concurrent_callers_get_the_same_user_key(tmp_path: Path) -> None:
     environment = {"TAURAFT_STATE_DIR": str(tmp_path / "state")}
     with ThreadPoolExecutor(8) as threads:
         keys = set(threads.map(lambda _: user_key(environment), range(40)))
@@ -22,7 +22,7 @@ def test_all_who_ask_at_once_get_the_key_of_the_first(tmp_path: Path) -> None:
     assert {user_key({"TAURAFT_STATE_DIR": str(tmp_path / "other")})} != keys
 
 
-def test_a_user_without_a_home_is_told_what_to_give_instead(tmp_path: Path) -> None:
+def test_an_unusable_state_directory_suggests_setting_encryption_key(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(DataDirectoryError, match="set encryption_key on this user's nodes and clients"):
         user_key({"TAURAFT_STATE_DIR": str(tmp_path / "file" / "state")})
@@ -54,9 +54,7 @@ def make_open(path: Path) -> None:
         (make_open, "chmod o-w"),
     ],
 )
-def test_a_key_that_others_may_know_or_have_put_there_is_refused(
-    tmp_path: Path, spoil: Callable[[Path], None], says: str
-) -> None:
+def test_an_exposed_or_invalid_key_file_is_refused(tmp_path: Path, spoil: Callable[[Path], None], says: str) -> None:
     environment = {"TAURAFT_STATE_DIR": str(tmp_path / "state")}
     user_key(environment)
     spoil(tmp_path / "state" / "key")

@@ -46,7 +46,7 @@ def test_a_query_sees_the_command_that_its_client_sent_without_waiting(cluster):
     assert sender.query(Count()) == 2_001
 
 
-def test_a_try_for_something_free_succeeds(cluster):
+def test_a_command_with_timeout_0_for_a_free_resource_succeeds(cluster):
     assert connected(cluster).submit(Take(), timeout=0)
 
 

@@ -19,7 +19,7 @@ def test_a_good_state_machine_passes() -> None:
     check_fsm(bad.Good, examples=60)
 
 
-def test_it_makes_values_for_fields_of_every_kind_and_does_not_take_an_import_for_a_handlers_io() -> None:
+def test_check_fsm_generates_all_field_types_and_does_not_count_an_import_as_io() -> None:
     sys.modules.pop("_strptime", None)
     check_fsm(bad.ReadsDates, examples=30)
 
@@ -54,13 +54,13 @@ def test_a_script_can_check_its_own_class(tmp_path: Path) -> None:
         (bad.CountsForTheProcess, "determinism"),
     ],
 )
-def test_each_rule_has_a_machine_that_breaks_it(fsm: type[FSM], rule: str) -> None:
+def test_check_fsm_reports_the_rule_that_each_bad_state_machine_breaks(fsm: type[FSM], rule: str) -> None:
     with pytest.raises(FSMViolation) as violation:
         check_fsm(fsm)
     assert violation.value.rule == rule
 
 
-def test_the_commands_shown_are_the_shortest() -> None:
+def test_a_violation_is_shrunk_to_the_shortest_command_sequence() -> None:
     with pytest.raises(FSMViolation) as violation:
         check_fsm(bad.ReadsTheTime)
     (step,) = str(violation.value).splitlines()[1:]
@@ -70,7 +70,7 @@ def test_the_commands_shown_are_the_shortest() -> None:
     assert len(str(violation.value).splitlines()) == 2
 
 
-def test_a_class_made_in_a_function_is_refused_in_words() -> None:
+def test_a_class_defined_in_a_function_is_refused_with_the_remedy() -> None:
     class Local(FSM, name="bad.counter"):
         counts: Table[str, int]
 

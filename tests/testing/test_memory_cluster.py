@@ -22,7 +22,7 @@ def test_a_query_sees_even_a_short_advance(tauraft_cluster: MemoryCluster) -> No
     assert [entry.expires_in for entry in tauraft_cluster.kv.items()] == [pytest.approx(9.95, abs=0.002)]
 
 
-def test_it_is_a_cluster_and_time_stands(tauraft_cluster: MemoryCluster) -> None:
+def test_a_key_expires_only_when_advance_reaches_its_ttl(tauraft_cluster: MemoryCluster) -> None:
     tauraft_cluster.kv.put("k", b"v", ttl=30)
     entry = tauraft_cluster.kv.get("k")
     assert entry is not None
@@ -33,14 +33,14 @@ def test_it_is_a_cluster_and_time_stands(tauraft_cluster: MemoryCluster) -> None
     assert tauraft_cluster.kv.get("k") is None
 
 
-def test_its_session_lives_through_hours(tauraft_cluster: MemoryCluster) -> None:
+def test_the_session_survives_an_advance_of_hours(tauraft_cluster: MemoryCluster) -> None:
     with tauraft_cluster.lock("l") as hold:
         tauraft_cluster.advance(7_200)
         hold.check()
         assert hold.remaining() > 0
 
 
-def test_a_hold_with_a_ttl_is_lost_when_its_time_is_over(tauraft_cluster: MemoryCluster) -> None:
+def test_an_unrenewed_hold_is_lost_when_advance_passes_its_ttl(tauraft_cluster: MemoryCluster) -> None:
     hold = tauraft_cluster.lock("l", ttl=5, renew=False).acquire()
     tauraft_cluster.advance(4)
     hold.check()
@@ -49,7 +49,7 @@ def test_a_hold_with_a_ttl_is_lost_when_its_time_is_over(tauraft_cluster: Memory
         hold.check()
 
 
-def test_a_wait_ends_when_another_thread_lets_its_time_pass(tauraft_cluster: MemoryCluster) -> None:
+def test_a_wait_times_out_when_another_thread_advances_the_time(tauraft_cluster: MemoryCluster) -> None:
     ended: list[type[BaseException]] = []
     holder = tauraft_cluster.lock("l", reentrant="thread").acquire()
     began = threading.Event()
@@ -71,7 +71,7 @@ def test_a_wait_ends_when_another_thread_lets_its_time_pass(tauraft_cluster: Mem
     holder.release()
 
 
-def test_what_is_not_to_wait_ends_although_time_stands(tauraft_cluster: MemoryCluster) -> None:
+def test_timeout_0_fails_at_once_although_the_clock_is_stopped(tauraft_cluster: MemoryCluster) -> None:
     """``timeout=0`` must also work for a raw command, where only the handler can tell that the command has to wait."""
     lock = tauraft_cluster.lock("l", reentrant="thread")
     with lock, pytest.raises(errors.WaitTimeout):
@@ -80,18 +80,18 @@ def test_what_is_not_to_wait_ends_although_time_stands(tauraft_cluster: MemoryCl
 
 
 @pytest.mark.tauraft(session_ttl=30)
-def test_a_marker_gives_it_options(tauraft_cluster: MemoryCluster) -> None:
+def test_the_tauraft_marker_passes_options_to_the_fixture(tauraft_cluster: MemoryCluster) -> None:
     assert tauraft_cluster.session.ttl == 30
 
 
-def test_two_of_them_know_nothing_of_each_other() -> None:
+def test_two_memory_clusters_share_no_data() -> None:
     with MemoryCluster() as one, MemoryCluster() as other:
         one.kv.put("k", b"v")
         one.advance(100)
         assert other.kv.get("k") is None
 
 
-def test_time_does_not_go_back_nor_on_when_closed() -> None:
+def test_advance_refuses_a_negative_duration_and_a_closed_cluster() -> None:
     with MemoryCluster() as cluster, pytest.raises(ValueError, match="must not be negative"):
         cluster.advance(-1)
     with pytest.raises(errors.AlreadyClosed):
@@ -99,7 +99,7 @@ def test_time_does_not_go_back_nor_on_when_closed() -> None:
 
 
 @on_both_backends
-async def test_its_async_twin_moves_time_in_the_same_way() -> None:
+async def test_advance_expires_locks_and_keys_of_an_async_memory_cluster() -> None:
     async with AsyncMemoryCluster() as cluster:
         await cluster.lock("l", ttl=5, renew=False).acquire()
         await cluster.kv.put("k", b"v", ttl=30)
@@ -109,6 +109,6 @@ async def test_its_async_twin_moves_time_in_the_same_way() -> None:
 
 
 @pytest.mark.backend("asyncio")
-async def test_one_that_ends_with_hundreds_of_locks_does_not_wait_for_time_to_pass() -> None:
+async def test_closing_with_hundreds_of_held_locks_does_not_hang() -> None:
     async with AsyncMemoryCluster() as cluster:
         await asyncio.gather(*(cluster.lock(f"lock/{number}").acquire() for number in range(250)))

@@ -23,7 +23,7 @@ def test_the_report_says_that_hash_order_was_not_checked(notebook, capsys):
     assert list(report.skipped) == ["hash-order"] and "not defined in a file" in capsys.readouterr().err
 
 
-def test_the_other_rules_are_checked(notebook):
+def test_check_fsm_detects_a_clock_read_in_a_notebook_class(notebook):
     with pytest.raises(FSMViolation) as raised:
         check_fsm(notebook.ReadsTheTime, examples=3)
     assert raised.value.rule == "clock"

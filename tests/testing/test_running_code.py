@@ -133,7 +133,7 @@ def test_a_job_times_out(cluster: MemoryCluster, timeout: float, job: Callable[.
     assert outcomes(cluster) == ["FAILED"]
 
 
-def test_a_job_that_the_test_holds_overlaps(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_blocked_job_makes_its_next_tick_an_overlap(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(running_code, "WAIT_S", 0.3)
     may_end = threading.Event()
     cluster.cron("@every 2s", name="job")(lambda tick: may_end.wait())

@@ -28,7 +28,7 @@ def test_a_write_survives_the_kill_of_its_leader() -> None:
         assert cluster.client(first).kv.get("k") is not None
 
 
-def test_a_minority_answers_nothing_and_loses_what_it_held() -> None:
+def test_a_client_in_a_minority_partition_cannot_write_and_loses_its_lock() -> None:
     with SimulatedCluster(seed=3) as cluster:
         leader = cluster.leader
         assert leader is not None
@@ -46,7 +46,7 @@ def test_a_minority_answers_nothing_and_loses_what_it_held() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_client_that_can_reach_another_leaves_a_replica_that_is_cut_off(seed: int) -> None:
+def test_a_client_switches_away_from_a_partitioned_replica_and_keeps_its_lock(seed: int) -> None:
     """The client must switch replicas before its session expires, so that it keeps its locks."""
     with SimulatedCluster(seed=seed) as cluster:
         client = cluster.client()
@@ -60,7 +60,7 @@ def test_a_client_that_can_reach_another_leaves_a_replica_that_is_cut_off(seed: 
         hold.verify()
 
 
-def test_without_a_majority_nothing_is_written_and_with_it_again_all_is_there() -> None:
+def test_writes_fail_without_a_quorum_and_data_is_readable_when_it_returns() -> None:
     with SimulatedCluster(seed=1) as cluster:
         client = cluster.client()
         client.kv.put("a", b"1")
@@ -72,7 +72,7 @@ def test_without_a_majority_nothing_is_written_and_with_it_again_all_is_there() 
         assert client.kv.get("a", timeout=60) is not None
 
 
-def test_one_seed_is_one_story() -> None:
+def test_the_same_seed_gives_the_same_run() -> None:
     def story() -> tuple[int | None, int, int | None]:
         with SimulatedCluster(seed=9) as cluster:
             client = cluster.client()
@@ -94,7 +94,7 @@ def times_of_a_story() -> list[float]:
         return times
 
 
-def test_the_story_is_the_same_if_the_caller_is_quicker_than_the_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_is_the_same_if_the_caller_is_faster_than_the_engine(monkeypatch: pytest.MonkeyPatch) -> None:
     usual, wake_callers = times_of_a_story(), SteppedEngine._call_all
     monkeypatch.setattr(SteppedEngine, "_call_all", lambda engine: (wake_callers(engine), time.sleep(0.002)))
     assert times_of_a_story() == usual
@@ -130,7 +130,7 @@ def test_tasks_run_in_the_same_order_beside_another_loop_of_trio() -> None:
     assert order_of_tasks(lambda: trio.run(trio.sleep, 0)) == order_of_tasks(lambda: None)
 
 
-def test_a_replica_that_is_not_there_is_refused() -> None:
+def test_an_invalid_replica_number_or_count_is_refused() -> None:
     with SimulatedCluster(replicas=1) as cluster:
         with pytest.raises(errors.InvalidArgument):
             cluster.kill(1)

@@ -85,7 +85,7 @@ def gpus(cluster):
     ],
     ids=["upgrade", "migrates", "done by the later version", "repaired by the later version"],
 )
-def test_the_work_of_a_missed_version_is_done_once(cluster, release):
+def test_the_upgrade_of_a_skipped_version_runs_once(cluster, release):
     cluster.upgrade([First, *release])
     assert gpus(cluster) == (3, 16)
 

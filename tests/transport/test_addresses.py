@@ -19,7 +19,7 @@ INTERFACES = ["127.0.0.1", "::1", "10.0.0.5", "172.17.0.1", "fd00::5"]
         ("/dns4/db1.internal/tcp/4001/p2p/12D3KooWx", "/dns4/db1.internal/tcp/4001/p2p/12D3KooWx"),
     ],
 )
-def test_an_address_is_taken_as_people_write_it(text: str, multiaddr: str) -> None:
+def test_host_port_addresses_are_normalized_to_multiaddrs(text: str, multiaddr: str) -> None:
     assert normal(text) == multiaddr
 
 
@@ -39,7 +39,7 @@ def test_an_address_is_taken_as_people_write_it(text: str, multiaddr: str) -> No
         ("/ip4/10.0.0.6/tcp/4001/p2p/", "is not a valid peer id"),
     ],
 )
-def test_what_is_no_address_is_refused_with_what_is_wrong(text: str, says: str) -> None:
+def test_an_invalid_address_is_refused_with_its_reason(text: str, says: str) -> None:
     with pytest.raises(ValueError, match=says):
         normal(text)
 
@@ -53,11 +53,11 @@ def test_what_is_no_address_is_refused_with_what_is_wrong(text: str, says: str) 
         (["/ip4/127.0.0.1/tcp/1"], ["/ip4/127.0.0.1/tcp/1"]),
     ],
 )
-def test_others_are_told_what_they_can_dial(listening: list[str], told: list[str]) -> None:
+def test_listen_addresses_are_advertised_as_dialable_addresses(listening: list[str], told: list[str]) -> None:
     assert list(reachable(listening, lambda: INTERFACES)) == told
 
 
-def test_a_host_without_a_network_has_loopback_to_tell() -> None:
+def test_a_host_without_a_network_advertises_loopback() -> None:
     assert reachable(["/ip4/0.0.0.0/tcp/1"], lambda: ["127.0.0.1", "::1"]) == ("/ip4/127.0.0.1/tcp/1",)
 
 
@@ -72,7 +72,7 @@ def test_a_host_without_a_network_has_loopback_to_tell() -> None:
         ([], "10.0.0.5", []),
     ],
 )
-def test_where_a_peer_was_seen_comes_before_what_it_told(
+def test_a_peers_observed_address_comes_before_its_advertised_ones(
     told: list[str], remote_ip: str | None, known: list[str | int]
 ) -> None:
     assert list(as_seen(told, remote_ip)) == [told[one] if isinstance(one, int) else one for one in known]

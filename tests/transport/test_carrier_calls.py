@@ -17,7 +17,7 @@ MOST = 39  # just above the current count; lower it whenever a change shortens t
 
 
 @pytest.mark.skipif(not hasattr(os, "eventfd"), reason="tasks read it, which takes half as many again")
-def test_a_message_and_its_answer_enter_few_functions() -> None:
+def test_a_round_trip_stays_within_its_function_call_budget() -> None:
     async def story() -> int:
         lane = begin()
         try:

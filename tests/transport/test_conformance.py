@@ -20,11 +20,11 @@ HARNESSES: dict[str, Callable[[], TransportHarness]] = {
 
 @pytest.mark.parametrize("check", TRANSPORT_CHECKS, ids=lambda check: check.__name__)
 @pytest.mark.parametrize("delay_s", [(0.0, 0.0), (0.001, 0.05)], ids=["at-once", "delayed"])
-def test_memory(check: Check, delay_s: tuple[float, float]) -> None:
+def test_the_memory_transport_meets_the_transport_contract(check: Check, delay_s: tuple[float, float]) -> None:
     trio.run(check, MemoryHarness(delay_s), clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 @pytest.mark.parametrize("check", TRANSPORT_CHECKS, ids=lambda check: check.__name__)
 @pytest.mark.parametrize("harness", HARNESSES)
-def test_real(check: Check, harness: str) -> None:
+def test_each_real_transport_meets_the_transport_contract(check: Check, harness: str) -> None:
     trio.run(check, HARNESSES[harness]())

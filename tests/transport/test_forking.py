@@ -32,7 +32,7 @@ def kept_by_a_child(ours: set[int]) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
-async def test_a_child_keeps_no_local_socket_and_the_parent_goes_on(tmp_path: Path) -> None:
+async def test_a_forked_child_keeps_no_local_socket_and_the_parents_stream_still_works(tmp_path: Path) -> None:
     before = open_sockets()
     async with served(tmp_path) as (path, tasks):
         stream = await connect_local(path, NAMESPACE, tasks)
@@ -45,7 +45,7 @@ async def test_a_child_keeps_no_local_socket_and_the_parent_goes_on(tmp_path: Pa
 
 
 @pytest.mark.middle
-def test_a_child_keeps_no_connection_over_libp2p(tmp_path: Path) -> None:
+def test_a_forked_child_keeps_no_libp2p_connection(tmp_path: Path) -> None:
     from tauraft.transport.libp2p.transport import Libp2pTransport
 
     async def story() -> None:

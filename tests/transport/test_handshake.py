@@ -33,7 +33,7 @@ def ours():
 
 
 @pytest.mark.virtual_clock
-async def test_both_sides_learn_the_identity_and_the_muxers_and_can_send_more_than_one_message_holds():
+async def test_the_handshake_exchanges_identities_and_muxers_and_carries_large_writes():
     dialler, listener = await both(*ours())
     assert (dialler.remote_peer, dialler.remote_muxers) == (peer_id_of(OTHER_SEED), ())
     assert (listener.remote_peer, listener.remote_muxers) == (peer_id_of(SEED), MUXERS)

@@ -23,7 +23,7 @@ from tauraft.transport.transport import PeerUnreachable, StreamClosed, StreamOve
 from tests.transport.local_server import NAMESPACE, served
 
 
-async def test_requests_and_answers(tmp_path: Path) -> None:
+async def test_frames_of_all_sizes_are_echoed_in_order(tmp_path: Path) -> None:
     async with served(tmp_path) as (path, tasks):
         stream = await connect_local(path, NAMESPACE, tasks)
         assert stream.is_local
@@ -62,7 +62,7 @@ async def test_cancelled_receives_lose_nothing(tmp_path: Path) -> None:
         assert received == [b"%d" % number for number in range(300)]
 
 
-async def test_what_was_sent_before_the_end_arrives(tmp_path: Path) -> None:
+async def test_frames_sent_before_a_close_are_delivered(tmp_path: Path) -> None:
     async def leave(stream: LocalStream, namespace: str) -> None:
         for number in range(1000):
             stream.send(b"%d" % number + bytes(1000))
@@ -74,7 +74,7 @@ async def test_what_was_sent_before_the_end_arrives(tmp_path: Path) -> None:
             await stream.receive()
 
 
-async def test_a_path_over_the_kernels_limit(tmp_path: Path) -> None:
+async def test_a_socket_path_over_the_kernels_length_limit_works(tmp_path: Path) -> None:
     directory = tmp_path / ("d" * 100) / ("e" * 100)
     directory.mkdir(parents=True)
     async with served(directory) as (path, tasks):
@@ -96,7 +96,7 @@ async def test_another_user_is_refused(tmp_path: Path, monkeypatch: pytest.Monke
         raw.close()
 
 
-async def test_a_socket_that_a_cleaner_has_removed_is_there_again_and_nobodys_connection_ends(
+async def test_a_deleted_socket_is_recreated_and_open_connections_survive(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(local_socket, "LOOK_EVERY_S", 0.01)
@@ -111,9 +111,7 @@ async def test_a_socket_that_a_cleaner_has_removed_is_there_again_and_nobodys_co
             assert await receive_count(stream, 1) == [b"here"]
 
 
-def test_a_node_whose_directory_was_removed_acknowledges_nothing_more(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_server_fails_when_its_directory_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_socket, "LOOK_EVERY_S", 0.01)
     directory = tmp_path / "node"
     directory.mkdir()
@@ -139,7 +137,7 @@ def test_a_directory_open_to_others_is_refused(tmp_path: Path) -> None:
         trio.run(serve)
 
 
-def test_a_file_of_that_name_is_left_alone(tmp_path: Path) -> None:
+def test_a_regular_file_at_the_socket_path_is_not_replaced(tmp_path: Path) -> None:
     tmp_path.chmod(0o700)
     (tmp_path / "socket").write_text("not a socket")
     with pytest.raises(OSError, match="in use"):
@@ -147,7 +145,7 @@ def test_a_file_of_that_name_is_left_alone(tmp_path: Path) -> None:
     assert (tmp_path / "socket").read_text() == "not a socket"
 
 
-async def test_a_socket_left_by_a_dead_process_is_replaced_and_nobody_there_is_said(tmp_path: Path) -> None:
+async def test_a_stale_socket_is_unreachable_until_a_new_server_replaces_it(tmp_path: Path) -> None:
     stale = socket.socket(socket.AF_UNIX)
     stale.bind(str(tmp_path / "socket"))
     stale.close()
@@ -160,7 +158,7 @@ async def test_a_socket_left_by_a_dead_process_is_replaced_and_nobody_there_is_s
             await connect_local(path, "/raft/other", tasks)
 
 
-async def test_a_reader_that_does_not_read_overloads_only_its_sender(tmp_path: Path) -> None:
+async def test_sending_to_a_peer_that_does_not_read_raises_stream_overloaded(tmp_path: Path) -> None:
     async def never_read(stream: LocalStream, namespace: str) -> None:
         await anyio.sleep_forever()
 
@@ -194,9 +192,7 @@ def greeting(value: object) -> bytes:
         b"\xff" * 16,
     ],
 )
-async def test_whatever_another_process_says_in_its_greeting_the_others_are_served(
-    words: bytes, tmp_path: Path
-) -> None:
+async def test_a_malformed_greeting_closes_only_its_own_connection(words: bytes, tmp_path: Path) -> None:
     def look_at_plugins(namespace: str, wants: Wants) -> None:
         set(wants.get("plugins", ()))
 
@@ -213,7 +209,7 @@ async def test_whatever_another_process_says_in_its_greeting_the_others_are_serv
         assert await receive_count(stream, 1) == [b"there?"]
 
 
-async def test_connections_without_a_greeting_keep_nobody_out(tmp_path: Path) -> None:
+async def test_connections_without_a_greeting_do_not_block_new_clients(tmp_path: Path) -> None:
     async with served(tmp_path) as (path, tasks):
         mute = []
         for _ in range(MAX_UNAUTHENTICATED + 8):

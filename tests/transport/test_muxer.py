@@ -35,7 +35,7 @@ def carriers_of(node: Any) -> list[Any]:
 # Protocol versions.
 
 
-def test_a_release_with_no_protocol_in_common_is_refused_with_what_is_to_be_done(caplog, monkeypatch) -> None:
+def test_a_release_with_no_protocol_in_common_is_refused_with_the_remedy(caplog, monkeypatch) -> None:
     async def story() -> None:
         async with Libp2pHarness().start("dialler") as a, Libp2pHarness().start("listener") as b:
             monkeypatch.setattr(muxer, "propose", lambda session, _: propose(session, muxer_of(99)))
@@ -89,7 +89,7 @@ def test_two_nodes_agree_on_the_newest_protocol_that_both_speak(
 # Taking over the socket after the handshake.
 
 
-async def test_what_comes_right_behind_the_last_word_of_the_agreement_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_records_that_arrive_with_the_key_confirmation_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """The dialler starts sending at once, so its first records often arrive together with its confirmation."""
     slowly = agreement._read_part
 
@@ -174,7 +174,7 @@ def listening() -> set[tuple[str, int]]:
 # Relays.
 
 
-def test_a_connection_through_a_relay_carries_all_that_a_direct_one_does() -> None:
+def test_a_relayed_connection_carries_channels_and_streams() -> None:
     """The two ends share no socket, so their records go through the Noise session, over streams to a third node."""
 
     async def story() -> None:
@@ -265,7 +265,7 @@ async def test_frames_keep_their_order_and_come_once_while_connections_break() -
         assert lengths <= {4, 304, 40_004}, "torn"
 
 
-async def test_a_connection_that_died_without_a_word_is_given_up_though_the_peer_is_heard_on_another() -> None:
+async def test_a_silent_connection_is_closed_even_if_another_to_the_same_peer_is_alive() -> None:
     """This happens when a peer's address changes: it connects from the new address, and the old connection is dead."""
     async with AsyncExitStack() as stack:
         a, b = [await stack.enter_async_context(Libp2pHarness().start(name)) for name in "ab"]
@@ -286,7 +286,7 @@ async def test_a_connection_that_died_without_a_word_is_given_up_though_the_peer
 # Many namespaces, and high latency.
 
 
-async def test_a_thousand_namespaces_share_a_connection_and_each_hears_its_own() -> None:
+async def test_a_thousand_namespaces_share_a_connection_and_each_gets_only_its_frames() -> None:
     async with Libp2pHarness().start("a") as a, Libp2pHarness().start("b") as b:
         sinks = {f"/raft/n{number}": RecordingSink() for number in range(1_000)}
         channels = {}
@@ -343,7 +343,7 @@ async def far_away(port: int, one_way_s: float) -> AsyncIterator[int]:
         nursery.cancel_scope.cancel()
 
 
-async def test_between_distant_nodes_as_much_is_under_way_as_the_distance_asks_for() -> None:
+async def test_the_window_fits_the_round_trip_time_of_distant_nodes() -> None:
     async with Libp2pHarness().start("a") as a, Libp2pHarness().start("b") as b:
         b.serve(NAMESPACE, echo)
         port = int(b.addresses[0].split("/")[4])
@@ -361,7 +361,7 @@ async def test_between_distant_nodes_as_much_is_under_way_as_the_distance_asks_f
             assert trio.current_time() - began < 5
 
 
-async def test_a_port_where_nobody_speaks_is_no_other_release() -> None:
+async def test_a_silent_port_is_reported_as_not_answering() -> None:
     with socket.create_server(("127.0.0.1", 0)) as mute:
         async with Libp2pHarness().start("a") as a:
             with pytest.raises(PeerUnreachable, match="did not answer"):

@@ -46,7 +46,7 @@ async def dial(host: PeerHost, node: Transport) -> None:
 
 
 @pytest.mark.parametrize("what_is_scarce", ["places", "descriptors"])
-def test_a_client_with_many_connections_leaves_places_for_members_and_for_other_clients(
+def test_a_client_with_many_connections_cannot_lock_out_members_or_other_clients(
     what_is_scarce: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def story() -> None:
@@ -88,7 +88,7 @@ async def test_an_idle_connection_is_closed_before_a_newer_one(monkeypatch: pyte
             assert set(node.connected_peers()) == {busy.peer_id, new.peer_id}
 
 
-async def test_members_get_streams_where_clients_have_taken_them_all(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_members_get_streams_when_clients_have_reached_the_stream_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(muxer, "MAX_STREAMS", PLACES)
     harness = Libp2pHarness(encryption_keys=[KEY])
     async with harness.start("node") as node, harness.start("member") as member, harness.start("client") as client:
@@ -103,7 +103,7 @@ async def test_members_get_streams_where_clients_have_taken_them_all(monkeypatch
         await answers(member, node)
 
 
-async def test_where_each_connection_is_another_peers_the_host_with_most_of_them_makes_way(
+async def test_at_the_connection_limit_the_host_with_the_most_peers_loses_a_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(muxer, "MAX_CONNECTIONS", PLACES)
@@ -126,7 +126,7 @@ async def test_where_each_connection_is_another_peers_the_host_with_most_of_them
                 assert len(carriers_of(member)) == 1, "the newest there, of the host with most of them, and a member"
 
 
-def test_the_last_descriptors_are_for_the_disk_and_those_before_them_for_newcomers() -> None:
+def test_the_last_descriptors_are_reserved_for_the_disk_and_for_new_connections() -> None:
     class Sock:
         number = 1024 - KEPT_DESCRIPTORS - 1
 
@@ -141,7 +141,7 @@ def test_the_last_descriptors_are_for_the_disk_and_those_before_them_for_newcome
         assert is_among_the_last(sock)
 
 
-async def test_applications_of_the_host_leave_descriptors_for_connections_from_others(tmp_path: Path) -> None:
+async def test_local_clients_leave_descriptors_for_remote_connections(tmp_path: Path) -> None:
     async with served(tmp_path) as (path, tasks):
         taken: list[socket.socket] = []
         listener = socket.create_server(("127.0.0.1", 0))

@@ -40,7 +40,7 @@ def proven(initiator_ring: KeyRing, responder_ring: KeyRing) -> Rank:
     return responder.rank
 
 
-def test_lower_keys_are_made_from_higher_ones_and_never_the_other_way() -> None:
+def test_lower_rank_keys_are_derived_from_higher_ones_but_not_the_reverse() -> None:
     operator, client = OLD.derive(Rank.OPERATOR), OLD.derive(Rank.CLIENT)
     assert operator.derive(Rank.CLIENT) == client
     assert len({OLD.secret, operator.secret, client.secret}) == 3
@@ -50,41 +50,41 @@ def test_lower_keys_are_made_from_higher_ones_and_never_the_other_way() -> None:
             key.derive(higher)
 
 
-def test_keys_are_made_by_hkdf() -> None:
+def test_hkdf_matches_the_cryptography_library() -> None:
     for salt in (b"", b"salt"):
         expected = HKDF(algorithm=SHA256(), length=32, salt=salt, info=b"purpose").derive(OLD.secret)
         assert hkdf(OLD.secret, b"purpose", salt) == expected
 
 
 @pytest.mark.parametrize("rank", RANKS)
-def test_a_key_is_read_as_it_was_written_and_does_not_show_itself(rank: Rank) -> None:
+def test_a_key_round_trips_and_its_repr_hides_the_secret(rank: Rank) -> None:
     key = OLD.derive(rank)
     assert parse_keys(key.encode() + b"\n") == (key,)
     assert parse_keys(key.encode() + b"\n" + NEW.derive(rank).encode()) == (key, NEW.derive(rank))
     assert key.secret.hex() not in repr(key) and rank.word in repr(key)
 
 
-def test_a_members_key_may_be_raw_or_bare_digits() -> None:
+def test_a_member_key_may_be_raw_bytes_or_plain_hex() -> None:
     assert parse_keys(OLD.secret) == parse_keys(OLD.secret.hex().encode()) == (OLD,)
 
 
 @pytest.mark.parametrize(
     "wrong", [b"", b"short", b"client:" + b"0" * 64, b"member:" + b"0" * 128, b"king:" + b"0" * 64, b"\xff" * 33]
 )
-def test_what_is_no_key_is_refused_without_showing_it(wrong: bytes) -> None:
+def test_an_invalid_key_is_refused_without_being_quoted(wrong: bytes) -> None:
     with pytest.raises(ValueError, match="a key must be 32 raw bytes") as refused:
         parse_keys(wrong)
     assert refused.value.__cause__ is None and "0000" not in str(refused.value)
 
 
 @pytest.mark.parametrize("rank", RANKS)
-def test_a_member_learns_the_rank_of_whoever_connects(rank: Rank) -> None:
+def test_the_handshake_proves_the_rank_of_the_connecting_peer(rank: Rank) -> None:
     assert proven(ring(OLD.derive(rank)), ring(OLD)) is rank
     assert proven(ring(NEW.derive(rank), OLD.derive(rank)), ring(OLD)) is rank
     assert proven(ring(OLD.derive(rank)), ring(NEW, OLD)) is rank
 
 
-def test_whoever_claims_a_higher_rank_than_he_has_proves_nothing() -> None:
+def test_claiming_a_higher_rank_fails_the_handshake() -> None:
     client = OLD.derive(Rank.CLIENT)
     for claimed in (Rank.MEMBER, Rank.OPERATOR):
         with pytest.raises(WrongKey):
@@ -99,7 +99,7 @@ def test_whoever_claims_a_higher_rank_than_he_has_proves_nothing() -> None:
             responder.finish(bytes([number]) + bytes(32))
 
 
-def test_a_join_token_proves_what_it_says_and_nothing_else() -> None:
+def test_a_join_token_proves_the_guest_rank_only_unaltered_and_to_a_member() -> None:
     invitation = Invitation("number", bytes(16), 1, 10**10, ("alice",))
     token = OLD.invite(invitation.encode())
     assert parse_keys(token.encode()) == (token,) and Invitation.decode(token.invitation) == invitation
@@ -115,7 +115,7 @@ def test_a_join_token_proves_what_it_says_and_nothing_else() -> None:
             proven(ring(wrong), there)
 
 
-def test_a_client_does_not_take_another_client_for_a_member() -> None:
+def test_a_client_cannot_pose_as_a_member_to_another_client() -> None:
     """All clients share one key, so a client could listen for connections and try to pose as a member."""
     client = OLD.derive(Rank.CLIENT)
     poser = KeyRing([NEW.encode()])
@@ -126,12 +126,12 @@ def test_a_client_does_not_take_another_client_for_a_member() -> None:
         proven(ring(client), ring(client))
 
 
-def test_keys_of_different_ranks_are_no_keyring() -> None:
+def test_a_key_ring_refuses_keys_of_different_ranks() -> None:
     with pytest.raises(ValueError, match="different ranks"):
         ring(OLD, NEW.derive(Rank.CLIENT))
 
 
-async def test_streams_say_the_rank_of_their_peer_and_it_is_admitted_by_that() -> None:
+async def test_a_stream_reports_its_peers_rank_and_admission_receives_it() -> None:
     async with AsyncExitStack() as stack:
         member = await stack.enter_async_context(Libp2pHarness(encryption_keys=[OLD.secret]).start("node"))
         seen: list[Rank] = []
@@ -158,7 +158,7 @@ async def test_streams_say_the_rank_of_their_peer_and_it_is_admitted_by_that() -
             await peer.connect(NAMESPACE, addresses=member.addresses)
 
 
-async def test_connections_end_with_the_key_that_they_were_agreed_on_with() -> None:
+async def test_removing_a_key_closes_the_connections_that_use_it() -> None:
     async with AsyncExitStack() as stack:
         a, b = [
             await stack.enter_async_context(Libp2pHarness(encryption_keys=[OLD.secret]).start(name)) for name in "ab"
@@ -186,7 +186,7 @@ async def test_connections_end_with_the_key_that_they_were_agreed_on_with() -> N
 
 
 @pytest.mark.virtual_clock
-async def test_members_connections_do_not_end_all_at_once() -> None:
+async def test_removing_a_key_closes_member_connections_one_at_a_time() -> None:
     """Followers that lost their connections to the leader at the same time would elect a new leader."""
     ended: dict[str, float] = {}
 

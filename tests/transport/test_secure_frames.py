@@ -41,7 +41,7 @@ def agree(
     ("initiator", "responder"),
     [([OLD], [OLD]), ([OLD, NEW], [OLD]), ([OLD], [NEW, OLD]), ([NEW, OLD], [OLD, NEW]), ([NEW], [OLD, NEW])],
 )
-def test_rings_with_a_key_in_common_agree(initiator: list[bytes], responder: list[bytes]) -> None:
+def test_key_rings_with_a_common_key_agree_on_session_keys(initiator: list[bytes], responder: list[bytes]) -> None:
     ours, theirs = agree(initiator, responder)
     assert (ours.send, ours.receive) == (theirs.receive, theirs.send)
     assert ours.send != ours.receive
@@ -56,13 +56,15 @@ def test_rings_with_a_key_in_common_agree(initiator: list[bytes], responder: lis
         ([], [OLD], "this node has an encryption key and alice has none"),
     ],
 )
-def test_rings_without_a_key_in_common_do_not(initiator: list[bytes], responder: list[bytes], why: str) -> None:
+def test_key_rings_without_a_common_key_raise_wrong_key(
+    initiator: list[bytes], responder: list[bytes], why: str
+) -> None:
     with pytest.raises(WrongKey, match=why):
         agree(initiator, responder)
 
 
 @pytest.mark.parametrize("has_key", [True, False])
-def test_who_opened_the_stream_is_told_who_lacks_a_key(has_key: bool) -> None:
+def test_the_initiators_error_says_which_side_lacks_a_key(has_key: bool) -> None:
     ours, theirs = (KeyRing([OLD]), None) if has_key else (None, KeyRing([OLD]))
     initiator, responder = Initiator(ours, CONTEXT, bytes(32)), Responder(theirs, CONTEXT, bytes(32))
     answer = responder.answer(initiator.hello())
@@ -86,7 +88,7 @@ def test_the_key_handshake_fails_if_the_peers_disagree_about_its_context(context
         agree([OLD], [OLD], context)
 
 
-def test_the_responder_names_a_wrong_key_too() -> None:
+def test_the_responder_also_raises_wrong_key() -> None:
     initiator = Initiator(KeyRing([OLD]), CONTEXT, bytes(32))
     responder = Responder(KeyRing([NEW]), CONTEXT, bytes(32))
     responder.answer(initiator.hello())
@@ -94,7 +96,7 @@ def test_the_responder_names_a_wrong_key_too() -> None:
         responder.finish(initiator.refuse())
 
 
-def test_a_changed_answer_is_refused() -> None:
+def test_a_key_downgrade_in_the_handshake_answer_is_refused() -> None:
     initiator = Initiator(KeyRing([OLD]), CONTEXT, bytes(32))
     responder = Responder(KeyRing([OLD, NEW]), CONTEXT, bytes(32))
     answer = responder.answer(initiator.hello())
@@ -104,7 +106,7 @@ def test_a_changed_answer_is_refused() -> None:
         responder.finish(confirmation)
 
 
-def test_records_open_in_order_in_any_pieces_and_across_key_changes() -> None:
+def test_records_decrypt_in_order_from_partial_reads_and_across_rekeying() -> None:
     sealer, opener = RecordSealer(OLD, rekey_after=2), RecordOpener(OLD, rekey_after=2)
     wire = b"".join(sealer.seal(b"%d," % number) for number in range(9))
     opened = b"".join(opener.feed(wire[at : at + 5]) for at in range(0, len(wire), 5))
@@ -113,7 +115,7 @@ def test_records_open_in_order_in_any_pieces_and_across_key_changes() -> None:
 
 
 @pytest.mark.parametrize("harm", ["replay", "reorder", "leave out", "flip", "reflect", "plaintext", "long"])
-def test_records_that_are_not_what_was_sent_do_not_open(harm: str) -> None:
+def test_tampered_replayed_or_reordered_records_are_refused(harm: str) -> None:
     ours, theirs = agree([OLD], [OLD])
     sealer, opener = RecordSealer(ours.send), RecordOpener(theirs.receive)
     first, second = sealer.seal(b"first"), sealer.seal(b"second")
@@ -132,12 +134,12 @@ def test_records_that_are_not_what_was_sent_do_not_open(harm: str) -> None:
 
 
 @pytest.mark.parametrize("keys", [[], [b"short"], ["x" * 32], [bytes(33)], [OLD] * 17])
-def test_keys_that_are_none_are_refused(keys: list[bytes]) -> None:
+def test_a_key_ring_refuses_invalid_keys_and_key_counts(keys: list[bytes]) -> None:
     with pytest.raises(ValueError, match="key"):
         KeyRing(keys)
 
 
-def test_a_ring_does_not_show_its_keys() -> None:
+def test_the_repr_of_a_key_ring_hides_its_keys() -> None:
     assert "1" not in repr(KeyRing([b"1" * 32])).replace("<KeyRing of 1>", "")
     assert "send" not in repr(DirectionKeys(b"send", b"receive"))
 
@@ -166,7 +168,7 @@ async def test_both_sides_are_told_of_a_wrong_key(others: tuple[bytes, ...]) -> 
         assert not pair.channel_a.is_connected(b.peer_id)
 
 
-async def test_a_ring_is_walked_through_a_cluster() -> None:
+async def test_peers_with_the_same_keys_in_another_order_connect() -> None:
     async with AsyncExitStack() as stack:
         a = await stack.enter_async_context(Libp2pHarness(encryption_keys=[OLD, NEW]).start("a"))
         b = await stack.enter_async_context(Libp2pHarness(encryption_keys=[NEW, OLD]).start("b"))

@@ -38,7 +38,7 @@ async def stock_host(keys):
 
 
 @pytest.mark.parametrize("seed", [bytes(32), b"\xff" * 32, SEED])
-def test_peer_ids_and_payloads_have_the_same_bytes_as_the_librarys(seed):
+def test_peer_ids_and_payloads_have_the_same_bytes_as_in_py_libp2p(seed):
     keys, static_key = ed25519.create_new_key_pair(seed), x25519.create_new_key_pair().public_key
     assert peer_id_of(seed) == str(ID.from_pubkey(keys.public_key))
     signature = make_handshake_payload_sig(keys.private_key, static_key)
@@ -49,7 +49,7 @@ def test_peer_ids_and_payloads_have_the_same_bytes_as_the_librarys(seed):
 
 
 @pytest.mark.parametrize("we_dial", [True, False])
-def test_a_session_with_the_library_carries_data_both_ways(we_dial):
+def test_a_noise_session_with_py_libp2p_carries_data_both_ways(we_dial):
     noise, stock = Noise(SEED, MUXERS), stock_noise(ed25519.create_new_key_pair(OTHER_SEED))
     data = bytes(range(256)) * 600
 
@@ -72,7 +72,7 @@ def refusals(caplog):
     return [record.getMessage() for record in caplog.records if record.name.startswith("tauraft")]
 
 
-def test_a_node_that_dials_a_stock_peer_says_once_what_it_is(caplog):
+def test_dialling_a_stock_peer_logs_once_that_it_is_not_a_tauraft_node(caplog):
     async def story():
         async with Libp2pHarness().start("node") as node, stock_host(ed25519.create_new_key_pair(SEED)) as stock:
             place, _ = split_address(str(stock.get_addrs()[0]))
@@ -90,7 +90,7 @@ def test_a_node_that_dials_a_stock_peer_says_once_what_it_is(caplog):
 @pytest.mark.parametrize(
     ("key_type", "detail"), [(ed25519, "asks for the protocol '/yamux/1.0.0'"), (secp256k1, "has no Ed25519 identity")]
 )
-def test_a_stock_peer_that_dials_a_node_is_logged_as_what_it_is(key_type, detail, caplog):
+def test_a_stock_peer_that_dials_in_is_logged_as_not_a_tauraft_node(key_type, detail, caplog):
     async def story():
         async with Libp2pHarness().start("node") as node, stock_host(key_type.create_new_key_pair()) as stock:
             place, _ = split_address(node.addresses[0])

@@ -90,7 +90,7 @@ def port_of(node: Transport) -> tuple[str, int]:
 
 
 @pytest.mark.parametrize("what", WORDS)
-async def test_whatever_a_stranger_says_on_a_stream_the_node_goes_on(what: str) -> None:
+async def test_garbage_on_a_stream_closes_it_and_the_node_keeps_serving(what: str) -> None:
     async with node_and_client() as (node, client):
         async with stranger_at(node) as muxed:
             stream = muxed.open_stream()
@@ -103,7 +103,7 @@ async def test_whatever_a_stranger_says_on_a_stream_the_node_goes_on(what: str) 
     "what",
     [*WORDS.values(), bytes(64), Random(1).randbytes(64), line(b"/multistream/1.0.0") + line(b"/noise") + bytes(64)],
 )
-async def test_whatever_a_stranger_says_on_a_connection_the_node_goes_on(what: bytes) -> None:
+async def test_garbage_on_a_connection_closes_it_and_the_node_keeps_serving(what: bytes) -> None:
     async with node_and_client(KEY) as (node, client):
         with socket.create_connection(port_of(node)) as sock:
             sock.sendall(what)
@@ -113,7 +113,7 @@ async def test_whatever_a_stranger_says_on_a_connection_the_node_goes_on(what: b
         await answers(client, node)
 
 
-def test_who_proposes_one_protocol_after_another_is_soon_given_up(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_flood_of_protocol_proposals_is_cut_off_early(caplog: pytest.LogCaptureFixture) -> None:
     """Each proposal costs the peer only two bytes, and the node answers it without yielding to other tasks.
 
     The refusal is not logged at INFO level, because a starting peer also proposes namespaces that are not served yet.
@@ -143,7 +143,7 @@ def test_who_proposes_one_protocol_after_another_is_soon_given_up(caplog: pytest
     assert "a stream from" not in caplog.text
 
 
-async def test_a_handler_that_fails_ends_its_stream_alone() -> None:
+async def test_a_failing_handler_closes_only_its_own_stream() -> None:
     async with node_and_client() as (node, client):
 
         async def fails(stream: object) -> None:
@@ -158,7 +158,7 @@ async def test_a_handler_that_fails_ends_its_stream_alone() -> None:
         await answers(client, node)
 
 
-async def test_a_stranger_who_says_much_is_cut_off() -> None:
+async def test_an_unauthenticated_peer_that_sends_too_much_is_disconnected() -> None:
     """Flow control alone is not enough, because a stranger can ignore its credit and the node buffers what it sends."""
     async with node_and_client() as (node, client):
         async with stranger_at(node) as muxed:
@@ -166,7 +166,7 @@ async def test_a_stranger_who_says_much_is_cut_off() -> None:
         await answers(client, node)
 
 
-async def test_a_stranger_whom_the_node_has_dialled_is_cut_off_too() -> None:
+async def test_a_dialled_unauthenticated_peer_that_sends_too_much_is_disconnected() -> None:
     """A stranger may be listening at the former address of a member."""
     async with node_and_client() as (node, client):
         host = PeerHost(os.urandom(32), ["/ip4/127.0.0.1/tcp/0"])
@@ -190,7 +190,7 @@ async def say_much(muxed: Carrier) -> None:
 
 
 @pytest.mark.parametrize("kind", [Kind.MESSAGE, Kind.PART], ids=["whole frames", "halves of frames"])
-async def test_who_is_known_and_sends_what_nobody_reads_is_cut_off_and_the_others_are_served(
+async def test_an_authenticated_peer_over_the_unread_limit_is_disconnected_and_others_are_served(
     kind: Kind, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The peer is disconnected even though it stays within its flow control credit."""
@@ -215,7 +215,7 @@ async def test_who_is_known_and_sends_what_nobody_reads_is_cut_off_and_the_other
         await answers(client, node)
 
 
-async def test_what_waits_for_a_client_that_reads_nothing_is_bounded_over_all_its_streams(
+async def test_unsent_bytes_for_a_stalled_client_are_bounded_across_its_streams(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     most = 16 << 20
@@ -238,7 +238,7 @@ async def test_what_waits_for_a_client_that_reads_nothing_is_bounded_over_all_it
         assert await receive_count(large, 1) == [bytes(5_000_000)], "others get theirs"
 
 
-async def test_what_waits_for_a_member_s_log_takes_no_room_from_answers() -> None:
+async def test_a_replication_backlog_does_not_block_answers_to_the_same_peer() -> None:
     """A slow member has a replication backlog, and an application in its process is a client of this node."""
     async with node_and_client(KEY) as (node, member):
         served: list[MessageStream] = []
@@ -258,7 +258,7 @@ async def test_what_waits_for_a_member_s_log_takes_no_room_from_answers() -> Non
         served[0].send(b"an answer")
 
 
-async def test_a_stranger_has_a_few_streams_and_whoever_proves_a_key_has_many() -> None:
+async def test_an_unauthenticated_peer_gets_few_streams_and_an_admitted_client_many() -> None:
     async with node_and_client() as (node, client):
         async with stranger_at(node) as muxed:
             streams = [muxed.open_stream() for _ in range(UNAUTHENTICATED_STREAMS + 1)]
@@ -273,7 +273,7 @@ async def test_a_stranger_has_a_few_streams_and_whoever_proves_a_key_has_many() 
             assert await receive_count(stream, 1) == [b"%d" % number]
 
 
-async def test_who_has_no_key_gets_no_stream_from_a_node_that_has_one() -> None:
+async def test_a_node_with_a_key_refuses_a_peer_without_one() -> None:
     async with node_and_client(KEY) as (node, client):
         with pytest.raises(WrongKey):
             async with stranger_at(node):
@@ -302,7 +302,7 @@ async def test_silent_connections_are_closed_and_do_not_block_other_peers(monkey
             sock.close()
 
 
-async def test_when_the_places_of_strangers_are_taken_the_longest_there_makes_way() -> None:
+async def test_the_oldest_unauthenticated_connections_are_closed_at_the_limit() -> None:
     async with node_and_client(KEY) as (node, _):
         mute = [socket.create_connection(port_of(node)) for _ in range(MAX_UNAUTHENTICATED + 8)]
         for sock in mute:
@@ -313,7 +313,7 @@ async def test_when_the_places_of_strangers_are_taken_the_longest_there_makes_wa
             sock.close()
 
 
-async def test_who_opens_connection_after_connection_takes_no_places_of_others() -> None:
+async def test_a_connection_flood_evicts_only_connections_of_its_own_address() -> None:
     """Otherwise a flood of connections would evict every distant peer before it could finish its handshake."""
     async with node_and_client(KEY) as (node, _):
         far = socket.create_connection(port_of(node), source_address=("127.0.0.2", 0))
@@ -326,13 +326,13 @@ async def test_who_opens_connection_after_connection_takes_no_places_of_others()
             sock.close()
 
 
-def test_addresses_that_one_host_may_take_as_it_likes_are_of_one_origin() -> None:
+def test_origin_of_groups_an_ipv6_subnet_and_unwraps_mapped_ipv4_addresses() -> None:
     assert origin_of("2001:db8::1") == origin_of("2001:db8::ffff:2") != origin_of("2001:db8:0:1::1")
     assert origin_of("fe80::1%eth0") == origin_of("fe80::2%eth0")
     assert origin_of("10.0.0.1") == origin_of("::ffff:10.0.0.1") != origin_of("::ffff:10.0.0.2")
 
 
-async def test_strangers_begin_handshakes_in_turn_and_who_has_the_key_does_not_wait_for_them(
+async def test_unauthenticated_handshakes_are_rate_limited_without_delaying_key_holders(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A handshake costs the node milliseconds of CPU time, and costs a stranger almost nothing."""
@@ -349,7 +349,7 @@ async def test_strangers_begin_handshakes_in_turn_and_who_has_the_key_does_not_w
 
 
 @pytest.mark.virtual_clock
-async def test_turns_come_at_their_pace_a_few_at_once_after_a_rest_and_whoever_gives_up_takes_none() -> None:
+async def test_pace_allows_a_burst_then_its_rate_and_ignores_cancelled_waiters() -> None:
     pace, began, moments = Pace(per_s=10, at_once=3), trio.current_time(), list[float]()
 
     async def one() -> None:
@@ -380,7 +380,7 @@ def has_ended(sock: socket.socket) -> bool:
         return True
 
 
-async def test_without_descriptors_connections_wait_and_the_last_ones_are_kept_for_the_disk() -> None:
+async def test_connections_wait_for_a_free_descriptor_and_never_use_the_reserved_ones() -> None:
     taken: list[socket.socket] = []
     listener = socket.create_server(("127.0.0.1", 0))
     listener.setblocking(False)
@@ -406,7 +406,7 @@ async def test_without_descriptors_connections_wait_and_the_last_ones_are_kept_f
         sock.close()
 
 
-def test_what_others_name_as_a_peer_or_an_address_and_is_none_is_reached_nowhere(
+def test_an_invalid_peer_id_or_address_is_unreachable_and_logs_no_error(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     nobody = "a peer that somebody made up"
@@ -430,7 +430,7 @@ def test_what_others_name_as_a_peer_or_an_address_and_is_none_is_reached_nowhere
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
-async def test_of_the_addresses_that_a_peer_tells_only_those_are_known_that_are_some() -> None:
+async def test_invalid_addresses_that_a_peer_advertises_are_ignored() -> None:
     class Talker(Libp2pTransport):
         addresses = ("", "/ip4/x/tcp/1", "/ip4/10.0.0.1/tcp/1", "/dns/a b/tcp/1", "nonsense")  # type: ignore[assignment]
 
@@ -443,7 +443,7 @@ async def test_of_the_addresses_that_a_peer_tells_only_those_are_known_that_are_
         assert node.known_addresses(talker.peer_id) == (f"/ip4/10.0.0.1/tcp/1/p2p/{talker.peer_id}",)
 
 
-async def test_the_librarys_own_protocols_are_not_served() -> None:
+async def test_libp2p_identify_and_ping_are_not_served() -> None:
     """Serving libp2p's identify and ping protocols would let any peer send input to the node and use its memory."""
     async with node_and_client() as (node, _), stranger_at(node) as carrier:
         for protocol in ("/ipfs/id/1.0.0", "/ipfs/ping/1.0.0"):
@@ -452,7 +452,7 @@ async def test_the_librarys_own_protocols_are_not_served() -> None:
             assert not await is_accepted(stream, protocol)
 
 
-def test_of_peers_that_come_and_go_the_last_are_known_and_members_always(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_address_book_keeps_members_and_the_most_recent_other_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(address_book, "MAX_KNOWN_PEERS", 3)
     book = address_book.AddressBook(lambda peer_id: peer_id == "member")
     for peer_id in ("member", *"abcd", "b", "e"):
@@ -460,7 +460,7 @@ def test_of_peers_that_come_and_go_the_last_are_known_and_members_always(monkeyp
     assert [peer_id for peer_id in ("member", *"abcde") if book.places(peer_id)] == ["member", "b", "e"]
 
 
-def test_peers_cannot_flood_the_log_and_after_a_minute_they_are_heard_of_again(
+def test_warnings_about_peers_are_rate_limited_per_minute(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def story() -> None:
@@ -487,7 +487,7 @@ def test_peers_cannot_flood_the_log_and_after_a_minute_they_are_heard_of_again(
         trio.run(later, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-async def test_nothing_is_kept_of_who_has_left() -> None:
+async def test_no_state_is_kept_for_a_disconnected_peer() -> None:
     async with node_and_client() as (node, client):
         await answers(client, node)
         for carrier in carriers_of(client):

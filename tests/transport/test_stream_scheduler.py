@@ -8,7 +8,7 @@ import trio.testing
 from tauraft.transport.libp2p.stream_scheduler import TASKS_AT_ONCE, StreamScheduler
 
 
-async def test_connections_take_turns_and_a_few_tasks_run_in_a_pass() -> None:
+async def test_turns_alternates_between_connections_and_runs_few_tasks_per_pass() -> None:
     scheduler, run = StreamScheduler(), list[str]()
     for _ in range(10 * TASKS_AT_ONCE):
         scheduler.add("flood", lambda: run.append("flood"))

@@ -164,7 +164,7 @@ def test_a_write_costs_about_the_same_beside_ten_times_as_many_other_watches(
     assert run(partial(story, 400)) < 1.3 * run(partial(story, 40))
 
 
-def test_a_write_leaves_its_many_watchers_to_the_task_and_the_others_live() -> None:
+def test_a_write_with_many_watchers_defers_only_those_to_the_background_task() -> None:
     def story(served: Served) -> None:
         watch_tenants(served, 20)
         nested = [served.watch("a", f"b{number}") for number in range(TOLD_AT_ONCE + 1)]

@@ -107,7 +107,7 @@ def test_a_watch_yields_each_change_once_with_old_and_new_row(cluster: Primitive
         assert isinstance(watch.next(5), Frame)
 
 
-def test_only_the_keys_asked_for_are_told(cluster: Primitives) -> None:
+def test_a_watch_yields_only_changes_of_its_key_or_range(cluster: Primitives) -> None:
     with (
         cluster.watch(NOTES, key="b") as one,
         cluster.watch(NOTES, low="b", high="d") as some,
@@ -123,7 +123,7 @@ def test_only_the_keys_asked_for_are_told(cluster: Primitives) -> None:
                 watch.next(0.01)
 
 
-def test_since_revision_is_exclusive_and_the_past_is_told(cluster: Primitives) -> None:
+def test_since_revision_is_exclusive_and_replays_past_changes(cluster: Primitives) -> None:
     revisions = [cluster.submit(Pin("a", str(n))) for n in range(5)]
     with cluster.watch(NOTES, since_revision=revisions[1]) as watch:
         assert [watch.next(5).revision for _ in range(3)] == revisions[2:]
@@ -135,7 +135,7 @@ def test_a_revision_of_the_future_is_refused(cluster: Primitives) -> None:
         pass
 
 
-def test_a_state_comes_first_where_it_is_asked_for(cluster: Primitives) -> None:
+def test_with_state_yields_the_current_state_first(cluster: Primitives) -> None:
     cluster.submit(PinMany("n", 3, "x"))
     revision = cluster.submit(Pin("z", "out of range"))
     with cluster.watch(NOTES, low="n", high="o", with_state=True) as watch:
@@ -149,7 +149,7 @@ def test_a_state_comes_first_where_it_is_asked_for(cluster: Primitives) -> None:
         assert watch.next(5).rows == ()  # type: ignore[union-attr]
 
 
-def test_a_transaction_is_one_frame_and_a_since_inside_it_gives_it_whole(cluster: Primitives) -> None:
+def test_a_transaction_is_one_frame_even_if_since_revision_falls_inside_it(cluster: Primitives) -> None:
     with cluster.watch(NOTES) as watch:
         first, second = cluster.transaction(Pin("a", "x"), Pin("b", "y"))
         frame = watch.next(5)
@@ -160,7 +160,7 @@ def test_a_transaction_is_one_frame_and_a_since_inside_it_gives_it_whole(cluster
         assert len(watch.next(5).changes) == 2  # type: ignore[union-attr]
 
 
-def test_what_no_caller_did_has_no_session(cluster: Primitives, host: MachineHost) -> None:
+def test_changes_by_timers_or_session_end_have_no_session(cluster: Primitives, host: MachineHost) -> None:
     with cluster.watch(NOTES) as watch:
         cluster.submit(Pin("fades", "x", seconds=0.05))
         assert watch.next(5).session == cluster.session.id  # type: ignore[union-attr]
@@ -192,7 +192,7 @@ def test_a_slow_watcher_falls_behind_in_the_log_and_misses_nothing(cluster: Prim
         assert [watch.next(5).revision for _ in revisions] == revisions
 
 
-def test_many_watchers_of_the_same_are_each_told_all_of_it(cluster: Primitives) -> None:
+def test_many_watchers_of_one_table_each_get_every_change(cluster: Primitives) -> None:
     with ExitStack() as stack:
         watches = [stack.enter_context(cluster.watch(NOTES)) for _ in range(2 * TOLD_AT_ONCE)]
         revisions = [cluster.submit(Pin("a", str(number))) for number in range(5)]
@@ -200,7 +200,9 @@ def test_many_watchers_of_the_same_are_each_told_all_of_it(cluster: Primitives) 
             assert [next(watch).revision for _ in revisions] == revisions
 
 
-def test_a_watcher_slower_than_the_log_is_told_the_state_and_goes_on(cluster: Primitives, host: MachineHost) -> None:
+def test_a_watcher_that_falls_out_of_the_change_log_resyncs_and_continues(
+    cluster: Primitives, host: MachineHost
+) -> None:
     assert host.replica is not None
     host.replica.change_log._max_bytes = 1 << 20
     text = "x" * 10_000
@@ -217,7 +219,7 @@ def test_a_watcher_slower_than_the_log_is_told_the_state_and_goes_on(cluster: Pr
         assert watch.next(5).revision == later
 
 
-def test_a_since_older_than_the_log_is_told_the_state(cluster: Primitives, host: MachineHost) -> None:
+def test_a_since_revision_older_than_the_change_log_yields_the_state(cluster: Primitives, host: MachineHost) -> None:
     assert host.replica is not None
     first = cluster.submit(Pin("a", "x"))
     host.replica.change_log._max_bytes = 1_000
@@ -228,7 +230,7 @@ def test_a_since_older_than_the_log_is_told_the_state(cluster: Primitives, host:
         assert state.revision >= last
 
 
-def test_a_table_that_is_not_there_is_refused(cluster: Primitives) -> None:
+def test_watching_an_unknown_or_system_table_is_refused(cluster: Primitives) -> None:
     for name in ("nonsense", "notes/notes"):
         with pytest.raises(errors.InvalidCommand), cluster.watch(TableName(BOARD, name, str, Note)):
             pass
@@ -236,7 +238,7 @@ def test_a_table_that_is_not_there_is_refused(cluster: Primitives) -> None:
         pass
 
 
-def test_rows_of_another_shape_are_an_error_that_says_so(cluster: Primitives) -> None:
+def test_a_watch_with_the_wrong_row_type_raises_invalid_command(cluster: Primitives) -> None:
     with cluster.watch(TableName(BOARD, "notes", str, int)) as watch:
         cluster.submit(Pin("a", "x"))
         with pytest.raises(errors.InvalidCommand, match="have different types"):
@@ -259,7 +261,7 @@ def test_wrong_arguments_are_refused_at_the_call(cluster: Primitives, wrong: Any
         cluster.watch(NOTES, **wrong)
 
 
-def test_a_watch_is_used_inside_its_with_and_once(cluster: Primitives) -> None:
+def test_a_watch_must_be_entered_before_use_and_only_once(cluster: Primitives) -> None:
     watch = cluster.watch(NOTES)
     with pytest.raises(errors.InvalidArgument):
         watch.next(0)
@@ -271,7 +273,7 @@ def test_a_watch_is_used_inside_its_with_and_once(cluster: Primitives) -> None:
         pass
 
 
-def test_leaving_or_closing_ends_whoever_waits(host: MachineHost) -> None:
+def test_leaving_the_watch_or_closing_the_cluster_raises_in_waiting_readers(host: MachineHost) -> None:
     with Primitives(NAMESPACE, Caller(host.open, timeout=5, session_ttl=10, label="test")) as cluster:
         ended: list[BaseException] = []
 
@@ -310,7 +312,7 @@ def test_a_watch_goes_on_after_its_link_was_cut(cluster: Primitives, host: Machi
         assert [watch.next(5).revision for _ in revisions] == revisions
 
 
-def test_a_cursor_of_another_cluster_is_told_the_state(cluster: Primitives, host: MachineHost) -> None:
+def test_a_watch_resyncs_when_the_cluster_id_changes(cluster: Primitives, host: MachineHost) -> None:
     assert host.replica is not None
     with cluster.watch(NOTES) as watch:
         cluster.submit(Pin("a", "x"))
@@ -341,7 +343,7 @@ class Deaf:
     def close(self) -> None: ...
 
 
-async def test_a_watch_goes_on_at_a_replica_that_has_yet_to_apply_what_made_its_table() -> None:
+async def test_a_resumed_watch_waits_for_a_lagging_replica_to_create_its_table() -> None:
     replica, told, confirmed = MachineReplica([Board]), list[ToClient](), list[Callable[[int | None], object]]()
     applied, replica.machine = (
         replica.machine,
@@ -363,7 +365,7 @@ async def test_a_watch_goes_on_at_a_replica_that_has_yet_to_apply_what_made_its_
     assert [type(message) for message in told] == [Response, Watching]
 
 
-def test_of_a_link_that_breaks_inside_a_frame_the_whole_ones_before_it_are_not_asked_for_again() -> None:
+def test_a_watch_cut_inside_a_frame_resumes_after_the_last_complete_frame() -> None:
     link = Deaf()
     request = watch_request(NOTES, key=None, low=None, high=None, since_revision=None, with_state=False)
     subscription = Subscription(request, lambda taken: Feed(Completions(lambda: None), taken))
@@ -399,7 +401,7 @@ def test_a_watch_is_refused_in_a_forked_child(cluster: Primitives) -> None:
 
 
 @on_both_backends
-async def test_a_third_partys_handle_watches(host: MachineHost) -> None:
+async def test_a_third_party_handle_can_offer_a_watch(host: MachineHost) -> None:
     async with awaited(host) as cluster:
         board = AsyncBoard(cluster)
         await board.pin("a", "one")
@@ -414,7 +416,7 @@ async def test_a_third_partys_handle_watches(host: MachineHost) -> None:
 
 
 @pytest.mark.backend("asyncio")
-async def test_cancelled_at_every_step_of_next_nothing_is_lost(host: MachineHost) -> None:
+async def test_cancelling_next_at_any_step_loses_no_event(host: MachineHost) -> None:
     async with awaited(host) as cluster, cluster.watch(NOTES) as watch:
         revisions, seen = [], []
 
@@ -438,7 +440,7 @@ async def test_cancelled_at_every_step_of_next_nothing_is_lost(host: MachineHost
         assert seen == revisions
 
 
-async def test_cancelled_while_entering_nothing_stays_subscribed(host: MachineHost) -> None:
+async def test_cancelling_the_entry_of_a_watch_leaves_no_subscription(host: MachineHost) -> None:
     async with awaited(host) as cluster:
         for steps in range(20):
             with trio.move_on_after(steps * 0.0002):
@@ -454,7 +456,7 @@ class Deafened:
     def deliver(self, message: ToClient) -> None: ...
 
 
-def test_where_many_are_behind_all_others_have_the_loop_half_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_catching_up_many_watchers_leaves_half_of_the_loop_time_to_other_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = trio.testing.MockClock(autojump_threshold=0)
     cost_s, count = 0.0005, 5 * TOLD_AT_ONCE
 

@@ -188,7 +188,7 @@ async def test_a_replica_that_lags_behind_the_cursor_waits_rather_than_resyncs(w
 
 
 @pytest.mark.simulation(seed=5)
-async def test_a_snapshot_that_is_installed_tells_the_state_to_whoever_watches_there(world: World) -> None:
+async def test_installing_a_snapshot_resyncs_the_watches_on_that_replica(world: World) -> None:
     world.plugins = [Board]
     world.snapshot_commands = 40
     world.start_all()
@@ -229,7 +229,7 @@ async def test_a_snapshot_that_is_installed_tells_the_state_to_whoever_watches_t
 
 
 @pytest.mark.simulation(seed=3)
-async def test_rows_that_were_wrong_on_one_replica_are_told_again_when_they_are_put_right(world: World) -> None:
+async def test_repairing_a_diverged_replica_resyncs_its_watches(world: World) -> None:
     """No command runs between the wrong and the repaired state, so both have the same revision."""
     world.plugins = [Board]
     world.start_all()

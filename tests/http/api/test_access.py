@@ -52,18 +52,18 @@ def operations(api: Served) -> Iterator[tuple[str, str, dict[str, Any]]]:
 
 
 class TestEveryRoute:
-    def test_it_refuses_a_missing_token(self, api: Served) -> None:
+    def test_every_route_refuses_a_missing_token(self, api: Served) -> None:
         for method, path, _ in operations(api):
             reply = api.send(method, path, token=None)
             assert (*reply.failure, reply.headers["www-authenticate"]) == (401, "not-authenticated", "Bearer"), path
 
-    def test_it_refuses_the_rank_below_its_own(self, api: Served) -> None:
+    def test_every_route_refuses_a_token_of_too_low_a_rank(self, api: Served) -> None:
         lower = {"client": JOIN_TOKEN, "operator": CLIENT}
         assert {operation["x-rank"] for _, _, operation in operations(api)} == set(lower)
         for method, path, operation in operations(api):
             assert api.send(method, path, token=lower[operation["x-rank"]]).failure == (403, "not-authorized"), path
 
-    def test_it_asks_the_hook_with_the_rank_and_name_of_the_caller(self) -> None:
+    def test_every_route_calls_the_authorize_hook_with_the_callers_rank_and_name(self) -> None:
         asked = []
 
         class Guard:
@@ -116,7 +116,7 @@ class TestTokens:
             Verifier([KEY]).verify(token, 100)
         assert refused.value.code == "not-authenticated"
 
-    def test_a_token_contains_no_key_and_is_none(self) -> None:
+    def test_a_token_contains_no_key_and_cannot_be_parsed_as_one(self) -> None:
         for rank in (Rank.MEMBER, Rank.OPERATOR, Rank.CLIENT):
             assert KEY.derive(rank).secret.hex() not in OPERATOR + CLIENT
         with pytest.raises(ValueError):
@@ -198,16 +198,16 @@ def test_the_namespaces_of_a_node_follow_its_key_file(tmp_path: Path, monkeypatc
 
 
 class TestBeyondLoopback:
-    def test_the_api_is_off_and_the_other_routes_work(self, api: Served) -> None:
+    def test_on_a_public_address_the_api_is_off_and_livez_works(self, api: Served) -> None:
         with serving(api.cluster, "0.0.0.0:0") as exposed:
             assert exposed.send("GET", "/kv").failure == (403, "api-off")
             assert get(exposed.address, "/livez") == (200, "alive\n")
 
-    def test_it_is_on_behind_a_proxy(self, api: Served) -> None:
+    def test_the_api_is_on_behind_a_proxy(self, api: Served) -> None:
         with serving(api.cluster, "0.0.0.0:0", behind_proxy=True) as exposed:
             assert [exposed.send("GET", "/kv", token=token).status for token in (CLIENT, None)] == [200, 401]
 
-    def test_it_is_on_with_tls_and_the_console_is_announced_with_it(self, tmp_path: Path) -> None:
+    def test_with_tls_the_api_is_on_and_the_console_is_announced_as_https(self, tmp_path: Path) -> None:
         pem = certificate_with_key(tmp_path / "server.pem")
         with new_cluster() as cluster, serving(cluster, "0.0.0.0:0", cert_file=pem) as api:
             assert finish(put_over_tls(api.address, pem)).status == 200

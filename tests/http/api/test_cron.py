@@ -41,7 +41,7 @@ def stored(api: Served, name: str) -> dict[str, Any]:
     return options_of(api.cluster.schedules.get(name))
 
 
-def test_the_routes_have_every_option_of_python(api: Served) -> None:
+def test_the_routes_have_every_option_of_the_python_api(api: Served) -> None:
     of_python = inspect.signature(api.cluster.schedules.put).parameters
     of_http = list(inspect.signature(routes.put_job.function).parameters.values())[1:]
     assert {one.name: one.default for one in of_http} == {name: one.default for name, one in of_python.items()}

@@ -17,7 +17,7 @@ def test_a_delayed_lock_is_shown_and_freed_by_a_break(api: Served) -> None:
     api.ok("POST", "/locks/delayed/acquire", **api.session())
 
 
-def test_a_delayed_election_is_shown_and_an_operator_lets_it_go_on(api: Served) -> None:
+def test_a_delayed_election_is_shown_and_an_operator_can_end_the_delay(api: Served) -> None:
     election = api.cluster.election("delayed", min_tenure=600)
     election.campaign()
     election.resign()

@@ -52,7 +52,7 @@ def test_responses_and_events_have_details_only_on_request() -> None:
                 assert len(next(one for one in events if "data" in one)["data"]) == count
 
 
-def test_a_route_with_details_cannot_have_a_parameter_of_that_name() -> None:
+def test_a_route_with_details_cannot_have_a_parameter_named_details() -> None:
     async def show(call: Call, details: bool) -> None: ...
 
     route("GET", "/acme.parts")(show)

@@ -191,7 +191,7 @@ def test_a_token_with_prefixes_works_inside_them_and_not_outside(api: Served, se
 
 
 @pytest.mark.parametrize("name", ALL_CASES)
-def test_other_limits_and_a_revocation_hold(api: Served, name: str) -> None:
+def test_every_route_enforces_namespace_and_read_only_limits_and_revocation(api: Served, name: str) -> None:
     route, scene = ROUTES[name], Scene(api, "other-", OPERATOR)
     for request in [Template(request).substitute(scene) for request in ALL_CASES[name]]:
         assert refusal(api, route, request, ELSEWHERE, scene.session) == (403, "not-authorized")

@@ -73,12 +73,12 @@ def test_a_chunked_body_is_refused_at_the_limit_without_waiting_for_its_end(api:
     assert api.send("PUT", "/kv/k", chunk, transfer_encoding="chunked").failure == (413, "too-large")
 
 
-def test_a_body_that_does_not_arrive_is_given_up(api: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_body_that_does_not_arrive_times_out_with_408(api: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(api_module, "BODY_TIMEOUT_S", 0.01)
     assert api.send("PUT", "/kv/k", content_length="10").failure == (408, "body-timeout")
 
 
-def test_waits_at_their_limit_leave_room_for_the_release_and_survive_strangers(api: Served) -> None:
+def test_a_release_succeeds_with_waits_at_their_limit_and_many_idle_connections(api: Served) -> None:
     session, lock = api.session(), api.cluster.lock("busy")
     token = api.ok("POST", "/locks/busy/acquire", **session)["token"]
     with serving(api.cluster, max_connections=16) as small, ExitStack() as stack:

@@ -101,7 +101,7 @@ def test_a_refusal_keeps_its_code_and_attributes(api: Served) -> None:
     assert api.send("POST", "/acme.till/Pay", {"account": "a", "amount": "-1"}).json == {"error": error}
 
 
-def test_commands_of_operators_and_timers_stay_theirs(api: Served) -> None:
+def test_operator_commands_need_an_operator_and_timer_commands_have_no_route(api: Served) -> None:
     assert api.send("POST", "/acme.till/Wipe", {"account": "b"}).status == 403
     assert api.ok("POST", "/acme.till/Wipe", {"account": "b"}, token=OPERATOR) == {}
     assert api.send("POST", "/acme.till/Interest", token=OPERATOR).status == 404

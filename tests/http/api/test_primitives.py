@@ -120,7 +120,7 @@ class TestLocks:
         api.ok(*release, **session)
         assert api.send("PUT", "/kv/fenced", {"value": "", "if_token": token}).failure == (409, "not-holder")
 
-    def test_a_client_that_disconnects_is_withdrawn(self, api: Served) -> None:
+    def test_a_disconnect_withdraws_the_clients_lock_request(self, api: Served) -> None:
         lock = api.cluster.lock("left")
         with lock:
             with closing(api.begin("POST", "/locks/left/acquire?wait=300", **api.session())):
@@ -187,7 +187,7 @@ def test_an_election_is_shared_with_python_and_can_be_watched(api: Served) -> No
 
 
 class TestQueues:
-    def test_items_pass_in_both_directions(self, api: Served) -> None:
+    def test_queue_items_pass_between_python_and_http_in_both_directions(self, api: Served) -> None:
         queue, session = api.cluster.queue("mail"), api.session()
         api.ok("POST", "/queues/mail/items", {"body": "out", "headers": {"a": "b"}})
         with queue.claim() as claim:
@@ -223,7 +223,7 @@ class TestQueues:
 
 
 class TestCounters:
-    def test_all_64_bits_survive(self, api: Served) -> None:
+    def test_a_counter_keeps_all_64_bits_and_refuses_to_overflow(self, api: Served) -> None:
         api.ok("PUT", "/counters/big", {"value": str((1 << 63) - 2)})
         assert api.ok("POST", "/counters/big/add") == api.ok("GET", "/counters/big") == {"value": str((1 << 63) - 1)}
         assert api.send("POST", "/counters/big/add").failure == (409, "overflow")

@@ -98,7 +98,9 @@ def test_the_longest_waits_get_an_ordinary_answer_before_a_proxy_gives_up(
     assert answers == dict.fromkeys(proxies, ({"claims": []}, (409, "wait-timeout")))
 
 
-def test_a_caller_that_disconnects_leaves_the_line(api: Served, proxies: dict[str, Served]) -> None:
+def test_a_caller_that_disconnects_behind_a_proxy_stops_waiting_for_the_lock(
+    api: Served, proxies: dict[str, Served]
+) -> None:
     lock = api.cluster.lock("left/behind")
     with lock:
         for name, proxy in proxies.items():

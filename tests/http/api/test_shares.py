@@ -17,19 +17,19 @@ def take_all(stack: ExitStack, limit: SharedLimit, name: str, amount: int = 1) -
     return taken
 
 
-def test_each_name_gets_three_quarters_of_what_is_left_and_gives_it_back() -> None:
+def test_each_name_may_acquire_three_quarters_of_the_free_quota_until_it_releases() -> None:
     limit = SharedLimit(192, "waits")
     for _ in range(2):
         with ExitStack() as stack:
             assert [take_all(stack, limit, name) for name in "abcde"] == [144, 36, 9, 3, 0]
 
 
-def test_large_amounts_stay_within_the_share_of_a_name() -> None:
+def test_large_amounts_stay_within_the_quota_of_a_name() -> None:
     with ExitStack() as stack:
         assert take_all(stack, SharedLimit(100, "bytes"), "a", 20) == 60
 
 
-def test_what_is_charged_elsewhere_leaves_a_name_its_share_of_the_rest() -> None:
+def test_usage_charged_elsewhere_leaves_a_name_its_quota_of_the_rest() -> None:
     limit = SharedLimit(16, "requests")
     with ExitStack() as stack:
         for _ in range(12):

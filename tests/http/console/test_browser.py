@@ -108,7 +108,9 @@ def go(page: Page, address: str, name: str) -> None:
 
 
 @pytest.mark.timeout(300)  # loads every page in two sizes, which is slow on a busy machine
-def test_on_a_phone_and_at_a_desk_nothing_is_cut_off(browser: Browser, address: str, cluster: tauraft.Cluster) -> None:
+def test_no_page_overflows_a_phone_or_desktop_viewport(
+    browser: Browser, address: str, cluster: tauraft.Cluster
+) -> None:
     wait_until(lambda: bool(cluster.schedules.history("cleanup")), "the job has run", timeout_s=60)
     shown = ("locks?name=invoice-1", "queues?name=mail")
     for viewport in (PHONE, DESK):
@@ -176,7 +178,7 @@ def test_a_destructive_button_does_nothing_unless_it_is_confirmed(
     page.context.close()
 
 
-def test_a_slow_section_follows_later_changes(browser: Browser, address: str, cluster: tauraft.Cluster) -> None:
+def test_a_lazily_loaded_section_shows_later_changes(browser: Browser, address: str, cluster: tauraft.Cluster) -> None:
     cluster.kv.put("section/first", b"1")
     page = opened(browser, address, cluster)
     page.clock.install()
@@ -189,7 +191,7 @@ def test_a_slow_section_follows_later_changes(browser: Browser, address: str, cl
     page.context.close()
 
 
-def test_after_a_change_the_page_goes_on_and_loading_it_again_changes_nothing(
+def test_a_page_keeps_updating_after_an_action_and_a_reload_does_not_repeat_it(
     browser: Browser, address: str, cluster: tauraft.Cluster
 ) -> None:
     cluster.lock("handed on").acquire()
@@ -210,7 +212,7 @@ def test_after_a_change_the_page_goes_on_and_loading_it_again_changes_nothing(
     page.context.close()
 
 
-def test_it_follows_changes_without_disturbing_who_writes(
+def test_a_page_updates_live_without_disturbing_a_focused_input(
     browser: Browser, address: str, cluster: tauraft.Cluster
 ) -> None:
     page = opened(browser, address, cluster)
@@ -227,7 +229,7 @@ def test_it_follows_changes_without_disturbing_who_writes(
     page.context.close()
 
 
-def test_without_scripts_it_stands_still_and_works(browser: Browser, address: str, cluster: tauraft.Cluster) -> None:
+def test_the_console_works_without_javascript(browser: Browser, address: str, cluster: tauraft.Cluster) -> None:
     page = opened(browser, address, cluster, java_script_enabled=False)
     go(page, address, "queues?name=mail")
     page.get_by_role("button", name="Retry all").click()
@@ -239,7 +241,7 @@ def test_without_scripts_it_stands_still_and_works(browser: Browser, address: st
 
 
 @pytest.mark.parametrize("has_scripts", [True, False])
-def test_a_link_signs_in_once_it_is_opened(
+def test_a_sign_in_link_works_in_a_browser_and_survives_link_previews(
     browser: Browser, address: str, cluster: tauraft.Cluster, has_scripts: bool
 ) -> None:
     code = secrets.token_urlsafe()
@@ -279,7 +281,7 @@ def test_the_slider_shows_the_past(browser: Browser, address: str, cluster: taur
     page.context.close()
 
 
-def test_a_page_goes_on_when_the_leader_is_killed_and_says_when_its_node_is(browser: Browser, nodes: Nodes) -> None:
+def test_a_page_survives_a_leader_kill_and_reports_when_its_own_node_dies(browser: Browser, nodes: Nodes) -> None:
     everyone = [nodes.start(name, "--expect", "3") for name in ("1", "2", "3")]
     for one in everyone:
         nodes.said(one)

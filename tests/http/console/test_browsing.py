@@ -26,7 +26,7 @@ def cluster(tauraft_cluster: MemoryCluster) -> MemoryCluster:
     return tauraft_cluster
 
 
-def test_each_page_goes_on_where_the_last_one_ended(cluster: MemoryCluster) -> None:
+def test_a_cursor_resumes_after_the_last_row_even_if_that_row_is_deleted(cluster: MemoryCluster) -> None:
     for reverse, deletes in ((False, True), (True, True), (False, False), (True, False)):
         found: list[str] = []
         cursor = None
@@ -53,7 +53,7 @@ def test_rows_have_the_columns_and_values_of_sql(cluster: MemoryCluster) -> None
         assert [tuple(row.values()) for row in cluster.browse(name)] == [tuple(row) for row in rows]
 
 
-def test_a_client_in_another_process_browses_too(tmp_path: Path) -> None:
+def test_a_client_browses_the_same_rows_as_its_node(tmp_path: Path) -> None:
     with (
         tauraft.Cluster("/raft/browsed", data_dir=tmp_path, discovery=[]) as node,
         tauraft.Client("/raft/browsed", data_dir=tmp_path) as client,
@@ -63,7 +63,7 @@ def test_a_client_in_another_process_browses_too(tmp_path: Path) -> None:
             assert client.browse("tauraft_queues_line", under=under).items == node.browse("tauraft_queues_line").items
 
 
-def test_it_finds_by_the_beginning_of_the_key(cluster: MemoryCluster) -> None:
+def test_browse_filters_by_key_prefix(cluster: MemoryCluster) -> None:
     def keys(**wanted: Any) -> list[tuple[str, Any]]:
         return [(row["key_0"], row["key_1"]) for row in cluster.browse("tauraft_queues_line", **wanted)]
 
@@ -90,7 +90,7 @@ class Visits(FSM, name="acme.visits"):
         self.by_id[command.key[0]] = self.by_all[command.key] = command.key[0].int
 
 
-def test_it_finds_keys_that_are_ids_dates_or_times() -> None:
+def test_browse_filters_by_uuid_date_and_time_keys() -> None:
     rest = (datetime(2030, 1, 2, tzinfo=UTC), date(2030, 1, 2), time(12), timedelta(days=1))
     with MemoryCluster(plugins=[Visits]) as cluster:
         for number in (1, 2):
@@ -118,6 +118,8 @@ def test_large_rows_make_short_pages(cluster: MemoryCluster) -> None:
         ({"table": "tauraft_kv_kv", "prefix": "\ud800"}, InvalidArgument),
     ],
 )
-def test_what_cannot_be_browsed_is_refused(cluster: tauraft.Cluster, wrong: dict[str, Any], error: type) -> None:
+def test_browse_refuses_an_unknown_table_and_invalid_arguments(
+    cluster: tauraft.Cluster, wrong: dict[str, Any], error: type
+) -> None:
     with pytest.raises(error):
         cluster.browse(**wrong)

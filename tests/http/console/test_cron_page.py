@@ -88,7 +88,7 @@ def test_only_an_operator_cancels_and_only_a_job_with_an_unfinished_run_has_the_
 
 
 @pytest.mark.slow  # each of its dozen queries takes about half a second
-def test_a_past_moment_shows_the_same_rows(address: str, cluster: tauraft.Cluster) -> None:
+def test_the_history_view_lists_the_same_schedules_as_the_live_page(address: str, cluster: tauraft.Cluster) -> None:
     reader, at = Visitor(address, cluster), datetime.now(UTC).isoformat()
     wait_until(
         lambda: "remind/09" in reader.see("cron", at=at, search="remind/09"),
@@ -100,7 +100,7 @@ def test_a_past_moment_shows_the_same_rows(address: str, cluster: tauraft.Cluste
     assert {"remind/59 a run failed none", "waits/gpu no process with the label 'gpu' runs it none"} <= set(past)
 
 
-def test_a_list_of_problems_that_is_cut_short_says_so(address: str) -> None:
+def test_a_truncated_list_of_problems_shows_a_notice(address: str) -> None:
     assert "More jobs may have a problem." not in Visitor(address).see("cron")
     with tauraft.Cluster("/raft/many", storage="memory") as many, tauraft.http.serve(many, "127.0.0.1:0") as server:
         for number in range(11):

@@ -122,7 +122,9 @@ def operator(address: str, cluster: tauraft.Cluster) -> Visitor:
     return Visitor(address, cluster, is_operator=True)
 
 
-def test_a_stranger_sees_names_and_no_values(stranger: Visitor, reader: Visitor, cluster: tauraft.Cluster) -> None:
+def test_an_anonymous_visitor_sees_names_but_no_values(
+    stranger: Visitor, reader: Visitor, cluster: tauraft.Cluster
+) -> None:
     cluster.kv.put("password", b"tell nobody")
     mail = cluster.queue("mail", max_attempts=1)
     mail.put(b"secret letter")
@@ -162,7 +164,7 @@ def test_the_overview_names_the_tables_that_use_the_quota(reader: Visitor, clust
     assert "automatic" in section and section.index("tauraft.kv") < section.index("tauraft.system")
 
 
-def test_nothing_changes_without_an_operator(
+def test_actions_need_an_operator_and_a_same_origin_request(
     stranger: Visitor, reader: Visitor, operator: Visitor, cluster: tauraft.Cluster
 ) -> None:
     hold = cluster.lock("precious").acquire()
@@ -192,7 +194,7 @@ def test_nothing_changes_without_an_operator(
         hold.check()
 
 
-def test_what_an_action_refuses_is_said(operator: Visitor) -> None:
+def test_a_refused_action_shows_its_reason_and_an_unknown_one_is_404(operator: Visitor) -> None:
     status, text = operator.do("locks/break", name="precious", reason="")
     assert (status, "a reason is needed" in text) == (409, True)
     status, text = operator.do("locks/break")
@@ -201,7 +203,7 @@ def test_what_an_action_refuses_is_said(operator: Visitor) -> None:
     assert operator.ask("GET", "/console/nonsense")[0] == 404
 
 
-def test_names_are_text_wherever_they_stand(operator: Visitor, cluster: tauraft.Cluster) -> None:
+def test_names_and_values_are_html_escaped_on_every_page(operator: Visitor, cluster: tauraft.Cluster) -> None:
     cluster.kv.put(NASTY, NASTY.encode())
     queue = cluster.queue(NASTY, max_attempts=1)
     queue.put(NASTY.encode())
@@ -229,7 +231,7 @@ def test_names_are_text_wherever_they_stand(operator: Visitor, cluster: tauraft.
                     assert "<script>alert" not in text, (page, name, part)
 
 
-def test_a_page_of_a_plugin_and_tables_of_one_without(operator: Visitor, cluster: tauraft.Cluster) -> None:
+def test_a_plugins_page_action_and_tables_are_served(operator: Visitor, cluster: tauraft.Cluster) -> None:
     cluster.submit(Count("visits"))
     text = operator.see("acme.counter")
     assert ">Counters</a>" in text and ">visits</td>" in text
@@ -267,7 +269,7 @@ def test_the_reason_for_a_run_is_not_shown_as_its_error(reader: Visitor, cluster
     assert '<td data-label="reason">triggered</td><td data-label="error"></td>' in reader.see("cron", name="by hand")
 
 
-def test_a_mistake_in_a_page_is_said_and_logged(
+def test_an_exception_in_a_page_is_shown_and_logged(
     stranger: Visitor, reader: Visitor, operator: Visitor, caplog: pytest.LogCaptureFixture
 ) -> None:
     for number, name in enumerate(("raises", "exits", "no%20blocks", "too%20short"), 1):
@@ -282,12 +284,12 @@ def test_a_mistake_in_a_page_is_said_and_logged(
     assert (status, "KeyError: &#39;half done&#39;" in text) == (500, True)
 
 
-def test_a_query_with_a_mistake_can_be_mended(reader: Visitor) -> None:
+def test_an_invalid_sql_query_stays_in_the_form_with_its_error(reader: Visitor) -> None:
     text = reader.see("sql", query="SELECT what FROM kv")
     assert "SELECT what FROM kv</textarea>" in text and "Binder Error" in text
 
 
-def test_a_page_has_the_same_values_in_the_past(operator: Visitor, cluster: tauraft.Cluster) -> None:
+def test_a_table_page_shows_the_same_values_live_and_from_history(operator: Visitor, cluster: tauraft.Cluster) -> None:
     cluster.submit(Count("x1"))
     then = str(time.time() + 1)
     now, past = (operator.see("tables", name="acme_counter_last", at=at) for at in ("", then))
@@ -296,12 +298,12 @@ def test_a_page_has_the_same_values_in_the_past(operator: Visitor, cluster: taur
 
 
 @pytest.mark.parametrize("at", ["0001-01-01T00:00:00%2B14:00", "9999-12-31T23:59:59-14:00", "9" * 400])
-def test_moments_that_no_clock_has_are_refused(operator: Visitor, at: str) -> None:
+def test_an_out_of_range_time_is_refused(operator: Visitor, at: str) -> None:
     status, text, _ = operator.ask("GET", f"/console/kv?at={at}")
     assert (status, "is not a valid date and time" in text) == (503, True)
 
 
-def test_every_page_shows_the_past(operator: Visitor, cluster: tauraft.Cluster) -> None:
+def test_pages_can_show_the_state_at_a_past_time(operator: Visitor, cluster: tauraft.Cluster) -> None:
     cluster.kv.put("colour", b"red")
     with cluster.lock("of-old", reason="once"):
         time.sleep(0.05)
@@ -317,7 +319,7 @@ def test_every_page_shows_the_past(operator: Visitor, cluster: tauraft.Cluster) 
     assert operator.ask("GET", "/console/kv?at=yesterday")[0] == 503
 
 
-def test_pages_are_turned_now_and_then(operator: Visitor, cluster: tauraft.Cluster) -> None:
+def test_pagination_lists_all_keys_in_the_present_and_the_past(operator: Visitor, cluster: tauraft.Cluster) -> None:
     for number in range(120):
         cluster.kv.put(f"page/{number:03}", b"")
     for at in ("", str(time.time() + 1)):
@@ -333,7 +335,7 @@ def test_pages_are_turned_now_and_then(operator: Visitor, cluster: tauraft.Clust
         assert keys == 120
 
 
-def test_a_link_works_once_and_leaving_ends_the_visit(address: str, cluster: tauraft.Cluster) -> None:
+def test_a_guessed_sign_in_code_is_refused_and_signing_out_ends_access(address: str, cluster: tauraft.Cluster) -> None:
     stranger = Visitor(address)
     assert stranger.ask("POST", "/console/enter", {"code": "guessed"})[0] == 403
     visitor = Visitor(address, cluster)
@@ -342,7 +344,7 @@ def test_a_link_works_once_and_leaving_ends_the_visit(address: str, cluster: tau
     assert visitor.ask("GET", "/console/kv")[0] == 401
 
 
-def test_it_tells_when_something_has_changed(address: str, cluster: tauraft.Cluster) -> None:
+def test_the_live_stream_sends_an_event_after_a_write(address: str, cluster: tauraft.Cluster) -> None:
     import http.client
 
     connection = http.client.HTTPConnection(address, timeout=PATIENCE_S)
@@ -360,7 +362,7 @@ def test_it_tells_when_something_has_changed(address: str, cluster: tauraft.Clus
     connection.close()
 
 
-def test_strangers_leave_room_for_those_who_have_signed_in(address: str, reader: Visitor) -> None:
+def test_anonymous_live_streams_leave_capacity_for_signed_in_users(address: str, reader: Visitor) -> None:
     import http.client
 
     def follow(cookie: str) -> int:
@@ -376,7 +378,7 @@ def test_strangers_leave_room_for_those_who_have_signed_in(address: str, reader:
         assert follow(reader.cookie) == 200
 
 
-def test_of_two_pages_of_one_name_the_second_is_refused() -> None:
+def test_a_second_page_with_the_same_name_is_refused() -> None:
     errors: list[tauraft.TauraftError] = []
     assert {"acme.counter", "locks"} <= pages_of([WithPage(), WithPage()], errors.append).keys()
     assert "adds the page 'acme.counter', but that name is taken" in str(errors[0])
@@ -387,7 +389,7 @@ def install_what_cannot_be_imported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metadata, "entry_points", lambda group: points)
 
 
-def test_what_is_installed_beside_a_running_console_does_not_concern_it(
+def test_a_running_console_ignores_a_broken_plugin_that_is_installed_later(
     cluster: tauraft.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with tauraft.http.serve(cluster, "127.0.0.1:0") as server:
@@ -395,7 +397,7 @@ def test_what_is_installed_beside_a_running_console_does_not_concern_it(
         assert "Counters" in Visitor(server.address).see("locks")
 
 
-def test_a_plugin_that_cannot_be_loaded_is_logged_and_costs_only_its_own_pages(
+def test_a_plugin_that_cannot_be_loaded_is_logged_and_other_pages_still_work(
     cluster: tauraft.Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     install_what_cannot_be_imported(monkeypatch)

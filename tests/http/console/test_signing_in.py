@@ -25,7 +25,7 @@ NAMESPACE = "/raft/signed-in"
 
 
 @pytest.mark.middle
-def test_the_console_lets_in_whoever_has_a_key_and_operators_alone_change_things(tmp_path: Path) -> None:
+def test_a_client_key_signs_in_read_only_and_an_operator_key_may_make_changes(tmp_path: Path) -> None:
     key = Key(Rank.MEMBER, bytes(range(32)))
     with tauraft.Cluster(NAMESPACE, data_dir=tmp_path / "node", encryption_key=key.secret, discovery=[]) as cluster:
 
@@ -57,7 +57,7 @@ def test_the_console_lets_in_whoever_has_a_key_and_operators_alone_change_things
                 assert status == (200 if may_change else 403)
 
 
-def test_the_nearest_one_is_tried_first_by_an_address_that_works_from_here() -> None:
+def test_the_local_console_comes_first_and_wildcard_addresses_become_dialable() -> None:
     here = Owner(host="here")
     elsewhere, own = Serving("there", "0.0.0.0:8080"), Serving("here", "0.0.0.0:8081")
     assert addresses_from([elsewhere, own], here) == ["127.0.0.1:8081", "there:8080"]

@@ -20,13 +20,13 @@ def everything_linked(visitor: Visitor) -> str:
     return "".join(seen.values())
 
 
-def test_a_stranger_cannot_load_the_health_report_by_its_address() -> None:
+def test_an_anonymous_visitor_cannot_load_the_health_report_by_its_url() -> None:
     with new_cluster() as cluster, tauraft.http.serve(cluster, "127.0.0.1:0") as server:
         assert "free disk" in Visitor(server.address, cluster).see("cluster", part="health")
         assert "free disk" not in Visitor(server.address).ask("GET", "/console/cluster?part=health")[1]
 
 
-def test_no_page_shows_a_stranger_ids_reasons_values_or_tokens() -> None:
+def test_no_page_shows_ids_reasons_values_or_tokens_to_an_anonymous_visitor() -> None:
     with new_cluster() as cluster, tauraft.http.serve(cluster, "127.0.0.1:0") as server:
         cluster.kv.put("private-key", b"private-value")
         mail = cluster.queue("mail")

@@ -60,7 +60,7 @@ def many(few: Played) -> Played:
     return play(MANY)
 
 
-def test_no_step_costs_more_beside_ten_times_as_many_bystanders(few: Played, many: Played) -> None:
+def test_the_cost_of_a_step_does_not_grow_with_unrelated_state(few: Played, many: Played) -> None:
     """Covers: SAFETY 79."""
     changed = [
         f"{story}, step {number}, {small.what}: {small.rows} rows and {small.lines} lines become {large.rows} and "

@@ -37,7 +37,7 @@ def test_a_key_stops_working_when_it_is_removed() -> None:
         sealing.open(sealed(OLD.secret, BODY), (NEW,))
 
 
-def test_a_join_token_opens_nothing() -> None:
+def test_a_body_sealed_with_a_join_token_is_refused() -> None:
     token = NEW.invite(Invitation("1", b"cluster", 1, 2**40).encode())
     for keys in (NEW,), (token,):
         with pytest.raises(WrongKey):

@@ -143,7 +143,7 @@ async def test_silent_strangers_evict_each_other_but_lock_nobody_out(bench: Benc
 
 
 @pytest.mark.virtual_clock(autojump_threshold=0.01)
-async def test_a_peer_is_a_stranger_again_after_a_wrong_key(bench: Bench) -> None:
+async def test_a_peer_counts_as_unauthenticated_again_after_a_wrong_key(bench: Bench) -> None:
     assert await bench.is_served("peer")
     assert answer_in(await received(await bench.open("peer", command(key=b"w" * 32))))["code"] == "wrong-key"
     silent = [await bench.open("peer") for _ in range(MAX_UNAUTHENTICATED + 1)]

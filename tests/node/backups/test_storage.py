@@ -129,5 +129,5 @@ def test_the_variables_set_the_options_except_for_a_memory_cluster(monkeypatch: 
 
 
 @pytest.mark.parametrize("data", [None, b"", b'{"cluster_id": "a', b"[1]", b'{"is_stopped": true}', b"\xff"])
-def test_a_damaged_sign_of_life_does_not_say_that_the_cluster_has_stopped(data: bytes | None) -> None:
+def test_a_damaged_liveness_marker_decodes_as_not_stopped(data: bytes | None) -> None:
     assert catalog.Sign.decode(data) == catalog.Sign(is_stopped=False)
