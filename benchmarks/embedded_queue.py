@@ -77,13 +77,23 @@ def phase(pauses: dict[str, list[float]], name: str, cluster: tauraft.Cluster | 
     pauses[name] = [max(delays, default=0.0) for delays in probes]
 
 
+def take_snapshot(cluster: tauraft.Cluster) -> None:
+    """Take a snapshot, and wait for the work that follows it in the background."""
+    cluster.snapshot()
+    used_s = 1.0
+    while used_s > 0.05:
+        began_s = time.process_time()
+        time.sleep(0.5)
+        used_s = time.process_time() - began_s
+
+
 def snapshot_share_s(cluster: tauraft.Cluster) -> float:
     """Take a snapshot, and return the part of its CPU time that the commands since the previous one account for."""
     compaction = replica_of(cluster).compaction
     # With the default settings, a snapshot is due after commands that cost at least as much as the previous snapshot.
     share: float = compaction._newest.commands_since(compaction._machine) / compaction._newest.snapshot_cost
     began_s = time.process_time()
-    cluster.snapshot()
+    take_snapshot(cluster)
     return share * (time.process_time() - began_s)
 
 
@@ -103,7 +113,8 @@ def run_member(directory: str, items: int, pipe: Connection) -> None:
             for _ in range(items // 2 // BATCH):
                 queue.put_many([BODY] * BATCH)
             halves_s.append(time.process_time() - began_s)
-        cluster.snapshot()  # the snapshots that the fill has made due must not run during the single puts
+        cluster.snapshot()
+    take_snapshot(cluster)  # the snapshots that the fill has made due must not run during the single puts
     pipe.send(halves_s)
     while puts := pipe.recv():
         began_s = time.process_time()
