@@ -1,4 +1,4 @@
-"""The logic shared by ``AsyncCaller`` and ``Caller``: a cluster object's lifecycle, its session and its calls.
+"""The logic shared by ``AsyncCaller`` and ``Caller``: a cluster object's session and its calls.
 
 Messages are encoded and answers decoded in the caller's own thread or task, so a value that cannot be serialized raises
 there, before anything is sent.
@@ -10,7 +10,8 @@ While the cluster object runs, a ``Connector`` keeps its session connected. On c
 session, which releases its holds at once. It then removes the member from the cluster if that is wanted, and closes the
 host.
 
-``caller.py`` implements the waiting, and ``tenure.py`` decides how long a hold may be relied on.
+``lifecycle.py`` tracks the start and the close, ``caller.py`` implements the waiting, and ``tenure.py`` decides how long a
+hold may be relied on.
 """
 
 from __future__ import annotations
@@ -32,7 +33,6 @@ from tauraft.client.session import Session
 from tauraft.client.waiters import NEVER, Request, Submission
 from tauraft.client.watch import WINDOW_BYTES, Subscription, WatchRequest
 from tauraft.config import SHUTDOWN_TIMEOUT_S
-from tauraft.engine import engine, switch_interval
 from tauraft.engine.bridge import (
     CancellableBlocks,
     Completions,
@@ -42,10 +42,10 @@ from tauraft.engine.bridge import (
     Pending,
     Reply,
     SignalState,
-    run_callback_in_thread,
 )
 from tauraft.engine.engine import Engine
 from tauraft.facade.hold_renewals import HoldRenewals
+from tauraft.facade.lifecycle import Lifecycle
 from tauraft.facade.reminders import reminders_of
 from tauraft.facade.tenure import EngineTenure, RecallListener
 from tauraft.fsm import Command, Query
@@ -73,7 +73,6 @@ QUOTA_PAUSE_S: Final = 2.0  # a longer pause, because each attempt that the quot
 START_REMINDER_S: Final = 5.0
 REPEAT_REMINDER_S: Final = 60.0  # an unchanged reason is logged again after this time
 check_consistency: Final = one_of(Consistency)
-_NEW, _STARTING, _RUNNING, _CLOSED = "new", "starting", "running", "closed"
 
 
 class Host(Protocol):
@@ -134,7 +133,7 @@ OpenHost: TypeAlias = Callable[[Engine], HostManager]
 
 
 class CallerCore(OfThisProcess):
-    """The lifecycle and session of one cluster object. Any thread but the engine's may call the public methods."""
+    """The session and calls of one cluster object. Any thread but the engine's may call the public methods."""
 
     def __init__(
         self,
@@ -147,7 +146,8 @@ class CallerCore(OfThisProcess):
         only_reads: bool = False,
         switch_interval_s: float | None = None,
     ) -> None:
-        self._switch_interval_s = switch_interval_s
+        self.lifecycle = Lifecycle(self, switch_interval_s)
+        self.post_if_open = self.lifecycle.post_if_open
         self.timeout = timeout
         self.session_ttl = session_ttl
         self.shutdown_timeout = shutdown_timeout
@@ -158,33 +158,20 @@ class CallerCore(OfThisProcess):
         self.leaves = False  # if True, the host is a ``LeavingHost``, and its member leaves when its last user closes
         self.backs_up = False  # if True, closing the host may include a final backup
         self.host: Host | None = None
-        self.phase = _NEW
-        self.failure: BaseException | None = None
-        self._is_released = False
-        # Set by ``close``, which another thread may call at any point during the start.
-        self._is_to_close = False
-        # The starting thread has acquired the engine, but the engine has not begun the start yet.
-        self._is_start_due = False
         self._open_host = open_host
         self._hello = Hello(PROTOCOLS[0], label or "", socket.gethostname(), os.getpid())
-        # An engine to use instead of the process's shared one. The code that sets it must also stop it.
-        self.own_engine: Engine | None = None
-        self._engine: Engine | None = None
         self.life = Life(None)
         # Called in the engine when a session has taken the place of a lost one.
         self.on_session: Callable[[], object] | None = None
         self.connector: Connector | None = None
-        self.has_stopped = SignalState(None)  # set after a close, or after ``failure`` has stopped this object
         self._standing = RaftStanding(False, SignalState(None))
         self.bodies = CancellableBlocks(self.post_if_open)
         self.work = InFlightWork(self.post_if_open)
         self._takes_no_work = False
         # The calls that are waiting for work, such as a queue item. Their order keeps seeded runs reproducible.
         self._takers: dict[Reply, None] = {}
-        self._closing: trio.Event | None = None
         self._starting = trio.CancelScope()  # cancels ``_say_what_it_waits_for``
         self.namespace = "the cluster"
-        self._opened: list[Reply] = []
         self._recall_listeners: dict[Any, RecallListener] = {}
         self._plain_ns = int(timeout * 1e9)
         # The callbacks of ``Tenure.when_applied``, keyed by command class and then by command. Looking up the class
@@ -195,13 +182,11 @@ class CallerCore(OfThisProcess):
 
     @property
     def engine(self) -> Engine:
-        self.must_be_open()
-        assert self._engine is not None
-        return self._engine
+        return self.lifecycle.must_be_open()
 
     @property
     def session(self) -> Session:
-        self.must_be_open()
+        self.lifecycle.must_be_open()
         assert self._session is not None
         return self._session
 
@@ -213,23 +198,6 @@ class CallerCore(OfThisProcess):
     def completions(self) -> Completions:
         return self.engine.completions
 
-    @property
-    def has_begun(self) -> bool:
-        return self.phase != _NEW
-
-    @property
-    def is_open(self) -> bool:
-        return self.phase in (_STARTING, _RUNNING)
-
-    @property
-    def has_ended(self) -> bool:
-        return self.phase == _CLOSED
-
-    @property
-    def may_follow(self) -> bool:
-        """Whether the cluster object can be restarted, which is the case after it was started and then closed."""
-        return self.phase == _CLOSED and self._engine is not None
-
     def successor(self) -> Self:
         """Return a new instance of this class with the same settings, for restarting the cluster object.
 
@@ -240,38 +208,20 @@ class CallerCore(OfThisProcess):
             timeout=self.timeout,
             session_ttl=self.session_ttl,
             label=self._hello.label,
-            switch_interval_s=self._switch_interval_s,
+            switch_interval_s=self.lifecycle.switch_interval_s,
             shutdown_timeout=self.shutdown_timeout,
             only_reads=self.only_reads,
         )
         made.background = self.background
         made.namespace, made.on_session, made.leaves = self.namespace, self.on_session, self.leaves
-        made.own_engine, made.waits_for_plugins, made.backs_up = self.own_engine, self.waits_for_plugins, self.backs_up
+        made.waits_for_plugins, made.backs_up = self.waits_for_plugins, self.backs_up
+        made.lifecycle.own_engine = self.lifecycle.own_engine
         found: Self = self.__dict__.setdefault("_successor", made)
         return found
 
     @property
     def is_forked(self) -> bool:
-        """True in a child process that was forked after the start."""
-        return self._engine is not None and self._engine.is_poisoned
-
-    def must_be_own(self) -> None:
-        """Raise ``ForkedProcess`` if this is a child process that was forked after the start."""
-        if self._engine is not None and self._engine.is_poisoned:
-            self._engine.must_be_usable()
-
-    def must_be_open(self) -> None:
-        if self.phase == _CLOSED:
-            if self.failure is not None:
-                raise errors.Shutdown(
-                    f"this Cluster or Client has stopped: {self.failure}; nothing was sent"
-                ) from self.failure
-            raise errors.AlreadyClosed(
-                "this object was closed, so nothing was sent; call start() again, or create a new object"
-            )
-        if self.phase == _NEW or self._engine is None:
-            raise errors.Shutdown("this object is not started yet: use `with`, or call start(); nothing was sent")
-        self._engine.must_be_usable()
+        return self.lifecycle.is_forked
 
     @property
     def _unavailable_reason(self) -> str:
@@ -290,13 +240,13 @@ class CallerCore(OfThisProcess):
         return refusal or self._unavailable_reason or why_leaderless or failure
 
     def whoami(self) -> Owner:
-        self.must_be_open()
+        self.lifecycle.must_be_open()
         hello = self._hello
         return Owner(0, self.session.replica, hello.host, hello.pid, hello.label or None)
 
     def now_ns(self) -> int:
-        assert self._engine is not None
-        now: int = self._engine.clock.boottime_ns()
+        assert self.lifecycle.engine is not None
+        now: int = self.lifecycle.engine.clock.boottime_ns()
         return now
 
     def now(self) -> float:
@@ -304,7 +254,7 @@ class CallerCore(OfThisProcess):
 
         Like a command, this raises ``Shutdown`` or a subclass if the object is closed or the process was forked.
         """
-        self.must_be_open()
+        self.lifecycle.must_be_open()
         return self.now_ns() / 1e9
 
     def place(self) -> tuple[str, bool]:
@@ -316,23 +266,23 @@ class CallerCore(OfThisProcess):
         return "" if leader is None else leader.peer_id
 
     def raft_standing(self) -> RaftStanding:
-        self.must_be_open()
+        self.lifecycle.must_be_open()
         return self._standing
 
     def tenure(
         self, *, ttl: float | None, started: float, renewal: Command[Any] | None, recall: Recall | None = None
     ) -> EngineTenure:
         if ttl is not None and renewal is None:
-            assert self._engine is not None
-            self._engine.completions.note_ttl(ttl)
+            assert self.lifecycle.engine is not None
+            self.lifecycle.engine.completions.note_ttl(ttl)
         return EngineTenure(self, None if ttl is None else int(ttl * 1e9), int(started * 1e9), renewal, recall)
 
     def recall_listener(self, recall: Recall) -> RecallListener:
         return self._recall_listeners.setdefault(recall.listen, RecallListener(self, recall))
 
     def submit_soon(self, command: Command[Any]) -> None:
-        if self.phase == _RUNNING:
-            self.must_be_own()
+        if self.lifecycle.is_running:
+            self.lifecycle.must_be_own()
             self.post_if_open(self._begin_soon, (encode_message(command), types_of(type(command), False)))
 
     def send_ahead(
@@ -377,9 +327,9 @@ class CallerCore(OfThisProcess):
         self._begin_unwatched(encode_message(command), types_of(type(command), False))
 
     def _begin_soon(self, encoded: tuple[bytes, Types]) -> None:
-        assert self._engine is not None
-        # Use ``_engine`` directly, because the ``engine`` property raises if this object has been closed meanwhile.
-        self._engine.expect_successor()
+        assert self.lifecycle.engine is not None
+        # Use ``lifecycle.engine``, because the ``engine`` property raises if this object has been closed meanwhile.
+        self.lifecycle.engine.expect_successor()
         self._begin_unwatched(*encoded)
 
     def _begin_unwatched(self, payload: bytes, types: Types) -> None:
@@ -411,7 +361,7 @@ class CallerCore(OfThisProcess):
         If the session is lost, ``make`` is called again and the command is sent in the next session. ``answered``
         receives the answer and the time (see ``now``) at which the command was sent.
         """
-        if not self.is_open or self._session is None or self._closing is None or self._closing.is_set():
+        if not self.lifecycle.is_open or self._session is None or not self.lifecycle.is_serving:
             return
         started_ns, command = self.now_ns(), make()
 
@@ -444,7 +394,10 @@ class CallerCore(OfThisProcess):
 
         Return whether it was scheduled.
         """
-        if not isinstance(error, errors.Overloaded | errors.Suspended | errors.QuotaExceeded) or self._engine is None:
+        if (
+            not isinstance(error, errors.Overloaded | errors.Suspended | errors.QuotaExceeded)
+            or self.lifecycle.engine is None
+        ):
             return False
         pause_s = (
             QUOTA_PAUSE_S if isinstance(error, errors.QuotaExceeded) else max(RETRY_PAUSE_S, error.retry_after or 0.0)
@@ -453,7 +406,7 @@ class CallerCore(OfThisProcess):
         async def pause() -> None:
             await trio.sleep(pause_s)
 
-        self._engine.spawn(pause, lambda result, ended_by: retry() if ended_by is None else None)
+        self.lifecycle.engine.spawn(pause, lambda result, ended_by: retry() if ended_by is None else None)
         return True
 
     def _begin(self, reply: Reply) -> None:
@@ -515,16 +468,11 @@ class CallerCore(OfThisProcess):
             reply.session.taken(reply.held)
 
     def _begin_start(self, reply: Reply) -> None:
-        self._is_start_due = False
-        if self._is_to_close:
-            self.phase = _CLOSED
-            reply.complete(None, None)
+        if not self.lifecycle.begin_start(reply):
             return
-        self._opened.append(reply)
-        assert self._engine is not None
-        self._closing = trio.Event()
-        self._engine.spawn(self._serve, self._served)
-        self._engine.spawn(self._say_what_it_waits_for, lambda result, error: None)
+        assert self.lifecycle.engine is not None
+        self.lifecycle.engine.spawn(self._serve, self._served)
+        self.lifecycle.engine.spawn(self._say_what_it_waits_for, lambda result, error: None)
 
     async def _say_what_it_waits_for(self) -> None:
         """Log why the start is taking long.
@@ -544,48 +492,31 @@ class CallerCore(OfThisProcess):
                     logger.warning("%s is waiting: %s", self.namespace, why)
                     said, said_at_s = why, trio.current_time()
 
-    def _give_up_start(self, reply: Reply) -> None:
-        if self._closing is not None:
-            self._closing.set()
-
     def _begin_close(self, reply: Reply) -> None:
-        if self._closing is None or self.phase == _CLOSED:
-            reply.complete(None, None)
+        if not self.lifecycle.begin_close(reply):
             return
-        self._opened.append(reply)
         # Mark the holds as lost before the cluster releases them, so that this process learns of the loss before any
         # other process can acquire them.
         self.life.holds_ended.set()
-        self._closing.set()
+        self.lifecycle.stop_serving()
 
     def _has_opened(self) -> None:
-        if self.phase == _RUNNING:
+        if self.lifecycle.is_running:
             logger.warning("%s: a new session was opened; the previous session's locks are lost", self.namespace)
             if self.on_session is not None:
                 self.on_session()
-        self.phase = _RUNNING
         self._starting.cancel()
-        opened, self._opened = self._opened, []
-        for reply in opened:
-            reply.complete(None, None)
+        self.lifecycle.opened()
 
     def _served(self, result: Any, error: BaseException | None) -> None:
-        """Mark the cluster object as closed, and wake the callers that are waiting in its ``start()`` or ``close()``.
-
-        This is called when the task ``_serve`` has ended.
-        """
+        """Close the cluster object and end its holds, because the task ``_serve`` has ended."""
         if isinstance(error, errors.TauraftError):
             # Drop the traceback. It shows only the engine's internal tasks, and would distract from the message.
             error = error.with_traceback(None)
             error.__cause__ = error.__context__ = None
-        self.phase = _CLOSED
-        self.failure = error
         self._starting.cancel()
-        waiting, self._opened = self._opened, []
-        for reply in waiting:
-            reply.complete(None, error)
+        self.lifecycle.stopped(error)
         self._standing.changed.set()
-        self.has_stopped.set()
         # Mark the holds as lost now, even if the session has not expired yet, because nothing renews them any more.
         self.life.holds_ended.set()
         if self._session is None:
@@ -596,9 +527,9 @@ class CallerCore(OfThisProcess):
             self._session.stop(errors.Shutdown, f"this Cluster or Client has stopped: {error}")
 
     async def _serve(self) -> None:
-        assert self._engine is not None and self._closing is not None
-        random = Random(self._engine.entropy(16))
-        async with self._open_host(self._engine) as host:
+        assert self.lifecycle.engine is not None
+        random = Random(self.lifecycle.engine.entropy(16))
+        async with self._open_host(self.lifecycle.engine) as host:
             self.host = host
             self.connector = Connector(
                 host.dialer,
@@ -611,14 +542,14 @@ class CallerCore(OfThisProcess):
             )
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.connector.run)
-                await self._closing.wait()
+                await self.lifecycle.until_closing()
                 # Wait for the ``with`` blocks of the holds to exit, now that they have been notified. If a block does
                 # not exit in time, the session ends anyway, which invalidates its fencing token.
                 with trio.move_on_after(BODIES_TIMEOUT_S):
                     await self.bodies.have_ended()
                 await self._end_session()
                 nursery.cancel_scope.cancel()
-            if self.leaves and self.phase == _RUNNING:
+            if self.leaves and self.lifecycle.is_running:
                 await self._leave(cast(LeavingHost, host), random)
 
     async def _leave(self, host: LeavingHost, random: Random) -> None:
@@ -644,37 +575,40 @@ class CallerCore(OfThisProcess):
         return leaving_s + (FINAL_BACKUP_S if self.backs_up else 0.0)
 
     def _make_session(self, reschedule: Callable[[], None]) -> Session:
-        assert self._engine is not None
-        life = self.life if self.life.session is None else Life(self._engine.completions, self.now_ns())
+        assert self.lifecycle.engine is not None
+        life = self.life if self.life.session is None else Life(self.lifecycle.engine.completions, self.now_ns())
         life.session = Session(
             ttl_ns=int(self.session_ttl * 1e9),
-            clock=self._engine.clock.boottime_ns,
-            random_bytes=self._engine.entropy,
+            clock=self.lifecycle.engine.clock.boottime_ns,
+            random_bytes=self.lifecycle.engine.entropy,
             on_open=self._has_opened,
             on_lost=self._session_was_lost,
             on_leader=self._leader_may_be_another,
             reschedule=reschedule,
             unavailable_reason=lambda: self._unavailable_reason,
-            is_followed=self._engine.has_posts,
-            post=self._engine.post,
+            is_followed=self.lifecycle.engine.has_posts,
+            post=self.lifecycle.engine.post,
             only_reads=self.only_reads,
         )
-        life.renewals = HoldRenewals(self._engine, self.now_ns, life.session, life.holds_ended)
+        life.renewals = HoldRenewals(self.lifecycle.engine, self.now_ns, life.session, life.holds_ended)
         self.life = life
         return life.session
 
     def _leader_may_be_another(self, leader: str, here: str) -> None:
         if (leader == here) != self._standing.leads:
-            assert self._engine is not None
-            before, self._standing = self._standing, RaftStanding(leader == here, SignalState(self._engine.completions))
+            assert self.lifecycle.engine is not None
+            before, self._standing = (
+                self._standing,
+                RaftStanding(leader == here, SignalState(self.lifecycle.engine.completions)),
+            )
             before.changed.set()
 
     def _session_was_lost(self) -> None:
         life = self.life
         life.holds_ended.set()
         life.lost.set()
-        assert self._closing is not None and self.connector is not None
-        if not self._closing.is_set():
+        assert self.connector is not None
+        if self.lifecycle.is_serving:
             self.connector.begin_next_session()
 
     async def _end_session(self) -> None:
@@ -801,72 +735,21 @@ class CallerCore(OfThisProcess):
         """Close a watch, so that it delivers no more events. This is idempotent, and any thread may call it."""
         self.post_if_open(self._end_watch, subscription)
 
-    def post_if_open(self, call: Callable[[Any], object], argument: Any) -> None:
-        """Schedule ``call(argument)`` in the engine. Do nothing if there is no usable engine.
-
-        Any thread may call this. It never raises.
-        """
-        if self._engine is not None and not self._engine.is_poisoned:
-            self._engine.post(call, argument)
-
     def _prepare_start(self) -> None:
-        if self.phase == _CLOSED:
-            raise errors.AlreadyClosed("this object was closed before it started; make a new one")
-        if self.phase != _NEW:
-            raise errors.Shutdown("this object was started already")
-        self.phase, self._is_start_due = _STARTING, True
-        self._engine = engine.acquire(self) if self.own_engine is None else self.own_engine
-        self._engine.users.add(self)
-        if self._switch_interval_s is not None:
-            switch_interval.lower(self, self._switch_interval_s)
-        self.has_stopped = SignalState(self._engine.completions)
-        self.life = Life(self._engine.completions)
-        self._standing = RaftStanding(False, SignalState(self._engine.completions))
-
-    def _release(self) -> None:
-        self.phase = _CLOSED
-        if self._is_start_due:
-            return  # the thread that is starting this object releases the engine
-        engine_ = self._engine
-        if engine_ is not None and not engine_.is_poisoned and not self._is_released:
-            self._is_released = True
-            switch_interval.restore(self)
-            if engine_ is not self.own_engine:
-                engine.release(self, engine_)
-
-    def _tell(self, kind: type[P], call: Callable[[Reply], object]) -> P:
-        """Send a start or close request to the engine, and return the reply to wait for.
-
-        The engine is woken at once, and not at the end of the current iteration of the caller's event loop, because
-        that loop may stop first.
-        """
-        assert self._engine is not None
-        reply = kind(self._engine, None, self._give_up_start)
-        self._engine.post(call, reply)
-        return reply
+        completions = self.lifecycle.acquire_engine().completions
+        self.life = Life(completions)
+        self._standing = RaftStanding(False, SignalState(completions))
 
     def _resting(self) -> SignalState | None:
         """Stop accepting new work, such as queue items, and return a flag that is set when the work in progress ends.
 
         Return None if the cluster object is not running, or if called in the engine's thread.
         """
-        if self.phase != _RUNNING or self._engine is None or self._engine.is_poisoned or self._engine.is_engine_thread:
+        engine_ = self.lifecycle.engine
+        if not self.lifecycle.is_running or engine_ is None or engine_.is_poisoned or engine_.is_engine_thread:
             return None
-        self._engine.post(self._take_no_work, None)
-        return self.work.rests(self._engine.completions)
-
-    def _is_closed_already(self) -> bool:
-        self._is_to_close = True
-        if self.phase == _NEW:
-            self.phase = _CLOSED
-        if self.phase == _CLOSED or self._engine is None or self._engine.is_poisoned:
-            self._release()
-            return True
-        # Called from a finalizer, which the garbage collector happened to run on the engine's thread.
-        if self._engine.is_engine_thread:
-            run_callback_in_thread(lambda: engine.close_without_loop([self]))
-            return True
-        return False
+        engine_.post(self._take_no_work, None)
+        return self.work.rests(engine_.completions)
 
     def begin_exit(self) -> SignalState | None:
         """Stop accepting work. Return a flag that is set when the work that can still finish has done so, or None."""
@@ -879,9 +762,9 @@ class CallerCore(OfThisProcess):
         """Stop the background work and end the session, so that holds are released at once. This needs no event loop."""
         if self.background is not None:
             self.background.stop()
-        if not self._is_closed_already():
-            self._tell(Pending, self._begin_close).comes_within(CLOSE_TIMEOUT_S + self._leaving_s)
-            self._release()
+        if self.lifecycle.prepare_close():
+            self.lifecycle.tell(Pending, self._begin_close).comes_within(CLOSE_TIMEOUT_S + self._leaving_s)
+            self.lifecycle.release_engine()
 
 
 def transaction_of(commands: Sequence[Command[Any]]) -> Transaction:
@@ -920,8 +803,8 @@ class HostKeeperCore(CallerCore):
         super().__init__(cast(OpenHost, open_kept), timeout=10.0, session_ttl=10.0, label=None)
 
     async def _serve(self) -> None:
-        assert self._engine is not None and self._closing is not None
-        async with self._open_host(self._engine) as self.kept:
+        assert self.lifecycle.engine is not None
+        async with self._open_host(self.lifecycle.engine) as self.kept:
             await self.kept.is_settled.wait()
             self._has_opened()
-            await self._closing.wait()
+            await self.lifecycle.until_closing()

@@ -84,7 +84,7 @@ class AsyncSession:
     @property
     def id(self) -> int:
         """The session's public id, or 0 until it is open."""
-        self._caller.must_be_open()
+        self._caller.lifecycle.must_be_open()
         return 0 if self._life.session is None else self._life.session.id
 
     @property
@@ -164,7 +164,7 @@ class AsyncPrimitives(AsyncWith):
 
     def _begin_anew(self) -> bool:
         """If this object was started and then closed, reset it for a restart and return True. Else return False."""
-        if not self._caller.may_follow:
+        if not self._caller.lifecycle.may_follow:
             return False
         self._background.reset()
         self._caller = self._caller.successor()
@@ -336,7 +336,7 @@ class AsyncPrimitives(AsyncWith):
 
     def begin_work(self) -> Work:
         """Mark the start of work that ``close()`` should wait for. Call ``ended()`` on the result when it is done."""
-        self._caller.must_be_own()
+        self._caller.lifecycle.must_be_own()
         return self._caller.work.begin()
 
     def submit_soon(self, command: Command[Any]) -> None:

@@ -50,7 +50,9 @@ class MemoryCluster(Cluster):
 
     def start(self, timeout: float | timedelta | None = None, *, waits_for_plugins: bool = False) -> Self:
         if self._begin_anew() or self._stepped is None:
-            self._stepped = self._caller.own_engine = SteppedEngine(passes_in_calls=False, entropy=Random(0).randbytes)
+            self._stepped = self._caller.lifecycle.own_engine = SteppedEngine(
+                passes_in_calls=False, entropy=Random(0).randbytes
+            )
             self._stepped.start()
         try:
             return super().start(timeout, waits_for_plugins=waits_for_plugins)

@@ -273,7 +273,7 @@ class _Client(Client):
 
     def __init__(self, cluster: SimulatedCluster, node: SimulatedNode | None, engine: SteppedEngine, seed: int) -> None:
         super().__init__(cluster.namespace, ["/ip4/127.0.0.1/tcp/1"], _open_host=self._enter)
-        self._caller.own_engine = engine
+        self._caller.lifecycle.own_engine = engine
         self._cluster, self._node = cluster, node
         self._random = Random(seed)
         self._name = f"client-{len(cluster._clients)}"

@@ -166,7 +166,7 @@ def test_a_finalizer_on_the_engines_thread_closes_a_cluster_object(host: Machine
     Job(other.close)
     in_engine(cluster, gc.collect)
     cluster.lock("x").acquire(timeout=10).release()
-    wait_until(lambda: other._caller.has_ended, "it is closed", timeout_s=5)
+    wait_until(lambda: other._caller.lifecycle.has_ended, "it is closed", timeout_s=5)
 
 
 def test_a_blocking_call_on_the_engine_thread_raises_runtime_error(cluster: Primitives) -> None:

@@ -298,10 +298,10 @@ def test_ctrl_c_before_a_start_begins_to_wait_closes_the_object(
     host: MemoryHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caller = host.caller()
-    interrupt_after_the_post(monkeypatch, "post", lambda: caller.is_open)
+    interrupt_after_the_post(monkeypatch, "post", lambda: caller.lifecycle.is_open)
     with pytest.raises(KeyboardInterrupt):
         caller.start(5)
-    was_closed = caller.has_ended
+    was_closed = caller.lifecycle.has_ended
     caller.close()
     assert was_closed
 
@@ -436,7 +436,7 @@ def test_an_engine_crash_fails_waiting_and_later_calls(host: MemoryHost, caplog:
     assert not waiting.is_alive()
     assert isinstance(told[0], errors.TauraftError)
     assert told[0].outcome == "unknown"
-    wait_until(lambda: caller.has_ended, "it is known to have ended", timeout_s=5)
+    wait_until(lambda: caller.lifecycle.has_ended, "it is known to have ended", timeout_s=5)
     with pytest.raises(errors.Shutdown):
         caller.submit(Add("a"), None)
     caller.close()

@@ -178,6 +178,7 @@ OURS = (
     "tauraft_primitives",
     "tauraft/holds",
     "tauraft/facade/caller_core.py",
+    "tauraft/facade/lifecycle.py",
     "tauraft/facade/tenure.py",
     "tauraft/facade/_blocking/caller.py",
     "tauraft/engine/bridge.py",

@@ -435,7 +435,7 @@ async def test_a_cluster_may_be_closed_from_a_function_that_it_runs(host: Machin
 
     with anyio.fail_after(10):
         await cluster.schedules.trigger("job")  # the job that was just added is already declared
-        while cluster._caller.is_open:
+        while cluster._caller.lifecycle.is_open:
             await anyio.sleep(0.01)
 
 

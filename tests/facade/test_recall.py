@@ -29,7 +29,7 @@ class Facade:
         self.full = 0
         self.lost: list[int] = []
         self.session = SimpleNamespace(submit=self._submit, taken=lambda submission: None)
-        self._engine = SimpleNamespace(spawn=lambda task, done: done(None, None))
+        self.lifecycle = SimpleNamespace(engine=SimpleNamespace(spawn=lambda task, done: done(None, None)))
         self.listener = RecallListener(cast(Any, self), self.recall(0))
 
     retry_later = cast(Any, CallerCore.retry_later)

@@ -39,7 +39,7 @@ def test_a_blocking_block_is_left_with_system_exit_and_closed(host: MachineHost)
     with pytest.raises(SystemExit) as exit_, cluster:
         told()
         threading.Event().wait(10)
-    assert exit_.value.code == 0 and cluster._caller.has_ended
+    assert exit_.value.code == 0 and cluster._caller.lifecycle.has_ended
     assert signal.getsignal(signal.SIGTERM) is before
 
 
@@ -62,7 +62,7 @@ async def test_an_async_block_is_cancelled_and_closed(host: MachineHost) -> None
                 await cluster.session.lost.wait(10)
             finally:
                 has_left = True
-    assert has_left and cluster._caller.has_ended
+    assert has_left and cluster._caller.lifecycle.has_ended
 
 
 @on_both_backends

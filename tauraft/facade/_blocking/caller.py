@@ -42,19 +42,20 @@ class Caller(CallerCore):
     def start(self, timeout: float | None) -> None:
         self._prepare_start()
         try:
-            reply = self._tell(Pending, self._begin_start)
+            reply = self.lifecycle.tell(Pending, self._begin_start)
             if not reply.comes_within(timeout):
                 raise self._no_leader(timeout)
             if reply.error is not None:
                 raise reply.error
-            if self.has_ended:
+            if self.lifecycle.has_ended:
                 raise errors.AlreadyClosed("this object was closed while it was starting; create a new one")
         except BaseException:
             # The start was interrupted or has failed. Close the host before the exception propagates.
-            if not self.has_ended:
-                self._tell(Pending, self._begin_close).comes_within(CLOSE_TIMEOUT_S, is_shielded=True)
-            self._is_start_due = False
-            self._release()
+            if not self.lifecycle.has_ended:
+                self.lifecycle.tell(Pending, self._begin_close).comes_within(
+                    CLOSE_TIMEOUT_S, is_shielded=True
+                )
+            self.lifecycle.cancel_start()
             raise
 
     def rest(self, timeout: float | None) -> bool:
@@ -75,16 +76,16 @@ class Caller(CallerCore):
     def _polls(self, timeout: float | None) -> Iterator[float | None]:
         """Split ``timeout`` into short waits, between which the caller can notice that the engine hangs."""
         # The engines of the test kit count a wait as simulated time, so they get it in one piece.
-        while self.own_engine is None and (timeout is None or timeout > HANG_POLL_S):
+        while self.lifecycle.own_engine is None and (timeout is None or timeout > HANG_POLL_S):
             yield HANG_POLL_S
             timeout = None if timeout is None else timeout - HANG_POLL_S
         yield timeout
 
     def close(self, timeout: float | None = None) -> None:
-        if self._is_closed_already():
+        if not self.lifecycle.prepare_close():
             return
         try:
-            reply = self._tell(Pending, self._begin_close)
+            reply = self.lifecycle.tell(Pending, self._begin_close)
             for wait_s in self._polls(None if timeout is None else max(timeout, CLOSE_GRACE_S) + self._leaving_s):
                 if reply.comes_within(wait_s):
                     break
@@ -96,12 +97,12 @@ class Caller(CallerCore):
         except BaseException:
             # Ctrl-C may have interrupted the request itself. Sending it again is safe, because closing is idempotent.
             # A departure gets its full time, because a voter that stops halfway may cost the others their majority.
-            if not self.has_ended:
+            if not self.lifecycle.has_ended:
                 grace_s = CLOSE_GRACE_S + self._leaving_s
-                self._tell(Pending, self._begin_close).comes_within(grace_s, is_shielded=True)
+                self.lifecycle.tell(Pending, self._begin_close).comes_within(grace_s, is_shielded=True)
             raise
         finally:
-            self._release()
+            self.lifecycle.release_engine()
 
     def submit(self, command: Command[R], timeout: float | None, reminder: Reminder | None = None) -> R:
         reply = self._submission(Pending, command, timeout, reminder)

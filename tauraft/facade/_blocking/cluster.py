@@ -167,7 +167,7 @@ class Administration(Primitives):
                 verdict = stop_verdict_of(told)
                 if verdict or verdict.is_final or self._caller.now() >= until_s:
                     return verdict
-            Signal(self._caller.has_stopped).wait(CAN_STOP_PAUSE_S)
+            Signal(self._caller.lifecycle.has_stopped).wait(CAN_STOP_PAUSE_S)
 
     def _has_own_node(self) -> bool:
         return True
@@ -512,7 +512,7 @@ class Cluster(Administration):
 
         Raises ``ForkedProcess`` in a forked child, where the inherited copy is out of date.
         """
-        self._caller.must_be_own()
+        self._caller.lifecycle.must_be_own()
         return cast("ClusterHost | None", self._caller.host)
 
     @property
@@ -523,16 +523,16 @@ class Cluster(Administration):
     @property
     def leader(self) -> Member | None:
         """The Raft leader, as far as this process knows. Reading this does not contact the cluster."""
-        return None if self._host is None or not self._caller.is_open else self._host.leader
+        return None if self._host is None or not self._caller.lifecycle.is_open else self._host.leader
 
     @property
     def state(self) -> ClusterState:
         """The state of the replica that this process uses. ``standby`` means that another process runs that replica."""
         host = self._host
-        if self._caller.has_ended:
+        if self._caller.lifecycle.has_ended:
             return "stopped"
         if host is None:
-            return "starting" if self._caller.has_begun else "stopped"
+            return "starting" if self._caller.lifecycle.has_begun else "stopped"
         return host.state
 
     @property
@@ -578,9 +578,9 @@ class Cluster(Administration):
     def wait_until_stopped(self) -> None:
         """Wait until this object is closed. If its node stops because of an error, such as a disk failure, raise it."""
         self._started()
-        Signal(self._caller.has_stopped).wait()
-        if self._caller.failure is not None:
-            raise self._caller.failure
+        Signal(self._caller.lifecycle.has_stopped).wait()
+        if self._caller.lifecycle.failure is not None:
+            raise self._caller.lifecycle.failure
 
     def apply(self, command: Command[R], *, timeout: float | timedelta | None = None, forward: bool = True) -> R:
         """Run a command like ``submit``, but with a ``timeout`` of at most 60 seconds.
@@ -643,7 +643,7 @@ class Node:
         """
         if self._keeper.is_forked:
             self.close()  # close only the forked child's copy of this object
-        if self._keeper.may_follow:
+        if self._keeper.lifecycle.may_follow:
             self._keeper = HostKeeper(self._enter)
         self._keeper.start(check_patience(timeout))
         return self
@@ -682,7 +682,7 @@ class Node:
         return addresses
 
     def _started(self) -> Any:
-        if not self._keeper.is_open or self._keeper.kept is None:
+        if not self._keeper.lifecycle.is_open or self._keeper.kept is None:
             raise errors.Shutdown(
                 "the node is not running; start it with `with` or start() before starting its clusters"
             )

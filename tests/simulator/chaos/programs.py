@@ -90,7 +90,7 @@ class Program:
             switch_interval=None,
             _open_host=self._open,
         )
-        cluster._caller.own_engine = engine
+        cluster._caller.lifecycle.own_engine = engine
         cluster._caller._hello = Hello(PROTOCOLS[0], self.name, self.name, 1)  # the real pid would change the run
         with self._scope:
             async with trio.open_nursery() as nursery:
