@@ -35,6 +35,8 @@ SPREAD_S: Final = 4.0
 LONGEST_SPREAD_S: Final = 32.0
 # A member that has reported a new leader gets this long to renew a session that is about to expire.
 RENEWAL_GRACE_S: Final = 0.3
+# Such a session dials the leader at most this often without waiting for its turn.
+URGENT_DIALS: Final = 3
 
 
 class Spare:
@@ -95,8 +97,8 @@ class Spare:
                     self._consider(await self._connect(self._next_member()))
 
     async def _until_urgent(self) -> None:
-        """Wait until the session is about to expire, if the leader has not been dialled yet. Otherwise wait forever."""
-        if self._dials or not self._must_dial_leader():
+        """Wait until the session is about to expire, if the leader is worth another dial. Otherwise wait forever."""
+        if self._dials >= URGENT_DIALS or not self._must_dial_leader():
             await trio.sleep_forever()
         while True:
             await trio.sleep(max(RENEWAL_GRACE_S, self._slack_s()))

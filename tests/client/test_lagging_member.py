@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from random import Random
 
 import pytest
 import trio
 import trio.testing
 
-from tauraft.client.connector import Connector
+from tauraft.client.connector import Connector, LinkFailed
 from tauraft.client.session import Session, State
 from tauraft.protocol import Alive, Attach, Attached, Hello, KeepAlive, LeaderIs, MemberAddress, Open, Opened, Welcome
 
@@ -42,15 +43,20 @@ class Cluster:
 
     has_choice = True
 
-    def __init__(self):
+    def __init__(self, failed_dials):
         self.leader, self.lagging, self.links = "a", "", []
+        self.failed_dials, self.dials_of_c = failed_dials, Counter()
 
     async def dial(self, user, leader, nursery):
+        if leader is not None and leader.peer_id == "c":
+            self.dials_of_c[nursery] += 1  # each client has its own nursery
+            if self.dials_of_c[nursery] <= self.failed_dials:
+                raise LinkFailed("the connection was refused")
         self.links.append(Link(self, "a" if leader is None else leader.peer_id, user))
         return self.links[-1]
 
 
-def sessions_after_a_new_leader(lagging, after_s):
+def sessions_after_a_new_leader(lagging, after_s, failed_dials=0):
     """Return 20 sessions with a TTL of 5 s. When they are 2 s old, "c" becomes the leader, and ``after_s`` passes."""
 
     def clock():
@@ -60,7 +66,7 @@ def sessions_after_a_new_leader(lagging, after_s):
         return Session(ttl_ns=5 * S, clock=clock, random_bytes=bytes, reschedule=reschedule)
 
     async def story():
-        cluster, hello = Cluster(), Hello(1, "test", "host", 1)
+        cluster, hello = Cluster(failed_dials), Hello(1, "test", "host", 1)
         connectors = [
             Connector(cluster, make_session=make_session, clock=clock, random=Random(seed), hello=hello)
             for seed in range(20)
@@ -79,8 +85,9 @@ def sessions_after_a_new_leader(lagging, after_s):
     return trio.run(story, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_a_session_that_its_member_does_not_renew_reaches_the_leader_before_it_expires():
-    sessions = sessions_after_a_new_leader(lagging="ab", after_s=10)
+@pytest.mark.parametrize("failed_dials", [0, 1, 2])
+def test_a_session_that_its_member_does_not_renew_reaches_the_leader_before_it_expires(failed_dials):
+    sessions = sessions_after_a_new_leader(lagging="ab", after_s=10, failed_dials=failed_dials)
     assert {(session.state, session.replica) for session in sessions} == {(State.OPEN, "c")}
 
 
