@@ -243,10 +243,12 @@ class Tenure(Protocol):
     ) -> bridge.SignalState:
         """Call ``end()``, and submit ``command`` without waiting. The command must be one that never blocks.
 
+        The command must name the hold by its token, because it is repeated in the next session if this one is lost.
+
         The cluster object sends no further command until ``command`` is answered, except renewals and commands of the
         classes in ``overtaken_by``. Those can share its log entry, but may also take effect before it (SAFETY 78).
 
-        The returned flag is set when the command is answered or the session ends. Unless the command has succeeded, a
+        The returned flag is set when the command is answered or given up. Unless the command has succeeded, a
         warning is logged, which calls it ``what``.
         """
 
@@ -380,8 +382,9 @@ class _TenureMaker(Protocol):
     def submit_soon(self, command: Command[Any]) -> None:
         """Submit ``command`` without waiting. The engine resends it until the cluster accepts it or the session ends.
 
-        The command is ordered before anything that this process submits or queries afterwards. ``close()`` waits up to
-        2 s for it to be applied.
+        Later linearizable queries of this cluster object wait for the command's answer. Later commands do not, and can
+        take effect first, for example after a change of leader. This includes the release of a lock, so use ``submit``
+        if the order matters. ``close()`` waits up to 2 s for the command to be applied.
         """
 
 

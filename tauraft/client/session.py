@@ -460,6 +460,7 @@ class Session:
         if not self.id and self._here != self._cluster:
             # The index and time that this client has seen belong to another cluster, so reset them.
             self._cluster, self.seen_index, self._seen_now_ns = self._here, 0, 0
+            self._drop_foreign_tokens()
             self._send_before_others(self._declared.again())
         self._tell_leader()
         self._requests.link_up(link)
@@ -468,6 +469,13 @@ class Session:
             self._begin_reading()
         else:
             self._open_or_attach()
+
+    def _drop_foreign_tokens(self) -> None:
+        """Fail the commands that are repeated for a lost session, because they name another cluster's tokens (SAFETY 78)."""
+        for submission in list(self._unsent):
+            if submission.step is Step.UNSENT and submission.is_unwatched and submission.mark in self._ahead:
+                self._unsent_count -= 1
+                submission.finish(None, errors.SessionLost("the cluster has been replaced", outcome="not-applied"))
 
     @property
     def needs_its_link(self) -> bool:

@@ -291,12 +291,18 @@ class CallerCore(OfThisProcess):
         """Submit a command that later commands wait for, and return a flag that is set at its outcome (SAFETY 78).
 
         The session resends the command until it is answered. A new attempt after a failure could take effect behind
-        later commands, so a failure is only logged.
+        later commands, so a failure is only logged. If the session is lost, the copy that it sent can still be applied.
+        The next session therefore begins with a second copy, and the command's token lets only one take effect.
         """
         payload, types, engine_ = encode_message(command), types_of(type(command), False), self.engine
         over = SignalState(engine_.completions)
 
         def done(data: bytes | None, error: BaseException | None) -> None:
+            nonlocal session
+            if successor := self._session_for_repeat(session, error):
+                session = successor
+                begin(None)
+                return
             if error is not None:
                 logger.warning("%s: %s was not confirmed: %s", self.namespace, what, error)
             over.set()
@@ -322,6 +328,11 @@ class CallerCore(OfThisProcess):
         return over
 
     # ---- in the engine's loop ----
+
+    def _session_for_repeat(self, session: Session, error: BaseException | None) -> Session | None:
+        """Return the next session if ``error`` says that ``session`` was lost while a command may still be applied."""
+        is_in_doubt = isinstance(error, errors.SessionLost) and error.outcome == "unknown"
+        return self._session if is_in_doubt and self._session is not session else None
 
     def send_without_waiting(self, command: Command[Any]) -> None:
         self._begin_unwatched(encode_message(command), types_of(type(command), False))

@@ -114,6 +114,28 @@ def test_an_unrelated_cluster_gets_no_commands_of_the_session() -> None:
     assert [type(message) for message in link.sent] == [Attach]
 
 
+@pytest.mark.parametrize(("cluster", "payloads"), [(OLD, [b"ack"]), (NEW, [b"job", b"put"])])
+def test_a_repeated_acknowledgement_is_sent_only_to_the_cluster_that_issued_its_token(cluster, payloads) -> None:
+    client = Client()
+    lost, client.session = client.session, Session(ttl_ns=10 * S, clock=lambda: client.now, random_bytes=bytes)
+    client.session.follow(lost)
+    failures = []
+    client.session.submit(
+        b"ack",
+        waits=False,
+        timeout_ns=100 * S,
+        plain_timeout_ns=0,
+        done=lambda data, error: failures.append(error.outcome),
+        is_unwatched=True,
+        overtaken_by=(),
+    )
+    client.submit(b"put")
+    client.come_to(cluster)
+    client.open(3)
+    assert [message.payload for message in client.link.sent if isinstance(message, Submit)] == payloads
+    assert failures == ([] if cluster == OLD else ["not-applied"])
+
+
 @pytest.mark.parametrize("is_greeted_before", [True, False])
 @pytest.mark.parametrize(("cluster", "declared"), [(OLD, []), (NEW, [b"job"])])
 def test_the_next_session_repeats_declarations_only_in_a_different_cluster(

@@ -169,14 +169,17 @@ def test_a_refused_ack_is_logged_and_does_not_block_later_commands(rig: Rig, cap
     assert "item 'a' in queue 'q' was not confirmed" in warning and "another worker may have the item" in warning
 
 
-def test_an_ack_of_a_lost_session_is_logged_and_does_not_block_later_commands(
-    rig: Rig, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_put_in_the_next_session_waits_for_the_acknowledgement_of_a_lost_one(rig: Rig) -> None:
     rig.finish_one()
+    rig.wait_until(lambda: rig.host.replica.delayed)
     rig.in_engine(rig.worker._caller.session._expire)
-    rig.worker.kv.put("k", b"")
-    (warning,) = warnings_of(rig, caplog)
-    assert "item 'a' in queue 'q' was not confirmed: the session was lost" in warning
+    rig.wait_until(lambda: len(rig.host.replica.delayed) > 1)
+    with ThreadPoolExecutor() as pool:
+        put = pool.submit(rig.queue.put, b"again", id="a")
+        rig.wait_until(lambda: put.done() or rig.worker._caller.session._unsent_count)
+        rig.deliver_acks()
+        assert not put.result().duplicate
+    assert rig.state_of("a") == "ready"
 
 
 @pytest.mark.parametrize("refusal", [errors.Overloaded("the queue is full"), errors.Suspended("the disk is full")])

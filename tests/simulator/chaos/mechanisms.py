@@ -211,6 +211,7 @@ MECHANISMS: Final = (
     Mechanism("queue item returned with backoff", queues, "backoff_s"),
     Mechanism("queue item acknowledged in the background", EngineTenure, "end_by"),
     Mechanism("command held back for an acknowledgement", Session, "_may_send", _waits_for_acknowledgement),
+    Mechanism("acknowledgement repeated in the next session", CallerCore, "_session_for_repeat", _returned),
     Mechanism("claim repeated after an acknowledgement", AsyncQueue, "_claim_again"),
     Mechanism("current claim found for a batch", queues.Queues, "_find_in", _returned),
     Mechanism("stale claim passed over in a batch", queues.Queues, "_find_in", lambda call: call.result is None),

@@ -2,7 +2,8 @@
 
 Each round has its own queue, whose items form one group. The claims outlast any run, so only the end of the session can
 make the cluster refuse an acknowledgement. Within one session, the worker must therefore get each item once and in
-order, and must be able to reuse an item's id as soon as the item's block has ended.
+order, and must be able to reuse an item's id as soon as the item's block has ended. After a lost session, the put may be
+a duplicate, but the item must then remain in the queue.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import trio
 
 from tauraft import errors
 from tauraft.facade.cluster import AsyncClient
+from tauraft_primitives.queues.handle import AsyncQueue
 from tests.simulator.chaos.workload import Workload
 
 VISIBILITY_S: Final = 3_600
@@ -57,4 +59,16 @@ async def _drain_one_queue(workload: Workload, cluster: AsyncClient, random: Ran
             again = await queue.put(b"", id=job.id, group="all")
             require(not again.duplicate, "a put overtook an acknowledgement")
             expected.append(job.id)
+            if again.duplicate:
+                await _require_survival(cluster, queue, job.id)
+                return
     require(await queue.len() == 0, "an acknowledgement had no effect")
+
+
+async def _require_survival(cluster: AsyncClient, queue: AsyncQueue, id: str) -> None:
+    """Check that no acknowledgement from a lost session finishes an item that a later put has found in the queue."""
+    life = cluster._caller.life  # a restored backup may undo the put, but it also ends the session
+    await trio.sleep(3)
+    item = await queue.get(id)
+    if item is not None and item.state == "acked" and cluster._caller.life is life:
+        raise AssertionError(f"a put overtook the acknowledgement of a lost session, in {queue.name}")
