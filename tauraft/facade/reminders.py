@@ -25,7 +25,7 @@ from tauraft.engine.bridge import Reply, run_callback_in_thread
 from tauraft.engine.engine import Engine
 from tauraft.fsm.caller_types import types_of
 from tauraft.fsm.payloads import decode_answer, encode_message
-from tauraft.handle import HoldReminder, Reminder
+from tauraft.handle.protocols import HoldReminder, Reminder
 from tauraft.logs import get_logger
 
 if TYPE_CHECKING:

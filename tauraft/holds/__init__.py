@@ -69,7 +69,6 @@ from tauraft.handle import (
     AsyncLossGuard,
     AsyncSignal,
     AsyncWith,
-    HoldReminder,
     Reminder,
     Tenure,
     as_seconds,
@@ -77,6 +76,7 @@ from tauraft.handle import (
     check_patience,
     how_long_since,
 )
+from tauraft.handle.protocols import HoldReminder
 from tauraft.holds.computed import DecoratorOnly, NameFunction, check_computed, check_name_function
 from tauraft.records import dataclass
 from tauraft.types import Owner

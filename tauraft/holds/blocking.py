@@ -70,7 +70,6 @@ from tauraft.handle import (
     LossGuard,
     Signal,
     With,
-    HoldReminder,
     Reminder,
     Tenure,
     as_seconds,
@@ -78,6 +77,7 @@ from tauraft.handle import (
     check_patience,
     how_long_since,
 )
+from tauraft.handle.protocols import HoldReminder
 from tauraft.holds.computed import DecoratorOnly, NameFunction, check_computed, check_name_function
 from tauraft.records import dataclass
 from tauraft.types import Owner

@@ -183,7 +183,7 @@ OURS = (
     "tauraft/facade/_blocking/caller.py",
     "tauraft/engine/bridge.py",
     "tauraft/engine/engine.py",
-    "tauraft/handle.py",
+    "tauraft/handle/",
     "tauraft/_blocking",
 )
 

@@ -1,0 +1,220 @@
+"""Helpers for a handle's ``with`` blocks and callbacks, each in an async form and in the sync form that replaces it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from typing import TYPE_CHECKING, Annotated, Any, Generic, Protocol, Self, TypeAlias, TypeVar, cast
+
+from tauraft.engine import bridge
+from tauraft.engine.ownership import RemembersCaller
+from tauraft.handle.tenure import Tenure
+
+if TYPE_CHECKING:
+    from types import TracebackType
+
+T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class AsyncWith:
+    """A base class for async context managers. It raises a helpful error when one is used in a plain ``with``."""
+
+    __slots__ = ()
+    if not TYPE_CHECKING:
+
+        def __enter__(self):
+            raise TypeError(
+                f"{type(self).__name__} needs `async with`; to use a plain `with`, get it from tauraft.Cluster instead"
+            )
+
+        def __exit__(self, *exc):
+            pass
+
+
+class With:
+    """A base class for sync context managers. It raises a helpful error when one is used in ``async with``."""
+
+    __slots__ = ()
+    if not TYPE_CHECKING:
+
+        async def __aenter__(self):
+            raise TypeError(
+                f"{type(self).__name__} needs a plain `with`; to use `async with`, get it from tauraft.AsyncCluster instead"
+            )
+
+        async def __aexit__(self, *exc):
+            pass
+
+
+class _AsyncContext(Protocol):
+    async def __aenter__(self) -> Self: ...
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool | None: ...
+
+
+E = TypeVar("E", bound=_AsyncContext)
+
+
+class AsyncOpening(AsyncWith, Generic[E]):
+    """A result that can be awaited or entered, as in ``await queue.claim()`` and ``async with queue.claim() as job``."""
+
+    def __init__(self, opening: Coroutine[Any, Any, E]) -> None:
+        self._opening = opening
+        self._entered: E | None = None
+
+    def __await__(self) -> Generator[Any, None, E]:
+        return self._opening.__await__()
+
+    async def __aenter__(self) -> E:
+        self._entered = await self._opening
+        return await self._entered.__aenter__()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool | None:
+        assert self._entered is not None
+        return await self._entered.__aexit__(kind, error, trace)
+
+
+# The sync version is the result itself, which is ready when the call returns.
+Opening: TypeAlias = Annotated[T, "opened"]
+
+
+class AsyncOpen:
+    """Wraps a coroutine so that its result can be awaited or used in ``async with``.
+
+    The sync counterpart, ``Open``, returns its argument unchanged.
+    """
+
+    @staticmethod
+    def of(opening: Coroutine[Any, Any, E]) -> AsyncOpening[E]:
+        return AsyncOpening(opening)
+
+
+class Open:
+    @staticmethod
+    def of(opened: T) -> T:
+        return opened
+
+
+# The return type of a user's function: an awaitable in async code, and the plain result in sync code.
+AsyncReturned: TypeAlias = Awaitable[T]
+
+
+Returned: TypeAlias = Annotated[T, "returned"]
+
+
+class AsyncLossGuard:
+    """Cancels the body of its ``with`` block when one of the holds in ``tenures`` is lost, and then sets ``was_cut``.
+
+    A block that moves to another task, as can happen in an async generator, cannot be cancelled.
+    """
+
+    def __init__(self, *tenures: Tenure) -> None:
+        self._tenures = tenures
+        self._scope: Any = None
+        self._cancel: Callable[[], object] = lambda: None
+        self._task = 0
+        self.was_cut = False
+
+    def __enter__(self) -> Self:
+        import anyio
+
+        self._scope = anyio.CancelScope()
+        self._scope.__enter__()
+        self._task = AsyncHere.scope()
+        self._cancel = bridge.mailbox_here().caller_of(self._scope.cancel)
+        for tenure in self._tenures:
+            tenure.body_begins()
+            tenure.state.add_hook(self._cancel)
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool | None:
+        for tenure in self._tenures:
+            tenure.body_ended()
+        if AsyncHere.scope() != self._task:
+            for tenure in self._tenures:
+                tenure.state.remove_hook(self._cancel)
+            return None
+        swallowed = bool(self._scope.__exit__(kind, error, trace))
+        self.was_cut = bool(self._scope.cancelled_caught)
+        return swallowed
+
+
+class LossGuard:
+    """The sync version of ``AsyncLossGuard``.
+
+    Sync code cannot be cancelled, so the body of the ``with`` block must call ``hold.check()`` itself. If the session
+    is lost, any call from the body to the cluster raises ``LockLost``.
+    """
+
+    was_cut = False
+
+    def __init__(self, *tenures: Tenure) -> None:
+        self._tenures = tenures
+
+    def __enter__(self) -> Self:
+        for tenure in self._tenures:
+            tenure.block_begins()
+        return self
+
+    def __exit__(self, *exc: object) -> bool | None:
+        for tenure in self._tenures:
+            tenure.block_ended()
+        return None
+
+
+class AsyncHere:
+    """Identifies the calling task.
+
+    Handles need this for reentrant holds, for deadlock detection, and to pair each exit from a ``with`` block with its
+    entry.
+    """
+
+    @staticmethod
+    def scope() -> int:
+        """Return a number that identifies the running asyncio or trio task uniquely within this process.
+
+        Outside a task, as in ``on_stop`` when the process exits, the number identifies the thread.
+        """
+        return bridge.scope_here()
+
+    @staticmethod
+    def remembers_caller(method: F) -> F:
+        """Decorate an async method so that ``Acquisitions`` knows which task called it.
+
+        This matters when the coroutine runs in a different task, as it does with ``asyncio.gather``.
+        """
+        return cast(F, RemembersCaller(method))
+
+    @staticmethod
+    async def raise_if_cancelled() -> None:
+        """Raise the cancellation exception if this task is already cancelled.
+
+        This avoids sending a command that would have to be withdrawn at once.
+        """
+        await bridge.raise_if_cancelled()
+
+
+class Here:
+    """The sync version of ``AsyncHere``, which identifies the calling thread."""
+
+    @staticmethod
+    def scope() -> int:
+        return bridge.thread_number()
+
+    @staticmethod
+    def remembers_caller(method: F) -> F:
+        """Return ``method`` unchanged. This decorator exists so that generated sync code can mirror the async code.
+
+        The async version records which task called a method, because the coroutine may run in another task. A sync
+        method always runs in its caller's thread, so there is nothing to record.
+        """
+        return method
+
+    @staticmethod
+    def raise_if_cancelled() -> None:
+        """Do nothing, because a thread cannot be cancelled."""

@@ -1,0 +1,128 @@
+"""The interface through which a handle learns how long it may rely on a hold. ``facade.tenure`` implements it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from datetime import timedelta
+from typing import Any, Protocol, TypeVar
+
+from tauraft.engine import bridge
+from tauraft.engine.bridge import Work
+from tauraft.fsm import Command
+
+A = TypeVar("A")
+
+
+class Tenure(Protocol):
+    """Tracks until when this process may rely on a lock or other hold.
+
+    Any thread can check it, without contacting the cluster.
+    """
+
+    @property
+    def deadline(self) -> float:
+        """The time at which this process considers the hold lost, in seconds of CLOCK_BOOTTIME.
+
+        It is never later than the time at which the cluster expires the hold.
+        """
+
+    def remaining(self) -> float:
+        """Return the seconds until this process must consider the hold lost. Zero or less means that it is lost.
+
+        Raises ``ForkedProcess`` in a forked child.
+        """
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the hold is lost. This reads the clock, so it is correct even right after the process was suspended.
+
+        Raises ``ForkedProcess`` in a forked child.
+        """
+
+    @property
+    def state(self) -> bridge.SignalState:
+        """A thread-safe flag that is set when the hold is lost, for example when a lock expires.
+
+        Releasing the hold normally does not set the flag. The signal ``hold.lost`` is a wrapper around this flag.
+        """
+
+    def restart(self, *, ttl: float | timedelta, started: float) -> None:
+        """Give the hold a new TTL, counted from ``started``, after the cluster has extended it.
+
+        This has no effect on a hold that is already lost.
+        """
+
+    def renew_by(self, renewal: Command[Any]) -> None:
+        """Start renewing the hold periodically by sending the command ``renewal``.
+
+        The hold is marked as lost if the cluster refuses a renewal or answers it with an empty tuple.
+        """
+
+    def end(self) -> None:
+        """Record that the hold was released. It is no longer renewed, and can no longer be lost."""
+
+    def end_by(
+        self, command: Command[Any], *, what: str, overtaken_by: Collection[type[Command[Any]]]
+    ) -> bridge.SignalState:
+        """Call ``end()``, and submit ``command`` without waiting. The command must be one that never blocks.
+
+        The command must name the hold by its token, because it is repeated in the next session if this one is lost.
+
+        The cluster object sends no further command until ``command`` is answered, except renewals and commands of the
+        classes in ``overtaken_by``. Those can share its log entry, but may also take effect before it (SAFETY 78).
+
+        The returned flag is set when the command is answered or given up. Unless the command has succeeded, a
+        warning is logged, which calls it ``what``.
+        """
+
+    def when_applied(self, command: Command[Any], applied: Callable[[], object]) -> None:
+        """Register a callback for the case that the application itself submits ``command`` while this hold is active.
+
+        For example, the application may release a lock as part of a transaction, and the callback lets the lock's
+        handle notice. ``applied`` runs in the submitting thread after the command succeeds, and must neither block nor
+        raise. Calling this method again replaces the callback.
+        """
+
+    def lose(self) -> None:
+        """Mark the hold as lost now, even before its deadline, so that the code that relies on it stops."""
+
+    def lose_when(self, command: Command[Any]) -> None:
+        """Mark the hold as lost as soon as the cluster answers or refuses ``command``.
+
+        This method submits ``command``, which should be one that blocks in the cluster until the hold is revoked. The
+        command is cancelled if the hold is released first.
+        """
+
+    def return_by(self, command: Callable[[], Command[A]], returned: Callable[[A, float], object]) -> None:
+        """Arrange to acquire this hold again if the session is lost before the hold has been released.
+
+        Once a new session is open, ``command()`` is called to build the acquire command, which is then submitted.
+        ``returned(answer, started)`` receives the answer, and the time from which the new ttl counts. It should start
+        tracking the new grant. Both callbacks run on tauraft's background thread, and must neither block nor raise.
+        """
+
+    def body_begins(self) -> None:
+        """Record that an async ``with`` block has started that will be cancelled if this hold is lost.
+
+        Closing the cluster object waits briefly for the block to end before it releases the hold.
+        """
+
+    def body_ended(self) -> None:
+        """Record that the block passed to ``body_begins`` has ended, whether normally or by an exception."""
+
+    def block_begins(self) -> None:
+        """Record that this thread has entered a synchronous ``with`` block, such as ``with lock:``.
+
+        tauraft cannot interrupt a thread when the session is lost. To stop the work, it makes every call that this
+        thread sends to the cluster raise ``LockLost``, from the loss until the end of the block.
+        """
+
+    def block_ended(self) -> None:
+        """Record that the block reported to ``block_begins`` has ended, whether normally or by an exception."""
+
+    def leaving(self) -> Work:
+        """Mark the hold as being released, so that a concurrent ``close()`` waits for the release.
+
+        Call this when the ``with`` block exits. It returns a ``Work`` object, and ``close()`` waits until you call that
+        object's ``ended()``.
+        """
