@@ -12,8 +12,8 @@ SECOND_NS: Final = 1_000_000_000
 WRAPPING_BYTES: Final = 4 * KIB
 
 # The most commands of one session whose answers the client may leave unacknowledged. A client stays below this limit,
-# because it has at most 10,000 commands in flight and acknowledges after every 1,024. One command can also list this
-# many sequence numbers as still needed, at 9 bytes each (docs/internals/sessions.md).
+# because it has at most ``MAX_UNANSWERED`` commands in flight and acknowledges after every 1,024. One command can also
+# list this many sequence numbers as still needed, at 9 bytes each (docs/internals/sessions.md).
 MAX_OUTSTANDING: Final = 16_384
 
 # The limit on the total size of a session's unacknowledged answers and waiting commands. Four of the largest answers
@@ -180,7 +180,7 @@ MAX_PENDING_BYTES: Final = 64 * MIB
 # The limits on one client's unanswered commands, including those that wait for a lock or an item. The client rejects
 # commands beyond the count limit, and delays commands beyond the byte limit. A replica stops reading from a client that
 # exceeds either limit. The byte limit has room for one command of the maximum size and many small ones. With a round
-# trip of 100 ms, it still allows 80 MB a second.
+# trip of 100 ms, it still allows 80 MB a second. The count must stay below ``MAX_OUTSTANDING``, which is replicated.
 MAX_UNANSWERED: Final = 10_000
 MAX_UNANSWERED_BYTES: Final = 8 * MIB
 # The limit on the size of one client's postponed queries, which wait until the client has read earlier answers. About

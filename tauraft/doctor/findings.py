@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from tauraft.addresses import plain
-from tauraft.doctor.quorum import FREE_SPACE, of_the_quorum
+from tauraft.doctor.quorum import FREE_SPACE, check_quorum
 from tauraft.doctor.quota import quota_findings
 from tauraft.limits import KEPT_DESCRIPTORS, MAX_UNAUTHENTICATED, SAFE_NETWORK_CLIENTS
 from tauraft.types import Examination, Finding, MemberHealth
@@ -39,7 +39,7 @@ def examination(told: Sequence[Facts]) -> Examination:
     if all(one.get("leader") is None for one in told):
         reported.add("no-leader")
     findings = [
-        *of_the_quorum(told),
+        *check_quorum(told),
         *_of_connections(told),
         *_of_nodes(told),
         *_of_clients(told),

@@ -18,33 +18,33 @@ GONE_AFTER_S: Final = 60.0  # a member that has been down for less than this is 
 FREE_SPACE: Final = "enlarge the disk or delete other files, but none in the data directory"
 
 
-def of_the_quorum(told: Sequence[Facts]) -> Iterator[Finding]:
+def check_quorum(members: Sequence[Facts]) -> Iterator[Finding]:
     """Yield a finding if there is no leader or the quorum is at risk, and then one for each unhealthy member."""
-    voters = [one for one in told if one["is_voter"]]
-    has_leader = any(one.get("leader") is not None for one in told)
-    away = [one for one in voters if not _is_working(one)]
+    voters = [member for member in members if member["is_voter"]]
+    has_leader = any(member.get("leader") is not None for member in members)
+    away = [member for member in voters if not _is_working(member)]
     spare = (len(voters) - 1) // 2 - len(away)
     if not has_leader:
         yield _without_leader(voters)
     elif away and spare <= 0:
-        verb = "answer" if away == [one for one in voters if "error" in one] else "keep up with the writes"
+        verb = "answer" if away == [member for member in voters if "error" in member] else "keep up with the writes"
         state = "the cluster stops if one more voter fails" if spare == 0 else "writes are stalled"
         yield Finding(
             True,
             f"{state}: {len(voters) - len(away)} of {len(voters)} voters {verb}",
-            f"do not stop or remove another voter before {', '.join(one['name'] for one in away)} has recovered or has "
+            f"do not stop or remove another voter before {', '.join(member['name'] for member in away)} has recovered or has "
             "been replaced",
             "wait",
         )
-    for one in told:
-        if "error" in one and not _is_alive(one):
-            yield _of_silent(one, told, has_leader)
-        elif (finding := _of_running(one, told)) is not None:
+    for member in members:
+        if "error" in member and not _is_alive(member):
+            yield _diagnose_silent(member, members, has_leader)
+        elif (finding := _diagnose_running(member, members)) is not None:
             yield finding
 
 
 def _without_leader(voters: Sequence[Facts]) -> Finding:
-    answering = sum("error" not in one for one in voters)
+    answering = sum("error" not in member for member in voters)
     text = f"there is no leader, so nothing can be written: {answering} of {len(voters)} voters answer"
     if answering > len(voters) // 2:
         return Finding(
@@ -59,17 +59,17 @@ def _without_leader(voters: Sequence[Facts]) -> Finding:
     )
 
 
-def _of_silent(one: Facts, told: Sequence[Facts], has_leader: bool) -> Finding:
-    text, peer_id = f"{one['name']} does not answer: {one['error']}", one["peer_id"]
-    if one.get("is_elsewhere"):
+def _diagnose_silent(member: Facts, members: Sequence[Facts], has_leader: bool) -> Finding:
+    text, peer_id = f"{member['name']} does not answer: {member['error']}", member["peer_id"]
+    if member.get("is_elsewhere"):
         advice = (
             "find out which of the two clusters is current before you change either; the recovery guide explains how"
         )
         return Finding(True, text, advice, "", peer_id)
-    health = one.get("health", {})
+    health = member.get("health", {})
     # If the examining node cannot reach a leader, it judges only by its own connections. That does not prove that the
     # member is down.
-    if not has_leader or not health.get("is_from_leader", True) or _is_connected(one, told):
+    if not has_leader or not health.get("is_from_leader", True) or _is_connected(member, members):
         return Finding(True, text, "check that it is running and can be reached, and read its log", "start", peer_id)
     return Finding(
         True,
@@ -81,23 +81,23 @@ def _of_silent(one: Facts, told: Sequence[Facts], has_leader: bool) -> Finding:
     )
 
 
-def _of_running(one: Facts, told: Sequence[Facts]) -> Finding | None:
+def _diagnose_running(member: Facts, members: Sequence[Facts]) -> Finding | None:
     """Diagnose a member that is known to be running. Return its problem with advice, or None to report nothing.
 
-    ``one`` holds the facts collected about this member, and ``told`` holds the facts about all members.
+    ``member`` holds the facts collected about this member, and ``members`` holds the facts about all members.
     """
-    name, peer_id, health = one["name"], one["peer_id"], one.get("health", {})
+    name, peer_id, health = member["name"], member["peer_id"], member.get("health", {})
     state, text = health.get("state"), f"{name} {health.get('description')}"
-    is_urgent = one["is_voter"] and not _is_working(one)
+    is_urgent = member["is_voter"] and not _is_working(member)
     if state == "disk-full":
         return Finding(True, text, f"{FREE_SPACE}; the member resumes by itself", "free-space", peer_id)
     if state == "missing-plugin":
-        if any(f"missing-plugin {peer_id}" in other.get("topics", {}).values() for other in told):
+        if any(f"missing-plugin {peer_id}" in other.get("topics", {}).values() for other in members):
             return None  # a status warning already reports this, and also names the package
         advice = f"install the plugin there, and restart it when `tauraft can-stop {peer_id}` agrees"
         return Finding(False, text, advice, "", peer_id)
-    is_leader = any(other.get("leader") == peer_id for other in told)
-    has_successor = any(other["is_voter"] and _state(other) == "healthy" for other in told)
+    is_leader = any(other.get("leader") == peer_id for other in members)
+    has_successor = any(other["is_voter"] and _state(other) == "healthy" for other in members)
     if state == "slow" and health["is_ready"] and is_leader and has_successor:
         advice = "it is the leader, so all writes wait for it: run `tauraft transfer-leadership`, and check its disk"
         return Finding(False, text, advice, "transfer-leadership", peer_id)
@@ -110,26 +110,26 @@ def _of_running(one: Facts, told: Sequence[Facts]) -> Finding | None:
         return Finding(
             True, f"{name} runs, but the leader cannot reach it", "check the network between them", "", peer_id
         )
-    if "error" in one:
-        text = f"{name} is running, but could not be examined: {one['error']}"
+    if "error" in member:
+        text = f"{name} is running, but could not be examined: {member['error']}"
         return Finding(False, text, "leave it running, and check its log and load", "wait", peer_id)
     return None
 
 
-def _state(one: Facts) -> str:
+def _state(member: Facts) -> str:
     """Return the member's health state, such as "healthy". It is "unknown" for tauraft 0.3.0 and earlier."""
-    return str(one.get("health", {}).get("state", "unknown"))
+    return str(member.get("health", {}).get("state", "unknown"))
 
 
-def _is_connected(one: Facts, told: Sequence[Facts]) -> bool:
-    return any(one["peer_id"] in other.get("connected", ()) for other in told)
+def _is_connected(member: Facts, members: Sequence[Facts]) -> bool:
+    return any(member["peer_id"] in other.get("connected", ()) for other in members)
 
 
-def _is_alive(one: Facts) -> bool:
-    return _state(one) not in ("unknown", "unreachable") and not one.get("is_elsewhere")
+def _is_alive(member: Facts) -> bool:
+    return _state(member) not in ("unknown", "unreachable") and not member.get("is_elsewhere")
 
 
-def _is_working(one: Facts) -> bool:
-    if _state(one) == "unknown" or not one["health"]["is_from_leader"]:
-        return "error" not in one
-    return bool(one["health"]["counts_for_quorum"])
+def _is_working(member: Facts) -> bool:
+    if _state(member) == "unknown" or not member["health"]["is_from_leader"]:
+        return "error" not in member
+    return bool(member["health"]["counts_for_quorum"])

@@ -325,7 +325,7 @@ def test_queue_get_reschedule_and_cancel_act_on_a_single_item(shell: Shell) -> N
     assert (unknown.returncode, "has no item '2'" in unknown.stderr) == (1, True)
 
 
-def test_queue_dead_redrive_and_purge_work_without_dead_letters(shell: Shell) -> None:
+def test_queue_dead_redrive_and_purge_succeed_without_dead_letters(shell: Shell) -> None:
     assert shell.json("queue", "dead", "jobs") == {"items": []}
     assert shell.json("queue", "redrive", "jobs", "5") == {"redriven": 0}
     assert shell.json("queue", "purge", "jobs", "--dead") == {"purged": 0}

@@ -171,7 +171,7 @@ def test_put_keeps_the_other_options_below_level_4(at_level_3: tauraft.Cluster) 
 
 
 @pytest.mark.middle
-def test_the_commands_work_with_a_member_of_0_4_0(
+def test_cron_commands_succeed_against_a_member_of_0_4_0(
     processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (member,) = of_tree(processes, tree_of("c158fea", tmp_path / "release")).nodes(1, expect=1)

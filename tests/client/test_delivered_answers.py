@@ -61,7 +61,7 @@ def play(story: Callable[[Shop], Awaitable[None]], waits: int = 0, break_at: int
 
 
 @WAITS
-def test_close_keeps_taken_answers_and_withdraws_abandoned_ones_whichever_message_is_lost(waits: int) -> None:
+def test_close_undoes_only_commands_whose_caller_gave_up_even_if_a_message_is_lost(waits: int) -> None:
     async def story(shop: Shop) -> None:
         await shop.do(Book(1))
         abandoned = await shop.answered(2)
@@ -131,7 +131,7 @@ async def test_close_waits_briefly_for_a_caller_whose_answer_has_arrived(
 
 @pytest.mark.parametrize(("action", "outcome"), [("taken", ""), ("abandon", GAVE_UP), (None, SESSION_ENDED)])
 @pytest.mark.virtual_clock
-async def test_an_answer_is_acknowledged_only_after_a_slow_caller_has_taken_it(
+async def test_an_answer_is_acknowledged_only_after_a_slow_caller_has_received_it(
     shop: Shop, action: str | None, outcome: str
 ) -> None:
     result = await shop.answered(1)

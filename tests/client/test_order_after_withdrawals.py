@@ -40,14 +40,14 @@ async def after_a_lost_withdrawal() -> AsyncIterator[Shop]:
 
 
 @pytest.mark.virtual_clock
-async def test_a_command_takes_effect_after_an_earlier_withdrawal() -> None:
+async def test_a_command_takes_effect_after_an_earlier_cancellation() -> None:
     async with after_a_lost_withdrawal() as shop:
         await shop.do(Book(2))
         assert shop.seats == {1: GAVE_UP, 2: ""}
 
 
 @pytest.mark.virtual_clock
-async def test_a_query_sees_an_earlier_withdrawal_unless_it_is_stale() -> None:
+async def test_a_query_that_is_not_stale_sees_an_earlier_cancellation() -> None:
     async with after_a_lost_withdrawal() as shop:
         for consistency, cause in (("stale", ""), ("linearizable", GAVE_UP)):
             read = Result()
@@ -56,7 +56,7 @@ async def test_a_query_sees_an_earlier_withdrawal_unless_it_is_stale() -> None:
 
 
 @pytest.mark.virtual_clock
-async def test_a_renewal_does_not_wait_for_a_withdrawal() -> None:
+async def test_a_renewal_does_not_wait_for_a_cancellation() -> None:
     async with after_a_lost_withdrawal() as shop:
         renewal = Result()
         shop.session.submit(

@@ -107,7 +107,7 @@ SENDS: dict[str, Callable[[Any, Any], Any]] = {
 
 
 @pytest.mark.parametrize("how", SENDS)
-def test_a_message_whose_answer_would_be_misread_is_refused_before_it_runs(client: Any, how: str) -> None:
+def test_a_message_with_a_mismatched_result_type_is_refused_before_it_runs(client: Any, how: str) -> None:
     runs = client.query(Runs())
     with pytest.raises(errors.InvalidCommand, match=f"{SWAPPED}; nothing changed"):
         SENDS[how](client, Swapped)
@@ -320,7 +320,7 @@ def test_a_watch_with_an_earlier_row_type_yields_the_new_type_before_and_after_t
         assert list(dict.fromkeys(seen)) == [Swapped(total=8, free=free) for free in (1, 2, 3)]
 
 
-def test_a_watch_with_only_the_new_type_works_from_the_upgrade_on() -> None:
+def test_a_watch_with_only_the_new_type_gets_events_from_the_upgrade_on() -> None:
     with SimulatedCluster(plugins=[First]) as cluster:
         client = cluster.client()
         with client.watch(NEW, with_state=True) as watch:

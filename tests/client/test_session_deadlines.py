@@ -102,7 +102,7 @@ def test_a_session_that_expires_during_an_outage_names_its_cause() -> None:
     assert successor.why_not_served == ("", "the disk is full")
 
 
-def test_a_command_behind_a_withdrawal_that_a_full_disk_refuses_fails_at_once() -> None:
+def test_a_queued_command_fails_at_once_if_a_full_disk_blocks_an_earlier_cancellation() -> None:
     now, raised = [S], []
     session = opened_session(now)
     first = session.submit(b"", waits=None, timeout_ns=None, plain_timeout_ns=S, done=lambda *_: None)

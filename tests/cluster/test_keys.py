@@ -157,7 +157,7 @@ def test_joining_and_replicating_require_a_member_key(nodes: Nodes, rank: Rank) 
     assert len(running.members()) == 1
 
 
-def test_the_authorize_hook_gets_the_clients_id_and_rank_on_follower_and_leader(nodes: Nodes) -> None:
+def test_the_authorize_hook_gets_the_client_id_and_rank_on_follower_and_leader(nodes: Nodes) -> None:
     class Gate:
         def __init__(self) -> None:
             self.asked: set[tuple[str, str, str]] = set()

@@ -196,7 +196,7 @@ def test_a_full_voter_that_was_away_can_replace_its_state_with_another_full_one(
 
 
 @pytest.mark.parametrize("cap_bytes", [SMALL_CAP_BYTES])
-def test_no_voter_dies_while_a_full_state_is_overwritten(voters: Voters) -> None:
+def test_overwriting_a_state_at_its_quota_does_not_run_voters_out_of_memory(voters: Voters) -> None:
     with voters.client() as client:
         fill(client, KINDS["keys"], 100_000)
         batches = client.quota().used_bytes // 1_010_000

@@ -49,7 +49,7 @@ def test_three_nodes_elect_one_leader_and_read_what_it_wrote(nodes: Nodes) -> No
 
 @pytest.mark.parametrize("via", ["leader", "follower"])
 @pytest.mark.parametrize("key", [None, bytes(range(32))], ids=["plain", "encrypted"])
-def test_set_get_delete_and_keys_work_on_the_leader_and_on_a_follower(
+def test_the_leader_and_a_follower_both_serve_set_get_delete_and_keys(
     nodes: Nodes, via: str, key: bytes | None
 ) -> None:
     leader, follower, _ = nodes.voters("a", "b", "c", encryption_key=key)
@@ -217,7 +217,7 @@ def test_members_are_removed_and_added_from_a_node_that_does_not_lead(nodes: Nod
     wait_until(lambda: roles(leader) == ["voter"] * 3, "who starts again asks for its place, and is promoted")
 
 
-def test_add_voter_works_on_the_leader_and_on_a_learner(nodes: Nodes) -> None:
+def test_add_voter_succeeds_on_the_leader_and_on_a_learner(nodes: Nodes) -> None:
     started = nodes.start("a", "b", "c", max_voters=1)
     wait_until(lambda: roles(started[0]) == ["voter", "learner", "learner"], "one votes, as was asked for")
     leader, second, third = sorted(started, key=lambda node: not node.is_leader)

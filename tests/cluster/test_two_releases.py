@@ -207,7 +207,7 @@ def test_a_stored_schedule_waits_for_a_process_whose_release_can_run_it(processe
 
 @each_release(quick=FIRST_RELEASE)
 @pytest.mark.parametrize("commands_of", ["the release", "this tree"])
-def test_the_command_line_and_backups_of_one_release_work_with_nodes_of_the_other(
+def test_nodes_accept_the_command_line_and_backups_of_the_other_release(
     processes: Processes, tmp_path: Path, commands_of: str, release: str
 ) -> None:
     released = of_tree(processes, tree_of(release, tmp_path / release))

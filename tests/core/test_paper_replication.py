@@ -193,7 +193,7 @@ def test_the_commit_index_of_an_append_is_saved_with_its_entries() -> None:
     assert ready.hard_state == HardState(1, None, 1)
 
 
-def test_a_leaders_own_disk_counts_only_once_it_has_written() -> None:
+def test_a_leader_counts_toward_the_quorum_only_after_its_own_disk_write() -> None:
     network, one = leader_of("abc")
     one.is_writing_at_once = False
     index, _ = one.raft.propose(b"some data")

@@ -266,5 +266,7 @@ def test_an_output_block_without_a_test_is_detected(
         ('{"a": 1, ...}\n', '{"a": 1, "b": 2}\n{"c": 3}\n', False),
     ],
 )
-def test_only_log_positions_times_and_omissions_may_differ(shown: str, printed: str, is_match: bool) -> None:
+def test_the_output_matcher_ignores_only_log_positions_times_and_omitted_text(
+    shown: str, printed: str, is_match: bool
+) -> None:
     assert matches(shown, printed) is is_match

@@ -160,7 +160,7 @@ def test_a_finalizer_on_the_engine_thread_can_release_a_lock(cluster: Primitives
     cluster.lock("x").acquire(timeout=10).release()
 
 
-def test_a_finalizer_on_the_engines_thread_closes_a_cluster_object(host: MachineHost, cluster: Primitives) -> None:
+def test_a_finalizer_on_the_engine_thread_closes_a_cluster_object(host: MachineHost, cluster: Primitives) -> None:
     other = blocking(host).start()
     other.lock("x").acquire()
     Job(other.close)

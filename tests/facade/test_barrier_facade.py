@@ -204,7 +204,7 @@ def test_a_timeout_or_abort_breaks_a_cyclic_barrier_but_a_zero_timeout_does_not(
 
 
 @on_both_backends
-async def test_gates_latches_and_barriers_work_on_the_async_facade(
+async def test_async_gates_latches_and_barriers_let_their_waiters_pass(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]
 ) -> None:
     async with awaited(host) as cluster, awaited(host) as other:

@@ -187,7 +187,7 @@ def test_a_computed_name_cannot_be_used_without_decorating(cluster):
 
 
 @pytest.mark.parametrize("arguments", [(), (1,), (1, 2)])
-def test_a_decorator_without_parentheses_is_explained(cluster, arguments):
+def test_a_decorator_without_parentheses_raises_an_error_with_the_cause(cluster, arguments):
     @cluster.lock
     def work(*arguments):
         pass

@@ -160,7 +160,7 @@ def test_jobs_and_callbacks_go_on_after_a_shortage_of_threads(thread, cluster, m
 
 
 @pytest.mark.parametrize("library", ["asyncio", "trio"])
-def test_a_plain_function_of_an_async_cluster_can_use_its_own_loop_and_the_clusters_loop(library):
+def test_a_sync_job_of_an_async_cluster_can_use_its_own_loop_and_that_of_the_cluster(library):
     async def story():
         called = anyio.Event()
 

@@ -141,7 +141,7 @@ def test_an_empty_batch_changes_nothing_and_batches_cannot_be_nested(cluster: Pr
     assert list(cluster.kv.keys()) == ["a", "k"]
 
 
-def test_the_set_get_keys_and_delete_shortcuts_work_on_the_cluster(cluster: Primitives) -> None:
+def test_the_cluster_shortcuts_set_get_list_and_delete_keys(cluster: Primitives) -> None:
     cluster.set("k", "v")
     assert cluster.get("k") == b"v"
     assert cluster.keys() == ["k"]
@@ -267,7 +267,7 @@ def test_reentrant_holds_share_a_token_and_each_is_left(cluster: Primitives) -> 
     assert not cluster.lock("x").locked()
 
 
-def test_a_lock_works_with_explicit_release_as_a_decorator_and_as_a_block(cluster: Primitives) -> None:
+def test_a_lock_is_held_through_acquire_a_decorator_or_a_with_block(cluster: Primitives) -> None:
     lock = cluster.lock("x")
     with pytest.raises(errors.NotHolder):
         lock.release()
@@ -339,7 +339,7 @@ def test_ctrl_c_during_acquire_withdraws_the_waiter(cluster: Primitives, host: M
 
 
 @on_both_backends
-async def test_an_async_lock_works_as_a_reentrant_block_and_as_a_decorator(
+async def test_an_async_lock_is_held_through_a_reentrant_block_or_a_decorator(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]
 ) -> None:
     async with awaited(host) as cluster:

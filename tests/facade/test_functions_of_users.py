@@ -138,7 +138,7 @@ class Ledger:
     "function",
     [managed, managed_in_a_loop, partial(managed, 1), Ledger(), Ledger().__call__, wraps(managed)(partial(managed))],
 )
-def test_a_context_manager_whose_body_has_not_run_is_refused(function: Callable[..., Any]) -> None:
+def test_a_callback_that_returns_a_context_manager_raises_type_error(function: Callable[..., Any]) -> None:
     async def story() -> None:
         async with AsyncMemoryCluster() as cluster:
             for call in (cluster.lock("l")(function), partial(cluster.election("e").run, function)):

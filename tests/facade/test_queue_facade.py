@@ -604,7 +604,7 @@ async def settled(cluster: AsyncPrimitives) -> None:
 
 
 @on_both_backends
-async def test_async_claims_work_with_await_and_with_async_with(host: MachineHost) -> None:
+async def test_an_async_claim_returns_its_item_to_await_and_to_async_with(host: MachineHost) -> None:
     async with awaited(host) as cluster:
         queue = cluster.queue("q", max_attempts=2)
         await queue.put_many([b"a", b"b", b"c"])
@@ -628,7 +628,7 @@ async def test_async_claims_work_with_await_and_with_async_with(host: MachineHos
 
 
 @on_both_backends
-async def test_counters_and_ids_work_on_the_async_facade(host: MachineHost) -> None:
+async def test_async_counters_reset_and_async_ids_are_consecutive(host: MachineHost) -> None:
     async with awaited(host) as cluster:
         counter = cluster.counter("c")
         assert (await counter.add(5), await counter.reset(1), await counter.get()) == (5, 5, 1)

@@ -75,7 +75,7 @@ def test_history_lists_the_keys_changed_between_two_revisions(cluster: tauraft.C
 
 
 @pytest.mark.backend("asyncio")
-async def test_sql_and_as_of_work_on_the_async_facade(cluster: tauraft.Cluster) -> None:
+async def test_async_sql_returns_current_rows_and_as_of_returns_past_ones(cluster: tauraft.Cluster) -> None:
     async with tauraft.AsyncCluster("/raft/sql3", storage="memory") as other:
         await other.kv.put("k", "v")
         assert (await other.sql("SELECT key FROM kv")).rows == (("k",),)
@@ -121,7 +121,7 @@ def test_the_error_for_a_misspelt_table_or_column_suggests_a_name(cluster: taura
 
 
 @pytest.mark.middle
-def test_sql_works_on_a_node_a_standby_and_a_client_and_after_a_restart(
+def test_sql_returns_rows_on_a_node_a_standby_and_a_client_and_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path))

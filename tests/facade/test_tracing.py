@@ -177,7 +177,9 @@ class TakeThese(Command[None], fsm="acme.seats"):
 
 
 @pytest.mark.parametrize(("command", "name"), [(TakeAny(), ""), (TakeThese((4, 5)), "4, 5")])
-def test_the_wait_of_a_plugin_is_traced_whatever_its_fields(command: Command[None], name: str, spans: Recorder) -> None:
+def test_a_waiting_plugin_command_with_any_fields_gets_a_span(
+    command: Command[None], name: str, spans: Recorder
+) -> None:
     with tracing.waiting(command):
         pass
     (span,) = spans.named(f"acme.seats/{command.tag}")

@@ -67,7 +67,7 @@ def test_a_key_file_may_hold_several_client_keys(save: Callable[[str], bytes]) -
         (f"{KEY}\nsecret", "line 2 is not a valid key"),
     ],
 )
-def test_an_invalid_key_file_is_explained_without_showing_its_content(content: str, says: str) -> None:
+def test_the_error_for_an_invalid_key_file_gives_the_cause_but_not_the_content(content: str, says: str) -> None:
     with pytest.raises(ValueError, match=says) as refused:
         parse_keys(content.encode())
     assert "secret" not in str(refused.value) and KEY[:8] not in str(refused.value)
@@ -102,7 +102,7 @@ def test_the_options_file_is_read_however_it_was_saved(
         ("insecure = True", "booleans are written true or false"),
     ],
 )
-def test_a_wrong_line_of_the_file_is_explained(
+def test_an_invalid_line_in_tauraft_toml_raises_an_error_with_the_cause(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, says: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -165,7 +165,9 @@ def test_an_existing_data_directory_with_a_trailing_carriage_return_is_kept(
         ("TAURAFT_PEERS", "http://10.0.0.5:4001/", "write 10.0.0.5:4001"),
     ],
 )
-def test_a_wrong_variable_is_explained(monkeypatch: pytest.MonkeyPatch, variable: str, text: str, says: str) -> None:
+def test_an_invalid_environment_variable_raises_an_error_with_the_cause(
+    monkeypatch: pytest.MonkeyPatch, variable: str, text: str, says: str
+) -> None:
     monkeypatch.setenv(variable, text)
     with pytest.raises(InvalidOption, match=says):
         Cluster(NAMESPACE)

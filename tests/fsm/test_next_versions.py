@@ -141,7 +141,7 @@ class Reader(FSM, name="test.reader", reads=(Tally,)):
         return context.read(Tally).sums.get("all", 0) // 2
 
 
-def test_a_plugin_can_read_anothers_next_version_only_if_it_is_a_subclass() -> None:
+def test_reading_an_upgraded_plugin_is_refused_unless_its_new_class_subclasses_the_old() -> None:
     class Anew(FSM, name=NAME, version=2):
         sums: Table[str, int]
         add = Tally.add

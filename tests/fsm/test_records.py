@@ -181,7 +181,7 @@ class WithNotes(Row):
     """A subclass that is not a dataclass, so its instances have a ``__dict__``."""
 
 
-def test_copies_pickles_and_patterns_work():
+def test_a_record_supports_copying_pickling_and_pattern_matching():
     row = Row("a", 1)
     assert pickle.loads(pickle.dumps(row)) == copy.deepcopy(row) == row
     assert dataclasses.replace(row, count=2) == Row("a", 2)

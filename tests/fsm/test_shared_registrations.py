@@ -92,7 +92,7 @@ def test_another_plugins_registration_changes_no_digest_and_no_byte(importer, la
     assert [stored_forms(plugin) for plugin in [layout(load, *one) for one in wanted]] == alone
 
 
-def test_browsing_and_watching_use_each_plugins_own_form(importer):
+def test_browsing_and_watching_use_the_form_that_each_plugin_registered(importer):
     load = importer()
     acme, globex = in_one_module(load, "acme", str), in_one_module(load, "globex", int)
     with MemoryCluster(plugins=[acme.Hosts, globex.Hosts]) as cluster:

@@ -308,7 +308,7 @@ def test_missing_settings_and_invalid_worker_arguments_are_reported(backend: Tau
 
 
 @pytest.mark.middle
-def test_a_killed_workers_task_is_rerun_and_sigterm_lets_it_finish(
+def test_the_task_of_a_killed_worker_is_rerun_and_sigterm_lets_it_finish(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (page,) = [text for text in snippets(DOCS / "integrations" / "django.md", "python") if "TASKS" in text.text]

@@ -257,7 +257,7 @@ def test_a_withdrawn_wait_leaves_the_queue_and_its_late_duplicate_never_runs(des
     assert copy is not None and copy.kind is AnswerKind.WITHDRAWN
 
 
-def test_a_withdrawal_that_comes_before_its_command_stops_it(desk: Harness) -> None:
+def test_a_command_does_not_run_if_its_cancellation_arrives_first(desk: Harness) -> None:
     alice, bob = desk.open(), desk.open()
     desk.system(Withdraw(alice.id, 1))
     copy = again(desk, alice, Reply(Take(), 1))

@@ -339,7 +339,9 @@ def test_a_disconnect_never_withdraws_what_another_attempt_receives(
     assert attempts[1 - withdrawn].value.token == replica.query(Info("lock")).token
 
 
-def test_a_late_withdrawal_leaves_a_later_use_of_its_id_alone(replica: Harness, a: SessionOf, caller: Caller) -> None:
+def test_a_late_cancellation_does_not_affect_a_later_use_of_the_request_id(
+    replica: Harness, a: SessionOf, caller: Caller
+) -> None:
     first = caller.run(a, Acquire("lock"), "id")
     replica.advance(WINDOW_S)
     caller.run(a, Acquire("other"), "id")

@@ -39,7 +39,7 @@ def contents(directory: Path) -> dict[Path, bytes]:
     return {path: hashlib.sha256(path.read_bytes()).digest() for path in files}
 
 
-async def test_three_members_form_a_cluster_among_their_hosts_peers_and_open_no_port(tmp_path: Path) -> None:
+async def test_three_members_form_a_cluster_among_libp2p_peers_and_open_no_port(tmp_path: Path) -> None:
     async with hosts("abc") as (a, b, c):
         await connect(b, a)
         await connect(c, a)  # b and c are not connected to each other
@@ -54,7 +54,7 @@ async def test_three_members_form_a_cluster_among_their_hosts_peers_and_open_no_
             assert listening_ports() == ports
 
 
-def test_a_blocking_cluster_runs_on_a_host_in_another_threads_loop(tmp_path: Path) -> None:
+def test_a_blocking_cluster_runs_on_a_libp2p_host_in_another_thread(tmp_path: Path) -> None:
     with host_in_thread("a") as (a, portal), host_in_thread("b") as (b, _):
         portal.call(connect, a, b)
         with (
@@ -65,7 +65,7 @@ def test_a_blocking_cluster_runs_on_a_host_in_another_threads_loop(tmp_path: Pat
             assert cluster.get("greeting") == b"hello"
 
 
-async def test_a_blocking_cluster_in_its_hosts_loop_fails_and_suggests_async_cluster(
+async def test_a_blocking_cluster_in_the_libp2p_loop_fails_and_suggests_async_cluster(
     tmp_path: Path, monkeypatch
 ) -> None:
     monkeypatch.setattr("tauraft.mesh.host_loop.RESPONSE_TIMEOUT_S", 0.1)
@@ -74,7 +74,7 @@ async def test_a_blocking_cluster_in_its_hosts_loop_fails_and_suggests_async_clu
             tauraft.Cluster(NAMESPACE, host=host, data_dir=tmp_path).start()
 
 
-async def test_a_cluster_made_in_the_hosts_loop_needs_no_internals_of_trio(tmp_path: Path, monkeypatch) -> None:
+async def test_a_cluster_made_in_the_libp2p_loop_needs_no_internals_of_trio(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("tauraft.mesh.host_loop._loop_of_task", lambda task: None)
     async with stock_host("a") as host, founder(host, tmp_path) as cluster:
         await cluster.kv.put("greeting", b"hello")
@@ -167,7 +167,7 @@ async def test_members_reconnect_after_the_application_closes_their_connection(t
             assert await two.get("round") == b"2"
 
 
-async def test_keys_ranks_and_the_authorize_hook_apply_to_the_hosts_peer_id(tmp_path: Path) -> None:
+async def test_a_libp2p_client_is_authorized_by_its_key_and_peer_id(tmp_path: Path) -> None:
     asked = set()
 
     class Recorder:
@@ -235,7 +235,7 @@ async def test_members_and_clients_find_each_other_through_the_meshs_discovery(t
         await until(lambda: not any(map(runs_tasks_of_tauraft, others)), "the last searches have ended")
 
 
-async def test_a_host_that_stops_first_stops_its_cluster_which_keeps_its_data(tmp_path: Path) -> None:
+async def test_stopping_the_libp2p_host_shuts_down_the_cluster_without_data_loss(tmp_path: Path) -> None:
     async with stock_host("a") as host:
         cluster = await founder(host, tmp_path).start()
         client = await tauraft.AsyncClient(NAMESPACE, host=host).start()
@@ -312,7 +312,7 @@ async def test_a_host_that_other_machines_can_reach_needs_credentials(tmp_path: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["websocket", "quic", "tls", "no listener"])
-async def test_a_cluster_runs_on_whatever_connections_its_hosts_have(tmp_path: Path, kind: str) -> None:
+async def test_a_cluster_runs_over_each_libp2p_transport(tmp_path: Path, kind: str) -> None:
     from libp2p.crypto.ed25519 import create_new_key_pair
     from libp2p.security.tls.transport import PROTOCOL_ID, TLSTransport
 

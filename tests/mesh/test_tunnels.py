@@ -185,7 +185,7 @@ async def test_an_address_that_the_host_denies_is_not_dialled() -> None:
 
 
 @pytest.mark.slow
-async def test_strangers_on_a_nodes_own_host_cannot_displace_a_member(monkeypatch) -> None:
+async def test_strangers_on_the_built_in_libp2p_host_cannot_displace_a_member(monkeypatch) -> None:
     from libp2p.peer.id import ID
     from multiaddr import Multiaddr
 
@@ -208,7 +208,7 @@ async def test_strangers_on_a_nodes_own_host_cannot_displace_a_member(monkeypatc
 
 
 @pytest.mark.slow
-async def test_a_nodes_own_host_does_not_count_connections_that_have_closed(monkeypatch) -> None:
+async def test_the_built_in_libp2p_host_does_not_count_closed_connections(monkeypatch) -> None:
     from libp2p.peer.id import ID
     from multiaddr import Multiaddr
 
@@ -221,7 +221,7 @@ async def test_a_nodes_own_host_does_not_count_connections_that_have_closed(monk
 
 @pytest.mark.parametrize("excess", ["bytes", "streams"])
 @pytest.mark.parametrize("dialler", ["peers", pytest.param("node", marks=pytest.mark.slow)])
-async def test_a_nodes_own_host_disconnects_a_stranger_who_sends_too_much_but_not_a_member(
+async def test_the_built_in_libp2p_host_disconnects_a_flooding_stranger_but_not_a_member(
     excess: str, dialler: str, monkeypatch
 ) -> None:
     allowance_bytes = 512 << 10

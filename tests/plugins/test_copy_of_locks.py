@@ -131,7 +131,7 @@ def test_a_release_passes_the_lock_to_the_thread_that_waits(copy: Any, alice: Pr
     assert not copy.Lock(alice, "x").locked()
 
 
-def test_reentry_and_several_names_work(copy: Any, alice: Primitives) -> None:
+def test_the_copied_lock_is_reentrant_and_takes_several_names(copy: Any, alice: Primitives) -> None:
     lock = copy.Lock(alice, "x", reentrant="thread")
     with lock as outer:
         with lock as inner:

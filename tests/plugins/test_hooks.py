@@ -224,7 +224,7 @@ def test_an_authorize_hook_that_raises_denies_the_action() -> None:
 
 
 @pytest.mark.middle
-def test_the_authorize_hook_also_applies_to_connected_clients(tmp_path: Path) -> None:
+def test_the_authorize_hook_also_checks_connected_clients(tmp_path: Path) -> None:
     gate, room = Gate("submit:tauraft.kv/Put", "watch:", "call:sql"), MemoryRoom()
     data_dir = tmp_path / "node"
     with (
@@ -411,7 +411,7 @@ class Shelf:
 
 
 @pytest.mark.middle
-def test_a_node_restarts_from_a_plugins_log_store(tmp_path: Path) -> None:
+def test_a_node_restarts_from_the_log_store_of_a_plugin(tmp_path: Path) -> None:
     shelf = Shelf(MemoryRoom())
     options: dict[str, Any] = {"data_dir": tmp_path / "node", "storage": "acme.shelf", "plugins": [shelf]}
     with Cluster("/raft/room", force_bootstrap=True, preset="local", **options) as cluster:
@@ -436,7 +436,7 @@ class WithoutPrepare:
         return getattr(self._store, name)
 
 
-def test_a_log_store_without_the_prepare_method_still_works(tmp_path: Path) -> None:
+def test_a_log_store_without_the_prepare_method_is_accepted(tmp_path: Path) -> None:
     class Brings:
         @hookimpl
         def tauraft_log_store(self, config: LogStoreConfig) -> Any:

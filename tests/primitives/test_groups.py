@@ -73,7 +73,7 @@ def test_members_can_join_update_their_metadata_and_leave(replica: Harness) -> N
     assert bob.run(Join("g", "a")).value.token > first.token
 
 
-def test_a_rejoin_replaces_only_the_members_own_earlier_entry(replica: Harness) -> None:
+def test_a_rejoin_replaces_only_the_earlier_entry_of_the_same_member(replica: Harness) -> None:
     before, after, other = replica.open(), replica.open(), replica.open()
     lost = before.run(Join("g", "a")).value
     again = after.run(Join("g", "a", instead_of=lost.token)).value

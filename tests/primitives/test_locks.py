@@ -80,7 +80,7 @@ def test_a_hand_over_is_one_commit(replica: Harness) -> None:
     assert second.value.waited and not first.value.waited
 
 
-def test_a_lost_sessions_locks_go_to_their_waiters_with_distinct_tokens(replica: Harness) -> None:
+def test_the_locks_of_a_lost_session_go_to_their_waiters_with_distinct_tokens(replica: Harness) -> None:
     alice, bob, carol = (replica.open() for _ in range(3))
     take(alice, "x", "y")
     (of_bob,) = take(bob, "x")

@@ -92,7 +92,7 @@ def test_another_rate_is_a_mismatch_until_it_is_retuned(replica: Harness) -> Non
     assert replica.query(AskRate("r")).rate == 10.0  # type: ignore[union-attr]
 
 
-def test_retune_applies_to_a_full_bucket(replica: Harness) -> None:
+def test_retune_changes_the_limits_of_a_full_bucket(replica: Harness) -> None:
     alice = replica.open()
     alice.run(Retune("r", 10.0, 2, 1.0, 4))
     replica.advance(100)

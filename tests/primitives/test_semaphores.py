@@ -95,7 +95,7 @@ def test_a_pool_may_be_sized_before_it_is_used(replica: Harness) -> None:
         _ = alice.run(AcquirePermits("x", 3)).value
 
 
-def test_give_back_frees_only_the_sessions_own_permit_and_makes_its_token_stale(replica: Harness) -> None:
+def test_give_back_frees_only_a_permit_of_the_same_session_and_makes_its_token_stale(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     first = alice.run(AcquirePermits("x", 1, attempt=4))
     with pytest.raises(WouldWait):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgpack
 
 from tauraft import limits
+from tauraft.client.acknowledging import ACKNOWLEDGE_EVERY
 from tauraft.core.messages import Append, Entry, EntryKind, Member
 from tauraft.limits import WRAPPING_BYTES
 from tauraft.machine.batch import Item, encode_batch, pack_item
@@ -21,6 +22,10 @@ def test_name_value_and_page_limits_fit_within_the_command_and_answer_limits() -
     assert limits.MAX_VALUE_BYTES < limits.MAX_BATCH_BYTES < limits.MAX_COMMAND_BYTES
     assert limits.PAGE_BYTES + limits.MAX_VALUE_BYTES < limits.MAX_ANSWER_BYTES
     assert limits.MAX_RESULT_BYTES < limits.MAX_ANSWER_BYTES
+
+
+def test_a_client_within_its_own_limit_stays_below_the_limit_on_unacknowledged_answers() -> None:
+    assert limits.MAX_UNANSWERED + ACKNOWLEDGE_EVERY < limits.MAX_OUTSTANDING
 
 
 def test_the_largest_command_fits_an_entry_and_the_entry_a_frame_to_another_replica() -> None:

@@ -18,7 +18,7 @@ def test_each_recorded_release_is_tested() -> None:
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_the_surface_has_each_name_that_pages_and_examples_import(release: str) -> None:
+def test_the_recorded_public_api_lists_every_name_that_docs_and_examples_import(release: str) -> None:
     """If this fails, add the module to ``MODULES`` in ``tools/surface.py`` and record the release again."""
     imported = set()
     with tarfile.open(PLACE / release / "programs.tar.gz") as archive:

@@ -71,7 +71,7 @@ def test_a_long_unreachable_learner_is_removed() -> None:
     assert not leader.raft.membership.learners and leader.raft.membership.voters == {A, B, E}
 
 
-def test_a_leaders_own_pause_does_not_count_as_other_members_absence() -> None:
+def test_a_pause_of_the_leader_does_not_count_as_an_absence_of_other_members() -> None:
     cluster, leader = with_learners(D)
     for node in cluster.nodes.values():
         node.replica.membership_upkeep._forget_after_ns = 2 * DEAD_AFTER_NS

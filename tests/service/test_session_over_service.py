@@ -386,7 +386,7 @@ async def test_a_failed_command_is_not_applied_if_unsent_and_unknown_if_sent() -
 
 
 @pytest.mark.virtual_clock
-async def test_a_command_that_commits_before_its_withdrawal_returns_its_value() -> None:
+async def test_a_command_that_commits_before_it_is_cancelled_returns_its_value() -> None:
     async with world(ttl_s=60) as here:
         await attached(here)
         here.replica.lose_proposals = 1000

@@ -165,7 +165,7 @@ async def test_any_unanswered_request_makes_a_lagging_member_relay(world: World,
 
 
 @pytest.mark.simulation(seed=1)
-async def test_a_member_that_lacks_a_plugin_relays_that_plugin_s_commands(world: World) -> None:
+async def test_a_member_relays_the_commands_of_a_plugin_that_it_lacks(world: World) -> None:
     here = world.nodes[0]
     await upgraded_without(world, here)
     here.start()

@@ -263,7 +263,7 @@ def test_changes_missed_while_the_recorder_was_closed_leave_a_gap(on_disk: Desk)
 
 
 @pytest.mark.parametrize("damage", ["deleted", "garbage", "empty", "directory"])
-def test_queries_work_after_the_history_files_are_damaged_or_deleted(
+def test_queries_succeed_after_the_history_files_are_damaged_or_deleted(
     on_disk: Desk, tmp_path: Path, damage: str
 ) -> None:
     session = on_disk.replica.open()
@@ -506,7 +506,7 @@ def test_writes_file_access_and_invalid_statements_are_refused(on_disk: Desk, tm
 
 
 @pytest.mark.parametrize("options", ["", "ANALYZE", "(FORMAT json)", "(ANALYZE, FORMAT json)"])
-def test_a_query_can_be_explained(desk: Desk, options: str) -> None:
+def test_an_explain_query_returns_a_plan(desk: Desk, options: str) -> None:
     assert desk.ask(f"EXPLAIN {options} SELECT key FROM kv WHERE key = 'a'")
 
 

@@ -74,7 +74,7 @@ async def test_frames_sent_before_a_close_are_delivered(tmp_path: Path) -> None:
             await stream.receive()
 
 
-async def test_a_socket_path_over_the_kernels_length_limit_works(tmp_path: Path) -> None:
+async def test_a_client_connects_to_a_socket_path_over_the_kernel_length_limit(tmp_path: Path) -> None:
     directory = tmp_path / ("d" * 100) / ("e" * 100)
     directory.mkdir(parents=True)
     async with served(directory) as (path, tasks):

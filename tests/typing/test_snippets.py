@@ -25,7 +25,7 @@ TICKETS = ROOT / "examples" / "acme_tickets"
 
 
 @pytest.mark.middle
-def test_a_users_code_passes_mypy_strict(tmp_path: Path) -> None:
+def test_application_code_passes_mypy_strict(tmp_path: Path) -> None:
     pages = tmp_path / "pages"
     pages.mkdir()
     for page in PAGES:

@@ -271,7 +271,10 @@ class AckMany(Checked, Command[tuple[int, ...]], fsm=QUEUES, touches="queue"):
 
 
 def backoff_s(attempts: int) -> float:
-    """Return for how long an item is delayed after its attempt number ``attempts`` has failed."""
+    """Return for how long an item is delayed after its attempt number ``attempts`` has failed.
+
+    The state machine calls this too, so a change needs a new cluster level.
+    """
     return min(FIRST_DELAY_S * (1 << min(max(attempts - 1, 0), 30)), LONGEST_DELAY_S)
 
 

@@ -33,7 +33,7 @@ from tauraft.transport.transport import Channel
 if TYPE_CHECKING:
     from tauraft.replica.replica import Replica
 
-MAX_UNANSWERED: Final = 16  # how many unanswered reports have their sending time remembered
+MAX_TIMED_REPORTS: Final = 16  # how many unanswered reports have their sending time remembered
 REPORTS_TO_OLD_LEADER: Final = 3  # the most reports that are sent to a leader that announces an older version
 
 
@@ -60,7 +60,7 @@ class HealthMonitor:
         self._view: View | None = None
         self._view_ns = now_ns
         self._is_confirmed = False  # a leader has seen this replica catch up, and has not seen it fall behind since
-        self._unanswered_ns: deque[int] = deque(maxlen=MAX_UNANSWERED)
+        self._unanswered_ns: deque[int] = deque(maxlen=MAX_TIMED_REPORTS)
         self._must_report = False  # a report must be sent at once
         self._is_report_wanted = False  # a report should be sent at the next regular interval
         self._reported_ns = now_ns

@@ -129,7 +129,7 @@ class TestTokens:
         result = CliRunner().invoke(root, ["key", "token", str(tmp_path / "key"), "--rank", "operator"])
         assert (result.exit_code, "cannot be derived" in result.output) == (2, True)
 
-    def test_a_node_without_a_key_accepts_only_its_users_tokens(self) -> None:
+    def test_a_node_without_a_key_accepts_only_the_tokens_of_its_local_user(self) -> None:
         with new_cluster(encryption_key=None, insecure=True) as cluster, serving(cluster) as api:
             assert [api.send("GET", "/kv", token=one).status for one in (None, CLIENT, printed_token())] == [
                 401,
@@ -137,7 +137,7 @@ class TestTokens:
                 200,
             ]
 
-    def test_a_node_with_a_key_refuses_its_users_tokens(self, api: Served) -> None:
+    def test_a_node_with_a_key_refuses_the_tokens_of_its_local_user(self, api: Served) -> None:
         assert api.send("GET", "/kv", token=printed_token()).status == 401
 
     def test_rotating_the_key_revokes_its_tokens_and_ends_their_watches(

@@ -85,7 +85,7 @@ def api() -> Iterator[Served]:
         yield served
 
 
-def test_exposed_commands_and_queries_use_the_plugins_types(api: Served) -> None:
+def test_exposed_commands_and_queries_use_the_types_of_their_plugin(api: Served) -> None:
     assert api.ok("POST", "/acme.till/Pay", {"account": "a", "amount": "1.50"}) == {"result": "1.50"}
     assert api.cluster.query(Balance("a")) == Decimal("1.50")
     assert api.ok("POST", "/acme.till/Balance", {"account": "none"}) == {"result": None}

@@ -120,7 +120,7 @@ class TestLocks:
         api.ok(*release, **session)
         assert api.send("PUT", "/kv/fenced", {"value": "", "if_token": token}).failure == (409, "not-holder")
 
-    def test_a_disconnect_withdraws_the_clients_lock_request(self, api: Served) -> None:
+    def test_a_disconnect_cancels_the_waiting_lock_request(self, api: Served) -> None:
         lock = api.cluster.lock("left")
         with lock:
             with closing(api.begin("POST", "/locks/left/acquire?wait=300", **api.session())):

@@ -43,7 +43,7 @@ def test_a_cursor_resumes_after_the_last_row_even_if_that_row_is_deleted(cluster
             cluster.kv.put(key, b"")
 
 
-def test_rows_have_the_columns_and_values_of_sql(cluster: MemoryCluster) -> None:
+def test_browse_returns_the_same_columns_and_rows_as_a_sql_query(cluster: MemoryCluster) -> None:
     cluster.lock("x", reason="billing").acquire()
     told = {table.name: table for table in cluster.tables()}
     assert told["tauraft_kv_kv"].rows == 25 and told["tauraft_kv_kv"].fsm == "tauraft.kv"
