@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final
 
@@ -30,11 +31,11 @@ from tauraft.console import (
     instant,
     person,
 )
-from tauraft_plugins.private_cells import PRIVATE, visible_grid
 from tauraft_primitives.locks.messages import NO_HOLDER, Break
 
 MOST_WAITING: Final = 20
 MOST_HISTORY: Final = 200
+PRIVATE: Final = ("reason", "token")  # hidden from visitors who have not signed in
 
 
 async def show(view: View) -> Sequence[Block]:
@@ -43,7 +44,7 @@ async def show(view: View) -> Sequence[Block]:
     blocks: list[Block] = []
     waiting = await view.rows("tauraft_locks_requests", limit=MOST_WAITING, from_start=True)
     if waiting:
-        blocks += [Heading("Waiting longest"), visible_grid(view, _waits(waiting))]
+        blocks += [Heading("Waiting longest"), _visible(view, _waits(waiting))]
     delayed = await view.rows("tauraft_locks_cooling", prefix=view.search, limit=MOST_WAITING, from_start=True)
     if delayed:
         rows = [(_link(one["key"]), *await _delay(view, one["key"])) for one in delayed]
@@ -52,7 +53,7 @@ async def show(view: View) -> Sequence[Block]:
     blocks += [
         Heading("Held"),
         Search("Name begins with"),
-        visible_grid(
+        _visible(
             view,
             Grid(
                 ("lock", "holder", "held for", "token", "reason", ""),
@@ -74,6 +75,13 @@ async def show(view: View) -> Sequence[Block]:
         Plot("Locks held", view.numbers.of("tauraft_locks_held", "namespace")),
     ]
     return blocks
+
+
+def _visible(view: View, grid: Grid) -> Grid:
+    # This plugin must run when it is copied alone, so it does not import the other pages' ``private_cells``.
+    kept = [place for place, column in enumerate(grid.columns) if view.has_signed_in or column not in PRIVATE]
+    rows = [[row[place] for place in kept] for row in grid.rows]
+    return replace(grid, columns=[grid.columns[place] for place in kept], rows=rows)
 
 
 async def _delay(view: View, name: str) -> tuple[Cell, Cell]:
@@ -145,7 +153,7 @@ async def _one(view: View) -> Sequence[Block]:
             blocks.append(form)
     blocks += [
         Heading("Waiting, in this order"),
-        visible_grid(view, _waits([one for one in requests if one is not None])),
+        _visible(view, _waits([one for one in requests if one is not None])),
     ]
     if view.has_signed_in:
         blocks.append(Later("Previous holders", "history"))
