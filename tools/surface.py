@@ -29,6 +29,7 @@ import time
 import tomllib
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import fields, is_dataclass
+from enum import Enum
 from importlib.util import find_spec
 from inspect import Parameter, Signature
 from pathlib import Path
@@ -176,6 +177,9 @@ def _class(name: str, kind: type) -> Iterator[str]:
     is_handle = kind.__module__.startswith("tauraft_primitives") and not is_dataclass(kind)
     if is_handle or getattr(kind, "_is_protocol", False):
         yield f"name {name}"  # programs receive instances of these classes, and never construct them
+    elif issubclass(kind, Enum):
+        # From Python 3.12 on, an enum reports the signature ``(*values)``, although it accepts the same arguments.
+        yield f"call {name}{_parameters(type(kind).__call__, is_bound=True)}"
     else:
         yield f"call {name}{_parameters(kind)}"
     for base in kind.__mro__[1:-1]:
