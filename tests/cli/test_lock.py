@@ -19,7 +19,8 @@ from tools.quick_python import QuickPython
 
 pytestmark = pytest.mark.middle
 
-SAY_AND_SLEEP = "import os, time; print(os.getpid(), flush=True); time.sleep(60)"
+# Python handles a signal that arrives just before a sleep only after that sleep, so the script sleeps in short steps.
+SAY_AND_SLEEP = "import os, time; print(os.getpid(), flush=True); [time.sleep(0.1) for _ in range(600)]"
 
 
 class UnderLock:
@@ -65,11 +66,7 @@ def start(shell: Shell) -> Iterator[Callable[..., UnderLock]]:
 
 
 def test_lock_run_forwards_signals_and_returns_the_commands_exit_code(start: Callable[..., UnderLock]) -> None:
-    script = (
-        "import os, signal, sys, time\n"
-        "signal.signal(signal.SIGTERM, lambda *_: sys.exit(3))\n"
-        "print(os.getpid(), flush=True); time.sleep(60)"
-    )
+    script = f"import signal, sys\nsignal.signal(signal.SIGTERM, lambda *_: sys.exit(3))\n{SAY_AND_SLEEP}"
     command = start("signals", script)
     command.process.send_signal(signal.SIGTERM)
     assert command.ended()[0] == 3
@@ -170,7 +167,7 @@ def test_the_lock_is_held_until_the_commands_children_have_exited(
     worker = (
         "import os, pathlib, signal, sys, time\n"
         f"signal.signal(signal.SIGTERM, lambda *_: (time.sleep(1), pathlib.Path({str(done)!r}).touch(), os._exit(0)))\n"
-        "print(os.getpid(), flush=True); time.sleep(60)"
+        f"{SAY_AND_SLEEP}"
     )
     first = start("job", f"import subprocess, sys; subprocess.Popen([sys.executable, '-c', {worker!r}])")
     first.process.terminate()

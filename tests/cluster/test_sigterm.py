@@ -18,7 +18,8 @@ import tauraft
 with tauraft.Cluster("/raft/test", data_dir=sys.argv[1], preset="local", session_ttl=60) as cluster:
     with cluster.lock("x"):
         print("held", flush=True)
-        time.sleep(600)
+        for _ in range(6000):  # a signal that arrives just before a sleep is handled only after it
+            time.sleep(0.1)
 """
 
 BLOCKING = """

@@ -113,7 +113,8 @@ def test_terminate_sets_lost_raises_lock_lost_and_fails_the_run(tmp_path: Path) 
     def job(tick: Any) -> None:
         try:
             (tmp_path / "ready").write_text("yes")
-            time.sleep(60)
+            for _ in range(600):  # a signal that arrives just before a sleep is handled only after it
+                time.sleep(0.1)
         except errors.LockLost:
             (tmp_path / "lost").write_text(str(tick.lost.is_set()))
         with pytest.raises(errors.LockLost):
