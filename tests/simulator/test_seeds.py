@@ -29,7 +29,7 @@ def test_invariants_hold_for_the_quick_seeds() -> None:
     # A guard of SAFETY 15 needs a run in which an old leader returns. It comes first, so that the guard ends early.
     winners: list[str] = []
     with counting(
-        [Mechanism("won", Upkeep, "begin_leading", lambda call: winners.append(call.arguments[0]._replica.peer_id))]
+        [Mechanism("won", Upkeep, "begin_leading", lambda call: winners.append(call.arguments[0]._me.peer_id))]
     ):
         play(1, rounds=3, only=("bring_old_leader_back",), hazards=())
     leaders = [leader for leader, _ in groupby(winners)]
