@@ -16,6 +16,7 @@ from typing import Final
 import trio
 
 from tauraft import errors
+from tauraft.client.session import State
 from tauraft.facade.cluster import AsyncClient
 from tauraft_primitives.queues.handle import AsyncQueue
 from tests.simulator.chaos.workload import Workload
@@ -55,7 +56,10 @@ async def _drain_one_queue(workload: Workload, cluster: AsyncClient, random: Ran
             is_excused = timeout > 0 or was_held_off or is_held_off()
             require(is_excused, "a claim overtook an acknowledgement, and missed the next item")
             return
-        if random.random() < 0.4:
+        luck = random.random()
+        if luck < 0.04:
+            await cluster._caller.look(lambda host: _expire(cluster), None)
+        if luck < 0.4:
             again = await queue.put(b"", id=job.id, group="all")
             require(not again.duplicate, "a put overtook an acknowledgement")
             expected.append(job.id)
@@ -63,6 +67,13 @@ async def _drain_one_queue(workload: Workload, cluster: AsyncClient, random: Ran
                 await _require_survival(cluster, queue, job.id)
                 return
     require(await queue.len() == 0, "an acknowledgement had no effect")
+
+
+def _expire(cluster: AsyncClient) -> None:
+    """Let the client's own deadline pass while the acknowledgement is on its way. The cluster's deadline is later."""
+    session = cluster._caller.session
+    if session.state is State.OPEN:
+        session._expire()
 
 
 async def _require_survival(cluster: AsyncClient, queue: AsyncQueue, id: str) -> None:
