@@ -240,7 +240,6 @@ class CallerCore(OfThisProcess):
         return refusal or self._unavailable_reason or why_leaderless or failure
 
     def whoami(self) -> Owner:
-        self.lifecycle.must_be_open()
         hello = self._hello
         return Owner(0, self.session.replica, hello.host, hello.pid, hello.label or None)
 
@@ -254,8 +253,8 @@ class CallerCore(OfThisProcess):
 
         Like a command, this raises ``Shutdown`` or a subclass if the object is closed or the process was forked.
         """
-        self.lifecycle.must_be_open()
-        return self.now_ns() / 1e9
+        now_ns: int = self.lifecycle.must_be_open().clock.boottime_ns()
+        return now_ns / 1e9
 
     def place(self) -> tuple[str, bool]:
         return self.session.place
@@ -634,7 +633,7 @@ class CallerCore(OfThisProcess):
     # ---- in the caller's thread or task ----
 
     def _way_in(self) -> Engine:
-        engine_ = self.engine
+        engine_ = self.lifecycle.must_be_open()
         if engine_.is_full:
             raise errors.Overloaded("the engine's queue is full; nothing was sent, try again later", retry_after=0.1)
         return engine_
