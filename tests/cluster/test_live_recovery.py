@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -106,7 +105,7 @@ def test_closing_interrupts_a_recovery_and_writes_the_final_backup(nodes: Nodes,
     (url := tmp_path / "backups").mkdir()
     with ThreadPoolExecutor(1) as threads:
         survivor = begin_long_recovery(nodes, threads, url)
-        shutil.rmtree(next(url.iterdir()))
+        next(url.iterdir()).rename(tmp_path / "earlier-backups")  # deleting it would race with the liveness file
         host = survivor._caller.host
         survivor.close(1)
         wait_until(host.has_ended.is_set, "the namespace has ended")
