@@ -90,7 +90,8 @@ def test_pages_and_examples_of_a_release_run(trees: list[Path]) -> None:
     tests += [str(file.relative_to(tree)) for file in chosen]
     if tests:
         # The recorded tests use fixtures that reach into tauraft's internals, so these must be the current ones.
-        shutil.copy(ROOT / "tests" / "conftest.py", tree / "tests")
+        for name in ("conftest.py", "async_tests.py"):
+            shutil.copy(ROOT / "tests" / name, tree / "tests")
         run(tests, tree)
 
 
