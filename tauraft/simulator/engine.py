@@ -7,6 +7,7 @@ A simulated node needs one so that its replicas batch their work into turns as r
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import Any
 
 import trio
@@ -35,6 +36,10 @@ class SimulatedEngine(Engine):
             try:
                 while True:
                     await self._posted.wait()
+                    # A caller that is cancelled together with this task posts a call, and trio cancels tasks in an
+                    # arbitrary order. Ignore that call, so that a seed has the same outcome in either order.
+                    if trio.current_effective_deadline() == -inf:
+                        return
                     self._posted = trio.Event()
                     self._drain()
             finally:
