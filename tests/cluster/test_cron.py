@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter as Tally
-from itertools import pairwise
+from itertools import dropwhile, pairwise
 from typing import Any
 
 import pytest
@@ -37,7 +37,8 @@ def test_each_tick_runs_in_one_process_and_is_retried_if_that_process_is_killed(
     workers[0].ask('cluster.schedules.pause("job")')
     wait_until(lambda: all(row["finished"] for row in ledger(workers[0])), "the last one is over")
 
-    rows = ledger(workers[0])
+    # The pause skips the newest ticks if they are due but have not begun.
+    rows = list(dropwhile(lambda row: (row["state"], row["reason"]) == ("SKIPPED", "paused"), ledger(workers[0])))
     assert [row["state"] for row in rows] == ["OK"] * len(rows)
     seconds = [row["scheduled_at"] for row in rows]
     assert [later - earlier for later, earlier in pairwise(seconds)] == [1] * (len(rows) - 1), "none was left out"
@@ -72,6 +73,7 @@ def test_each_tick_runs_in_one_process_and_is_retried_if_that_process_is_killed(
 def ledger(worker: Worker, job: str = "job") -> list[dict[str, Any]]:
     asked = (
         "__import__('json').dumps([{'state': row.state, 'attempts': row.attempts, 'finished': row.finished is not None, "
+        "'reason': row.reason, "
         f"'scheduled_at': row.scheduled_at.timestamp()}} for row in cluster.schedules.history('{job}')])"
     )
     found: list[dict[str, Any]] = json.loads(worker.ask(asked))
