@@ -585,32 +585,31 @@ class CallerCore(OfThisProcess):
         return leaving_s + (FINAL_BACKUP_S if self.backs_up else 0.0)
 
     def _make_session(self, reschedule: Callable[[], None]) -> Session:
-        assert self.lifecycle.engine is not None
-        life = self.life if self.life.session is None else Life(self.lifecycle.engine.completions, self.now_ns())
+        engine_ = self.lifecycle.engine
+        assert engine_ is not None
+        life = self.life if self.life.session is None else Life(engine_.completions, self.now_ns())
         life.session = Session(
             ttl_ns=int(self.session_ttl * 1e9),
-            clock=self.lifecycle.engine.clock.boottime_ns,
-            random_bytes=self.lifecycle.engine.entropy,
+            clock=engine_.clock.boottime_ns,
+            random_bytes=engine_.entropy,
             on_open=self._has_opened,
             on_lost=self._session_was_lost,
             on_leader=self._leader_may_be_another,
             reschedule=reschedule,
             unavailable_reason=lambda: self._unavailable_reason,
-            is_followed=self.lifecycle.engine.has_posts,
-            post=self.lifecycle.engine.post,
+            is_followed=engine_.has_posts,
+            post=engine_.post,
             only_reads=self.only_reads,
         )
-        life.renewals = HoldRenewals(self.lifecycle.engine, self.now_ns, life.session, life.holds_ended)
+        life.renewals = HoldRenewals(engine_, self.now_ns, life.session, life.holds_ended)
         self.life = life
         return life.session
 
     def _leader_may_be_another(self, leader: str, here: str) -> None:
         if (leader == here) != self._standing.leads:
-            assert self.lifecycle.engine is not None
-            before, self._standing = (
-                self._standing,
-                RaftStanding(leader == here, SignalState(self.lifecycle.engine.completions)),
-            )
+            engine_ = self.lifecycle.engine
+            assert engine_ is not None
+            before, self._standing = self._standing, RaftStanding(leader == here, SignalState(engine_.completions))
             before.changed.set()
 
     def _session_was_lost(self) -> None:
