@@ -1,6 +1,9 @@
 """Counts the calls and the executed lines of tauraft's Python functions.
 
 These calls account for most of the CPU time, and unlike a time, their number is the same on every machine.
+
+A test that limits a count passes the measured count to ``budget``. A test of growth compares two counts of the same code
+instead, so a call that is added to both does not fail it.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from typing import Any
 
 import tauraft
 
+_MARGIN = 0.2
 _PACKAGE = Path(tauraft.__file__).parent
 _GENERATED = "<string>"  # the methods of dataclasses and named tuples
 _OURS = (_GENERATED, *(str(_PACKAGE.parent / folder) for folder in ("tauraft", "plugins", "primitives")))
@@ -21,6 +25,15 @@ _STAND_INS = tuple(
     str(_PACKAGE / name)
     for name in ("testing", "simulator", "transport/memory", "storage/file_system", "storage/memory_file_system")
 )
+
+
+def budget(measured: float) -> float:
+    """Return the limit for a count or a ratio that was ``measured`` when the test was last updated.
+
+    The margin lets ordinary changes pass, so that nobody makes code less clear to save a call. If a count exceeds its
+    limit, look for a regression with the benchmarks. If there is none, record the new count.
+    """
+    return measured * (1 + _MARGIN)
 
 
 class Counter:

@@ -604,8 +604,7 @@ class TableSet:
         changes = []
         for table, key, old in [journal] if len(journal) == 3 else _first_changes(journal):
             new = table.rows.get(key, ABSENT)
-            # Adding or deleting a row is the usual change, and needs no call.
-            if (old is ABSENT) != (new is ABSENT) or self.is_change(table, old, new):
+            if self.is_change(table, old, new):
                 stale = table.stale
                 if not stale:
                     self._unfolded[table.name] = table

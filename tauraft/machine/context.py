@@ -80,11 +80,10 @@ class CommandContext:
             raise TypeError(f"context.wait({kind.__name__}) may only be called by the handler of {kind.__name__}")
         if self.session is None:
             raise TypeError("context.wait cannot be used in a command that a timer runs, because it has no caller")
-        if line is not None and not isinstance(line, str):
-            raise TypeError(f"line must be a str, got {type(line).__name__}")
-        session = None if line is None else self._machine.sessions.get(self.session)
-        if line is None or session is None or session.shared_waits is None:  # only a detached session keeps places
+        if line is None:
             return Ticket(self.session, self.sequence, self.revision)
+        if not isinstance(line, str):
+            raise TypeError(f"line must be a str, got {type(line).__name__}")
         return Ticket(self.session, self.sequence, self._machine.place_in_line(self.session, kind, line, self.revision))
 
     def answer(self, ticket: Ticket[R], value: R | Refused) -> None:

@@ -68,6 +68,7 @@ class DelegationRunner(RevocationRunner):
         super().__init__(registry)
         self.requests = RequestLedger()
         self._sessionless = SessionlessContext(self)
+        self._offered: Place | None = None  # the place in the ticket of the running command
 
     def _run_delegated(self, gateway: Session, sequence: int, hash_: bytes, command: DelegatedCommand) -> None:
         """Run a gateway's command, and store the answer in the gateway's session.
@@ -298,12 +299,13 @@ class DelegationRunner(RevocationRunner):
     # Places in line.
 
     def place_in_line(self, session_id: int, kind: type[Message[Any]], name: str, revision: int) -> int:
-        """Return the revision of a detached session's best place in this line, or ``revision`` if it has none.
+        """Return the revision of the session's best place in this line, or ``revision`` if it has none.
 
         The place is not taken yet, because the command may be rolled back and run again.
         """
         session = self.sessions.get(session_id)
-        if session is None or self.level < levels.KEEPS_PLACES:
+        is_detached = session is not None and session.shared_waits is not None
+        if session is None or not is_detached or self.level < levels.KEEPS_PLACES:
             return revision
         if self._offered is None:  # a command stands in one line only, even if its handler makes several tickets
             line = line_of(kind.fsm, kind.tag, name)
@@ -311,16 +313,19 @@ class DelegationRunner(RevocationRunner):
             self._offered = kept or Place(line, revision)
         return self._offered.revision
 
-    def _occupy_place(self, result: Result, session_id: int, sequence: int) -> None:
+    def _execute_or_defer(self, message: Message[Any], payload: bytes, session_id: int, sequence: int) -> Result:
+        """Run a session's command, and let it occupy the place in line that its ticket has, if any."""
+        result = super()._execute_or_defer(message, payload, session_id, sequence)
         place, self._offered = self._offered, None
         if place is None or (result[0] is None and result[1]):  # a deferred command was rolled back, and runs later
-            return
+            return result
         session = self.sessions.to_change(session_id)
         assert session is not None and session.shared_waits is not None
         if session.places is not None:
             session.places.take(place)
         session.shared_waits[sequence].place = place
         self._context.revision = place.revision  # the callers store this, to rebuild the ticket for a withdrawal
+        return result
 
     def _keep_place(self, session: Session, place: Place | None) -> None:
         """Keep the place of a command that has just been withdrawn from its plugin (SAFETY 69)."""

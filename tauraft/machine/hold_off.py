@@ -17,8 +17,7 @@ from tauraft import errors
 from tauraft.fsm import FSM, Message
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.limits import SECOND_NS
-from tauraft.machine.places import Place
-from tauraft.machine.runner import POSTPONED, Raised, Result
+from tauraft.machine.runner import Raised, Result
 from tauraft.machine.session_runner import SessionRunner, wait_timer_key
 from tauraft.machine.sessions import OpenTicket, Outcome
 from tauraft.names import SYSTEM
@@ -55,28 +54,14 @@ class HoldOffRunner(SessionRunner):
             ends_ns, payload = self.now_ns + duration_ns, self.registry.encode(Tick())
             self._in_own_scope(partial(self.timers.schedule, *HOLD_OFF, ends_ns, payload, False))
 
-    _offered: Place | None = None  # the place in line in the ticket of the running command
-
     def _execute_or_defer(self, message: Message[Any], payload: bytes, session_id: int, sequence: int) -> Result:
         """Execute a session's command, or defer it if it takes a hold during the hold-off.
 
         If the command is deferred, the result says that it waits, and its data is the payload for the command's ticket.
         """
-        run = partial(self._run_or_defer, payload) if HOLD_OFF in self.system.timer_places.rows else None
-        result = self._execute(message, session_id, sequence, run)
-        if result is POSTPONED:
-            result = self._postpone_command(payload, session_id, sequence)
-        if self._offered is not None:
-            self._occupy_place(result, session_id, sequence)
-        return result
-
-    def _occupy_place(self, result: Result, session_id: int, sequence: int) -> None:
-        """Let the command that has just run occupy the place in line that its ticket has."""
-        raise NotImplementedError
-
-    def _postpone_command(self, payload: bytes, session_id: int, sequence: int) -> Result:
-        """Defer a command until the migration of a plugin that it needs has ended."""
-        raise NotImplementedError
+        if HOLD_OFF not in self.system.timer_places.rows:
+            return self._execute(message, session_id, sequence)
+        return self._execute(message, session_id, sequence, partial(self._run_or_defer, payload))
 
     def _run_or_defer(self, payload: bytes, message: Message[Any], session_id: int, sequence: int) -> Result:
         first, journal_start, mark = self.revision + 1, len(self.tables.journal), self._begin()

@@ -23,7 +23,7 @@ from tauraft.fsm.codec import INT_MAX, names_of
 from tauraft.machine.hold_off import HoldOffRunner
 from tauraft.machine.runner import POSTPONED, Result
 from tauraft.machine.session_runner import MAX_PORTIONS
-from tauraft.machine.sessions import OpenTicket, StoredState
+from tauraft.machine.sessions import Outcome, StoredState
 from tauraft.machine.tables import MissedCall, PostponedCall, PostponedCommand, TimerRow
 from tauraft.names import SYSTEM
 from tauraft.protocol import TRY_NS
@@ -35,10 +35,17 @@ _DEFERRED: Final = (Deferred.fsm, Deferred.tag)
 class PauseRunner(HoldOffRunner):
     """The part of ``Machine`` that postpones the work of a paused plugin."""
 
-    def _state_of_wait(self, ticket: OpenTicket) -> StoredState:
-        return StoredState.POSTPONED if self.paused and names_of(ticket.payload) == _DEFERRED else StoredState.WAITING
+    def stored(self, session_id: int, sequence: int) -> Outcome | StoredState:
+        found = super().stored(session_id, sequence)
+        session = self.sessions.get(session_id) if self.paused else None
+        if found is StoredState.WAITING and session and names_of(session.tickets[sequence].payload) == _DEFERRED:
+            return StoredState.POSTPONED
+        return found
 
-    def _postpone_command(self, payload: bytes, session_id: int, sequence: int) -> Result:
+    def _execute_or_defer(self, message: Message[Any], payload: bytes, session_id: int, sequence: int) -> Result:
+        result = super()._execute_or_defer(message, payload, session_id, sequence)
+        if result is not POSTPONED:
+            return result
         self._append(self.system.postponed_commands, PostponedCommand(session_id, sequence))
         return None, self.registry.encode(Deferred(payload)), True
 

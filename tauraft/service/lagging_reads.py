@@ -25,8 +25,11 @@ class LaggingReads(Generic[R]):
 
     def __init__(self, replica: ServedReplica) -> None:
         self._replica = replica
-        self.reads: list[tuple[int, R]] = []  # each with the time that it needs
+        self._reads: list[tuple[int, R]] = []  # each with the time that it needs
         self._proposed_ns = 0  # the last ``Tick`` gets at least this timestamp, unless it is lost or the leader changes
+
+    def __bool__(self) -> bool:
+        return bool(self._reads)
 
     def time_needed_ns(self, seen_now_ns: int) -> int:
         """Return the earliest cluster time at which a query may run now, if its client has seen ``seen_now_ns``."""
@@ -34,8 +37,8 @@ class LaggingReads(Generic[R]):
         return max(estimate_ns - self._replica.read_lag_ns, min(seen_now_ns, estimate_ns))
 
     def add(self, needed_ns: int, read: R) -> None:
-        must_propose = not self.reads or needed_ns > self._proposed_ns
-        self.reads.append((needed_ns, read))
+        must_propose = not self._reads or needed_ns > self._proposed_ns
+        self._reads.append((needed_ns, read))
         if must_propose:
             self._propose()
 
@@ -52,20 +55,20 @@ class LaggingReads(Generic[R]):
         replica = self._replica
         # A new leader may be far behind the time that its predecessor told this replica, so do not wait for that time.
         estimate_ns = replica.now_of_reads_ns(0)
-        self.reads = [(min(needed_ns, estimate_ns), read) for needed_ns, read in self.reads]
+        self._reads = [(min(needed_ns, estimate_ns), read) for needed_ns, read in self._reads]
         taken = self.take_due() + self._take(lambda _, read: replica.suspension is not None or is_abandoned(read))
-        if self.reads:
+        if self._reads:
             self._propose()
         return taken
 
     def _take(self, is_done: Callable[[int, R], bool]) -> list[R]:
         taken, kept = list[R](), list[tuple[int, R]]()
-        for needed_ns, read in self.reads:
+        for needed_ns, read in self._reads:
             if is_done(needed_ns, read):
                 taken.append(read)
             else:
                 kept.append((needed_ns, read))
-        self.reads = kept
+        self._reads = kept
         return taken
 
     def _propose(self) -> None:

@@ -80,7 +80,7 @@ class Requests:
     @property
     def is_waiting(self) -> bool:
         """Whether any request is waiting for the cluster, so that ``sweep`` must be called."""
-        return bool(self.asked or self._waiting or self._unconfirmed or self._lagging.reads or self._paused)
+        return bool(self.asked or self._waiting or self._unconfirmed or self._lagging or self._paused)
 
     def forget(self, end: ClientConnection) -> None:
         """Cancel the SQL queries of a connection that has closed. Its other requests are dropped at their next try."""
@@ -148,7 +148,7 @@ class Requests:
         self._try_again()
         paused, self._paused = self._paused, []
         self._resume(paused)
-        if self._lagging.reads:
+        if self._lagging:
             self._resume(self._lagging.sweep(lambda waiting: waiting.end.is_closed))
         return self._sweeps - next(iter(self.asked.values()), self._sweeps) >= OVERDUE_AFTER_SWEEPS
 
@@ -173,7 +173,7 @@ class Requests:
 
     def applied(self) -> None:
         """Run the queries that were waiting for the timestamp of the entry that has just been applied."""
-        if self._lagging.reads:
+        if self._lagging:
             self._resume(self._lagging.take_due())
 
     def _resume(self, lagging: list[_Waiting]) -> None:

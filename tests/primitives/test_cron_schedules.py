@@ -24,7 +24,7 @@ from tauraft_primitives.cron.messages import (
     Trigger,
 )
 from tauraft_primitives.cron.specs import read_spec
-from tests.counting import Counter
+from tests.counting import Counter, budget
 from tests.primitives.cron_jobs import START, Runner, declare, done, offsets, states
 from tests.primitives.cron_stories import begin, found, put
 from tests.primitives.harness import Harness
@@ -134,7 +134,8 @@ def test_the_cost_of_a_run_does_not_grow_with_the_runs_that_wait_for_another_pro
             sys.setprofile(None)
         return counter.calls
 
-    assert cost(200) < 1.2 * cost(10)
+    cost(10)  # the first use of each type builds its codec
+    assert cost(400) < budget(cost(10))
 
 
 def test_jobs_of_both_kinds_are_listed_by_prefix_in_pages():

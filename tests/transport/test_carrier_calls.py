@@ -9,14 +9,15 @@ import pytest
 import trio
 
 from tauraft.engine.lane import begin
-from tests.counting import Counter
+from tests.counting import Counter, budget
 from tests.transport.carriers import linked
 
 ROUND_TRIPS = 20
-MOST = 39  # just above the current count; lower it whenever a change shortens the path
+MEASURED_CALLS = 35
 
 
 @pytest.mark.skipif(not hasattr(os, "eventfd"), reason="tasks read it, which takes half as many again")
+@pytest.mark.dependency_internals
 def test_a_round_trip_stays_within_its_function_call_budget() -> None:
     async def story() -> int:
         lane = begin()
@@ -52,4 +53,4 @@ def test_a_round_trip_stays_within_its_function_call_budget() -> None:
             nursery.cancel_scope.cancel()
         return sorted(counts)[ROUND_TRIPS // 4]
 
-    assert trio.run(story) <= MOST
+    assert trio.run(story) <= budget(MEASURED_CALLS)

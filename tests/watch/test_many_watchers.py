@@ -19,7 +19,7 @@ from tauraft.machine.batch import Item
 from tauraft.protocol import Credit, Events, ToClient, Unwatch, Watch, WatchStart, decode_records, system
 from tauraft.service import watch_service
 from tauraft.service.watch_service import TOLD_AT_ONCE, WatchService
-from tests.counting import lines_of
+from tests.counting import budget, lines_of
 from tests.service.machine_replica import MachineReplica
 from tests.watch.board import BOARD, NOTES, Board, Clear, Pin, PinMany
 
@@ -161,7 +161,7 @@ def test_a_write_costs_about_the_same_beside_ten_times_as_many_other_watches(
         assert len(served.events) == 2 and served.events[everything]
         return lines
 
-    assert run(partial(story, 400)) < 1.3 * run(partial(story, 40))
+    assert run(partial(story, 400)) < budget(1.11) * run(partial(story, 40))
 
 
 def test_a_write_with_many_watchers_defers_only_those_to_the_background_task() -> None:
