@@ -26,6 +26,13 @@ def with_release(release: str, *marks: pytest.MarkDecorator) -> Any:
     return pytest.param(release, marks=[*marks, *([pytest.mark.libp2p] if needs_libp2p else [])])
 
 
+def joinable_releases(in_ci: int = 1) -> list[Any]:
+    """Return the releases that can join a cluster of this tree. The newest ``in_ci`` are slow, and the others soak."""
+    return [
+        with_release(one, pytest.mark.slow if one in RELEASES[-in_ci:] else pytest.mark.soak) for one in RELEASES[1:]
+    ]
+
+
 def git(*arguments: str) -> bytes | None:
     """Run git and return its output. Return None if git is not installed or fails, as it does for a missing commit."""
     try:

@@ -7,15 +7,12 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.harness import ROOT, Processes, WorkerError
-from tests.cluster.release_trees import ORDERS, of_tree, tree_of, with_release
+from tests.cluster.release_trees import ORDERS, joinable_releases, of_tree, tree_of
 from tests.polling import wait_until
-from tests.released.releases import RELEASES
 
 
-@pytest.mark.parametrize(
-    "release",
-    [pytest.param("", marks=pytest.mark.middle)] + [with_release(commit, pytest.mark.slow) for commit in RELEASES[1:]],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["", *joinable_releases()])
 def test_a_client_keeps_its_lock_when_its_node_restarts_without_a_plugin(
     processes: Processes, tmp_path: Path, release: str
 ) -> None:

@@ -16,26 +16,17 @@ from typing import Any
 
 import pytest
 
-from tauraft.machine.levels import NEWEST
+from tauraft.machine.levels import HOLDS_OFF, NEWEST
 from tauraft.protocol import PROTOCOLS
 from tests.cluster.harness import ROOT, Processes, Worker, WorkerError
-from tests.cluster.release_trees import ORDERS, SOURCES, git, lead, of_tree, tree_of, with_release
+from tests.cluster.release_trees import ORDERS, SOURCES, git, joinable_releases, lead, of_tree, tree_of, with_release
 from tests.polling import wait_until
-from tests.released.releases import LEVELS, RELEASES
+from tests.released.releases import LEVELS
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 FIRST_RELEASE = "26de0d3"
 CONTENT = "__import__('tests.released.content', fromlist=[''])"
-
-
-def each_release(quick: str) -> pytest.MarkDecorator:
-    """Run a test with each release that can join a cluster of this tree. All but ``quick`` are marked as slow."""
-    marked = [
-        with_release(release) if release == quick else with_release(release, pytest.mark.slow)
-        for release in RELEASES[1:]
-    ]
-    return pytest.mark.parametrize("release", marked)
 
 
 def earlier_tree(directory: Path) -> Path:
@@ -97,7 +88,7 @@ def test_members_of_this_version_and_the_previous_one_work_together(processes: P
         assert worker.ask("cluster.state") in ("leader", "follower")
 
 
-@pytest.mark.parametrize("release", [with_release("c2bb2a7"), with_release(RELEASES[-1], pytest.mark.slow)])
+@pytest.mark.parametrize("release", [with_release("c2bb2a7"), *joinable_releases()[2:]])
 def test_can_stop_guides_an_upgrade_while_an_earlier_release_leads(
     processes: Processes, tmp_path: Path, release: str
 ) -> None:
@@ -155,7 +146,8 @@ def collect_and_close(processes: Processes, addresses: list[str], order: str) ->
     assert client.end() == 0
 
 
-@each_release(quick=RELEASES[-1])
+# The newest release may have the level of this tree, so CI also upgrades from the one before it.
+@pytest.mark.parametrize("release", joinable_releases(in_ci=2))
 def test_a_rolling_upgrade_keeps_a_third_party_plugin_running(
     processes: Processes, tmp_path: Path, release: str
 ) -> None:
@@ -190,7 +182,6 @@ def test_a_rolling_upgrade_keeps_a_third_party_plugin_running(
         assert "differ" not in worker.errors
 
 
-@pytest.mark.slow
 def test_a_stored_schedule_waits_for_a_process_whose_release_can_run_it(processes: Processes, tmp_path: Path) -> None:
     tree = tree_of("c158fea", tmp_path / "released")
     member = processes.node(data_dir=str(tmp_path / "d0"), force_bootstrap=True)
@@ -205,7 +196,7 @@ def test_a_stored_schedule_waits_for_a_process_whose_release_can_run_it(processe
     assert old.ask(history) == [["OK", 1]]
 
 
-@each_release(quick=FIRST_RELEASE)
+@pytest.mark.parametrize("release", joinable_releases())
 @pytest.mark.parametrize("commands_of", ["the release", "this tree"])
 def test_nodes_accept_the_command_line_and_backups_of_the_other_release(
     processes: Processes, tmp_path: Path, commands_of: str, release: str
@@ -232,7 +223,7 @@ def test_nodes_accept_the_command_line_and_backups_of_the_other_release(
     backup = str(tmp_path / "app.tar")
     tauraft("backup", backup)
     node.kill()
-    no_wait = () if typed is released else ("--hold-off", "0")  # released versions have no hold-off
+    no_wait = ("--hold-off", "0") if typed is processes or LEVELS[release] >= HOLDS_OFF else ()
     tauraft("restore", backup, *no_wait, directory="new")
     restored = typed.node(data_dir=str(processes.directory / "new"), force_bootstrap=True)
     assert restored.ask("cluster.get('typed')") == "here"

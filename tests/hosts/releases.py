@@ -34,7 +34,7 @@ from tests.cluster.release_trees import ORDERS, SOURCES, of_tree, tree_of
 from tests.hosts.callers import NAMESPACE
 from tests.hosts.network import Host, Hosts
 from tests.polling import wait_until
-from tests.released.releases import RELEASES
+from tests.released.releases import LEVELS, RELEASES
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.history import History, Known, Operation
 
@@ -51,6 +51,7 @@ class Trees(NamedTuple):
     released: Path
     today: Path
     next: Path
+    released_level: int
 
 
 def make_trees(directory: Path, release: str) -> Trees:
@@ -64,7 +65,7 @@ def make_trees(directory: Path, release: str) -> Trees:
         "0) + command.n",
         f"0) + command.n * {factor}",
     )
-    return Trees(tree_of(release, directory / "released"), ROOT, following)
+    return Trees(tree_of(release, directory / "released"), ROOT, following, LEVELS[release])
 
 
 def edit(file: Path, find: str, replace: str) -> None:
@@ -147,7 +148,8 @@ class Round:
                     self.replace(host, old)
                     self.replace(host, new)
             wait_until(lambda level=level: self._reader.ask("cluster.status().level") == level, f"level {level}")
-            if self.random.random() < 0.25:
+            # A release that has the level of this tree can still be rolled back to.
+            if self.random.random() < 0.25 and level > self._trees.released_level:
                 self._refuse(self.random.choice(hosts), old, new)
         wait_until(lambda: self._reader.ask("cluster.counter('items').get()") > NEXT_COUNTS, "one counts more")
 
@@ -311,7 +313,7 @@ def main() -> None:
             if given.calm:
                 time.sleep(10)
             else:
-                here.update(*trees)
+                here.update(trees.released, trees.today, trees.next)
             said = here.check()
         except Exception:
             failed += 1

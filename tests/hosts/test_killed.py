@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.cluster.release_trees import joinable_releases
 from tests.hosts import network
 from tests.hosts.beats import Beats
 from tests.hosts.releases import Round, make_trees
 from tests.hosts.sites import Sites
 from tests.hosts.updates import ASKED_EVERY_S, How, Updated
 from tests.hosts.zookeeper import Programs, expected
-from tests.released.releases import RELEASES
 
-pytestmark = [pytest.mark.middle, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
@@ -69,8 +69,7 @@ def test_clients_see_no_error_while_all_nodes_are_restarted_one_after_another(tm
 
 
 @pytest.mark.timeout(300)  # needs 20 s of CPU time, which takes much longer on a busy machine
-@pytest.mark.libp2p  # the releases before 0.4.0 need it
-@pytest.mark.parametrize("release", RELEASES[1:])
+@pytest.mark.parametrize("release", joinable_releases())
 def test_applications_work_while_their_members_are_updated_to_this_release_and_to_the_next(
     tmp_path: Path, release: str
 ) -> None:

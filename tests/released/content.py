@@ -1,14 +1,12 @@
 """Writes and verifies the content of the recorded data directories in this folder, using only the public API.
 
-``python content.py DIRECTORY`` runs a member that reads one instruction a line from stdin. ``make.py`` starts three
-such members.
+``member.py`` calls the functions that write. The code of every release must be able to import this module.
 """
 
 from __future__ import annotations
 
-import sys
 import threading
-import time
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
@@ -126,10 +124,10 @@ def after_the_snapshot(cluster: Any) -> None:
     kv.put("token", str(cluster.lock("nightly").acquire().token))
 
 
-def what_is_missing(cluster: Any) -> list[str]:
+def what_is_missing(cluster: Any, other_jobs: Sequence[str] = ()) -> list[str]:
     """Describe each difference between the cluster's data and what was written.
 
-    The list is empty if nothing differs.
+    The list is empty if nothing differs. ``other_jobs`` names the jobs that ``level_4_content.py`` has added.
     """
     kv, queue, schedules = cluster.kv, cluster.queue("mail"), cluster.schedules
     stats = queue.stats()
@@ -144,9 +142,10 @@ def what_is_missing(cluster: Any) -> list[str]:
         "a plugin of others": (42, acme_counter.AcmeCounter(cluster, "visits").get()),
         "the queue": ((1, 1), (stats.delayed, stats.dead)),
         "the dead item": ([("m2", "no such address")], [(item.id, item.reason) for item in queue.dead()]),
-        "jobs": (["cleanup", "yearly"], sorted(jobs)),
+        "jobs": (sorted(["cleanup", "yearly", *other_jobs]), sorted(jobs)),
         "a time zone": ("Europe/Berlin", jobs["cleanup"].timezone),
-        "cron's ledger": (["OK"], [row.state for row in schedules.history("yearly", 1)]),
+        # The recorded run is the oldest. Each New Year since the recording adds a tick.
+        "cron's ledger": (["OK"], [row.state for row in schedules.history("yearly")[-1:]]),
         "a result": (b"done", cluster.once("migration").result()),
         "a latch": (2, cluster.latch("ready", 3).info().left),
     }  # fmt: skip
@@ -159,31 +158,3 @@ def _differences(expected_and_found: dict[str, tuple[Any, Any]]) -> list[str]:
         for name, (expected, found) in expected_and_found.items()
         if found != expected
     ]
-
-
-def main() -> None:
-    import tauraft.storage.data_dir
-    from tauraft.machine.levels import NEWEST
-
-    tauraft.storage.data_dir.read_machine_id = lambda: ""  # so that any machine may open the directory
-    node = tauraft.Node(data_dir=sys.argv[1], preset="local", plugins=[acme_counter.fsm, acme_orders]).start()
-    clusters = [node.cluster(name, expect=3, session_ttl=600).start() for name in (KEPT, OTHER)]
-    print("started", flush=True)
-    for line in sys.stdin:
-        match line.strip():
-            case "before":
-                while clusters[0].status().level < NEWEST:
-                    time.sleep(0.05)
-                before_the_snapshot(clusters[0])
-                clusters[1].kv.put("other", b"1")
-            case "snapshot":
-                clusters[0].snapshot()
-            case "after":
-                after_the_snapshot(clusters[0])
-            case "last":
-                clusters[0].kv.put("last", b"1")
-        print("done", flush=True)
-
-
-if __name__ == "__main__":
-    main()

@@ -5,7 +5,7 @@ FILE, put the release's tree on the path and run:
 
     python tests/released/entries.py FILE
 
-The commands are those of all bundled plugins and of a third-party plugin. The log passes through each level that the
+The commands are those of all bundled plugins and of third-party plugins. The log passes through each level that the
 release has.
 
 Any command may get any arguments. Names are drawn from a small set. Numbers are also drawn from earlier answers, so
@@ -18,6 +18,7 @@ replicated behaviour, extend ``Story`` before you record the release.
 from __future__ import annotations
 
 import dataclasses
+import decimal
 import gzip
 import sys
 import types
@@ -37,9 +38,9 @@ from tauraft.fsm.payloads import decode_answer
 from tauraft.keys import Rank
 from tauraft.machine import levels
 from tauraft.machine.apply import Machine
-from tauraft.machine.batch import Item, encode_batch
+from tauraft.machine.batch import Item, decode_batch, encode_batch
 from tauraft.machine.registry import load_plugins
-from tauraft.machine.sessions import Outcome
+from tauraft.machine.sessions import Outcome, SessionEvent
 from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind, system
 from tauraft.protocol.delegation import CloseFor, KeepAliveFor, OpenFor, RunFor
@@ -47,16 +48,24 @@ from tauraft.protocol.system import Activate, Close, KeepAlive, Open, Retire, Se
 from tauraft_primitives.kv.messages import Delete, Put
 from tauraft_primitives.locks.messages import Acquire
 from tauraft_primitives.queues import messages as queues
-from tests.released import acme_orders
+from tests.released import acme_orders, acme_stock, level_4_scenes
 
 SECOND_NS = 1_000_000_000
 DIGEST_BYTES = 6
 RANKS = (Rank.OPERATOR, Rank.CLIENT)
 NAMES = ("a", "b", "c/1", "c/2", "")
+# No command begins the hold-off of a restored cluster. In these logs, an entry with this proposer stands for that step.
+RESTORER = "restorer"
 
 
 def new_machine() -> Machine:
-    return Machine(load_plugins([acme_orders]))
+    return Machine(load_plugins([acme_orders, acme_stock]))
+
+
+def apply(machine: Machine, data: bytes) -> tuple[Sequence[Outcome], Sequence[SessionEvent]]:
+    if decode_batch(data).proposer == RESTORER:
+        machine.hold_off(15 * SECOND_NS)
+    return machine.apply(Entry(machine.applied_index + 1, 1, EntryKind.BATCH, data))
 
 
 class Digests(NamedTuple):
@@ -78,8 +87,9 @@ def digests_of(machine: Machine, outcomes: Sequence[Outcome]) -> Digests:
 
 def play(machine: Machine, entries: list[bytes]) -> Iterator[tuple[Digests, Sequence[Outcome]]]:
     """Apply the entries, and yield the digests and the answers after each one."""
-    for index, data in enumerate(entries, 1):
-        outcomes, _ = machine.apply(Entry(index, 1, EntryKind.BATCH, data))
+    for data in entries:
+        with decimal.localcontext(prec=5):  # the application's settings must not reach a handler
+            outcomes, _ = apply(machine, data)
         yield digests_of(machine, outcomes), outcomes
 
 
@@ -107,14 +117,12 @@ class Story:
         self.delegated: list[RunFor] = []
         self.sent: dict[tuple[int, int], Command[Any]] = {}
         kinds = [kind for (fsm, _), kind in sorted(self.registry._messages.items()) if fsm != SYSTEM]
-        self.commands = [kind for kind in kinds if issubclass(kind, Command)]
+        self.commands = [kind for kind in kinds if issubclass(kind, Command) and kind.fsm != acme_stock.STOCK]
         self.commands += [kind for kind in self.commands if kind.fsm == acme_orders.ORDERS] * 3
 
     def run(self, count: int) -> None:
         """Commit about ``count`` entries at each level."""
-        self.commit(
-            [self.system(Activate(name, version, digest)) for name, version, digest in self.registry.supported()]
-        )
+        self.propose(*(Activate(*one) for one in self.registry.supported() if one[0] != acme_stock.STOCK))
         for level in range(levels.OLDEST, levels.NEWEST + 1):
             self.commit([self.system(Activate(SYSTEM, level, levels.DIGEST))])
             self.run_random(count // 2)
@@ -126,6 +134,9 @@ class Story:
                 self.wait_for_callers()
                 self.finish_items()
                 self.fill_the_quota()
+            if level == 4:
+                for scene in level_4_scenes.SCENES:
+                    scene(self)
             self.run_random(count // 2)
         self.commit([self.system(Retire(acme_orders.ORDERS))])
         self.run_random(50)
@@ -242,6 +253,9 @@ class Story:
         self.now_ns += seconds * SECOND_NS
         self.wall_ns += seconds * SECOND_NS
         self.propose(Tick())
+
+    def restore(self) -> None:
+        self.commit([self.system(Tick())], RESTORER)
 
     def open(self) -> int:
         self.propose(Open(b"scene %d" % len(self.entries), b"", 200 * SECOND_NS, "peer", "scene", 1, None))
@@ -385,10 +399,10 @@ class Story:
             return random.choice(known.get(name, NAMES))
         raise TypeError(f"nothing is known to give for {hint}")
 
-    def commit(self, items: list[Item]) -> Sequence[Outcome]:
-        data = encode_batch(self.now_ns, self.wall_ns, "leader", items)
+    def commit(self, items: list[Item], proposer: str = "leader") -> Sequence[Outcome]:
+        data = encode_batch(self.now_ns, self.wall_ns, proposer, items)
         self.entries.append(data)
-        outcomes, events = self.machine.apply(Entry(len(self.entries), 1, EntryKind.BATCH, data))
+        outcomes, events = apply(self.machine, data)
         self.digests.append(digests_of(self.machine, outcomes))
         for event in events:
             if event.kind == "opened" and len(event.nonce) < 64:  # only a detached session has such a long nonce

@@ -1,18 +1,23 @@
 """Records the data directories of three members that run a released commit: python -m tests.released.make COMMIT
 
 The commit is extracted from git, and runs with the libraries of the current environment. The last member is killed
-first, so it lacks the last write. All members are killed with SIGKILL while locks are held and a queue item is claimed.
+first, so it lacks the last write. All members are killed with SIGKILL while locks are held, a queue item is claimed
+and a plugin is being migrated. The archive also has the cluster's automatic backups. The commit must have level 4 or higher.
 """
 
 from __future__ import annotations
 
+import io
 import os
 import subprocess
 import sys
 import tarfile
 import tempfile
 import tomllib
+from contextlib import ExitStack
 from pathlib import Path
+
+from tests.released.level_4_content import CRONTAB
 
 ROOT = Path(__file__).parents[2]
 HERE = Path(__file__).parent
@@ -41,33 +46,77 @@ def tell(member: subprocess.Popen[str], word: str) -> None:
     assert member.stdout.readline() == "done\n", word
 
 
+class Recording:
+    """The processes that run the release in ``directory``. ``stack`` kills them when it exits."""
+
+    def __init__(self, commit: str, directory: Path, stack: ExitStack) -> None:
+        self._directory, self._stack = directory, stack
+        self._environment = release(commit, directory / "release")
+
+    def write_data(self) -> None:
+        """Fill the directories. Only the second member's snapshot is taken during the migration."""
+        first, second, third = self._members([2, 2, 1])
+        tell(first, "before")
+        (self._directory / "billing").write_text(CRONTAB)
+        crontab = self._start("-m", "tauraft", "-n", "/raft/kept", "--data-dir", "d0", "cron", "run", "billing")
+        tell(first, "jobs")
+        crontab.terminate()
+        crontab.wait(60)
+        tell(first, "snapshot")
+        tell(first, "after")
+        kill(third)
+        third = self._member(2, 2, "stay")  # now all members have version 2, so the migration begins
+        tell(second, "migrating")
+        kill(third)
+        tell(second, "snapshot")
+        tell(first, "last")
+        tell(first, "migrating")
+        kill(first, second)
+
+    def write_backups(self) -> None:
+        """Restart the members with backups, and let them leave, so that the last one marks the cluster as stopped."""
+        for member in self._members([2, 2, 2], "leave"):
+            member.communicate(timeout=60)
+            assert member.returncode == 0
+
+    def _members(self, stock_versions: list[int], on_close: str = "stay") -> list[subprocess.Popen[str]]:
+        members = [self._member(number, version, on_close) for number, version in enumerate(stock_versions)]
+        for member in members:
+            assert member.stdout is not None and member.stdout.readline() == "started\n"
+        return members
+
+    def _member(self, number: int, stock_version: int, on_close: str) -> subprocess.Popen[str]:
+        return self._start(HERE / "member.py", self._directory / f"d{number}", str(stock_version), on_close)
+
+    def _start(self, *arguments: str | Path) -> subprocess.Popen[str]:
+        process = subprocess.Popen(
+            [sys.executable, *arguments],
+            cwd=self._directory, env=self._environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+        )  # fmt: skip
+        self._stack.callback(kill, process)
+        return process
+
+
+def kill(*processes: subprocess.Popen[str]) -> None:
+    for process in processes:
+        process.kill()
+    for process in processes:
+        process.wait()
+
+
 def main(commit: str) -> None:
-    with tempfile.TemporaryDirectory() as directory:
-        environment = release(commit, Path(directory, "release"))
-        members = [
-            subprocess.Popen(
-                [sys.executable, HERE / "content.py", f"{directory}/d{number}"],
-                env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-            )
-            for number in range(3)
-        ]  # fmt: skip
-        try:
-            for member in members:
-                assert member.stdout is not None and member.stdout.readline() == "started\n"
-            tell(members[0], "before")
-            for member in members[:2]:
-                tell(member, "snapshot")
-            tell(members[0], "after")
-            members[2].kill()
-            members[2].wait()
-            tell(members[0], "last")
-        finally:
-            for member in members:
-                member.kill()
-                member.wait()
-        with tarfile.open(HERE / f"{commit}.tar.gz", "w:gz") as archive:
-            for number in range(3):
-                archive.add(f"{directory}/d{number}", f"d{number}", filter=_without_sockets)
+    packed = io.BytesIO()
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        archive = stack.enter_context(tarfile.open(fileobj=packed, mode="w:gz"))
+        (directory / "backups").mkdir()
+        recording = Recording(commit, directory, stack)
+        recording.write_data()
+        for name in ("d0", "d1", "d2"):
+            archive.add(directory / name, name, filter=_without_sockets)
+        recording.write_backups()
+        archive.add(directory / "backups", "backups", filter=_without_sockets)
+    (HERE / f"{commit}.tar.gz").write_bytes(packed.getvalue())
 
 
 def _without_sockets(info: tarfile.TarInfo) -> tarfile.TarInfo | None:

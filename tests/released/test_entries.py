@@ -20,6 +20,10 @@ ADDED = {
         "Describe", "ForgetMember", "quota-exceeded", "detached-session-gone", "detached-wait-timed-out",
         "request-id-reused",
     },
+    4: {
+        "NoteAbsence", "RevokeSession", "EvictHistory", "TryVersion", "Relabel", "EndDelay", "AckMany", "Supervise",
+        "AwaitCancel", "Stopped", "AwaitFailure", "Reported", "job-changed",
+    },
 }  # fmt: skip
 
 

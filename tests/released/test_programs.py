@@ -18,7 +18,7 @@ from tests.docs.pages import snippets
 from tests.released.releases import PLACE, RELEASES, ROOT, differences
 from tools.release import PACKAGES, declare
 
-pytestmark = [pytest.mark.middle, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 TODAY = os.pathsep.join(str(ROOT / folder) for folder in PACKAGES)
 
 
@@ -28,7 +28,8 @@ def unpacked(release: str, where: Path) -> Path:
     return where
 
 
-@pytest.fixture(params=RELEASES)
+# The newest release has nothing to run until a page changes, so CI runs the one before it too.
+@pytest.fixture(params=[*(pytest.param(old, marks=pytest.mark.soak) for old in RELEASES[:-2]), *RELEASES[-2:]])
 def trees(request: pytest.FixtureRequest, tmp_path: Path) -> list[Path]:
     """The tree of a release, followed by those of all later releases and by the working tree."""
     releases = RELEASES[RELEASES.index(request.param) :]
@@ -90,9 +91,10 @@ def test_pages_and_examples_of_a_release_run(trees: list[Path]) -> None:
     tests += [str(file.relative_to(tree)) for file in chosen]
     if tests:
         # The recorded tests use fixtures that reach into tauraft's internals, so these must be the current ones.
-        for name in ("conftest.py", "async_tests.py"):
-            shutil.copy(ROOT / "tests" / name, tree / "tests")
-        run(tests, tree)
+        for module in (ROOT / "tests").glob("*.py"):
+            if not (tree / "tests" / module.name).exists():
+                shutil.copy(module, tree / "tests")
+        run(tests, tree)  # the release's own pyproject.toml registers its markers, and no marker is deselected
 
 
 def test_a_plugin_written_for_a_release_passes_its_own_tests(trees: list[Path]) -> None:

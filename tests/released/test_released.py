@@ -14,39 +14,73 @@ import subprocess
 import sys
 import tarfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 
+from tauraft.config import cluster_options
 from tauraft.machine.levels import NEWEST
 from tauraft.node.first_release import ARCHIVE
+from tauraft.node.new_cluster import read_disk, stopped_node
 from tests.cluster.harness import ROOT, Processes, Worker, WorkerError
 from tests.polling import wait_until
-from tests.released.releases import RELEASES
+from tests.released import acme_orders, acme_stock
+from tests.released.level_4_content import ARTICLES, CRONTAB, JOBS, RUNS
+from tests.released.releases import LEVELS, RELEASES
 from tools.quick_python import run
 
-pytestmark = pytest.mark.middle
 HERE = Path(__file__).parent
 KEPT, OTHER = "/raft/kept", "/raft/Other_1"
 NO_WAIT = "--hold-off", "0"  # the programs of the recorded clusters have ended
 WHAT_IS_MISSING = "__import__('tests.released.content', fromlist=['']).what_is_missing(cluster)"
 WRONG_ORDERS = "__import__('tests.released.content', fromlist=['']).wrong_orders(cluster, {!r})"
+WHAT_IS_MISSING_AT_LEVEL_4 = WHAT_IS_MISSING.replace("(cluster)", f"(cluster, {list(JOBS)})")
+LEVEL_4 = "__import__('tests.released.level_4_content', fromlist=[''])"
+from_level_4 = pytest.mark.parametrize("release", [release for release in RELEASES if LEVELS[release] >= 4])
+Opened = Callable[[str], tuple[Processes, list[Worker]]]
 
 
 @pytest.fixture
 def processes(tmp_path: Path) -> Iterator[Processes]:
-    """Provide processes in which the plugin that the recorded clusters ran is installed as a third-party package."""
-    started = Processes(tmp_path)
-    installed = tmp_path / "site" / "acme_counter-1.dist-info"
+    started = with_counter(tmp_path)
+    yield started
+    started.end()
+
+
+@pytest.fixture(scope="module")
+def opened(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Opened]:
+    """Provide a function that starts the three members of a release once, for all tests that only add to their data."""
+
+    @cache
+    def start(release: str) -> tuple[Processes, list[Worker]]:
+        processes = with_counter(tmp_path_factory.mktemp(release))
+        stack.callback(processes.end)
+        unpack(release, processes.directory)
+        install_plugins(processes, release)
+        members = [begin(processes, number) for number in range(3)]
+        for member in members:
+            member.answer(60)
+        return processes, members
+
+    with ExitStack() as stack:
+        yield start
+
+
+def with_counter(directory: Path) -> Processes:
+    """Return processes in which the plugin that the recorded clusters ran is installed as a third-party package."""
+    started = Processes(directory)
+    installed = directory / "site" / "acme_counter-1.dist-info"
     installed.mkdir(parents=True)
     (installed / "METADATA").write_text("Metadata-Version: 2.1\nName: acme-counter\nVersion: 1\n")
     (installed / "entry_points.txt").write_text("[tauraft]\nacme_counter = acme_counter.fsm\n")
     paths = [started.environment["PYTHONPATH"], str(installed.parent), str(ROOT / "examples/acme_counter/v1/src")]
     started.environment["PYTHONPATH"] = ":".join(paths)
-    yield started
-    started.end()
+    return started
 
 
 def unpack(commit: str, directory: Path) -> None:
@@ -73,22 +107,20 @@ def content_of(folder: Path) -> dict[str, str]:
     return {str(path.relative_to(folder)): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
-def install_orders(processes: Processes) -> None:
+def install_plugins(processes: Processes, release: str) -> None:
     with open(processes.directory / "site" / "acme_counter-1.dist-info" / "entry_points.txt", "a") as entry_points:
-        entry_points.write("acme_orders = tests.released.acme_orders\n")
+        for name, level in (("acme_orders", 2), ("acme_stock", 4)):
+            if LEVELS[release] >= level:
+                entry_points.write(f"{name} = tests.released.{name}\n")
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("release", RELEASES[1:])
-def test_three_members_start_from_a_releases_data_directories_with_all_data(processes: Processes, release: str) -> None:
-    unpack(release, processes.directory)
+def test_three_members_start_from_a_releases_data_directories_with_all_data(opened: Opened, release: str) -> None:
+    _, members = opened(release)
     has_orders = release != "26de0d3"
-    if has_orders:
-        install_orders(processes)
-    members = [begin(processes, number) for number in range(3)]
     for member in members:
-        member.answer(60)
-    for member in members:
-        assert member.ask(WHAT_IS_MISSING) == []
+        assert member.ask(WHAT_IS_MISSING_AT_LEVEL_4 if LEVELS[release] >= 4 else WHAT_IS_MISSING) == []
         assert member.ask("len(cluster.members())") == 3
     wait_until(lambda: members[0].ask("cluster.status().level") == NEWEST, "the cluster reaches the newest level")
     if has_orders:
@@ -97,6 +129,58 @@ def test_three_members_start_from_a_releases_data_directories_with_all_data(proc
         assert members[0].ask("cluster.sql('SELECT count(*) FROM acme_orders_orders')[0][0]") == 8
     token = int(members[0].ask("cluster.kv.get('token').value.decode()"))
     assert members[1].ask("cluster.lock('another').acquire().token") > token
+
+
+@from_level_4
+def test_a_plugins_migration_is_under_way_in_the_recorded_data(tmp_path: Path, release: str) -> None:
+    """If this fails for a new recording, the members were killed too late. Record the directories again."""
+    unpack(release, tmp_path)
+    for name in ("d0", "d1"):
+        options = cluster_options(KEPT, {"data_dir": tmp_path / name, "plugins": [acme_orders, acme_stock]})
+        with stopped_node(options) as node:
+            machine = trio.run(read_disk, node, options, ["acme.counter"]).machine
+        migration = machine.system.migrations[acme_stock.STOCK]
+        assert migration.postponed is None
+        assert 0 < migration.done < migration.total == ARTICLES
+
+
+@pytest.mark.alone
+@from_level_4
+def test_a_plugins_migration_that_a_release_began_finishes_with_all_rows(opened: Opened, release: str) -> None:
+    _, members = opened(release)
+    for member in members:
+        assert member.ask(f"{LEVEL_4}.wrong_shelves(cluster)") == []
+        assert "differ" not in member.errors
+
+
+@pytest.mark.alone
+@from_level_4
+def test_the_stored_schedules_of_a_release_are_intact_and_fall_due(opened: Opened, release: str) -> None:
+    began_s = time.time()
+    _, members = opened(release)
+    assert [member.ask(f"{LEVEL_4}.wrong_jobs(cluster)") for member in members] == [[], [], []]
+    assert members[0].ask(f"{LEVEL_4}.next_reminder(cluster, {began_s})") == {"user": 9}
+
+
+@pytest.mark.alone
+@from_level_4
+def test_a_crontab_continues_the_jobs_that_it_had_in_a_release(opened: Opened, release: str) -> None:
+    processes, members = opened(release)
+    (processes.directory / "billing").write_text(CRONTAB)
+    processes.start(["-m", "tauraft", "-n", KEPT, "--data-dir", "d0", "cron", "run", "billing"])
+    assert members[0].ask(f"{LEVEL_4}.run_the_crontab(cluster)") == RUNS
+    assert members[0].ask(f"{LEVEL_4}.wrong_jobs(cluster)") == []
+
+
+@from_level_4
+def test_a_new_node_restores_all_data_from_a_releases_automatic_backups(processes: Processes, release: str) -> None:
+    unpack(release, processes.directory)
+    install_plugins(processes, release)
+    node = processes.node(KEPT, data_dir="new", backup_url=str(processes.directory / "backups"), expect=1)
+    assert node.ask(WHAT_IS_MISSING_AT_LEVEL_4) == []
+    assert [node.ask(WRONG_ORDERS.format(where)) for where in ("snapshot", "log")] == [[], []]
+    assert node.ask(f"{LEVEL_4}.wrong_jobs(cluster) + {LEVEL_4}.wrong_shelves(cluster)") == []
+    assert node.ask("cluster.kv.get('goes')") is None  # its session has ended
 
 
 def test_data_of_the_first_release_is_migrated_by_the_command_that_the_error_names(processes: Processes) -> None:
@@ -133,6 +217,7 @@ def test_data_of_the_first_release_is_migrated_by_the_command_that_the_error_nam
     assert first.ask("len(cluster.members())") == 2
 
 
+@pytest.mark.slow
 def test_a_migration_that_is_killed_at_any_moment_can_be_run_again(processes: Processes) -> None:
     """The data directory has a second namespace that is not migrated yet. It must stay untouched."""
     unpack("816798e", processes.directory)
@@ -168,6 +253,7 @@ def tauraft_fsms():
 """
 
 
+@pytest.mark.slow
 def test_the_old_releases_subprocess_exits_when_its_migration_is_killed(processes: Processes) -> None:
     """Otherwise the orphaned subprocess would write into the folder that the next attempt removes and fills again."""
     unpack("816798e", processes.directory)
@@ -183,6 +269,7 @@ def test_the_old_releases_subprocess_exits_when_its_migration_is_killed(processe
     assert "old_data" in tauraft(processes, 0, "migrate", "--yes", *NO_WAIT)
 
 
+@pytest.mark.slow
 def test_migrate_reads_snapshots_from_a_separate_snapshot_dir(processes: Processes) -> None:
     """A node that ran with ``snapshot_dir`` has only the tail of its log in the data directory, and no snapshot."""
     unpack("816798e", processes.directory)
@@ -212,6 +299,7 @@ def test_migrate_reads_snapshots_from_a_separate_snapshot_dir(processes: Process
     assert again == found
 
 
+@pytest.mark.slow
 def test_a_plugin_whose_annotations_are_lazy_is_migrated(processes: Processes) -> None:
     """Since Python 3.14, annotations are lazy unless the module imports ``annotations`` from ``__future__``."""
     unpack("816798e", processes.directory)
@@ -225,6 +313,7 @@ def test_a_plugin_whose_annotations_are_lazy_is_migrated(processes: Processes) -
     assert member.ask(WHAT_IS_MISSING) == []
 
 
+@pytest.mark.slow
 def test_a_migration_reports_the_commands_that_an_edited_plugin_fails(processes: Processes) -> None:
     unpack("816798e", processes.directory)
     assert tauraft(processes, 0, "migrate", "--dry-run")["warnings"] == []
@@ -235,6 +324,7 @@ def test_a_migration_reports_the_commands_that_an_edited_plugin_fails(processes:
     assert "acme.counter/Add (2 in entries" in tauraft(processes, 0, "migrate", "--yes", *NO_WAIT)["warnings"][0]
 
 
+@pytest.mark.slow
 def test_a_plugin_that_is_missing_is_named_and_nothing_is_changed(processes: Processes) -> None:
     unpack("816798e", processes.directory)
     before = content_of(processes.directory / "d1" / "raft-kept")

@@ -33,7 +33,7 @@ def test_the_recorded_public_api_lists_every_name_that_docs_and_examples_import(
     assert imported - recorded - set(MODULES) == set()
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_public_names_and_signatures_of_each_release_remain_compatible() -> None:
     today = surface()
     found, known = {}, {}
