@@ -8,6 +8,8 @@ It writes these files to ``tests/released/COMMIT``:
 - ``entries.gz`` has a log, and the meaning of its entries (see ``tests/released/entries.py``).
 
 The files are generated from the commit in git, so the tests themselves do not need the git history.
+
+A release that is not recorded yet must first pass ``make soak``, which this command runs in a temporary clone of it.
 """
 
 from __future__ import annotations
@@ -35,9 +37,12 @@ PROGRAMS: Final = (
 LEFT_OUT: Final = (
     "docs/_ext/", "docs/conf.py", "docs/decisions/", "docs/internals/", "docs/pictures/", "examples/deploy/",
     "tests/examples/test_acme_counter.py", "tests/examples/test_acme_tickets.py", "tests/examples/test_deploy.py",
+    "tests/examples/deployment_files.py", "tests/examples/test_cron_alerts.py",
 )  # fmt: skip
 SUFFIXES: Final = (".md", ".py", ".toml")
 PACKAGES: Final = ("", "plugins", "primitives", "integrations")
+# These variables could make `make soak` leave out tests, ignore failures, or test other code than the clone's.
+NOT_INHERITED: Final = ("ARGS", "GNUMAKEFLAGS", "MAKEFLAGS", "PYTEST_ADDOPTS", "PYTHONPATH")
 DESCRIBE: Final = """
 import json, sys
 from tauraft.http.contributions import endpoints_of
@@ -51,6 +56,8 @@ def keep(commit: str) -> Path:
     short = _git("rev-parse", "--short=7", f"{commit}^{{commit}}").decode().strip()
     place = RELEASED / short
     is_new = not (place / "surface.txt").exists()
+    if is_new:
+        _soak(short)
     place.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as directory:
         tree = Path(directory)
@@ -87,6 +94,20 @@ def declare(package: Path, where: Path) -> None:
     for group, points in project["entry-points"].items():
         lines += [f"[{group}]", *(f"{name} = {place}" for name, place in points.items())]
     (metadata / "entry_points.txt").write_text("\n".join(lines), encoding="utf-8")
+
+
+def _soak(commit: str) -> None:
+    """Run ``make soak`` in a clone of the commit, and exit if it fails. The tests need the clone's history."""
+    environment = {name: value for name, value in os.environ.items() if name not in NOT_INHERITED}
+    with tempfile.TemporaryDirectory() as clone:
+        _git("clone", "--quiet", "--no-checkout", ".", clone)
+        _git("-C", clone, "checkout", "--quiet", "--detach", commit)
+        status = subprocess.run(["make", "soak"], cwd=clone, env=environment, check=False).returncode
+    if status:
+        sys.exit(
+            f"a release must pass `make soak`, but it exited with status {status} at {commit}; nothing was recorded. "
+            "Fix the failure, and release the commit that has the fix"
+        )
 
 
 def _packed(tree: Path) -> bytes:
