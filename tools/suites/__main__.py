@@ -7,16 +7,19 @@ The library and its test dependencies are installed in a separate virtual enviro
 to a folder in the temporary directory. The tests come from the library's source distribution or wheel.
 
 ``tools/suites/known.py`` pins each library's version, and lists the tests that do not apply to tauraft. Those tests are
-skipped, and the output gives the reasons. A skip pattern that matches no test is an error.
+skipped, and the output gives the reasons. It also names the tests that depend on timing. Only those are repeated if they
+fail, and the output shows each repetition. A pattern that matches no test is an error.
+
+Several suites can run at the same time if each has its own ``--work`` folder.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-import shutil
 import subprocess
 import sys
+import tarfile
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -28,18 +31,22 @@ from tools.suites.known import SUITES, Suite
 ROOT = Path(__file__).parent.parent.parent
 NODES = 3
 FORMING_S = 60.0
+# pip reads a source distribution's metadata with its build backend. uv installs the backends much faster than pip would.
+SOURCE_TOOLS = ("pip", "setuptools", "hatchling", "hatch-vcs")
 
 
 def install(suite: Suite, work: Path) -> Path:
     """Install tauraft, the library and its test dependencies in a virtual environment. Return its ``bin`` folder."""
     programs = work / "venv" / "bin"
+    uv = [sys.executable, "-m", "uv", "--quiet"]
     if not programs.exists():
-        subprocess.run([sys.executable, "-m", "venv", work / "venv"], check=True)
+        subprocess.run([*uv, "venv", "--no-project", "--python", sys.executable, work / "venv"], check=True)
     wanted = [f"{suite.library}=={suite.version}", "pytest", "pytest-rerunfailures", "pytest-timeout", *suite.needs]
+    if suite.folders:
+        wanted += SOURCE_TOOLS
     said = work / "installed"
     if not said.exists() or said.read_text() != "\n".join(wanted):
-        uv = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--python", programs / "python"]
-        subprocess.run([*uv, "--editable", ROOT, *wanted], check=True)
+        subprocess.run([*uv, "pip", "install", "--python", programs / "python", "-e", ROOT, *wanted], check=True)
         said.write_text("\n".join(wanted))
     return programs
 
@@ -54,15 +61,16 @@ def tests_of(suite: Suite, work: Path, programs: Path) -> Path:
         with tempfile.TemporaryDirectory(dir=work) as fetched:
             source = suite.source or f"{suite.library}=={suite.version}"
             pip = [programs / "python", "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--no-deps"]
-            # Ask for the source of this package only, so that its build dependencies can still come as wheels.
-            only_source = ["--no-binary", source.partition("==")[0], "--ignore-requires-python"]
+            only_source = ["--no-binary", ":all:", "--no-build-isolation", "--ignore-requires-python"]
             subprocess.run([*pip, *only_source, "--dest", fetched, source], check=True)
             (packed,) = Path(fetched).glob("*.tar.gz")
-            shutil.unpack_archive(packed, fetched)
-            (unpacked,) = (path for path in Path(fetched).iterdir() if path.is_dir())
+            top = packed.name.removesuffix(".tar.gz")
+            wanted = tuple(f"{top}/{name}/" for name in suite.folders)
+            with tarfile.open(packed) as archive:
+                archive.extractall(fetched, (one for one in archive if one.name.startswith(wanted)), filter="data")
             folder.mkdir()
             for name in suite.folders:
-                shutil.move(unpacked / name, folder / Path(name).name)
+                Path(fetched, top, name).rename(folder / Path(name).name)
     return folder
 
 
@@ -91,15 +99,16 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("suite", choices=sorted(SUITES))
     parser.add_argument("--work", type=Path, default=Path(tempfile.gettempdir()) / "tauraft-suites")
     asked, rest = parser.parse_known_args(arguments)
-    suite, work = SUITES[asked.suite], asked.work
-    work.mkdir(exist_ok=True)
+    suite, work = SUITES[asked.suite], asked.work.resolve()
+    work.mkdir(parents=True, exist_ok=True)
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise every process compiles every module again
     programs = install(suite, work)
     folder = tests_of(suite, work, programs)
     with tempfile.TemporaryDirectory(dir=work) as name:
         run = Path(name)
         environment = {
             **{key: value for key, value in os.environ.items() if not key.startswith("TAURAFT_")},
-            "TAURAFT_STATE_DIR": str(run),
+            "TAURAFT_STATE_DIR": str(run),  # the nodes discover each other here, and so find no node of another run
             "PYTHONPATH": os.pathsep.join(map(str, (folder, ROOT))),
             "SUITE": asked.suite,
         }

@@ -3,6 +3,7 @@
 import os
 
 SECRET_KEY = "suite"
+TEST_RUNNER = "tools.suites.known_runner.Runner"
 TAURAFT = os.environ["SUITE_URI"]
 INSTALLED_APPS = ["tauraft_integrations.django", "cache" if os.environ["SUITE"] == "django" else "django_tasks"]
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"

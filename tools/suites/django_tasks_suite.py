@@ -7,11 +7,8 @@ On Django 5.2, the package ``django-tasks`` provides the task modules. This modu
 """
 
 import logging
-import os
-import re
 import sys
 from importlib import import_module
-from unittest import skip
 
 import django
 
@@ -29,7 +26,6 @@ if django.VERSION < (6, 0):
 from django.tasks.backends import dummy, immediate
 
 from tauraft_integrations.django.tasks import TauraftBackend
-from tools.suites.known import SUITES
 
 
 class Keeping(TauraftBackend):
@@ -71,16 +67,3 @@ CASES = (
     DummyBackendTestCase, DummyBackendTransactionTestCase, ImmediateBackendTestCase,
     ImmediateBackendTransactionTestCase, TaskTestCase,
 )  # fmt: skip
-
-
-def leave_out(pattern, reason):
-    found = [(case, name) for case in CASES for name in dir(case) if re.search(pattern, f"{case.__name__}.{name}")]
-    if not found:
-        raise LookupError(f"left_out names {pattern!r}, and there is no such test any more")
-    for case, name in found:
-        print(f"{case.__name__}.{name} is left out: {reason}")
-        setattr(case, name, skip(reason)(getattr(case, name)))
-
-
-for one in SUITES[os.environ["SUITE"]].left_out.items():
-    leave_out(*one)
