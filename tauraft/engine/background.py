@@ -371,7 +371,7 @@ def _as_anyio_worker(loop: object, scope: object) -> ExitStack:
     If anyio's internals have changed, only calls of ``anyio.from_thread`` without a token fail.
     """
     stack = ExitStack()
-    with suppress(ImportError, TypeError):
+    with suppress(ImportError, AttributeError, TypeError):
         from anyio._core._eventloop import claim_worker_thread, get_async_backend, threadlocals
 
         stack.enter_context(claim_worker_thread(get_async_backend("asyncio"), loop))

@@ -36,13 +36,26 @@ def find_untrack(python_api: Any) -> Callable[[Any], None]:
     return function  # type: ignore[no-any-return]
 
 
+def _has_known_layout(kind: Callable[[], Any]) -> bool:
+    """Return whether the private parts of ``kind``, a class like ``SortedDict``, work as this module expects."""
+    try:
+        rows = kind()
+        rows._list.add(2)
+        rows._list.update([3, 1])
+        dict.update(rows, {2: "b", 3: "c", 1: "a"})
+        (keys,) = rows._list._lists
+        return type(keys) is list and keys == [1, 2, 3] and list(rows.items()) == [(1, "a"), (2, "b"), (3, "c")]
+    except Exception:
+        return False
+
+
 # Call this only on containers that the collector can track. Other objects have no GC header to update.
 untrack: Final = find_untrack(ctypes.pythonapi)
 # Hiding raises one of these when the stack is nearly used up. ctypes turns a RecursionError into an ArgumentError.
 STACK_ERRORS: Final = (RecursionError, ctypes.ArgumentError)
 # A map with at least this many rows is hidden. That needs its sorted list of keys, which is private to
-# ``sortedcontainers``, so no map counts as large if a later version lacks the list.
-LARGE_MAP_ROWS: Final = 5_000 if hasattr(SortedDict(), "_list") else sys.maxsize
+# ``sortedcontainers``, so no map counts as large if a later version keeps its keys differently.
+LARGE_MAP_ROWS: Final = 5_000 if _has_known_layout(SortedDict) else sys.maxsize
 # The collector tracks these scalars: UUID always, and Decimal from Python 3.13 on. They are known by name, because
 # importing their modules would slow down every start.
 _TRACKED_SCALARS: Final = frozenset({"UUID", "Decimal"})

@@ -33,6 +33,7 @@ from tauraft.core import Member
 from tauraft.errors import TauraftError
 from tauraft.fsm import Command, Message, Query
 from tauraft.fsm.payloads import decode_answer, encode_message
+from tauraft.logs import get_logger
 from tauraft.machine import Machine, MemoryRow, Registry, levels
 from tauraft.node.assembly import Assembly, assemble
 from tauraft.node.backups.storage import BackupStorage
@@ -688,7 +689,10 @@ Story = Callable[[World], Awaitable[None]]
 
 
 def _runner() -> Any:
-    """Return trio's private runner. Its run queue is the only way to pause a subset of the tasks."""
+    """Return trio's private runner. Its run queue is the only way to pause a subset of the tasks.
+
+    Only tauraft's own tests pause nodes. ``tauraft.testing`` must not need this function, because it has no fallback.
+    """
     from trio._core import _run
 
     return _run.GLOBAL_RUN_CONTEXT.runner
@@ -733,15 +737,27 @@ class _Draws(local):
         self.seed, self.shuffle, self.random, self.uniform = random.seed, random.shuffle, random.random, random.uniform
 
 
+def _scheduler() -> Any:
+    """Return the private module that has trio's switch for deterministic scheduling, or None if there is no switch."""
+    module = getattr(getattr(trio, "_core", None), "_run", None)
+    return module if hasattr(module, "_ALLOW_DETERMINISTIC_SCHEDULING") and hasattr(module, "_r") else None
+
+
 @contextmanager
 def deterministic_scheduling(seed: int) -> Iterator[None]:
     """Make trio schedule tasks in an order that depends only on ``seed``. This affects the whole process.
 
-    It uses a private switch that trio keeps for its own tests. Without it, two runs with the same seed would differ.
+    It uses a private switch that trio keeps for its own tests. If trio lacks the switch, this logs a warning, and the
+    tasks run in trio's usual random order.
     """
-    from trio._core import _run
-
-    scheduler: Any = _run
+    scheduler = _scheduler()
+    if scheduler is None:
+        get_logger("tauraft.testing").warning(
+            "tauraft cannot control the order of tasks in this version of trio, so simulations with the same seed may "
+            "differ; upgrade tauraft or install an older trio to make them repeatable"
+        )
+        yield
+        return
     before = scheduler._ALLOW_DETERMINISTIC_SCHEDULING, scheduler._r
     scheduler._ALLOW_DETERMINISTIC_SCHEDULING = True
     scheduler._r = _Draws(seed)
@@ -753,10 +769,8 @@ def deterministic_scheduling(seed: int) -> Iterator[None]:
 
 def reseed_scheduling(seed: int) -> None:
     """Reset the scheduler's random generator. Call this inside ``deterministic_scheduling``."""
-    from trio._core import _run
-
-    scheduler: Any = _run
-    scheduler._r.seed(seed)
+    if (scheduler := _scheduler()) is not None:
+        scheduler._r.seed(seed)
 
 
 def run_world(seed: int, story: Story, *, replicas: int = 3) -> None:

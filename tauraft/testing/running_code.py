@@ -10,6 +10,7 @@ event or a queue. After that, time passes without it until it has waited for the
 
 from __future__ import annotations
 
+import inspect
 import math
 import sys
 import threading
@@ -35,7 +36,10 @@ WAKE_S: Final = 0.02  # how long code that the test has just released may take t
 # Code that has waited for the cluster for this much simulated time gets its full limits again. An ordinary call is
 # shorter, so a loop of calls cannot hold time back for ever.
 RESTED_S: Final = 0.5
-_ASYNC_WAITS: Final = frozenset({"asyncio.locks", "asyncio.queues", "trio._sync", "trio._channel"})
+# These modules define events, locks and queues. The names of trio's modules are private, so its methods supply them.
+_ASYNC_WAITS: Final = frozenset({"asyncio.locks", "asyncio.queues"}) | {
+    inspect.unwrap(wait).__globals__["__name__"] for wait in (trio.Event.wait, trio.MemoryReceiveChannel.receive)
+}
 
 Place: TypeAlias = tuple[tuple[CodeType, int], ...]
 

@@ -23,7 +23,10 @@ from tauraft.replica.turn_loop import TurnLoop
 from tauraft.transport.sockets import close_socket
 from tests.async_tests import async_fixture
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "eventfd"), reason="there is no epoll: tasks do it")
+pytestmark = [
+    pytest.mark.dependency_internals,
+    pytest.mark.skipif(not hasattr(os, "eventfd"), reason="there is no epoll: tasks do it"),
+]
 
 
 @async_fixture

@@ -57,7 +57,7 @@ def stubborn_at_first(pid_file: Path) -> Any:
 # ---- child processes ----
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize(("stop", "state"), [("cancel", "LOST"), ("timeout", "FAILED")])
 def test_the_next_run_begins_only_after_a_stopped_child_process_has_ended(stop, state, tmp_path, monkeypatch):
     """Covers: SAFETY 59."""
@@ -77,7 +77,7 @@ def test_the_next_run_begins_only_after_a_stopped_child_process_has_ended(stop, 
         assert states(cluster) == ["OK", state]
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [Begin, Supervise, "start"], ids=["Begin", "Supervise", "start"])
 def test_a_cancellation_at_any_step_of_the_start_ends_the_run(step, cluster, monkeypatch):
     if step == "start":
@@ -89,7 +89,7 @@ def test_a_cancellation_at_any_step_of_the_start_ends_the_run(step, cluster, mon
     wait_until(lambda: states(cluster) == ["SKIPPED" if step is Begin else "LOST"], "it has ended")
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_replaced_child_process_is_not_logged_as_a_rejected_result(cluster, tmp_path, caplog):
     cluster.cron("@yearly", name="job", process=True, overlap="replace", run_now=True)(
         stubborn_at_first(tmp_path / "pid")
@@ -160,6 +160,7 @@ def test_jobs_and_callbacks_go_on_after_a_shortage_of_threads(thread, cluster, m
 
 
 @pytest.mark.parametrize("library", ["asyncio", "trio"])
+@pytest.mark.dependency_internals
 def test_a_sync_job_of_an_async_cluster_can_use_its_own_loop_and_that_of_the_cluster(library):
     async def story():
         called = anyio.Event()
@@ -198,7 +199,7 @@ def test_a_run_that_loses_its_session_is_not_logged_as_timed_out(caplog):
 def test_a_callback_that_a_close_cuts_off_is_called_again_after_a_restart(tmp_path):
     """Covers: SAFETY 60."""
     heard, server_answers = [], threading.Event()
-    with tauraft.Cluster("/raft/test", data_dir=tmp_path, discovery=[], session_ttl=2) as cluster:
+    with tauraft.Cluster("/raft/test", data_dir=tmp_path, discovery=[], expect=1, session_ttl=2) as cluster:
         cluster.cron("@yearly", name="job", on_failure=lambda row: heard.append(row) or server_answers.wait(LONG_S))(
             lambda tick: 1 / 0
         )

@@ -24,7 +24,7 @@ from tauraft_plugins.queues.fsm import Queues
 from tauraft_primitives.queues.messages import Enqueue
 from tests.primitives.harness import Harness
 
-MANY = LARGE_MAP_ROWS + 2_000
+MANY = min(LARGE_MAP_ROWS, 100_000) + 2_000  # the limit is huge if maps cannot be hidden
 
 
 @dataclass(frozen=True)
@@ -68,6 +68,7 @@ def walked_from(root: object) -> int:
     return count
 
 
+@pytest.mark.slow
 def test_gc_traversal_does_not_grow_with_a_queue(always_large: None) -> None:
     replica = Harness(Queues)
     session, put = replica.open(), replica.registry.encode(Enqueue("jobs", b"item"))
@@ -103,6 +104,7 @@ def roll_back(tables: TableSet, table: Table[int, Row]) -> None:
 
 
 @pytest.mark.parametrize("change", [add_singly, add_together, replace_one, roll_back])
+@pytest.mark.dependency_internals
 def test_a_large_table_stays_hidden_from_the_gc_after_each_kind_of_change(
     change: Callable[[TableSet, Table[int, Row]], None],
 ) -> None:
@@ -176,6 +178,7 @@ def play(key_hint: Any, key_of: Callable[[int], Any]) -> list[Any]:
     ("key_hint", "key_of"),
     [(int, int), (tuple[str, int], lambda number: ("a", number)), (UUID, lambda number: UUID(int=number))],
 )
+@pytest.mark.dependency_internals
 def test_a_hidden_table_gives_the_same_changes_rows_and_digest(
     key_hint: Any, key_of: Callable[[int], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

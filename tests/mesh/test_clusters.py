@@ -21,7 +21,7 @@ from tests.polling import until
 
 __all__ = ["anyio_backend"]
 
-pytestmark = [pytest.mark.middle, pytest.mark.anyio]
+pytestmark = [pytest.mark.slow, pytest.mark.anyio]
 
 KEY = bytes(range(32))
 
@@ -54,6 +54,7 @@ async def test_three_members_form_a_cluster_among_libp2p_peers_and_open_no_port(
             assert listening_ports() == ports
 
 
+@pytest.mark.dependency_internals
 def test_a_blocking_cluster_runs_on_a_libp2p_host_in_another_thread(tmp_path: Path) -> None:
     with host_in_thread("a") as (a, portal), host_in_thread("b") as (b, _):
         portal.call(connect, a, b)
@@ -74,13 +75,13 @@ async def test_a_blocking_cluster_in_the_libp2p_loop_fails_and_suggests_async_cl
             tauraft.Cluster(NAMESPACE, host=host, data_dir=tmp_path).start()
 
 
+@pytest.mark.dependency_internals
 async def test_a_cluster_made_in_the_libp2p_loop_needs_no_internals_of_trio(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("tauraft.mesh.host_loop._loop_of_task", lambda task: None)
     async with stock_host("a") as host, founder(host, tmp_path) as cluster:
         await cluster.kv.put("greeting", b"hello")
 
 
-@pytest.mark.slow
 async def test_namespaces_with_different_keys_share_a_host_and_close_separately(tmp_path: Path) -> None:
     async with hosts("ab") as (a, b):
         await connect(a, b)
@@ -99,7 +100,6 @@ async def test_namespaces_with_different_keys_share_a_host_and_close_separately(
         assert len(a.get_network().get_connections()) == 1
 
 
-@pytest.mark.slow
 async def test_a_node_runs_several_namespaces_on_a_host_and_hands_one_to_another_node(tmp_path: Path) -> None:
     async with hosts("ab") as (a, b), tauraft.AsyncNode(data_dir=tmp_path / "node", host=a) as node:
         await connect(a, b)
@@ -112,7 +112,6 @@ async def test_a_node_runs_several_namespaces_on_a_host_and_hands_one_to_another
                 assert await client.get("name") is None
 
 
-@pytest.mark.slow
 async def test_the_namespaces_of_two_nodes_share_a_tunnel(tmp_path: Path) -> None:
     names = [f"/raft/n{number}" for number in range(5)]
     async with (
@@ -137,7 +136,6 @@ async def test_a_client_may_share_the_host_of_a_member(tmp_path: Path) -> None:
                 assert [await one.get("greeting") for one in (first, second, early)] == [b"hello"] * 3
 
 
-@pytest.mark.slow
 async def test_a_client_finds_a_member_that_starts_later_even_with_another_type_of_key(tmp_path: Path) -> None:
     from libp2p.crypto import secp256k1
 
@@ -156,7 +154,6 @@ async def test_a_client_finds_a_member_that_starts_later_even_with_another_type_
             await founder(b, tmp_path).start()
 
 
-@pytest.mark.slow
 async def test_members_reconnect_after_the_application_closes_their_connection(tmp_path: Path) -> None:
     async with hosts("ab") as (a, b):
         await connect(a, b)
@@ -189,7 +186,6 @@ async def test_a_libp2p_client_is_authorized_by_its_key_and_peer_id(tmp_path: Pa
         assert (str(b.get_id()), "client") in asked
 
 
-@pytest.mark.slow
 async def test_a_node_joins_with_a_token(tmp_path: Path, processes: Processes) -> None:
     key_file = str(tmp_path / "key")
     assert processes.tauraft("none", "key", "new", key_file).returncode == 0
@@ -310,7 +306,6 @@ async def test_a_host_that_other_machines_can_reach_needs_credentials(tmp_path: 
             await founder(host, tmp_path).start()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["websocket", "quic", "tls", "no listener"])
 async def test_a_cluster_runs_over_each_libp2p_transport(tmp_path: Path, kind: str) -> None:
     from libp2p.crypto.ed25519 import create_new_key_pair

@@ -15,6 +15,8 @@ from tauraft.simulator.world import SeedFailed, World, run_world
 from tests.simulator.chaos import runs
 from tests.simulator.chaos.history import History
 
+pytestmark = pytest.mark.untimed
+
 
 def test_a_world_in_which_time_stands_still_is_reported_with_its_seed() -> None:
     async def story(world: World) -> None:
@@ -26,6 +28,7 @@ def test_a_world_in_which_time_stands_still_is_reported_with_its_seed() -> None:
 
 
 @pytest.mark.simulation(seed=2)
+@pytest.mark.dependency_internals
 async def test_a_paused_process_keeps_its_stale_state_until_it_is_resumed(world: World) -> None:
     world.start_all()
     first = await world.wait_for_leader()
@@ -45,6 +48,7 @@ async def test_a_paused_process_keeps_its_stale_state_until_it_is_resumed(world:
     await world.wait_until(lambda: first.is_up)
 
 
+@pytest.mark.slow
 def test_a_failed_run_reports_the_command_that_replays_it(monkeypatch: pytest.MonkeyPatch) -> None:
     def check(history: History) -> None:
         raise AssertionError("wrong")

@@ -45,6 +45,7 @@ def test_a_client_in_a_minority_partition_cannot_write_and_loses_its_lock() -> N
         cluster.heal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_a_client_switches_away_from_a_partitioned_replica_and_keeps_its_lock(seed: int) -> None:
     """The client must switch replicas before its session expires, so that it keeps its locks."""
@@ -72,6 +73,7 @@ def test_writes_fail_without_a_quorum_and_data_is_readable_when_it_returns() -> 
         assert client.kv.get("a", timeout=60) is not None
 
 
+@pytest.mark.dependency_internals
 def test_the_same_seed_gives_the_same_run() -> None:
     def story() -> tuple[int | None, int, int | None]:
         with SimulatedCluster(seed=9) as cluster:
@@ -110,6 +112,7 @@ def test_the_next_call_does_not_race_with_the_release_of_a_lock(monkeypatch: pyt
         assert len(idle_moments) > before and client.now() == now
 
 
+@pytest.mark.dependency_internals
 def test_tasks_run_in_the_same_order_beside_another_loop_of_trio() -> None:
     def order_of_tasks(beside) -> list[int]:
         order = []
