@@ -24,7 +24,8 @@ from tests.simulator.chaos.runs import play
 from tests.simulator.chaos.tally import RELEASES
 from tests.simulator.chaos.unruly import Swallow, Tell
 
-pytestmark = pytest.mark.middle
+# Untimed tests may get only a small share of a processor.
+pytestmark = [pytest.mark.slow, pytest.mark.untimed, pytest.mark.timeout(900)]
 
 # Maps each fault to (seed, rounds). Values other than (1, 1) select runs that are known to detect a replica that
 # applies a command twice, or a leader that commits without a majority.
@@ -79,7 +80,6 @@ LIMITS_OF_SEEDS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_invariants_hold_under_each_single_fault(fault: str) -> None:
     seed, rounds = FAULTS[fault]

@@ -8,4 +8,25 @@ The simulated cluster itself is in ``tauraft.simulator``.
 In some runs, ``orchestrator.py`` replaces and scales the members, which are then the disposable replicas of ``pods.py``.
 
 ``operations.py`` is a second kind of run, in which a scripted operator works on the cluster during the faults.
+
+``forced/`` has the named plans whose scripts reach each mechanism with any seed. Play one with ``--plan NAME``.
+
+Without a named plan, the seed's number selects these kinds of run, which can coincide:
+
+- In every sixth seed (4, 10, 16 and so on), the orchestrator rolls out, scales, kills and replaces replicas during the
+  faults. Pass ``4 --stride 6`` to play only those seeds. Every 96th seed from 10 on scales to ten replicas and to one.
+- In every tenth seed from 3 on, the cluster is restored from an automatic backup.
+- In every twentieth seed from 17 on, a survivor is recovered, unless the seed draws a restore or a single replica.
+- In every tenth seed from 29 on, an operator revokes API tokens, and ends the sessions of lock holders and others.
+- In every 17th seed from 29 on, an operator ends the delays of locks, and a caller uses up its share of request ids.
+  In every 13th seed from 21 on, queue workers acknowledge in the background. Both rules skip the seeds 300 to 319.
+- Every hundredth seed sends awkward names and values, which other seeds may draw as a hazard.
+
+The other options are drawn at random:
+
+- In about one seed in five, programs run cron jobs with the real client, and change, cancel and delete them. Every
+  seed's log is checked against the rules in ``checkers/cron_log.py``.
+- In about one seed in six, a plugin with indexes, timers and holds goes through slow migrations during the faults and
+  restores. Some of those seeds skip a release, or remove the old classes. See ``migrations/``.
+- Some seeds add more namespaces, an idle minute, a detached session, or a restore from a downloaded backup.
 """

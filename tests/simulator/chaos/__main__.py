@@ -1,4 +1,4 @@
-"""Runs chaos seeds: ``python -m tests.simulator.chaos SEED [--count N] [--jobs 2]``.
+"""Runs chaos seeds: ``python -m tests.simulator.chaos SEED [--plan NAME] [--count N] [--jobs 2]``.
 
 It prints one line for each seed, and then a table of how often the seeds reached each mechanism. Without ``--go-on``,
 it stops at the first failing seed and prints its traceback.
@@ -11,6 +11,7 @@ import sys
 import click
 
 from tests.simulator.chaos.batches import play_all
+from tests.simulator.chaos.forced.catalog import FORCED_PLANS
 from tests.simulator.chaos.mechanisms import NAMES
 from tests.simulator.chaos.plans import HAZARDS
 from tests.simulator.chaos.reach import table
@@ -31,6 +32,7 @@ from tests.simulator.chaos.runs import ROUNDS, Outcome
     type=click.Choice([*HAZARDS, "none"]),
     help="What some clients do; else the seed chooses.",
 )
+@click.option("--plan", type=click.Choice(list(FORCED_PLANS)), help="Play this forced plan instead of random faults.")
 @click.option("--go-on", is_flag=True, help="After a failure too: say in a line what it was.")
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="How many processes play the seeds.")
 @click.option("--log", is_flag=True, help="Show what the nodes log.")
@@ -41,15 +43,18 @@ def main(
     rounds: int,
     only: tuple[str, ...],
     hazard: tuple[str, ...],
+    plan: str | None,
     go_on: bool,
     jobs: int,
     log: bool,
 ) -> None:
+    if plan and (only or hazard or rounds != ROUNDS):
+        raise click.UsageError("--plan has its own faults, so it cannot be combined with --only, --hazard or --rounds")
     hazards = [name for name in hazard if name != "none"] if hazard else None
     passed: list[Outcome] = []
     cpu_s = 0.0
     seeds = range(seed, seed + count * stride, stride)
-    for played in play_all(seeds, jobs, logs=log, rounds=rounds, only=only, hazards=hazards):
+    for played in play_all(seeds, jobs, logs=log, rounds=rounds, only=only, hazards=hazards, plan_name=plan):
         cpu_s += played.cpu_s
         if (outcome := played.outcome) is None:
             click.echo(f"FAILED {played.failure}" if go_on else played.traceback)

@@ -1,4 +1,4 @@
-"""Plays many seeds, in several processes if wanted, for the command line and for CI."""
+"""Plays many seeds, in several processes if wanted, for the command line."""
 
 from __future__ import annotations
 
@@ -9,10 +9,13 @@ import time
 import traceback
 from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tauraft.simulator.world import SeedFailed
 from tests.simulator.chaos.runs import Outcome, play
+
+# A run allocates millions of objects, so the default threshold would cause many full collections.
+GC_THRESHOLD: Final = 50_000
 
 
 class Played(NamedTuple):
@@ -41,9 +44,8 @@ def play_all(seeds: Iterable[int], jobs: int, *, logs: bool = False, **options: 
 def _prepare(logs: bool) -> None:
     if not logs:
         logging.disable()
-    # A run allocates millions of objects, so the default thresholds would cause many full collections.
     gc.freeze()
-    gc.set_threshold(50_000)
+    gc.set_threshold(GC_THRESHOLD)
 
 
 def _play(options: dict[str, Any], seed: int) -> Played:

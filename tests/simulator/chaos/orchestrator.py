@@ -15,8 +15,8 @@ survive that for a majority, so the orchestrator takes these precautions:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count
 from random import Random
 from typing import Final
@@ -69,9 +69,7 @@ class Orchestrator(Nemesis):
 
     async def torment(self, rounds: int) -> None:
         """Take ``rounds`` random steps, each under faults."""
-        await self._until_ready()
-        async with trio.open_nursery() as background:
-            background.start_soon(self._evict_clients)
+        async with self.supervising():
             for number in range(rounds):
                 is_done = trio.Event()
                 async with trio.open_nursery() as faults:
@@ -79,12 +77,20 @@ class Orchestrator(Nemesis):
                         if self._random.random() < 0.8:
                             faults.start_soon(self._keep_injecting, lane, is_done)
                     step = getattr(self, f"_{self._random.choice(self._next_steps)}")
-                    if number == 0 and self.world.seed % 96 == 10:  # so that CI's seeds reach both extremes
+                    if number == 0 and self.world.seed % 96 == 10:  # so that both extremes also meet faults
                         step = self._scale_to_both_extremes
                     else:
                         self._next_steps = STEPS
                     await self._inject(step, self._random.uniform(0.1, 2))
                     is_done.set()
+
+    @asynccontextmanager
+    async def supervising(self) -> AsyncIterator[None]:
+        """Wait until the pods are ready, let the block take steps, and then wait until the cluster has recovered."""
+        await self._until_ready()
+        async with trio.open_nursery() as background:
+            background.start_soon(self._evict_clients)
+            yield
             with self.resting():
                 await self._until("the cluster tolerates no failure", self._has_recovered)
             await trio.sleep(1)

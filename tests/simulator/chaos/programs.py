@@ -19,7 +19,7 @@ from tauraft.errors import Shutdown, TauraftError
 from tauraft.facade.cluster import AsyncClient
 from tauraft.protocol import PROTOCOLS, Hello
 from tauraft.simulator.engine import SimulatedEngine
-from tauraft.simulator.world import World
+from tauraft.simulator.world import SimulatedClient, World
 
 Main: TypeAlias = Callable[[AsyncClient, Random], Awaitable[None]]
 SESSION_TTLS_S: Final = (4, 10, 10, 30)
@@ -44,15 +44,24 @@ def containing_background_work() -> Iterator[None]:
 
 
 class Program:
-    """A process that uses the cluster: inside a member, through the socket of a member's host, or from another host."""
+    """A process that uses the cluster: inside a member, through the socket of a member's host, or from another host.
 
-    def __init__(self, world: World, random: Random, ttls_s: Sequence[float] = SESSION_TTLS_S) -> None:
+    The place is random, unless ``route`` is passed. The program then reaches the nodes as that client would.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        random: Random,
+        ttls_s: Sequence[float] = SESSION_TTLS_S,
+        route: SimulatedClient | None = None,
+    ) -> None:
         node, place = random.choice(world.nodes), random.choice(("member", "host", "elsewhere"))
         self._world, self._random, self._ttls_s = world, random, ttls_s
-        self.home = node if place == "member" else None
+        home, host = node if place == "member" else None, node if place == "host" else None
         # This client never runs. It provides the program's name, its clock and its route to the nodes.
-        self._route = world.client(home=self.home, host=node if place == "host" else None)
-        self.name = self._route.name
+        self._route = route or world.client(home=home, host=host)
+        self.name, self.home = self._route.name, self._route._home
         self.cluster: AsyncClient | None = None  # set while the program is connected
         self.task: trio.lowlevel.Task | None = None  # pausing this task pauses the whole program
         self._scope = trio.CancelScope()

@@ -1,9 +1,10 @@
 """Counts how often the product reaches each of its mechanisms during a chaos run.
 
 A count comes from a call of one of the product's own functions, so it shows what happened and not what the run tried.
-Every replica counts, also when it replays its log. ``test_seeds.py`` fails if CI's seeds never reach a mechanism.
+Every replica counts, also when it replays its log.
 
-To add a mechanism, add a line to ``mechanisms.MECHANISMS``.
+To add a mechanism, add a line to ``mechanisms.MECHANISMS``, and a step that forces it to ``forced/``.
+``test_seeds.py`` fails if no forced plan reaches a mechanism.
 """
 
 from __future__ import annotations

@@ -7,6 +7,7 @@ from the command line.
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -27,6 +28,8 @@ from tests.simulator.chaos.checkers.cron_log import CronLog
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.cron_jobs import CronPrograms, check_callbacks
 from tests.simulator.chaos.faults import Nemesis
+from tests.simulator.chaos.forced.catalog import FORCED_PLANS
+from tests.simulator.chaos.forced.script import ForcedPlan, Stage
 from tests.simulator.chaos.hazards import Hazards
 from tests.simulator.chaos.holders import DetachedCaller, hold_the_lock, leave_a_holder_behind
 from tests.simulator.chaos.lock_delays import end_a_delay
@@ -73,19 +76,30 @@ class Outcome:
     reached: Mapping[str, int]  # see ``reach.py``
 
 
-def play(seed: int, *, rounds: int = ROUNDS, only: Sequence[str] = (), hazards: Sequence[str] | None = None) -> Outcome:
+def play(
+    seed: int,
+    *,
+    rounds: int = ROUNDS,
+    only: Sequence[str] = (),
+    hazards: Sequence[str] | None = None,
+    plan_name: str | None = None,
+) -> Outcome:
     """Play one seed, and return its outcome.
 
     ``only`` restricts the nemesis to the named faults. ``hazards`` names the hazards to include. If it is None, the
-    seed chooses them. A failure raises ``SeedFailed``, whose message includes the command that replays the run.
+    seed chooses them. ``plan_name`` selects a forced plan, which takes the place of the other options.
+
+    A failure raises ``SeedFailed``, whose message includes the command that replays the run.
     """
-    plan, draw = draw_plan(seed, is_narrow=bool(only), hazards=hazards), Random(f"thresholds of {seed}")
+    forced = None if plan_name is None else FORCED_PLANS[plan_name]
+    plan = forced.plan if forced else draw_plan(seed, is_narrow=bool(only), hazards=hazards)
+    draw = None if forced else Random(f"thresholds of {seed}")
     found: list[Outcome] = []
     workloads: list[Workload] = []
     cron_logs: list[CronLog] = []
 
     async def story(world: World) -> None:
-        found.append(await _story(world, plan, rounds, only, workloads))
+        found.append(await _story(world, plan, rounds, only, workloads, forced, reached))
 
     lowered = scaled_down(draw, has_far_member="far_member" in plan.hazards, has_few_request_ids=plan.fills_a_share)
     try:
@@ -98,17 +112,26 @@ def play(seed: int, *, rounds: int = ROUNDS, only: Sequence[str] = (), hazards: 
         options = [f" --rounds {rounds}" if rounds != ROUNDS else "", *(f" --only {name}" for name in only)]
         if hazards is not None:
             options += [f" --hazard {name}" for name in hazards or ("none",)]
+        if forced:
+            options = [f" --plan {forced.name}"]
         raise SeedFailed(
             f"{failed}\nthe same run: python -m tests.simulator.chaos {seed}{''.join(options)}"
         ) from failed.__cause__
     return replace(found[0], reached=reached)
 
 
-async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str], workloads: list[Workload]) -> Outcome:
+async def _story(
+    world: World,
+    plan: Plan,
+    rounds: int,
+    only: Sequence[str],
+    workloads: list[Workload],
+    forced: ForcedPlan | None,
+    reached: Counter[str],
+) -> Outcome:
     """Play the run, and add its workloads to the empty list ``workloads``."""
-    releases = [
-        replace(release, plugins=(*release.plugins, Unruly, Fickle, Stopwatch, Awkward)) for release in RELEASES
-    ]
+    plugins = (Unruly, Fickle, Stopwatch, Awkward, *(forced.plugins if forced else ()))
+    releases = [replace(release, plugins=(*release.plugins, *plugins)) for release in RELEASES]
     _configure(world, plan)
     kind = Orchestrator if plan.is_orchestrated else Nemesis
     package = FIRST_PACKAGE if plan.ledger_release else ()
@@ -119,8 +142,9 @@ async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str], wor
     if backup is None and plan.recovers and plan.replicas > 1:
         backup = LostMajority(world, _fork(world))
     world.start_all()
+    stage = Stage(nemesis, rollouts, reached)
 
-    async def faults() -> None:
+    async def random_faults() -> None:
         if rollouts is not None:
             await rollouts.install(plan.ledger_release)
         before = world.random.randint(0, rounds) if plan.idle_spell else rounds
@@ -135,6 +159,7 @@ async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str], wor
             await nemesis.torment(1)
 
     workloads += _workloads(world, plan)
+    faults = partial(stage.run, forced.steps) if forced else random_faults
     await _work(world, plan, nemesis, workloads, faults, rollouts, backup)
     if backup is not None:
         if rollouts is not None:
@@ -150,7 +175,8 @@ async def _story(world: World, plan: Plan, rounds: int, only: Sequence[str], wor
         async with world.client() as client:
             await restored[0].continue_from(workloads[0], client, backup.began_s, backup.ended_s)
         check_linearizable(workloads[0].history)
-        await _work(world, plan, nemesis, restored, partial(_torment_restored, nemesis, rollouts), rollouts)
+        faults = partial(stage.run, forced.after_restore) if forced else partial(_torment_restored, nemesis, rollouts)
+        await _work(world, plan, nemesis, restored, faults, rollouts)
         workloads += restored
     leader = await world.wait_for_leader()
     assert leader.replica is not None

@@ -8,7 +8,7 @@ vote. It also slows migrations down, so that a dozen rows take seconds. The seed
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import count
 from random import Random
@@ -31,36 +31,40 @@ FEW_REQUEST_IDS: Final = 160
 
 
 @contextmanager
-def scaled_down(random: Random, *, has_far_member: bool = False, has_few_request_ids: bool = False) -> Iterator[None]:
+def scaled_down(
+    random: Random | None, *, has_far_member: bool = False, has_few_request_ids: bool = False
+) -> Iterator[None]:
     """Lower the limits in the whole process for the duration of the block.
 
     With ``has_far_member``, a snapshot transfer to that member takes seconds, during which the leader's log grows.
     With ``has_few_request_ids``, one caller can use up its share of the request ids within seconds.
+    If ``random`` is None, each limit gets the lowest of its values, on which the forced plans rely.
     """
+    choose: Callable[[Sequence[int]], int] = min if random is None else random.choice
     lowered: Mapping[ModuleType, Mapping[str, Any]] = {
         apply: {"MAX_OUTSTANDING": MAX_OUTSTANDING},
         request_ledger: {"MAX_REQUEST_IDS": FEW_REQUEST_IDS} if has_few_request_ids else {},
         acknowledging: {"ACKNOWLEDGE_EVERY": MAX_OUTSTANDING // 16},
-        log: {"_CACHED_ENTRIES": 4 if has_far_member else random.choice((4, 64, 512))},
-        snapshot_rows: {"LARGE_BYTES": random.choice((1, 1, snapshot_rows.LARGE_BYTES))},
-        retention: {"KEPT_LOG_BYTES": random.choice((0, 0, KEPT_LOG_BYTES))},
-        slow_leader: {"PERSISTENT_NS": random.choice((1, 1, 5)) * SECOND_NS},
-        quota_keeper: {"SPARED_RECORDS": random.choice((0, 3, quota_keeper.SPARED_RECORDS))},
-        replacement: {"DEAD_AFTER_NS": random.choice((2, 4, 30)) * SECOND_NS},
+        log: {"_CACHED_ENTRIES": 4 if has_far_member else choose((4, 64, 512))},
+        snapshot_rows: {"LARGE_BYTES": choose((1, 1, snapshot_rows.LARGE_BYTES))},
+        retention: {"KEPT_LOG_BYTES": choose((0, 0, KEPT_LOG_BYTES))},
+        slow_leader: {"PERSISTENT_NS": choose((1, 1, 5)) * SECOND_NS},
+        quota_keeper: {"SPARED_RECORDS": choose((0, 3, quota_keeper.SPARED_RECORDS))},
+        replacement: {"DEAD_AFTER_NS": choose((2, 4, 30)) * SECOND_NS},
         # These counters end up in commands, so a run would otherwise depend on the runs before it.
         holds: {"_attempts": count(1)},
         bridge: {"_numbers": count(1 << 40)},
         snapshot_transfer: {
-            "SNAPSHOT_PIECE_BYTES": 2 << 10 if has_far_member else random.choice((2 << 10, 60 << 10)),
-            "WINDOW": 1 if has_far_member else random.choice((1, 8)),
+            "SNAPSHOT_PIECE_BYTES": 2 << 10 if has_far_member else choose((2 << 10, 60 << 10)),
+            "WINDOW": 1 if has_far_member else choose((1, 8)),
         },
-        successor: {"PORTION_ROWS": random.choice((1, 1, 2))},
+        successor: {"PORTION_ROWS": choose((1, 1, 2))},
         activation: {
-            "BETWEEN_PORTIONS_NS": random.choice((200, 300, 500)) * SECOND_NS // 1_000,
-            "CATCH_UP_STEPS": random.choice((2, 5, activation.CATCH_UP_STEPS)),
+            "BETWEEN_PORTIONS_NS": choose((200, 300, 500)) * SECOND_NS // 1_000,
+            "CATCH_UP_STEPS": choose((2, 5, activation.CATCH_UP_STEPS)),
         },
         # Applying takes no simulated time, so only a negative limit makes a replica stop after each entry.
-        applying: {"BATCH_NS": random.choice((-1, *[BATCH_NS] * 3))},
+        applying: {"BATCH_NS": choose((-1, *[BATCH_NS] * 3))},
     }
     before = {module: {name: getattr(module, name) for name in names} for module, names in lowered.items()}
     _set(lowered)

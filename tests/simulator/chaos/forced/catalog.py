@@ -1,0 +1,133 @@
+"""Lists the forced plans. Between them, they must force every mechanism in ``mechanisms.NAMES``."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from tauraft.limits import KIB
+from tests.simulator.chaos.forced import cron, deployments, gateways, links, members, queues, state, upgrades
+from tests.simulator.chaos.forced.script import ForcedPlan
+from tests.simulator.chaos.plans import Plan
+from tests.simulator.chaos.tally import RELEASES
+
+_PLAIN: Final = Plan(
+    replicas=3,
+    other_namespaces=0,
+    first_release=len(RELEASES) - 2,  # the current one
+    snapshot_commands=200,
+    segment_bytes=8 * KIB,
+    heartbeat_s=0.2,
+    think_s=1.5,
+    knows_memory=False,
+    delegates=False,
+    idle_spell=None,
+    max_voters=5,
+    restores=False,
+    recovers=False,
+    hazards=(),
+    favourites=(),
+)
+_PODS: Final = replace(_PLAIN, is_orchestrated=True)
+_LEDGER: Final = replace(_PLAIN, ledger_release=1)  # the steps install the later releases
+
+_PLANS: Final = (
+    ForcedPlan("returning-leader", replace(_PLAIN, heartbeat_s=0.1), (members.bring_old_leader_back,)),
+    ForcedPlan(
+        "rewritten-row",
+        _PLAIN,
+        (state.keep_rewriting_a_row,),
+        also_forces=("shadow reloaded from a snapshot", "shadow's checkpoint compared"),
+        plugins=(state.Constant,),
+    ),
+    ForcedPlan(
+        "snapshots", replace(_PLAIN, snapshot_commands=40), (state.install_a_snapshot, state.restart_a_follower)
+    ),
+    ForcedPlan("quota-and-divergence", _PLAIN, (state.fill_the_quota, state.diverge)),
+    ForcedPlan("failing-voters", replace(_PLAIN, replicas=5), (members.slow_down_the_leader, members.lose_two_of_five)),
+    ForcedPlan(
+        "departures",
+        replace(_PLAIN, max_voters=1),
+        (members.leave_beside_a_learner, members.leave_beside_a_dead_voter, members.remove_a_stopped_member),
+    ),
+    ForcedPlan(
+        "spare-links", _PLAIN, (links.hide_a_new_leader, links.elect_an_unlinked_member, links.kill_the_clients_member)
+    ),
+    ForcedPlan(
+        "sessions",
+        _PLAIN,
+        (
+            links.kill_a_process_on_a_host,
+            links.cut_off_a_holder,
+            links.cut_a_host_from_the_leader,
+            links.stop_a_host_until_a_keepalive_is_due,
+        ),
+    ),
+    ForcedPlan("idle", replace(_PLAIN, other_namespaces=1), (links.read_the_time_when_idle,)),
+    ForcedPlan(
+        "gateways",
+        replace(_PLAIN, fills_a_share=True),
+        (
+            gateways.repeat_a_request,
+            gateways.poll_for_a_lock,
+            gateways.use_a_revoked_token,
+            gateways.break_a_delay,
+            gateways.use_up_a_share,
+            gateways.revoke_the_holders_session,
+        ),
+    ),
+    ForcedPlan(
+        "queues",
+        _PLAIN,
+        (
+            queues.acknowledge_a_returned_item,
+            queues.reuse_an_id_at_once,
+            queues.overtake_an_acknowledgement,
+            queues.lose_the_session_of_an_acknowledgement,
+        ),
+    ),
+    ForcedPlan(
+        "cron",
+        _PLAIN,
+        (
+            cron.change_a_stored_schedule,
+            cron.cancel_a_run,
+            cron.assign_a_run_to_an_isolated_program,
+            cron.kill_the_runner_of_a_paused_job,
+            cron.kill_a_program_in_its_callback,
+        ),
+    ),
+    ForcedPlan(
+        "levels",
+        replace(_PLAIN, first_release=0),
+        (upgrades.upgrade_twice_during_a_cron_run, upgrades.downgrade_a_follower),
+    ),
+    ForcedPlan(
+        "migration-under-load",
+        _LEDGER,
+        (upgrades.lengthen_the_migrations, upgrades.use_the_ledger_during_a_migration, upgrades.reuse_a_label),
+    ),
+    ForcedPlan(
+        "migration-with-failover",
+        replace(_LEDGER, snapshot_commands=40),
+        (upgrades.lengthen_the_migrations, upgrades.fail_over_during_a_migration, upgrades.remove_old_classes),
+    ),
+    ForcedPlan(
+        "migration-with-recovery",
+        replace(_LEDGER, recovers=True),
+        (upgrades.lengthen_the_migrations,),
+        after_restore=(upgrades.migrate_as_the_hold_off_ends,),
+        also_forces=("running survivor recovered", "migration given up by a restore"),
+    ),
+    ForcedPlan(
+        "restore",
+        replace(_PLAIN, restores=True),
+        (),
+        after_restore=(state.wait_out_the_hold_off,),
+        also_forces=("backup served", "cluster restored from a backup"),
+    ),
+    ForcedPlan("scaling", _PODS, (deployments.scale_to_both_extremes,)),
+    ForcedPlan("rollouts", _PODS, (deployments.fail_frequent_backups, deployments.roll_out_and_kill_a_voter)),
+    ForcedPlan("final-backups", _PODS, (deployments.terminate_a_removed_pod, deployments.stop_all)),
+)
+FORCED_PLANS: Final = {plan.name: plan for plan in _PLANS}

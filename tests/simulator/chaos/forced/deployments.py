@@ -1,0 +1,62 @@
+"""Provides the steps in which the orchestrator replaces, scales and stops pods."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from tauraft.core import StepKind
+from tests.simulator.chaos.faults import _changing
+from tests.simulator.chaos.forced.script import Stage, forces
+from tests.simulator.chaos.orchestrator import Orchestrator
+
+
+@asynccontextmanager
+async def _orchestrating(stage: Stage) -> AsyncIterator[Orchestrator]:
+    assert isinstance(stage.nemesis, Orchestrator)
+    async with stage.nemesis.supervising():
+        yield stage.nemesis
+
+
+@forces("scaled up", "scaled to ten replicas", "scaled down", "scaled to one replica")
+async def scale_to_both_extremes(stage: Stage) -> None:
+    async with _orchestrating(stage) as orchestrator:
+        await orchestrator._scale_to_both_extremes()
+
+
+@forces("rollout with surge", "voter killed for good")
+async def roll_out_and_kill_a_voter(stage: Stage) -> None:
+    async with _orchestrating(stage) as orchestrator:
+        await orchestrator._roll_out_with_surge()
+        await orchestrator._kill_voter()
+
+
+@forces("switched from blue to green", "automatic backup failed", "automatic backup written")
+async def fail_frequent_backups(stage: Stage) -> None:
+    async with _orchestrating(stage) as orchestrator:
+        stage.world.backup_interval_s = 2  # only new pods read this
+        await orchestrator._switch_to_green()
+        orchestrator._storage.capacity_bytes = 0
+        await stage.reached("automatic backup failed")
+        orchestrator._storage.capacity_bytes = math.inf
+
+
+@forces("final backup of a removed member")
+async def terminate_a_removed_pod(stage: Stage) -> None:
+    """Remove a pod that has not asked to leave, so that no leader has confirmed that it has the pod's writes."""
+    async with _orchestrating(stage) as orchestrator:
+        await stage.world.wait_until(lambda: len(orchestrator._voters()) == len(stage.world.nodes))
+        pod = next(pod for pod in orchestrator._pods if pod is not stage.leader)
+        replica = pod.replica
+        assert replica is not None
+        await orchestrator._at_leader(stage.world.namespace, _changing(StepKind.REMOVE, pod))
+        await stage.world.wait_until(lambda: replica.is_removed)
+        stage.isolate(pod.peer_id)  # otherwise it would join again
+        await orchestrator._terminate([pod])
+
+
+@forces("all replicas stopped and replaced", "cluster restored automatically")
+async def stop_all(stage: Stage) -> None:
+    async with _orchestrating(stage) as orchestrator:
+        await orchestrator._stop_all()

@@ -1,0 +1,107 @@
+"""Provides the steps that break the connections and sessions of clients, or leave them idle."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import trio
+
+from tauraft.simulator.world import SimulatedClient
+from tauraft_primitives.kv.messages import Put
+from tests.simulator.chaos.checkers.exclusion import OneChecks
+from tests.simulator.chaos.forced.script import Stage, forces
+from tests.simulator.chaos.holders import _passes_check
+from tests.simulator.chaos.stopwatch import ReadTime
+
+
+async def _wait_for_spare(stage: Stage, client: SimulatedClient) -> str:
+    """Wait until ``client`` uses the leader and has a spare link. Return the member to which that link leads."""
+
+    def linked() -> list[str]:
+        attempt: Any = client.connector._attempt
+        return list(attempt.on_change.__self__._linked())  # only this callback refers to the ``Spare``
+
+    await stage.world.wait_until(lambda: linked()[:-1] == [stage.leader.peer_id])
+    return linked()[-1]
+
+
+@forces("spare link used after a link closed")
+async def kill_the_clients_member(stage: Stage) -> None:
+    async with stage.client() as client:
+        await _wait_for_spare(stage, client)
+        await stage.nemesis._kill_leader()
+
+
+@forces("spare link used for its news of a leader")
+async def hide_a_new_leader(stage: Stage) -> None:
+    async with stage.client() as client:
+        await _wait_for_spare(stage, client)
+        stage.world.network.cut(client.name, stage.leader.peer_id)
+        await stage.elect(stage.followers[0])
+        await stage.reached()
+    stage.world.network.heal()
+
+
+@forces("leader dialled early for an expiring session")
+async def elect_an_unlinked_member(stage: Stage) -> None:
+    """Hold back a client's keepalives, and elect the member to which it has no link just before its session expires."""
+    async with stage.client(ttl_s=3) as client:
+        spare = await _wait_for_spare(stage, client)
+        stage.world.network.cut(client.name, stage.leader.peer_id, both_ways=False)
+        await stage.world.wait_until(lambda: client.connector._slack_s() < 0.3)
+        stage.world.network.cut(client.name, spare)  # the client would move there if that link had the news first
+        await stage.elect(next(node for node in stage.followers if node.peer_id != spare))
+        await stage.reached()
+    stage.world.network.heal()
+
+
+@forces("missed keepalive sent on attaching")
+async def stop_a_host_until_a_keepalive_is_due(stage: Stage) -> None:
+    host = stage.followers[0]
+    async with stage.client(ttl_s=8, host=host):
+        await host.kill()
+        await trio.sleep(4.2)
+        host.start()
+        await stage.reached()
+
+
+@forces("request relayed")
+async def cut_a_host_from_the_leader(stage: Stage) -> None:
+    host = stage.followers[0]
+    async with stage.client(host=host) as client:
+        stage.world.network.cut(host.peer_id, stage.leader.peer_id)
+        await client.submit(Put("relayed", b""), 20)
+    stage.world.network.heal()
+
+
+@forces("session of a dead process closed")
+async def kill_a_process_on_a_host(stage: Stage) -> None:
+    async with stage.client(host=stage.leader) as client:
+        client.kill()
+
+
+@forces("lock with its own TTL renewed", "session lost by a program", "write with a stale token refused")
+async def cut_off_a_holder(stage: Stage) -> None:
+    checks = OneChecks()
+    async with stage.program(ttl_s=4) as (program, first), stage.program() as (_, second):
+        old = await first.lock("fenced", ttl=2).acquire()
+        checks.acquired(old.token, partial(_passes_check, old))
+        await trio.sleep(2)
+        stage.isolate(program.name)
+        new = await second.lock("fenced").acquire()
+        checks.acquired(new.token, partial(_passes_check, new))
+        checks.write(new.token)
+        checks.write(old.token)
+        await stage.reached()
+    stage.world.network.heal()
+
+
+@forces("shared heartbeat accepted", "read waited for a recent timestamp")
+async def read_the_time_when_idle(stage: Stage) -> None:
+    main, other = stage.nemesis.workloads
+    with main.idle("no client"), other.idle("no client"):
+        await trio.sleep(40)  # the sessions of the killed clients expire
+        async with stage.client() as client:
+            await trio.sleep(5)
+            await client.query(ReadTime())

@@ -1,0 +1,73 @@
+"""Provides the steps that change the leader or the membership."""
+
+from __future__ import annotations
+
+import trio
+
+from tauraft.core import StepKind
+from tauraft_primitives.kv.messages import Put
+from tests.simulator.chaos.faults import _changing
+from tests.simulator.chaos.forced.script import Stage, forces
+
+
+@forces("election won")
+async def bring_old_leader_back(stage: Stage) -> None:
+    """Let a leader timestamp an entry that is lost, and elect it again before the cluster reaches that time (SAFETY 15)."""
+    old, world = stage.leader, stage.world
+    async with stage.client(home=old) as client, trio.open_nursery() as writes:
+        stage.isolate(old.peer_id)
+        await trio.sleep(0.7 * world.timing.election_s)
+        writes.start_soon(client.submit, Put("at the old leader", b""))
+        await world.wait_until(lambda: world.leader not in (None, old))
+        async with stage.client(home=stage.leader):  # opening a session commits a timestamp of the new leader
+            world.network.heal()
+            await stage.elect(old)
+
+
+@forces("handover from a slow disk")
+async def slow_down_the_leader(stage: Stage) -> None:
+    leader = stage.leader
+    leader.slow_disk(lambda: 0.2)
+    async with stage.client() as client:
+        while stage.world.leader is leader:
+            await client.submit(Put("on a slow disk", b""))
+    leader.slow_disk(None)
+
+
+@forces("absence recorded", "dead voters demoted")
+async def lose_two_of_five(stage: Stage) -> None:
+    dead = stage.followers[:2]
+    for node in dead:
+        await node.kill()
+    await stage.reached()
+    await stage.nemesis._bring_back(dead)
+
+
+@forces("vote handed over by a leaving member")
+async def leave_beside_a_learner(stage: Stage) -> None:
+    leaving, learner = stage.followers
+    await stage.nemesis._at_leader(stage.world.namespace, _changing(StepKind.ADD_LEARNER, learner))
+    await trio.sleep(1)
+    await stage.nemesis._depart(leaving, stage.random)
+    await stage.nemesis._bring_back([leaving])
+
+
+@forces("dead voter demoted for a departure")
+async def leave_beside_a_dead_voter(stage: Stage) -> None:
+    leaving, dead = stage.followers
+    await dead.kill()
+    await stage.nemesis._depart(leaving, stage.random)
+    await stage.nemesis._bring_back([leaving, dead])
+
+
+@forces("removal learned from another member")
+async def remove_a_stopped_member(stage: Stage) -> None:
+    """Remove a member that is down, and elect another leader, which has no reason to contact that member."""
+    removed, other = stage.followers
+    await removed.kill()
+    await stage.nemesis._at_leader(stage.world.namespace, _changing(StepKind.REMOVE, removed))
+    await trio.sleep(1)
+    await stage.elect(other)
+    removed.start()
+    await stage.reached()
+    await stage.nemesis._bring_back([])

@@ -1,0 +1,137 @@
+"""Provides the steps that install other releases of tauraft and of the ledger, and that disturb the migrations."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import Final
+from unittest.mock import patch
+
+import trio
+
+from tauraft.errors import Refused
+from tauraft.facade.delegate import Delegate
+from tauraft.keys import Rank
+from tauraft.limits import MIB, SECOND_NS
+from tauraft.machine import levels
+from tauraft.replica.snapshots import rows
+from tauraft_primitives.kv.transaction import Transaction
+from tests.simulator.chaos.forced.cron import Job
+from tests.simulator.chaos.forced.script import Stage, forces
+from tests.simulator.chaos.forced.state import outrun_a_follower
+from tests.simulator.chaos.migrations.ledger import Deposit, Label, Remind, Take
+
+EXTRA_ACCOUNTS: Final = 30  # with these, a migration lasts for at least 8 s
+
+
+@forces(
+    "cron run begun below level 4",
+    "plugin upgraded",
+    f"change to level {levels.NEWEST - 1}",
+    f"change to level {levels.NEWEST}",
+    "level raised during a cron tick",
+)
+async def upgrade_twice_during_a_cron_run(stage: Stage) -> None:
+    job = Job("long")
+    async with stage.program(job.declare) as (_, cluster):
+        await job.begin(cluster)
+        for level in (levels.NEWEST - 1, levels.NEWEST):
+            await stage.nemesis._roll_out()
+            await stage.reached(f"change to level {level}")
+
+
+@forces("replica stopped for lack of a plugin or level")
+async def downgrade_a_follower(stage: Stage) -> None:
+    follower = stage.followers[0]
+    await follower.kill()
+    stage.nemesis._install(follower, 0)
+    follower.start()
+    await stage.reached()
+    await stage.nemesis.peace()
+
+
+@forces()
+async def lengthen_the_migrations(stage: Stage) -> None:
+    async with stage.client() as client:
+        for number in range(EXTRA_ACCOUNTS):
+            await client.submit(Deposit(f"extra-{number}", 1))
+
+
+async def _begin_migration(stage: Stage, release: int) -> None:
+    assert stage.rollouts is not None
+    await stage.rollouts.install(release)
+    await stage.settled()
+    await stage.world.wait_until(lambda: stage.machine.successor is not None)
+
+
+@forces(
+    "migration continued in a later entry",
+    "timer postponed by a migration",
+    "withdrawal postponed by a migration",
+    "end of a session postponed by a migration",
+    "command postponed by a migration",
+    "transaction postponed by a migration",
+    "delegated request postponed by a migration",
+)
+async def use_the_ledger_during_a_migration(stage: Stage) -> None:
+    deposit = Deposit("extra-0", 1)
+    async with stage.program() as (_, gateway), stage.client() as client, trio.open_nursery() as calls:
+        caller = Delegate(gateway, "web", Rank.CLIENT)
+        session = (await caller.open_session(30)).credential
+        for after_s in (4, 8, 12):
+            await client.submit(Remind(f"after {after_s} s", after_s * SECOND_NS))
+        async with stage.program() as (_, waiter):
+            async with trio.open_nursery() as waits:
+                for _ in range(2):  # at most one of them gets the desk
+                    waits.start_soon(partial(waiter.submit, Take(), timeout=60))
+                await _begin_migration(stage, 2)
+                waits.cancel_scope.cancel()
+            await stage.reached("withdrawal postponed by a migration")
+            await waiter.close()
+        calls.start_soon(client.submit, deposit, 60)
+        calls.start_soon(client.submit, Transaction((), [deposit]).command, 60)
+        await caller.submit(deposit, session=session, wait=20)
+
+
+@forces("write refused by a unique index")
+async def reuse_a_label(stage: Stage) -> None:
+    async with stage.client() as client:
+        with suppress(Refused):
+            await client.submit(Label("extra-0", "extra-1"))
+
+
+@forces(
+    "release of a plugin skipped",
+    "election won during a migration",
+    "snapshot loaded during a migration",
+    "snapshot installed from the leader during a migration",
+)
+async def fail_over_during_a_migration(stage: Stage) -> None:
+    await _begin_migration(stage, 3)
+    await stage.elect(stage.followers[0])
+    with patch.object(rows, "LARGE_BYTES", MIB):  # a large snapshot is loaded only after ``install`` has returned
+        await outrun_a_follower(stage)
+        await stage.reached()
+
+
+@forces("old classes of a plugin removed")
+async def remove_old_classes(stage: Stage) -> None:
+    assert stage.rollouts is not None
+    with stage.nemesis.resting():
+        await stage.rollouts.remove_old_classes()
+
+
+@forces(
+    "command in a hold-off postponed by a migration", "command that a hold-off had deferred postponed by a migration"
+)
+async def migrate_as_the_hold_off_ends(stage: Stage) -> None:
+    def left_s() -> float:
+        return ((stage.machine.hold_off_ends_ns or 0) - stage.machine.now_ns) / SECOND_NS
+
+    with stage.nemesis.resting():
+        await stage.world.wait_until(lambda: left_s() < 6, 60)
+        async with stage.client(ttl_s=10) as client, trio.open_nursery() as calls:
+            calls.start_soon(client.submit, Take(), 60, True)
+            await _begin_migration(stage, 3)
+            await client.submit(Deposit("extra-0", 1), 60)
+            calls.cancel_scope.cancel()
