@@ -44,9 +44,9 @@ PRELOADED = (
 
 
 class _ForkServer:
-    """A process that has imported tauraft, and forks a child for each job."""
+    """A process that has imported the modules ``preloaded``, and forks a child for each job."""
 
-    def __init__(self, other_trees: str) -> None:
+    def __init__(self, other_trees: str, preloaded: Sequence[str]) -> None:
         self.lock = threading.Lock()
         self.owner = os.getpid()
         self._here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -54,7 +54,7 @@ class _ForkServer:
         paths = [other_trees] if other_trees else [*paths, os.environ.get("PYTHONPATH", "")]
         with there:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "tools.quick_python", str(there.fileno())],
+                [sys.executable, "-m", "tools.quick_python", str(there.fileno()), *preloaded],
                 pass_fds=[there.fileno()],
                 cwd=ROOT,
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))},
@@ -82,16 +82,16 @@ class _ForkServer:
                 prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
-# Keyed by the PYTHONPATH of another source tree, or by "" for this tree.
-_fork_servers: dict[str, _ForkServer] = {}
+# Keyed by the PYTHONPATH of another source tree, or by "" for this tree, and by the preloaded modules.
+_fork_servers: dict[tuple[str, tuple[str, ...]], _ForkServer] = {}
 _fork_servers_lock = threading.Lock()
 
 
-def _fork_server_for(other_trees: str) -> _ForkServer:
+def _fork_server_for(other_trees: str, preloaded: tuple[str, ...]) -> _ForkServer:
     with _fork_servers_lock:
-        server = _fork_servers.get(other_trees)
+        server = _fork_servers.get((other_trees, preloaded))
         if server is None or server.owner != os.getpid():
-            server = _fork_servers[other_trees] = _ForkServer(other_trees)
+            server = _fork_servers[other_trees, preloaded] = _ForkServer(other_trees, preloaded)
         return server
 
 
@@ -99,11 +99,19 @@ class QuickPython(subprocess.Popen[Any]):
     """A ``Popen`` that gets its Python process from the fork server when possible.
 
     ``place`` is a module name followed by arguments. The new process calls that module's ``enter`` function with those
-    arguments before it runs the command.
+    arguments before it runs the command. ``preloaded`` names the modules that the fork server has already imported.
     """
 
-    def __init__(self, arguments: Sequence[str], *, place: Sequence[str] = (), **options: Any) -> None:
+    def __init__(
+        self,
+        arguments: Sequence[str],
+        *,
+        place: Sequence[str] = (),
+        preloaded: tuple[str, ...] = PRELOADED,
+        **options: Any,
+    ) -> None:
         self._place = place
+        self._preloaded = preloaded
         super().__init__(arguments, **options)
 
     def _execute_child(
@@ -135,7 +143,7 @@ class QuickPython(subprocess.Popen[Any]):
         given = (p2cread, c2pwrite, errwrite)
         streams = [place if fd == -1 else fd for place, fd in enumerate(given)]
         path = environment.get("PYTHONPATH", "")
-        self.pid = _fork_server_for(path if _has_another_tree(path) else "").start_child(job, streams)
+        self.pid = _fork_server_for(path if _has_another_tree(path) else "", self._preloaded).start_child(job, streams)
         self._child_created = True
         self._close_pipe_fds(p2cread, p2cwrite, c2pread, c2pwrite, errread, errwrite)  # type: ignore[attr-defined]
 
@@ -186,6 +194,7 @@ def _do(job: dict[str, Any]) -> None:
         os.setsid()
     os.environ.clear()
     os.environ.update(job["environment"])
+    sys.dont_write_bytecode = bool(os.environ.get("PYTHONDONTWRITEBYTECODE"))
     os.chdir(job["directory"])
     sys.path[:0] = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path not in sys.path]
     for module in ("tools", "tests"):
@@ -210,11 +219,12 @@ def main() -> None:
         return
     connection = socket.socket(fileno=int(sys.argv[1]))
     sys.path.remove(os.getcwd())
-    for module in PRELOADED:
+    for module in sys.argv[2:]:
         with suppress(ModuleNotFoundError):  # another source tree may not have this module
             __import__(module)
-    with suppress(ModuleNotFoundError):  # plugins import their state machines lazily, so load them now
-        import_module("tauraft.plugin_finder").find_plugins()
+    if "tauraft" in sys.modules:
+        with suppress(ModuleNotFoundError):  # plugins import their state machines lazily, so load them now
+            import_module("tauraft.plugin_finder").find_plugins()
     gc.collect()
     gc.freeze()
     connection.send(b"ready")
