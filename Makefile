@@ -12,13 +12,14 @@ ARGS ?=
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test verify lint fix docs bench guards lock
+.PHONY: help setup demo test soak verify lint fix docs bench guards lock
 
 help:
 	@echo "make demo             start three nodes on this machine, kill their leader, and report the result"
 	@echo "make setup            create the development environment in .venv (the other targets do this too)"
-	@echo "make test             run all tests except the slow ones"
-	@echo "make verify           before each commit: check lint, types, imports and generated code, and run the fast tests"
+	@echo "make test             run the quick tests; .ci/run also runs the slow ones"
+	@echo "make soak             before a release: play further seeds, and run the very long tests"
+	@echo "make verify           before each commit: check lint, types, imports and generated code, and run the quick tests"
 	@echo "make fix              format the code, apply ruff's automatic fixes, and regenerate the generated code"
 	@echo "make docs             build the documentation into docs/_build/html; warnings are errors"
 	@echo "make bench            run the benchmarks, compare them with this machine's raw limits, and write JSON"
@@ -48,13 +49,15 @@ $(READY): requirements.lock pyproject.toml tools/prepare.sh
 demo: $(READY)
 	@$(BIN)/tauraft demo
 
-# Three workers suit a machine with two cores, because a third of the tests mostly wait for processes that they started.
+# Three workers suit a machine with two cores, because some of the tests mostly wait.
 # Work stealing keeps all workers busy until the end. With a fixed division of the tests, some would finish early.
 test: $(READY)
-	$(BIN)/pytest -n 3 --dist worksteal -m "not slow" $(ARGS)
+	$(BIN)/pytest -n 3 --dist worksteal -q -m "not slow and not soak" $(ARGS)
 
-verify: lint
-	$(BIN)/pytest -n 2 --dist worksteal -q -m "not slow and not middle" $(ARGS)
+soak:
+	.ci/run soak
+
+verify: lint test
 
 lint: $(READY)
 	$(BIN)/ruff check .
@@ -75,7 +78,7 @@ bench: $(READY)
 	$(BIN)/python -m benchmarks.run
 
 guards: $(READY)
-	$(BIN)/pytest -n 2 --dist worksteal -m slow tests/project/test_guards.py $(ARGS)
+	$(BIN)/pytest -n 3 --dist worksteal -q -m "slow and not soak and guard" $(ARGS)
 
 # The lock file names no package index and no local path, so it works on any machine, with every supported Python.
 lock: $(READY)

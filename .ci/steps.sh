@@ -13,6 +13,18 @@ step() {
     echo "=== $1: passed in $((SECONDS - began)) s"
 }
 
+# attempt NAME COMMAND...: like `step`, but the script fails only at its end, so that one run reports every failure.
+attempt() {
+    local began=$SECONDS status
+    set +e
+    (set -e; step "$@")
+    status=$?
+    set -e
+    [ "$status" = 0 ] || note_failure "$1: FAILED with exit code $status after $((SECONDS - began)) s"
+}
+
+note_failure() { echo "=== $1" | tee -a "$work/failures"; }
+
 # start NAME COMMAND...: runs the command as a step in the background. Its output appears when it is finished.
 start() {
     { declare -f && declare -p "${shared_variables[@]}" && echo 'step "$@"'; } >"$work/$1.sh"
@@ -21,13 +33,13 @@ start() {
     running[$1]=$!
 }
 
-# finish NAME: waits for a step in the background, and prints its output. A failure ends the script.
+# finish NAME: waits for a step in the background, and prints its output. A failure counts as in `attempt`.
 finish() {
     local status=0
     wait "${running[$1]}" || status=$?
     unset "running[$1]"
     cat "$work/$1.log"
-    [ "$status" = 0 ] || { echo "=== $1: FAILED with exit code $status"; exit "$status"; }
+    [ "$status" = 0 ] || note_failure "$1: FAILED with exit code $status"
 }
 
 # on_idle_cores COMMAND...: runs the command only while no other process wants the processor. Use it with `start`, and
@@ -50,6 +62,10 @@ clean_up() {
         echo "=== $name: stopped, because the script ended before this step was finished"
         [ "$status" != 0 ] || status=1
     done
+    if [ -e "$work/failures" ]; then
+        cat "$work/failures"
+        [ "$status" != 0 ] || status=1
+    fi
     rm -rf "$work"
     echo "=== exit code $status after $SECONDS s"
     exit "$status"

@@ -15,7 +15,7 @@ from pathlib import Path
 import hypothesis.strategies
 import pytest
 
-pytest_plugins = ["tests.async_tests"]
+pytest_plugins = ["tests.async_tests", "tests.tiers"]
 
 # A shell starts background jobs with SIGINT ignored. Restore the default handler, or every process that the tests start
 # would ignore SIGINT too.
@@ -68,16 +68,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out the tests that lack py-libp2p. In a parallel run, start the longest CPU-bound tests first.
-
-    One worker then computes while another waits for subprocesses. Only short tests remain at the end, so no worker is
-    idle for long.
-    """
+    """Leave out the tests that lack py-libp2p."""
     if not HAS_LIBP2P:
         config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("libp2p")])
         items[:] = [item for item in items if not item.get_closest_marker("libp2p")]
-    if hasattr(config, "workerinput"):
-        items.sort(key=lambda item: item.path.name != "test_seeds.py")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """In a quiet run, drop the output of tests that pass, so that the summary does not repeat ``check_fsm``'s reports."""
+    report = yield
+    if report.passed and item.config.get_verbosity() < 0:
+        report.sections.clear()
+    return report
 
 
 @pytest.hookimpl(wrapper=True)

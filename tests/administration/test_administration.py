@@ -9,7 +9,10 @@ import pytest
 from tauraft.errors import InvalidCommand
 from tauraft.simulator.world import World
 
+pytestmark = pytest.mark.untimed
 
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "arguments"),
     [

@@ -11,6 +11,8 @@ from tauraft.simulator.world import World
 from tauraft_primitives.kv.messages import Put
 from tests.simulator.helpers import serves
 
+pytestmark = pytest.mark.untimed
+
 
 @pytest.mark.simulation(seed=1)
 async def test_a_change_that_the_next_leader_overwrote_is_not_reported_as_done(world: World) -> None:
@@ -49,6 +51,7 @@ async def test_the_survivor_of_two_serves_after_a_removal_and_a_power_cut(world:
     await serves(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.simulation(replicas=3)
 async def test_the_cluster_serves_if_a_leader_dies_right_after_removing_itself(world: World, seed: int) -> None:
@@ -105,6 +108,7 @@ async def test_leadership_is_not_handed_to_a_voter_that_is_gone(world: World) ->
     await world.wait_until(lambda: world.leader is other, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [2, 3])
 @pytest.mark.parametrize("removes_leader", [False, True])
 @pytest.mark.simulation(seed=1)

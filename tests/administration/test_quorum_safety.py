@@ -18,6 +18,8 @@ from tauraft.replica.health import states as health
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tests.simulator.helpers import serves, started
 
+pytestmark = pytest.mark.untimed
+
 # One letter describes each member. The members are called "0", "1" and so on.
 KINDS: dict[str, dict[str, Any]] = {
     "h": {"health": health.HEALTHY},
@@ -159,6 +161,7 @@ async def can_stop(asked: SimulatedNode, member: SimulatedNode | None = None, re
     return await asked.administration.call("can_stop", {"member": member and member.peer_id, "reserve": reserve})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("removed", [0, 1], ids=["the leader", "a follower"])
 @pytest.mark.parametrize("fault", ["killed", "frozen"])
 @pytest.mark.simulation(seed=1)
@@ -184,6 +187,7 @@ async def test_force_removes_a_voter_even_if_that_endangers_the_quorum(world: Wo
         tasks.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dead", "refused"), [(0, 0), (1, 0), (2, 2)])
 @pytest.mark.simulation(seed=1, replicas=5)
 async def test_two_removals_at_once_are_judged_one_after_the_other(world: World, dead: int, refused: int) -> None:
@@ -222,6 +226,7 @@ async def test_can_stop_without_a_reservation_does_not_block_other_stops(world: 
         assert verdict["can_stop"] and not verdict["is_reserved"] and verdict["peer_id"] == node.peer_id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("voters", "cleared"), [(3, 1), (5, 2)])
 def test_operators_who_ask_at_once_get_as_many_permissions_as_the_cluster_can_spare(voters: int, cleared: int) -> None:
     async def story(world: World) -> None:

@@ -10,6 +10,8 @@ from tauraft.names import peer_id_named
 from tauraft.simulator.world import SimulatedNode, World
 from tests.simulator.helpers import started
 
+pytestmark = pytest.mark.untimed
+
 ALIASES = {
     "12D3KooWaaa111": ("web", "host1"),
     "12D3KooWbbb222": ("tauraft up", "host2"),
@@ -86,6 +88,7 @@ async def test_a_refusal_says_when_to_retry_on_every_node(world: World, asked: i
     assert refused.value.retry_after == 1.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10, 14))
 @pytest.mark.simulation(replicas=5)
 async def test_four_of_five_voters_leave_at_once_without_passing_leadership_back_and_forth(

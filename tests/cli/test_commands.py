@@ -24,7 +24,7 @@ from tools.quick_python import QuickPython
 
 __all__ = ["shell"]
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 def test_an_empty_prefix_deletes_nothing(capsys: pytest.CaptureFixture[str]) -> None:

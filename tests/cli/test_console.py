@@ -25,7 +25,7 @@ def test_console_prefers_a_reachable_address_and_otherwise_suggests_ssh(
             main(["-n", NAMESPACE, "--data-dir", str(tmp_path), "console", "--no-browser"])
         return capsys.readouterr().out
 
-    with tauraft.Cluster(NAMESPACE, data_dir=tmp_path, discovery=[]) as cluster:
+    with tauraft.Cluster(NAMESPACE, data_dir=tmp_path, discovery=[], expect=1) as cluster:
         died = free_address()
         cluster.submit(Serve("host1", died))
         told = printed()

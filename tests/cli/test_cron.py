@@ -12,7 +12,7 @@ import pytest
 from tests.cli.shell import Shell, shell as shell
 from tools.quick_python import QuickPython
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 def test_jobs_are_put_seen_triggered_watched_paused_and_deleted(shell: Shell) -> None:

@@ -103,6 +103,7 @@ def findings(cluster: Any) -> list[str]:
 # ---- put ----
 
 
+@pytest.mark.slow
 def test_put_sets_and_resets_each_option_and_keeps_all_the_others(cluster: MemoryCluster) -> None:
     assert {"spec", *VALUES} == {"spec", *DEFAULTS} == Changes.__optional_keys__
     # The options retries and delivery exclude each other, so each round leaves one of them out.
@@ -170,7 +171,7 @@ def test_put_keeps_the_other_options_below_level_4(at_level_3: tauraft.Cluster) 
     check_put_below_level_4(at_level_3)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_cron_commands_succeed_against_a_member_of_0_4_0(
     processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -126,7 +126,7 @@ def start(shell: Shell, tmp_path: Path) -> Iterator[Start]:
         runner.process.wait()
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_line_runs_as_under_cron_and_its_end_is_in_the_history(start: Start, tmp_path: Path) -> None:
     runner = start(f"""
 HOME={tmp_path}
@@ -147,13 +147,13 @@ WORD=" secret"
     assert runner.stdout.read_text() == first.output
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_keep_env_passes_all_variables_but_those_of_tauraft(start: Start) -> None:
     runner = start('@yearly echo "$OUTER|$TAURAFT_PRESET"\n', "--keep-env")
     assert runner.run(runner.jobs[0]).output == "outer|\n"
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can change the user")
 def test_root_runs_a_line_as_its_user(start: Start) -> None:
     runner = start("@yearly nobody echo $(id -u) $(id -G) $LOGNAME >/dev/stdout\n", "--system")
@@ -161,7 +161,7 @@ def test_root_runs_a_line_as_its_user(start: Start) -> None:
     assert runner.run(runner.jobs[0]).output == f"{nobody.pw_uid} {nobody.pw_gid} nobody\n"
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_timeout_ends_the_command_and_its_children(start: Start) -> None:
     runner = start("@yearly sleep 60 & echo $!; wait\n", "--run-timeout", "2")
     row = runner.run(runner.jobs[0])
@@ -169,7 +169,7 @@ def test_a_timeout_ends_the_command_and_its_children(start: Start) -> None:
     assert not is_alive(int(str(row.output)))
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_sigterm_lets_a_running_command_finish(start: Start, tmp_path: Path) -> None:
     runner = start(f"@yearly echo begun; until [ -e {tmp_path}/go ]; do sleep 0.05; done\n@yearly true\n")
     runner.client.schedules.trigger(runner.jobs[0])
@@ -181,7 +181,7 @@ def test_sigterm_lets_a_running_command_finish(start: Start, tmp_path: Path) -> 
     assert idle.last_run(runner.jobs[0]).state == "OK"
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_removed_line_is_deleted_when_the_last_old_host_stops(start: Start) -> None:
     other = start("@yearly echo kept\n", name="rollout2")
     old = start("@yearly echo kept\n@yearly echo removed\n", name="rollout")
@@ -198,7 +198,7 @@ def test_a_removed_line_is_deleted_when_the_last_old_host_stops(start: Start) ->
     )
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_runner_needs_none_of_the_options_of_the_node_on_its_host(tmp_path: Path) -> None:
     shell, key, file = Shell(tmp_path), tmp_path / "key-file", tmp_path / "jobs"
     key.touch(0o600)

@@ -16,9 +16,9 @@ from tauraft.cli.main import root
 from tauraft.errors import Refused
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_debug_report_has_status_and_metrics_but_no_names_or_values(tmp_path: Path) -> None:
-    with tauraft.Cluster("/raft/payroll", data_dir=tmp_path / "node", discovery=[]) as cluster:
+    with tauraft.Cluster("/raft/payroll", data_dir=tmp_path / "node", discovery=[], expect=1) as cluster:
         cluster.queue("salaries").put(b"4,000")
         cluster.kv.put("password", b"secret")
         file = tmp_path / "report.tar.gz"

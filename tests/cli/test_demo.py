@@ -18,7 +18,7 @@ from tests.polling import wait_until
 from tests.processes import is_alive
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.timeout(100)
 def test_the_demo_survives_a_leader_kill_and_matches_the_readme(tmp_path: Path) -> None:
     """The demo kills the leader with SIGKILL. No acknowledged write may be lost, and tokens must keep increasing."""
@@ -44,7 +44,7 @@ def test_the_demo_survives_a_leader_kill_and_matches_the_readme(tmp_path: Path) 
     assert matches(shown.text, printed, ANY_NUMBER), f"{shown.where}:\n{printed}"
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_demo_that_is_killed_leaves_no_node_running(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tauraft", "demo"]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, env={**os.environ, "TMPDIR": str(tmp_path)}) as demo:

@@ -17,7 +17,7 @@ from tests.polling import wait_until
 from tests.processes import is_alive
 from tools.quick_python import QuickPython
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 # Python handles a signal that arrives just before a sleep only after that sleep, so the script sleeps in short steps.
 SAY_AND_SLEEP = "import os, time; print(os.getpid(), flush=True); [time.sleep(0.1) for _ in range(600)]"

@@ -12,7 +12,7 @@ from tests.cli.shell import NAMESPACE, Shell, shell as shell
 from tests.polling import wait_until
 from tools.quick_python import QuickPython
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 def started(shell: Shell, *arguments: str) -> subprocess.Popen[str]:

@@ -40,7 +40,7 @@ def test_a_backup_is_private_even_if_it_replaces_readable_files(tmp_path, prefix
     assert readable_files() == []
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["-", "simplecache::file://{}/backup"])
 def test_a_backup_is_private_if_the_shell_or_fsspec_creates_the_file(tmp_path, file):
     # This needs its own process, because fsspec reads the umask only once.
@@ -65,7 +65,7 @@ def test_a_leftover_file_is_made_private_before_storage_reuses_it(tmp_path):
     assert readable_files() == []
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_node_and_the_commands_leave_no_readable_file():
     Path("backups").mkdir()
     options = {"data_dir": "node", "snapshot_dir": "snapshots", "backup_url": "backups", "history_bytes": 1 << 20}

@@ -56,6 +56,7 @@ def reveals(text, secret):
     return any(random_part[start : start + 12] in text.lower() for start in range(len(random_part) - 11))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["argument", "variable", "file"])
 def test_no_option_repeats_a_secret(secret, source, monkeypatch):
     for option in sorted(OPTIONS):

@@ -126,6 +126,7 @@ def test_queue_watch_reports_each_item_transition_and_resumes_from_any_revision(
     assert goes_on_from_each_revision(cluster, ItemLines("x"), found)
 
 
+@pytest.mark.slow
 def test_queue_watch_groups_the_transitions_of_one_command(host: MachineHost, cluster: Primitives) -> None:
     queue = cluster.queue("x")
     with blocking(host) as other:

@@ -74,6 +74,7 @@ def test_close_undoes_only_commands_whose_caller_gave_up_even_if_a_message_is_lo
         play(story, waits, break_at)
 
 
+@pytest.mark.slow
 @WAITS
 def test_an_idle_client_acknowledges_within_a_second_whichever_message_is_lost(waits: int) -> None:
     counts = []
@@ -191,6 +192,7 @@ async def test_acknowledgements_take_a_log_entry_only_for_an_idle_grant_and_no_r
     assert shop.replica.acknowledgements == 1
 
 
+@pytest.mark.slow
 def test_stored_answers_stay_bounded_when_no_acknowledgement_of_an_idle_client_reaches_the_log() -> None:
     async def story(shop: Shop) -> None:
         for _ in range(6):
@@ -208,6 +210,7 @@ def test_an_acknowledgement_is_an_empty_transaction() -> None:
     assert encode_answer(system.Transaction(()), ()) == ACKNOWLEDGEMENT_ANSWER
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_client_that_closes_while_it_moves_to_another_member_keeps_its_answers(seed: int) -> None:
     with SimulatedCluster(plugins=[Seats], seed=seed) as cluster:

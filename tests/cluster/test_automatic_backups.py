@@ -23,7 +23,7 @@ from tauraft.storage.segment_log import SegmentLog
 from tests.cluster.nodes import NAMESPACE, Nodes
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from tests.cluster.harness import Processes
 from tests.cluster.nodes import Nodes
 from tools import quick_python
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 def up(processes: Processes, *arguments: str, **environment: str) -> tuple[int, str]:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.cluster.harness import Processes, Worker, WorkerError
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 NAMES = ("a", "b", "c")
 

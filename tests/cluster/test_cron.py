@@ -12,7 +12,7 @@ import pytest
 from tests.cluster.harness import Processes, Worker
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 WORKERS = 8
 # By default, a tick is skipped if the machine stalls until the next one is due. With these policies, every tick must run.

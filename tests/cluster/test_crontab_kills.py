@@ -11,6 +11,7 @@ from tests.cluster.crontab_kills import play
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets the guard reach daemons")
 def test_three_hosts_run_each_tick_once_and_leave_no_child_while_they_are_killed(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 from tests.cluster.harness import Processes
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 def doctor(processes: Processes, directory: str) -> tuple[int, Any]:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.cluster.harness import Processes, Worker
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 PLUGINS = ["tests.client.seats:Seats"]
 OUTCOMES = "[cause for _, cause in cluster.query(__import__('tests.client.seats', fromlist=['']).Outcomes())]"
 PRELUDE = """

@@ -6,7 +6,7 @@ import pytest
 
 from tests.cluster.harness import Processes
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 PLUGIN = """
 import signal, sys, threading

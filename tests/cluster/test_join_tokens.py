@@ -15,7 +15,7 @@ from tauraft.keys import Invitation, Key, Rank
 from tests.cluster.nodes import Nodes
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 MEMBERS = Key(Rank.MEMBER, bytes(range(32)))
 

@@ -24,7 +24,7 @@ from tauraft_primitives.locks.messages import Break
 from tests.cluster.nodes import NAMESPACE, Nodes
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 KEY, OTHER = bytes(range(32)), bytes(reversed(range(32)))
 MEMBERS = Key(Rank.MEMBER, KEY)

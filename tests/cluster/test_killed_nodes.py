@@ -11,8 +11,6 @@ from tests.cluster.harness import ROOT, Processes, WorkerError
 from tests.cluster.voters import voters
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
-
 POOL = """
 import sys, threading
 sys.path.insert(0, sys.argv[1])
@@ -48,6 +46,7 @@ def test_a_killed_leader_is_replaced_without_data_loss_and_rejoins_as_a_follower
     assert back.ask("cluster.state") == "follower"
 
 
+@pytest.mark.slow
 def test_writes_need_only_a_majority_and_killed_followers_catch_up(
     processes: Processes,
 ) -> None:
@@ -65,6 +64,7 @@ def test_writes_need_only_a_majority_and_killed_followers_catch_up(
     assert leader.ask("cluster.get('none')") == follower.ask("cluster.get('none')") == "away"
 
 
+@pytest.mark.slow
 def test_a_paused_leader_is_replaced_and_finds_its_lock_lost_when_it_resumes(processes: Processes) -> None:
     leader, follower, _ = voters(processes, session_ttl=5)
     leader.ask("kept.setdefault('hold', cluster.lock('l').acquire()).token")
@@ -80,6 +80,7 @@ def test_a_paused_leader_is_replaced_and_finds_its_lock_lost_when_it_resumes(pro
     assert token == follower.ask("cluster.lock('l').info().token")
 
 
+@pytest.mark.slow
 def test_the_example_worker_keeps_working_when_the_leaders_host_fails(processes: Processes) -> None:
     """A stopped process simulates a host that has lost power, because its connections stay open."""
     leader, follower, _ = voters(processes)

@@ -13,7 +13,7 @@ import tauraft
 from tests.cluster.nodes import NAMESPACE, Nodes, roles
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 def test_a_member_finishes_leaving_in_a_cancelled_scope(nodes: Nodes) -> None:

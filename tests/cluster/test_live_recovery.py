@@ -19,7 +19,7 @@ from tauraft.protocol.calls import CALLS
 from tests.cluster.nodes import NAMESPACE, Nodes, roles
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 def run_recover(node: tauraft.Cluster, *arguments: str) -> Any:

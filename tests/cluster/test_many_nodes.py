@@ -11,8 +11,8 @@ from tests.cluster.nodes import Nodes
 from tests.polling import wait_until
 
 # Twenty nodes need 190 connections, whose handshakes keep a processor busy for half a minute.
-COUNTS = [5, 10, pytest.param(20, marks=[pytest.mark.slow, pytest.mark.timeout(600)])]
-pytestmark = pytest.mark.middle
+COUNTS = [5, 10, pytest.param(20, marks=[pytest.mark.soak, pytest.mark.timeout(600)])]
+pytestmark = pytest.mark.slow
 
 
 def at_once(nodes: Nodes, names: list[str]) -> list[tauraft.Cluster]:

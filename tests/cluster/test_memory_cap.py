@@ -17,7 +17,7 @@ from tests.cluster.harness import Processes, Worker
 from tests.cluster.nodes import free_port
 from tests.polling import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_800)]
+pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(1_800)]
 
 NAMESPACE = "/raft/capped"
 CAP_BYTES = 500_000_000
@@ -154,8 +154,10 @@ def empty(client: tauraft.Client, data: Data) -> None:
     assert client.quota().used_bytes < full_bytes / 8  # a queue remembers its last 10,000 items
 
 
-@pytest.mark.parametrize("value_bytes", [100_000, 10])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("value_bytes", [100_000, pytest.param(10, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    "kind", [pytest.param(kind, marks=() if kind == "table" else pytest.mark.soak) for kind in KINDS]
+)
 def test_filling_the_quota_kills_no_voter_and_other_clients_keep_their_locks(
     voters: Voters, kind: str, value_bytes: int
 ) -> None:
@@ -180,7 +182,7 @@ def test_filling_the_quota_kills_no_voter_and_other_clients_keep_their_locks(
         assert not throughout.lost.is_set() and client.lock("throughout").info().token == throughout.token
 
 
-@pytest.mark.parametrize("cap_bytes", [SMALL_CAP_BYTES, CAP_BYTES])
+@pytest.mark.parametrize("cap_bytes", [SMALL_CAP_BYTES, pytest.param(CAP_BYTES, marks=pytest.mark.soak)])
 def test_a_full_voter_that_was_away_can_replace_its_state_with_another_full_one(voters: Voters) -> None:
     with voters.client() as client:
         fill(client, KINDS["keys"], 100_000)

@@ -12,7 +12,7 @@ from tests.cluster.harness import Processes, WorkerError
 from tests.cluster.nodes import Nodes, roles
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 PLUGIN = """
 from dataclasses import dataclass

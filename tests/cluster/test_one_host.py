@@ -12,7 +12,7 @@ import pytest
 from tests.cluster.harness import Processes, WorkerError
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 TWELVE_LINES = """
 import sys

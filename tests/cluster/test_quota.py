@@ -11,7 +11,7 @@ from tauraft.limits import MIB
 from tests.cluster.harness import Processes
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)

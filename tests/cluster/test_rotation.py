@@ -16,7 +16,7 @@ from tauraft.keys import Key, Rank, read_key_file
 from tests.cluster.nodes import NAMESPACE, Nodes
 from tests.polling import wait_until
 
-pytestmark = [pytest.mark.middle, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 OLD, NEW = Key(Rank.MEMBER, bytes(range(32))), Key(Rank.MEMBER, bytes(reversed(range(32))))
 

@@ -25,6 +25,7 @@ from tests.polling import wait_until
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.counterpart,
     pytest.mark.timeout(400),
     pytest.mark.skipif(not shutil.which("rclone") or not importlib.util.find_spec("s3fs"), reason="needs rclone, s3fs"),
 ]

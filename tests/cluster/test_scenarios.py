@@ -18,7 +18,7 @@ from tauraft_primitives.kv.messages import Put
 from tests.cluster.nodes import NAMESPACE, Nodes, free_port, roles
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 @dataclass(frozen=True, slots=True)

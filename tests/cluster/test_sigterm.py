@@ -9,7 +9,7 @@ import pytest
 
 from tests.cluster.harness import Processes
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 BY_HAND = """
 import signal, sys, time

@@ -9,7 +9,7 @@ import pytest
 from tauraft.errors import DataDirectoryError
 from tests.cluster.nodes import Nodes
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 def test_several_nodes_can_share_one_snapshot_dir(

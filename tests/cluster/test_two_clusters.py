@@ -15,7 +15,7 @@ from tests.cluster.command_line import NAMESPACE, tauraft
 from tests.cluster.harness import Processes, Worker, WorkerError
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 def apart(processes: Processes) -> list[Worker]:

@@ -10,7 +10,7 @@ import pytest
 from tests.cluster.command_line import NAMESPACE, tauraft
 from tests.cluster.harness import Processes, Worker, WorkerError
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 def fill(node: Worker) -> None:

@@ -32,6 +32,8 @@ from tauraft.core.quorum import VoteResult, joint_vote_result
 from tauraft.core.raft import MembershipChangeRefused, ProposalDropped, TransferRefused
 from tests.core.network import Disk, Replica, member, voters
 
+pytestmark = pytest.mark.untimed
+
 _NAMES = "abcde"
 
 # The relative weight of each action. A profile takes the weights that it does not list from "all".
@@ -289,6 +291,7 @@ class Chaos:
         raise AssertionError("no progress, though nothing fails any more")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(48))
 def test_committed_entries_survive_random_faults(seed: int) -> None:
     chaos = Chaos(seed)

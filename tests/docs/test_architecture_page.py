@@ -16,6 +16,8 @@ import pytest
 
 from tests.docs.pages import DOCS, PAGES, ROOT, load_extension, named, section, table
 
+pytestmark = pytest.mark.untimed
+
 INTERNALS = DOCS / "internals"
 ARCHITECTURE = INTERNALS / "architecture.md"
 SAFETY = INTERNALS / "safety.md"
@@ -78,6 +80,7 @@ def test_every_step_of_the_write_path_names_an_existing_function() -> None:
     assert [f"{step.file}: {step.name}" for step in steps if step.name not in defined(ROOT / step.file)] == []
 
 
+@pytest.mark.slow
 def test_the_listed_replica_states_exist_in_the_code() -> None:
     names = {
         name
@@ -111,6 +114,7 @@ def test_every_file_and_test_named_exists(page: Path) -> None:
         assert not test or test in defined(ROOT / path), f"{path}::{test}"
 
 
+@pytest.mark.slow
 def test_every_page_that_the_code_names_exists() -> None:
     named_pages = {(path, page) for path, text in sources() for page in re.findall(r"\bdocs/[\w/-]+\.md\b", text)}
     # This file names pages of earlier releases. tests/released/test_programs.py opens each of them there.

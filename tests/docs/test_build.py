@@ -13,10 +13,12 @@ import pytest
 import tauraft
 from tests.docs.pages import DOCS, PAGES, ROOT
 
+pytestmark = pytest.mark.untimed
+
 IN_DOCS = [page for page in PAGES if DOCS in page.parents]
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_pages_build_without_a_warning(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "sphinx", "-W", "--keep-going", "-q", "-b", "html", "-d", str(tmp_path / "doctrees"),

@@ -37,7 +37,7 @@ def test_a_plain_installation_has_at_most_30_packages() -> None:
     assert len(installed_with("tauraft")) <= 30
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_only_packages_of_a_plain_installation_are_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path))
     done = subprocess.run([sys.executable, "-c", LOADED], capture_output=True, text=True, timeout=100, check=True)

@@ -173,7 +173,7 @@ UNMARKED_TEXT = [
 LANGUAGES_OF_SOURCE_CODE = {"python", "sql", "toml", "ini", "nginx", "haproxy", "yaml", "js"}
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("page", "selector", "scenario"), SCENARIOS, ids=[f"{page} {scenario.__name__}" for page, _, scenario in SCENARIOS]
@@ -187,7 +187,7 @@ def test_commands_print_what_the_page_shows(
         assert matches(shown.text, printed), f"{shown.where}\nshows:\n{shown.text}but prints:\n{printed}"
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_crashed_node_reports_what_the_page_shows(processes: Processes) -> None:
     (shown,) = [one for one in snippets(DOCS / "recovery.md", "text") if one.text.startswith(FATAL_ENTRY)]
     error = error_of_a_crashed_node(processes.directory / "node")

@@ -60,7 +60,7 @@ def test_the_size_limits_are_right() -> None:
     assert stated["Samples from `measurements`"] == f"{limits.MAX_MEASUREMENTS:,}"
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_state_machine_with_holds_is_deterministic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (code,) = [one.text for one in snippets(DOCS / "custom-holds.md", "python") if "class Devices(" in one.text]
     (tmp_path / "acme_devices.py").write_text(code, encoding="utf-8")

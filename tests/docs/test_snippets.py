@@ -48,6 +48,7 @@ def cluster() -> Iterator[tauraft.Cluster]:
         yield cluster
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("own_shared_clusters")
 @pytest.mark.parametrize("page", RUN, ids=named)
 def test_the_code_of_a_page_runs(

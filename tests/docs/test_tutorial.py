@@ -90,7 +90,7 @@ def terminals(tmp_path: Path) -> Iterator[dict[str, Terminal]]:
             terminal.end()
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_tutorials_processes_share_a_lock_and_survive_a_leader_kill(
     terminals: dict[str, Terminal], tmp_path: Path
 ) -> None:

@@ -10,11 +10,15 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 import tauraft
 from tauraft.machine import change_log
 from tauraft.testing import MemoryCluster, SimulatedCluster
 from tests.docs.command_lines import why_wrong
 from tests.docs.pages import PAGES, ROOT, named, snippets
+
+pytestmark = pytest.mark.untimed
 
 SOURCES = [
     path
@@ -49,12 +53,14 @@ def named_in(pattern: str) -> Iterator[tuple[str, str]]:
                 yield named(path), found
 
 
+@pytest.mark.slow
 def test_every_command_named_exists() -> None:
     lines = set(named_in(r"`tauraft (-?[a-z][^`]*)`"))
     assert len(lines) > 40
     assert [(where, line) for where, line in sorted(lines) if why_wrong(line) is not None] == []
 
 
+@pytest.mark.slow
 def test_every_method_of_a_cluster_named_exists() -> None:
     kinds = (tauraft.Cluster, MemoryCluster, SimulatedCluster)
     methods = set(named_in(r"\bcluster\.([a-z_]+)\("))
@@ -62,6 +68,7 @@ def test_every_method_of_a_cluster_named_exists() -> None:
     assert [found for found in sorted(methods) if not any(hasattr(kind, found[1]) for kind in kinds)] == []
 
 
+@pytest.mark.slow
 def test_every_file_of_the_project_named_exists() -> None:
     files = [
         path.relative_to(ROOT)

@@ -192,7 +192,7 @@ HANDLERS: dict[str, Callable[[Primitives, Any], object]] = {
 }
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", HANDLERS)
 @pytest.mark.usefixtures("cluster")  # keeps the engine and the replica running between rounds
 def test_a_signals_handler_may_use_the_cluster_wherever_it_interrupts(host: MachineHost, kind: str) -> None:

@@ -56,7 +56,8 @@ print(json.dumps(found))
 """
 
 
-@pytest.mark.middle
+@pytest.mark.slow
+@pytest.mark.dependency_internals
 @pytest.mark.parametrize(("options", "while_running"), [({}, ["switch interval"]), ({"switch_interval": None}, [])])
 def test_global_state_is_the_applications_after_the_import_while_running_and_after_closing(
     options, while_running, tmp_path, monkeypatch

@@ -73,7 +73,6 @@ class Node:
         self.process.communicate(timeout=30)
 
 
-@pytest.mark.middle
 @pytest.mark.slow
 def test_the_installed_plugin_is_discovered_and_survives_a_rolling_upgrade(
     tmp_path: Path, acme: Any, monkeypatch: pytest.MonkeyPatch
@@ -145,7 +144,6 @@ def test_version_2_becomes_active_only_after_a_simulated_rolling_upgrade(acme: A
     run_world(1, story)
 
 
-@pytest.mark.middle
 @pytest.mark.slow
 def test_the_new_release_passes_its_own_tests(tmp_path: Path) -> None:
     scratch = ScratchEnvironment(tmp_path / "environment")

@@ -66,7 +66,7 @@ def cells(html: str) -> list[str]:
     return re.findall(r"<td[^>]*>(.*?)</td>", html)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_example_passes_its_own_tests(site: Path) -> None:
     command = [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider"]
     environment = os.environ | {"PYTHONPATH": str(site)}

@@ -98,7 +98,7 @@ def play(level: int) -> tuple[dict[tuple[str, str], list[str]], dict[str, set[st
     return series, expected
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool comes with Prometheus")
 @pytest.mark.parametrize("level", [3, 4])
 def test_the_alerts_fire_for_the_jobs_that_stop_succeeding_and_for_no_others(level: int, tmp_path: Path) -> None:

@@ -266,7 +266,7 @@ def test_the_grace_period_of_the_deployment_covers_leaving_and_the_final_backup(
     assert closing_s < graceful_s < manifest.grace_s - int(manifest.pre_stop[1])
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_application_is_alive_but_not_ready_while_it_waits_for_a_quorum(tmp_path: Path) -> None:
     variables = {"TAURAFT_STATE_DIR": str(tmp_path), "TAURAFT_EXPECT": "3"}
     with socket.create_server(("127.0.0.1", 0)) as listener:

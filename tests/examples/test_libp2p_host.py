@@ -13,7 +13,7 @@ from tests.docs.pages import DOCS, snippets
 from tests.examples.conftest import EXAMPLES
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.libp2p
 def test_a_client_on_one_host_writes_to_the_member_on_the_other(tmp_path: Path) -> None:
     finished = subprocess.run(

@@ -11,7 +11,7 @@ from tests.examples.minutes import PLACES, Answer, judge_answers, judge_orders, 
 from tests.examples.uwsgi_support import why_not
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("name", PLACES)
 def test_a_server_that_is_reloaded_and_whose_workers_are_killed_does_each_job_once(name: str, tmp_path: Path) -> None:

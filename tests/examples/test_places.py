@@ -17,7 +17,7 @@ import pytest
 from tests.examples.programs import environment, running
 from tests.polling import wait_until
 
-pytestmark = [pytest.mark.middle, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 PATIENCE_S = 250.0
 BIN = Path(sys.executable).parent
 

@@ -38,7 +38,7 @@ class Shop(AppConfig):
 """
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_cron_functions_run_only_in_the_serving_process_after_a_reload(tmp_path: Path) -> None:
     ran, log = tmp_path / "ran", tmp_path / "log"
 

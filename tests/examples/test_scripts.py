@@ -8,6 +8,8 @@ import time
 from contextlib import closing
 from typing import Any
 
+import pytest
+
 import tauraft
 from tauraft.testing import MemoryCluster
 
@@ -16,6 +18,7 @@ def example(name: str) -> Any:
     return importlib.import_module(name)
 
 
+@pytest.mark.slow
 def test_the_worker_pool_does_every_job_and_dead_letters_a_bad_one() -> None:
     pool = example("worker_pool")
     stop = threading.Event()

@@ -23,7 +23,7 @@ def processes(tmp_path: Path) -> Iterator[Processes]:
         started.end()
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_one_process_serves_and_its_successor_resumes_the_work_after_a_kill(
     processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -43,7 +43,7 @@ def test_a_missing_log_is_not_recreated_and_a_failed_log_refuses_appends(tmp_pat
             log.append(make_entries(1, 1))
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_node_restarts_from_the_sqlite_log(tmp_path: Path) -> None:
     example = importlib.import_module("sqlite_log")
     for force_bootstrap in (True, False):

@@ -70,7 +70,7 @@ def start(directory: Path, port: int, *options: str, stderr: Any = subprocess.DE
     )
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.skipif(bool(why_not()), reason=why_not())
 @pytest.mark.parametrize(("options", "answer"), [((), b"forked"), (("--lazy-apps",), b"done")])
 def test_a_preforked_worker_gets_a_fork_error_and_a_lazy_apps_worker_works(
@@ -133,7 +133,7 @@ def application(environ, start_response):
 """
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(bool(why_not()), reason=why_not())
 def test_a_terminated_worker_finishes_its_work_before_openssl_is_unloaded(tmp_path: Path) -> None:
@@ -144,7 +144,8 @@ def test_a_terminated_worker_finishes_its_work_before_openssl_is_unloaded(tmp_pa
         server = start(tmp_path, free_port(), "--lazy-apps", stderr=output)
     try:
         give_up = time.monotonic() + 3 * PATIENCE_S
-        while not done.exists() or done.read_text().split()[-1] != "begun":
+        # A worker that is told to exit while it loads the application keeps running for a minute.
+        while log.read_text().count(" ready in ") < 2 or not done.exists() or done.read_text().split()[-1] != "begun":
             assert time.monotonic() < give_up, log.read_text()
             time.sleep(0.01)
         server.terminate()

@@ -21,7 +21,7 @@ from tests.examples.conftest import EXAMPLES
 from tests.examples.programs import running
 from tests.polling import wait_until
 
-pytestmark = [pytest.mark.middle, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 STOCK, BUYERS = 30, 40
 PATIENCE_S = 40.0
 

@@ -99,6 +99,7 @@ def test_to_arrow_infers_types_from_values_if_the_node_sends_none() -> None:
     assert table.schema == pa.schema([("n", pa.int64()), ("text", pa.string())])
 
 
+@pytest.mark.slow
 def test_to_arrow_without_pyarrow_says_what_to_install(
     cluster: tauraft.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

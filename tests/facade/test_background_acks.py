@@ -263,7 +263,7 @@ def test_background_ack_must_be_a_bool(rig: Rig) -> None:
         rig.worker.queue("q", background_ack="no")  # type: ignore[arg-type]
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_process_that_exits_right_after_the_block_has_acknowledged(tmp_path: Path) -> None:
     program = f"""
 import tauraft

@@ -160,6 +160,7 @@ def test_a_slow_start_logs_its_reason_repeatedly(
     assert caplog.messages[:2] == ["the cluster is waiting: 1 of 3 nodes are running"] * 2
 
 
+@pytest.mark.slow
 def test_a_slow_start_logs_the_local_replicas_reason_once(
     host: MemoryHost, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -63,6 +63,7 @@ async def use(cluster: AsyncPrimitives, take: Callable[[Any], Any], done: Callab
     done()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", ["waiting", "answered"])
 @pytest.mark.parametrize("contended", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
@@ -138,6 +139,7 @@ class StepCounter(trio.abc.Instrument):
             self.scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("contended", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
@@ -239,7 +241,6 @@ def interruption(request: pytest.FixtureRequest) -> type[BaseException]:
     return error
 
 
-@pytest.mark.middle
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_interrupt_at_each_line_of_acquire_leaves_nothing_held(
@@ -265,7 +266,6 @@ def test_an_interrupt_at_each_line_of_acquire_leaves_nothing_held(
     raise AssertionError("it never came to its end")
 
 
-@pytest.mark.middle
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_interrupt_at_each_line_of_release_leaves_nothing_held(

@@ -203,13 +203,14 @@ async def cancel_waits(name: str, seed: int) -> None:
         assert not host.service._watches.is_any_open
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 @pytest.mark.parametrize("name", KINDS)
 def test_a_cancelled_wait_leaves_nothing_behind_and_is_not_counted(name: str, backend: str) -> None:
     anyio.run(cancel_waits, name, 0, backend=backend)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("name", KINDS)
 def test_cancelled_waits_with_more_seeds(name: str) -> None:
     for seed in range(1, 21):

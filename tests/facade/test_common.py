@@ -371,6 +371,7 @@ def test_every_handle_is_classified_for_the_wait_tests() -> None:
     assert HANDLES.keys() <= WAITS.keys() | WAITLESS | BREAKS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("handle", [handle for handle in WAITS if handle in HANDLES])
 def test_a_timed_out_wait_leaves_no_waiter_behind(handle: str) -> None:
     occupy, wait = WAITS[handle]

@@ -209,6 +209,7 @@ def test_jobs_are_listed_paused_resumed_triggered_and_deleted(memory: MemoryClus
                 call("a")
 
 
+@pytest.mark.slow
 def test_a_timed_out_tick_is_lost_locally_before_the_cluster_fails_the_run(memory: MemoryCluster) -> None:
     began, may_end = threading.Event(), threading.Event()
     seen: list[Any] = []
@@ -254,6 +255,7 @@ def test_a_function_that_stops_on_its_timeout_is_recorded_as_failed(memory: Memo
         assert memory.schedules.history("job")[0].error == "TimeoutError: it ran longer than 5 s"
 
 
+@pytest.mark.slow
 def test_close_signals_a_running_function_and_waits_for_it(memory: MemoryCluster) -> None:
     began, ended = threading.Event(), threading.Event()
 
@@ -383,6 +385,7 @@ async def test_a_coroutine_is_cancelled_when_it_is_replaced_or_past_its_time_out
     assert cancelled == ["replaced", "late"]
 
 
+@pytest.mark.slow
 def test_closing_cancels_what_runs_and_nothing_runs_afterwards(
     host: MachineHost, run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
 ) -> None:

@@ -40,6 +40,7 @@ def test_one_function_runs_each_schedule_with_its_arguments(cluster):
     assert ran == {"remind/1": {"to": ["é", 2**70, 0.5, None]}, "remind/2": {}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "error", "words"),
     [

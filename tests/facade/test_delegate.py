@@ -162,7 +162,7 @@ def test_the_metrics_count_request_ids_until_they_expire(cluster: MemoryCluster,
     assert stored() == 0
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("has_hook", [False, True])
 def test_a_client_without_the_member_key_cannot_act_for_others(policy: Policy, tmp_path: Path, has_hook: bool) -> None:
     key = Key(Rank.MEMBER, b"k" * 32)

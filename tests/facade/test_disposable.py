@@ -58,7 +58,7 @@ def test_a_replica_on_a_network_may_use_discovery_or_peers(way: dict[str, Any]) 
     assert tauraft.Cluster("/raft/app", **SAFE | ON_A_NETWORK | way).options.disposable
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("has_own_handler", [False, True])
 def test_the_block_handles_sigterm_unless_the_program_does(tmp_path: Path, has_own_handler: bool) -> None:
     own = (lambda number, frame: None) if has_own_handler else signal.SIG_DFL

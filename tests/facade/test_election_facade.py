@@ -234,6 +234,7 @@ def test_transfer_from_another_thread_takes_effect_even_if_main_returns_first(
         assert ahead.value().token > term.token
 
 
+@pytest.mark.slow
 @on_both_backends
 async def test_close_lets_main_end_before_the_next_leader_starts(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]

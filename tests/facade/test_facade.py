@@ -150,6 +150,7 @@ def test_the_cluster_shortcuts_set_get_list_and_delete_keys(cluster: Primitives)
     assert cluster.get("k") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("use", "error"),
     [
@@ -357,6 +358,7 @@ async def test_an_async_lock_is_held_through_a_reentrant_block_or_a_decorator(
         assert await guarded()
 
 
+@pytest.mark.slow
 @on_both_backends
 async def test_the_body_is_cancelled_when_the_hold_is_lost(
     host: MachineHost, sleep: Callable[[float], Awaitable[None]]

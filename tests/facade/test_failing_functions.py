@@ -36,6 +36,7 @@ async def run_once(cluster: AsyncMemoryCluster, job: str) -> Any:
     return row
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 async def test_a_cron_run_fails_whatever_its_function_raises(backend: str) -> None:
     def plain(tick: Any) -> None:
@@ -84,6 +85,7 @@ async def test_a_cron_run_is_left_for_another_process_if_all_tasks_are_cancelled
         assert (await cluster.schedules.history("job"))[0].state == "RUNNING", "the session's end makes it lost"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 @pytest.mark.parametrize("name", ERRORS)
 def test_background_work_that_raises_stops_neither_the_loop_nor_the_close(

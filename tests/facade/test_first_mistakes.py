@@ -50,6 +50,7 @@ def test_an_invalid_namespace_error_suggests_a_valid_name(typed: str, meant: str
     assert tauraft.Cluster(meant).namespace == meant
 
 
+@pytest.mark.slow
 def test_too_large_errors_for_items_and_jobs_state_the_limit() -> None:
     too_many = pytest.raises(
         tauraft.TooLarge, match=r"10,001 .* one transaction takes at most 10,000; nothing was sent"

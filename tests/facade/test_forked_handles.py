@@ -166,7 +166,7 @@ def test_every_handle_method_raises_forked_process_in_a_forked_child(cluster: Pr
 HOLDS = ("Hold", "RwHold", "Permit", "Term", "Membership", "Lease", "Partition", "Claim")
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_forked_child_can_restart_the_cluster_and_inherits_no_holds_or_ids() -> None:
     with tauraft.Cluster("/raft/forked", storage="memory") as cluster:
         here, ids = handles(cluster), cluster.ids("i")

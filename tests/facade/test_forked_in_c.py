@@ -87,7 +87,7 @@ USES: dict[str, Callable[[Cluster], object]] = {
 }
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("use", USES)
 def test_every_use_after_a_fork_in_c_raises_forked_process(cluster: Cluster, use: str) -> None:
     def work() -> bool:
@@ -100,7 +100,7 @@ def test_every_use_after_a_fork_in_c_raises_forked_process(cluster: Cluster, use
     assert cluster.kv.get("k").value == b"v"
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_child_of_a_fork_in_c_can_start_its_own_cluster(cluster: Cluster) -> None:
     def work() -> bool:
         with Cluster("/raft/x", storage="memory") as own:
@@ -112,7 +112,7 @@ def test_a_child_of_a_fork_in_c_can_start_its_own_cluster(cluster: Cluster) -> N
     assert cluster.kv.get("k").value == b"v"
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_exit_handler_does_not_hang_in_a_child_of_a_fork_in_c(cluster: Cluster) -> None:
     def work() -> bool:
         engine._at_exit()

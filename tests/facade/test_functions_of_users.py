@@ -79,6 +79,7 @@ def of_every_kind(work: Work) -> dict[str, Callable[..., Any]]:
 KINDS = sorted(of_every_kind(Work()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.backend("asyncio")
 async def test_an_async_cluster_runs_each_kind_of_function_to_its_end(kind: str) -> None:
@@ -134,6 +135,7 @@ class Ledger:
         yield
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "function",
     [managed, managed_in_a_loop, partial(managed, 1), Ledger(), Ledger().__call__, wraps(managed)(partial(managed))],

@@ -45,6 +45,7 @@ async def claims(cluster: AsyncMemoryCluster, blocks: AsyncExitStack) -> list[An
     return [await blocks.enter_async_context(queue.claim(visibility=5)) for _ in range(HELD)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["locks", "leases", "claims"])
 def test_many_holds_are_renewed_with_few_commands(kind: str, renewals: list[None]) -> None:
     async def story() -> None:
@@ -73,6 +74,7 @@ async def test_a_failed_renewal_loses_only_the_affected_holds() -> None:
         assert [number for number, hold in enumerate(holds) if hold.lost.is_set()] == [7, 200]
 
 
+@pytest.mark.slow
 def test_renewals_refused_as_overloaded_are_retried_before_the_holds_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     submit, refused = Session.submit, 0
 

@@ -267,6 +267,7 @@ USES: dict[str, Callable[[Any, Any], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "function", [awaited_work, generator, async_generator, 5], ids=["async", "generator", "async generator", "5"]
 )
@@ -322,6 +323,7 @@ def test_reacquiring_an_own_lock_raises_deadlock_or_with_a_timeout_wait_timeout(
         assert cluster.lock("a").try_acquire() is None
 
 
+@pytest.mark.slow
 def test_a_long_wait_logs_the_holder_and_the_queue_position(
     cluster: Primitives, other: Primitives, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,7 @@ from tests.polling import wait_until
 JOBS = [f"job/{number}" for number in range(FEW_JOBS + 7)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [2, 3])
 def test_every_added_function_runs(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TAURAFT_MAX_LEVEL", str(level))
@@ -45,6 +46,7 @@ async def test_functions_that_are_added_while_others_are_being_declared_run_too(
             assert await asyncio.wait_for(ran.get(), 30) == job
 
 
+@pytest.mark.slow
 def test_adding_a_function_does_not_cost_more_with_each_job() -> None:
     counter, costs = Counter(), []
     threading.setprofile(counter)

@@ -67,6 +67,7 @@ def test_a_waiting_claim_continues_in_the_next_session(host: MachineHost, cluste
     assert lost.wait(5)
     cluster.queue("q").put(b"x")
     assert waits.value().body == b"x"
+    cluster.close(0)  # do not wait for the claim to be settled
 
 
 @pytest.mark.parametrize("take", ["lock", "semaphore", "leadership"])
@@ -89,6 +90,7 @@ def test_a_waiting_acquire_or_campaign_continues_in_the_next_session(
             end_session(host, cluster)
             assert lost.wait(5)
         assert not waits.value().lost.is_set()
+    cluster.close(0)  # do not wait for the block, which never ends
 
 
 def test_calls_raise_lock_lost_inside_a_lost_block_and_work_after_it(host: MachineHost, cluster: Primitives) -> None:

@@ -210,6 +210,7 @@ HOLDS: dict[str, Callable[[Any], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", HOLDS)
 def test_a_block_is_not_entered_on_what_was_released_or_lost(cluster: MemoryCluster, kind: str) -> None:
     cluster.queue("x").put_many([b"", b""])

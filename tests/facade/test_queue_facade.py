@@ -157,6 +157,7 @@ def test_an_expired_claim_raises_stale_claim_and_its_item_is_redelivered(
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("idle_s", [0, 0.4])
 def test_a_claim_renews_itself_in_its_block(cluster: Primitives, idle_s: float) -> None:
     queue = cluster.queue("q")
@@ -402,6 +403,7 @@ def test_max_attempts_can_be_declared_without_the_right_to_watch() -> None:
         assert not made.queue("q", max_attempts=3).put(b"x").duplicate
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("use", "error"),
     [
@@ -603,6 +605,7 @@ async def settled(cluster: AsyncPrimitives) -> None:
 # ---- asyncio and trio ----
 
 
+@pytest.mark.slow
 @on_both_backends
 async def test_an_async_claim_returns_its_item_to_await_and_to_async_with(host: MachineHost) -> None:
     async with awaited(host) as cluster:

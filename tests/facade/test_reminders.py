@@ -55,6 +55,7 @@ async def end(tasks: list[asyncio.Task[Any]]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", THINGS)
 def test_callers_that_wait_for_the_same_resource_share_one_reminder(
     kind: str, asked: list[str], caplog: pytest.LogCaptureFixture
@@ -77,6 +78,7 @@ def test_callers_that_wait_for_the_same_resource_share_one_reminder(
     assert len(asked) == 1
 
 
+@pytest.mark.slow
 def test_reminders_for_many_different_locks_are_rate_limited(
     asked: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -62,7 +62,7 @@ def run(code: str, home: Path, shutdown_timeout: float) -> list[str]:
     return done.stdout.splitlines()
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "code",
     [
@@ -81,12 +81,12 @@ def test_a_job_finishes_between_on_closing_and_on_stop_when_its_process_ends(cod
     assert run(code, tmp_path, LONG_S) == FINISHED
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_an_exit_cuts_a_job_off_after_the_shutdown_timeout(tmp_path: Path) -> None:
     assert run("begin(make(4).start())", tmp_path, 0.1) == CUT_OFF
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_an_exit_does_not_wait_for_a_job_whose_event_loop_has_stopped(tmp_path: Path) -> None:
     code = """
 cluster = tauraft.AsyncCluster("/raft/x", storage="memory")
@@ -109,7 +109,7 @@ loop.run_until_complete(main())
     assert run(code, tmp_path, LONG_S) == CUT_OFF
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("process", "main"),
     [

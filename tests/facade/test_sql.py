@@ -23,6 +23,7 @@ def cluster() -> Iterator[tauraft.Cluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_a_query_sees_every_acknowledged_write(cluster: tauraft.Cluster) -> None:
     for number in range(20):
         cluster.kv.put("seen", str(number))
@@ -32,6 +33,7 @@ def test_a_query_sees_every_acknowledged_write(cluster: tauraft.Cluster) -> None
         assert found.applied_index > 0
 
 
+@pytest.mark.slow
 def test_as_of_shows_the_lock_holder_at_a_past_time_or_revision(cluster: tauraft.Cluster) -> None:
     with cluster.lock("nightly", reason="backfill") as hold:
         token = hold.token
@@ -44,6 +46,7 @@ def test_as_of_shows_the_lock_holder_at_a_past_time_or_revision(cluster: tauraft
     assert cluster.as_of(revision=token - 1).sql("SELECT token FROM locks WHERE name = 'nightly'").rows == ()
 
 
+@pytest.mark.slow
 def test_history_shows_how_long_a_lock_request_waited(cluster: tauraft.Cluster) -> None:
     with tauraft.Cluster("/raft/sql2", storage="memory") as other:
         other.sql("SELECT 1")
@@ -74,6 +77,7 @@ def test_history_lists_the_keys_changed_between_two_revisions(cluster: tauraft.C
     assert found.rows == (("changed/1",), ("changed/2",))
 
 
+@pytest.mark.slow
 @pytest.mark.backend("asyncio")
 async def test_async_sql_returns_current_rows_and_as_of_returns_past_ones(cluster: tauraft.Cluster) -> None:
     async with tauraft.AsyncCluster("/raft/sql3", storage="memory") as other:
@@ -120,7 +124,7 @@ def test_the_error_for_a_misspelt_table_or_column_suggests_a_name(cluster: taura
         cluster.sql(query)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_sql_returns_rows_on_a_node_a_standby_and_a_client_and_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -145,7 +149,7 @@ def test_sql_returns_rows_on_a_node_a_standby_and_a_client_and_after_a_restart(
         assert changes.rows == (("1",), ("2",), ("3",))
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_snapshot_returns_after_the_snapshot_is_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path))
     with tauraft.Cluster("/raft/sql", data_dir=tmp_path / "node", bootstrap_timeout=0, preset="local") as cluster:

@@ -21,7 +21,7 @@ NAMESPACE = "/raft/test"
 
 
 def test_a_restarted_cluster_object_keeps_its_data_and_cron_functions(tmp_path: Path) -> None:
-    cluster = Cluster(NAMESPACE, data_dir=tmp_path, discovery=[])
+    cluster = Cluster(NAMESPACE, data_dir=tmp_path, discovery=[], expect=1)
     ran: list[int] = []
     lives: list[int] = []
 
@@ -73,7 +73,7 @@ def test_start_can_be_retried_after_no_leader(tmp_path: Path) -> None:
 
 def test_a_node_and_its_cluster_can_restart_with_their_data(tmp_path: Path) -> None:
     node = Node(data_dir=tmp_path, discovery=[])
-    cluster = node.cluster(NAMESPACE)
+    cluster = node.cluster(NAMESPACE, expect=1)
     for life in range(2):
         with node, cluster:
             assert (cluster.kv.get("life") is None) == (life == 0)

@@ -162,6 +162,7 @@ assert not [name for name in sys.modules if name.startswith("opentelemetry")]
 """
 
 
+@pytest.mark.slow
 def test_opentelemetry_is_not_imported_unless_the_program_uses_it() -> None:
     subprocess.run([sys.executable, "-c", WITHOUT], check=True, timeout=60)
 

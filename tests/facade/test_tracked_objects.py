@@ -58,6 +58,7 @@ def _counts(tracked: object) -> bool:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_hold_leaves_few_objects_for_the_collector(cluster: Primitives, kind: str) -> None:
     (most, acquire), queue = KINDS[kind], cluster.queue("queue")

@@ -24,7 +24,7 @@ pymysql = pytest.importorskip("pymysql", reason="needs the package pymysql")
 NAMED = os.environ.get("MYSQL_SERVERS", "").split(os.pathsep)
 SERVERS = [found for name in (*NAMED, "mysqld", "mariadbd") if name and (found := shutil.which(name))]
 
-pytestmark = [pytest.mark.middle, pytest.mark.skipif(not SERVERS, reason="there is no mysqld or mariadbd")]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not SERVERS, reason="there is no mysqld or mariadbd")]
 
 
 @pytest.fixture(scope="module", params=SERVERS or [""])

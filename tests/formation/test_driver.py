@@ -24,6 +24,8 @@ from tauraft.transport.memory import MemoryNetwork, MemoryTransport
 from tests.async_tests import run_on_virtual_clock
 from tests.formation.fakes import Replica, Store
 
+pytestmark = pytest.mark.untimed
+
 NAMESPACE = "/raft/a"
 REPORT = messages.PeerReport("b", 1, (), 1.0, messages.State.MEMBER, b"c" * 16)
 
@@ -89,6 +91,7 @@ class World:
             await anyio.sleep_forever()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "gap_s"), [(1, 0.0), (2, 0.0), (3, 0.0), (3, 0.2), (3, 0.5), (5, 0.0), (5, 3.0), (20, 0.0), (20, 0.5)]
 )
@@ -151,6 +154,7 @@ async def test_a_silent_peer_is_awaited_longer_if_discovery_sees_it_running(
         tasks.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("started", [2, 3, 4, 7])
 def test_expect_3_waits_with_two_nodes_and_forms_one_cluster_of_three_or_more(started: int) -> None:
     world, names = World(started), list("abcdefg")[:started]
@@ -358,7 +362,7 @@ def test_a_node_whose_only_seed_has_another_key_raises_wrong_key(expect: int | N
     assert [str(error) for error in told] == ["a and x have no encryption key in common"]
 
 
-@pytest.mark.parametrize("before_s", [pytest.param(0.0, marks=pytest.mark.middle), 20.0])
+@pytest.mark.parametrize("before_s", [pytest.param(0.0, marks=pytest.mark.slow), 20.0])
 def test_a_peer_that_reports_thousands_of_peers_does_not_block_joining(before_s: float) -> None:
     """The peer sends its lists either before or after the cluster has formed."""
     world = World()
@@ -403,6 +407,7 @@ class Witness(Store):
             assert of_others == record.accepted.genesis, f"two geneses have the ballot {record.accepted.ballot}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10, 20))
 def test_a_ballot_never_has_two_geneses_despite_restarts_and_a_surplus_node(seed: int) -> None:
     """Three nodes with ``expect=3`` crash at random, while a surplus fourth node keeps starting and stopping."""
@@ -492,6 +497,7 @@ def test_a_waiting_node_finds_the_node_that_replaced_its_seed() -> None:
     assert set(world.formed) == set("abc")
 
 
+@pytest.mark.slow
 def test_dead_addresses_in_dns_delay_nodes_with_expect_only_briefly() -> None:
     world, name, dead = World(), "/dns/app.internal/tcp/4001", [f"x{number}" for number in range(16)]
     world.network.names[name] = tuple(f"/memory/{one}" for one in (*"abc", *dead))
@@ -519,6 +525,7 @@ def test_nodes_name_the_dead_voter_of_a_genesis_that_they_cannot_replace() -> No
     assert "first voters (a)" in world.reasons["b"] and "tauraft set-aside" in world.reasons["b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("expect", [None, 3])
 @pytest.mark.virtual_clock
 async def test_new_nodes_wait_for_the_backup_storage_and_then_have_one_first_voter(expect: int | None) -> None:
@@ -538,6 +545,7 @@ async def test_new_nodes_wait_for_the_backup_storage_and_then_have_one_first_vot
     assert len(genesis.voters) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("expect", [None, 2])
 @pytest.mark.parametrize("lacking", ["a", "c", "ab"])
 @pytest.mark.virtual_clock
@@ -566,6 +574,7 @@ async def test_a_new_node_does_not_inherit_the_names_of_all_earlier_members() ->
         tasks.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("marked", "marked_at_s", "restores"),
     [("old", 20, True), ("old", 0, False), ("other", 20, False), ("old", 1000, False)],

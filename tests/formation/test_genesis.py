@@ -19,6 +19,8 @@ from tauraft.formation.genesis import (
 )
 from tauraft.fsm.codec import CodecError
 
+pytestmark = pytest.mark.untimed
+
 GOLDEN = "920194c41030303030303030303030303030303030a72f726166742f619192a16101a161"
 
 
@@ -43,6 +45,7 @@ def test_the_voters_are_the_largest_odd_number_within_the_limit(up: int, limit: 
     assert len(choose_voters([Voter(f"p{number}", 1) for number in range(up)], limit)) == voters
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(400))
 def test_one_genesis_is_chosen_despite_lost_messages_duplicates_and_crashes(seed: int) -> None:
     random = Random(seed)

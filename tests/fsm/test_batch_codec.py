@@ -38,6 +38,7 @@ def assert_same(hint: Any, values: list[Any]) -> None:
     assert list(map(canonical, decoded)) == [canonical(codec.decode(data)) for data in encoded], hint
 
 
+@pytest.mark.slow
 def test_generated_types_are_decoded_as_by_their_own_codec() -> None:
     generator, tried = Generator(4_001), 0
     for case in [Case(generator) for _ in range(150)]:

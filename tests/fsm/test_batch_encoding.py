@@ -57,6 +57,7 @@ def test_trailing_defaults_are_left_out_as_by_the_codec(values: list[Any]) -> No
     assert list(encode_plain(codec.schema, values) or ()) == list(map(codec.encode, values))
 
 
+@pytest.mark.slow
 def test_generated_types_are_encoded_as_by_their_own_codec_or_not_at_all() -> None:
     generator, tried = Generator(4_002), 0
     for case in [Case(generator) for _ in range(250)]:

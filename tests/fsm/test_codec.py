@@ -20,6 +20,8 @@ from tauraft.fsm.codec import CodecError, compile_codec, limit_elements, message
 from tauraft.limits import MAX_DEPTH
 from tauraft.machine.registry import Registry
 
+pytestmark = pytest.mark.untimed
+
 
 def test_an_int_is_packed_as_a_float_in_a_union_without_int() -> None:
     codec = compile_codec(float | None)
@@ -140,6 +142,7 @@ def values_in(plain: Any) -> int:
     return 1 + sum(map(values_in, plain)) if isinstance(plain, list) else 1
 
 
+@pytest.mark.slow
 @given(PLAIN)
 def test_limit_elements_counts_values_exactly(plain: Any) -> None:
     data, count = msgpack.packb(plain), values_in(plain)

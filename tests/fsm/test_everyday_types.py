@@ -117,6 +117,7 @@ def test_a_value_has_its_documented_stored_form_and_survives_a_snapshot(hint, va
     assert isinstance(answer, type(value)) and isinstance(replica.query(plugin.Get()), type(value))
 
 
+@pytest.mark.slow
 def test_everyday_types_have_their_own_types_in_sql():
     cells = {
         "price": (Decimal, Decimal("19.99"), "DECIMAL(38,18)", Decimal("19.99")),

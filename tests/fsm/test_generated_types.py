@@ -1,7 +1,7 @@
 """Every generated type is either refused at registration, with its field's name, or survives every stage unchanged.
 
-Each seed puts all its accepted types into one cluster on disk. ``make test`` runs the first seed, and the others are
-marked ``slow``. To run any range of seeds, set ``GENERATED_TYPES_SEEDS=100-150``.
+Each seed puts all its accepted types into one cluster on disk. ``.ci/run`` runs the first seed, and the others are
+marked ``soak``. To run any range of seeds, set ``GENERATED_TYPES_SEEDS=100-150``.
 """
 
 import dataclasses
@@ -29,7 +29,7 @@ def seeds():
     if chosen := os.environ.get("GENERATED_TYPES_SEEDS"):
         first, _, last = chosen.partition("-")
         return range(int(first), int(last or first) + 1)
-    return [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 20))]
+    return [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 20))]
 
 
 class Batch:
@@ -62,6 +62,7 @@ def test_a_refusal_names_the_field_or_the_table(batch):
         assert re.search(rf"(\.|^|key of )({names})\b[^ ]*: ", refusal), (case, refusal)
 
 
+@pytest.mark.slow
 def test_check_fsm_generates_values_of_every_accepted_type(batch, monkeypatch):
     monkeypatch.setattr(
         fsm_check, "first_difference", lambda fsms, sequences: None
@@ -71,7 +72,7 @@ def test_check_fsm_generates_values_of_every_accepted_type(batch, monkeypatch):
         assert case.put.__name__ in report.reached and not report.crashes, (case, report)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_an_accepted_type_survives_every_stage(batch, tmp_path, monkeypatch):
     monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path / "state"))
     options = {"plugins": list(batch.fsms.values()), "data_dir": str(tmp_path / "data")}

@@ -222,6 +222,7 @@ def failures_near_the_stack_limit() -> list[tuple[int, int, type]]:
     return failures
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [3, 4])
 def test_a_write_to_a_hidden_table_needs_no_more_stack(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
     with at_level(level):

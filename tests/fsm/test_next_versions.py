@@ -79,6 +79,7 @@ class Tally2(Tally, version=2, drops=("ended",)):
         return self.calls.get("add", 0)
 
 
+@pytest.mark.slow
 def test_a_subclass_version_inherits_the_tables_and_handlers_that_it_does_not_drop() -> None:
     assert list(Tally2.table_hints) == ["sums", "calls"]
     assert Tally2.tags == {"Add", "Total", "Calls"} and not Tally2.session_ended_handlers()

@@ -227,6 +227,7 @@ class Walls(FSM, name=NAME):
             self.colours[1] = Colour(command.colour)
 
 
+@pytest.mark.slow
 def test_a_row_that_changes_on_each_decoding_is_not_stored() -> None:
     """Otherwise a replica that is restored from a snapshot would have a different row than the other replicas."""
     with MemoryCluster(plugins=[Walls]) as cluster:

@@ -9,7 +9,7 @@ import pytest
 from tests.hosts import network
 from tests.hosts.faults import Faulty
 
-pytestmark = [pytest.mark.middle, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("seed", [1])

@@ -12,7 +12,7 @@ from tests.cluster.harness import Worker
 from tests.hosts.network import Host, Hosts
 from tests.polling import wait_until
 
-pytestmark = [pytest.mark.middle, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 KEY, NEW_KEY = "5c" * 32, "3a" * 32
 MEMBERS = "sorted(member.host for member in cluster.members())"

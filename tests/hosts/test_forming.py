@@ -13,7 +13,7 @@ from tests.hosts.network import Hosts
 from tests.hosts.starting import KEY, begin
 from tests.polling import wait_until
 
-pytestmark = [pytest.mark.middle, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 MEMBERS = "sorted(member.host for member in cluster.members())"
 

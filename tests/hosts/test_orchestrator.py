@@ -13,6 +13,7 @@ from tests.hosts.traffic import Hold, lock_faults, longest_pause_s, write_faults
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.timeout(600)
 def test_the_example_application_keeps_its_guarantees_through_each_kind_of_step() -> None:
     """The limit for pauses is generous, because a busy machine starves the replicas. The long run checks for 2 s."""

@@ -8,7 +8,7 @@ from tests.hosts.network import Hosts
 from tests.hosts.starting import begin
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 PEERS = ["10.0.0.5:4001", "10.0.0.6:4001", "10.0.0.7:4001"]
 SIX_MEGABYTES = "cluster.kv.transaction(then=[__import__('tauraft.commands').commands.Put(f'k{number}', bytes(1_000_000)) for number in range(6)], timeout=60) and None"

@@ -39,6 +39,7 @@ class WithoutLeader(MemoryCluster):
         return super().query(query, **options)
 
 
+@pytest.mark.slow
 class TestServe:
     """Tests ``tauraft.http.serve`` inside an application's process."""
 
@@ -163,7 +164,7 @@ def answers(address: str, path: str) -> int:
         return 0
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_metrics_and_readyz_reflect_a_killed_leader_and_a_lost_quorum(nodes: Nodes) -> None:
     first = nodes.start("1", "--expect", "3")
     wait_until(lambda: answers(first, "/livez") == 200, "it serves before it is ready", timeout_s=60)
@@ -203,7 +204,7 @@ def test_metrics_and_readyz_reflect_a_killed_leader_and_a_lost_quorum(nodes: Nod
     assert answers(last, "/livez") == 200
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_systemd_gets_ready_watchdog_and_stopping_notifications(nodes: Nodes, tmp_path: Path) -> None:
     path = f"{tmp_path}/notify"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
@@ -222,7 +223,7 @@ def test_systemd_gets_ready_watchdog_and_stopping_notifications(nodes: Nodes, tm
         assert systemd.recv(100) == b"READY=1"
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_an_address_in_use_is_reported_before_the_node_starts(nodes: Nodes) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))

@@ -20,6 +20,7 @@ from tests.facade.facades import blocking, end_session
 from tests.service.machine_replica import MachineHost
 
 
+@pytest.mark.slow
 def test_only_the_leader_runs_the_scheduler_and_another_process_takes_over() -> None:
     host, ran = MachineHost([*HOLDERS]), dict[str, threading.Event]()
 

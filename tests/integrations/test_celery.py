@@ -219,7 +219,7 @@ def test_a_missing_cluster_address_raises_improperly_configured() -> None:
         Beat(Celery("shop", broker="memory://", set_as_current=False)).tick()
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_one_of_two_beats_sends_and_the_other_takes_over_after_a_kill(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(SHOP, encoding="utf-8")
     sent = tmp_path / "sent"

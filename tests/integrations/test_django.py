@@ -65,6 +65,7 @@ def test_cache_clear_deletes_in_batches_and_spares_other_keys(
     assert list(cache._kv.keys()) == ["another"]
 
 
+@pytest.mark.slow
 def test_bulk_cache_operations_handle_many_keys_and_get_many_writes_nothing(cache: TauraftCache) -> None:
     many = {f"k{number}": number for number in range(2_500)}
     assert cache.set_many(many) == []
@@ -107,7 +108,7 @@ call_command("migrate", verbosity=0)
 """
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_migrate_without_a_quorum_succeeds_only_if_nothing_is_left_to_migrate(tmp_path: Path) -> None:
     """The last host to run ``migrate`` finds no majority if the other hosts have already migrated and exited."""
     process = start(tmp_path, "-c", ALONE)
@@ -135,7 +136,7 @@ call_command("migrate")
 """
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_migrate_reacquires_a_lost_lock_before_it_begins_a_migration(tmp_path: Path) -> None:
     process = start(tmp_path, "-c", BROKEN)
     said = process.communicate(timeout=60)[0]
@@ -143,7 +144,7 @@ def test_migrate_reacquires_a_lost_lock_before_it_begins_a_migration(tmp_path: P
     assert said.count("begins") == 2 and said.count("Applying contenttypes.0001_initial...") == 1, said
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_only_one_of_two_concurrent_migrate_commands_applies_migrations(tmp_path: Path) -> None:
     started = [start(tmp_path, "-m", "django", "migrate") for _ in range(2)]
     said = [process.communicate(timeout=90)[0] for process in started]

@@ -307,7 +307,7 @@ def test_missing_settings_and_invalid_worker_arguments_are_reported(backend: Tau
             call_command(tauraft_worker.Command(), *arguments)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_task_of_a_killed_worker_is_rerun_and_sigterm_lets_it_finish(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

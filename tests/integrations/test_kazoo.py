@@ -36,7 +36,7 @@ def clients(tmp_path: Path) -> Iterator[tuple[KazooClient, KazooClient]]:
         client.close()
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_ephemeral_nodes_watches_and_locks_behave_as_in_zookeeper(clients: tuple[KazooClient, KazooClient]) -> None:
     one, other = clients
     told: queue.Queue[WatchedEvent] = queue.Queue()
@@ -55,7 +55,7 @@ def test_ephemeral_nodes_watches_and_locks_behave_as_in_zookeeper(clients: tuple
     assert other.get_children("/app/workers") == []
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_failed_transaction_is_rolled_back(clients: tuple[KazooClient, KazooClient]) -> None:
     client, _ = clients
     transaction = client.transaction()
@@ -66,20 +66,20 @@ def test_a_failed_transaction_is_rolled_back(clients: tuple[KazooClient, KazooCl
     assert client.exists("/new") is None
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_an_access_list_is_refused_rather_than_ignored(clients: tuple[KazooClient, KazooClient]) -> None:
     with pytest.raises(InvalidACLError, match="keys"):
         clients[0].create("/secret", acl=[make_digest_acl("ada", "secret", all=True)])
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_start_that_takes_too_long_says_what_it_waited_for(tmp_path: Path) -> None:
     client = KazooClient(f"tauraft:///kazoo?preset=local&expect=3&data_dir={tmp_path}", timeout=1)
     with pytest.raises(client.handler.timeout_exception, match=r"reach a leader.*1 of 3 expected nodes"):
         client.start(timeout=8)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_client_used_in_a_forked_child_raises_connection_closed(clients: tuple[KazooClient, KazooClient]) -> None:
     child = os.fork()
     if child == 0:
@@ -94,7 +94,7 @@ def test_a_client_used_in_a_forked_child_raises_connection_closed(clients: tuple
     assert clients[0].exists("/") is not None
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_an_idle_client_is_suspended_during_an_outage_and_then_reconnects(
     clients: tuple[KazooClient, KazooClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -118,6 +118,7 @@ def test_the_address_of_a_zookeeper_is_refused() -> None:
         KazooClient("127.0.0.1:2181")
 
 
-@pytest.mark.middle
+@pytest.mark.slow
+@pytest.mark.untimed
 def test_the_znodes_state_machine_passes_check_fsm() -> None:
     check_fsm(Znodes, examples=40)

@@ -23,6 +23,7 @@ from tauraft_integrations.limits import TauraftStorage
 TWO_A_MINUTE = limits.parse("2/minute")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [FixedWindowRateLimiter, MovingWindowRateLimiter, SlidingWindowCounterRateLimiter])
 def test_each_strategy_enforces_the_limit_and_resets_after_the_window(
     tauraft_cluster: MemoryCluster, strategy: type
@@ -41,6 +42,7 @@ def test_threads_that_hit_at_once_are_all_counted(tauraft_cluster: MemoryCluster
     assert taken.count(True) == 30
 
 
+@pytest.mark.slow
 def test_expired_windows_are_deleted(tauraft_cluster: MemoryCluster) -> None:
     for kind in ("fixed", "sliding", "moving"):
         tauraft_cluster.submit(Hit("ada", kind, 10, 3))
@@ -57,6 +59,7 @@ def test_a_sliding_window_weights_the_previous_window_by_its_overlap(tauraft_clu
     assert tauraft_cluster.submit(Hit("ada", "sliding", 10, 2, limit=4)) == 2
 
 
-@pytest.mark.middle
+@pytest.mark.slow
+@pytest.mark.untimed
 def test_the_windows_state_machine_passes_check_fsm() -> None:
     check_fsm(Windows, examples=40)

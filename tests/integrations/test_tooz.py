@@ -25,7 +25,7 @@ def hosts(tmp_path: Path) -> Iterator[tuple[CoordinationDriver, CoordinationDriv
         host.stop()
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_two_hosts_share_a_group_a_lock_and_a_leader(hosts: tuple[CoordinationDriver, CoordinationDriver]) -> None:
     one, other = hosts
     one.create_group(b"workers").get()
@@ -48,13 +48,13 @@ def test_two_hosts_share_a_group_a_lock_and_a_leader(hosts: tuple[CoordinationDr
     assert other.get_leader(b"workers").get() == b"host-1"
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_get_coordinator_refuses_an_unknown_option_in_the_address() -> None:
     with pytest.raises(tooz.ToozError, match="there is no option 'size'"):
         get_coordinator("tauraft:///tooz?size=3", b"host-1")
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_names_may_be_any_bytes() -> None:
     host, group = bytes(range(240, 256)), b"\xff\xfe"
     coordinator = get_coordinator("tauraft:///tooz?storage=memory&breakable=yes", host)

@@ -98,6 +98,7 @@ COMMANDS = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(COMMANDS, COMMANDS)
 def test_a_historical_read_returns_the_rows_of_that_revision(before: list[Pin], after: list[Pin]) -> None:

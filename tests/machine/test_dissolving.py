@@ -17,6 +17,8 @@ from tauraft_primitives.kv.messages import Get, Put
 from tauraft_primitives.queues.messages import Declare
 from tests.primitives.harness import Harness
 
+pytestmark = pytest.mark.untimed
+
 OTHER = b"o" * 16
 
 
@@ -108,6 +110,7 @@ class Clusters:
         self.send(drop, Dissolve(keep, (), number))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(150))
 def test_clusters_never_dissolve_into_each_other_in_a_cycle(seed: int) -> None:
     random = Random(seed)

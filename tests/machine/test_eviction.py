@@ -25,6 +25,8 @@ from tauraft_primitives.queues.messages import Enqueue, Pop
 from tests.machine.quota_plugin import Hold, Things, is_refused, transaction, used
 from tests.primitives.harness import Harness, SessionOf
 
+pytestmark = pytest.mark.untimed
+
 NAME = "test.diary"
 
 
@@ -221,6 +223,7 @@ def test_a_logged_eviction_does_not_depend_on_the_rows_of_other_plugins() -> Non
     assert notes(one) == notes(other) and len(notes(one)) < 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_replica_that_loads_snapshots_evicts_the_same_rows(seed: int) -> None:
     random = Random(seed)

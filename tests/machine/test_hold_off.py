@@ -167,6 +167,7 @@ HOLDS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", HOLDS, ids=lambda command: command.tag)
 def test_a_hold_is_granted_only_when_the_hold_off_ends(replica: Harness, command: Command[Any]) -> None:
     session = replica.open()

@@ -122,6 +122,7 @@ def test_a_handler_that_is_run_again_in_a_new_thread_ignores_the_default_decimal
     assert str(below(half, lambda: session.run(Divide(3, half))).value) == TWO_THIRDS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["refuse", "run", "answer"])
 def test_a_converted_recursion_error_gives_the_same_result_at_any_stack_depth(
     then: Literal["refuse", "run", "answer"],

@@ -68,7 +68,7 @@ def test_a_snapshot_without_a_stored_schema_is_refused_too(edited):
         harness.restore()
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_replaying_the_log_names_the_edit(edited, tmp_path):
     options = {"data_dir": str(tmp_path / "data"), "preset": "local", "force_bootstrap": True, "discovery": []}
     with tauraft.Cluster("/raft/edited", plugins=[edited()], **options) as cluster:

@@ -25,6 +25,8 @@ from tauraft.protocol.system import Activate
 from tests.fsm.plugins_of import NAME, message, plugin_of, record
 from tests.primitives.harness import Harness
 
+pytestmark = pytest.mark.untimed
+
 
 def description(fsm):
     return Registry([fsm]).addition_to(NAME, fsm.version, None)
@@ -300,7 +302,8 @@ def outcomes_of_a_change(seed):
     yield "version accepted" if replica.machine.system.manifest[NAME].version == 2 else "version refused"
 
 
-@pytest.mark.parametrize("seeds", [100, pytest.param(5_000, marks=[pytest.mark.slow, pytest.mark.timeout(600)])])
+@pytest.mark.slow
+@pytest.mark.parametrize("seeds", [100, pytest.param(5_000, marks=[pytest.mark.soak, pytest.mark.timeout(600)])])
 def test_a_random_schema_change_is_refused_or_every_row_keeps_its_meaning(seeds):
     outcomes = Counter(outcome for seed in range(seeds) for outcome in outcomes_of_a_change(seed))
     assert len(outcomes) == 4 and min(outcomes.values()) > seeds // 5, outcomes

@@ -37,6 +37,7 @@ class Polls(FSM, name=NAME):
         context.schedule("poll", command.at_ns or context.now_ns, command)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_ns", [-1, 0, 1])
 def test_a_timer_that_is_always_due_does_not_starve_other_timers(at_ns: int) -> None:
     """If that timer used every timer slot in each entry, keys, locks and sessions would never expire."""
@@ -75,7 +76,7 @@ class Ticks(FSM, name=NAME):
         context.schedule(str(command.number), context.now_ns + command.every_ns, command)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_plugin_whose_timers_are_due_faster_than_they_can_run_is_suspended(caplog: pytest.LogCaptureFixture) -> None:
     """Otherwise the backlog would keep other plugins' deadlines from ever being reached."""
     with Cluster("/raft/ticks", storage="memory", discovery=[], force_bootstrap=True, plugins=[Ticks]) as cluster:
@@ -115,7 +116,7 @@ class Notes(FSM, name="acme.notes"):
         self.counts["ended"] = self.counts.get("ended", 0) + 1
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_callers_that_schedule_too_many_timers_do_not_get_the_plugin_suspended() -> None:
     """Otherwise a program that puts keys with a short TTL as fast as it can would get the plugin suspended."""
     with Cluster("/raft/notes", storage="memory", discovery=[], force_bootstrap=True, plugins=[Notes]) as cluster:

@@ -20,6 +20,8 @@ from tests.machine.version_chains import NAME, TABLE_CHANGES, Model, build, draw
 from tests.primitives.harness import Harness
 from tests.simulator.chaos.replay.logs import Snapshot
 
+pytestmark = pytest.mark.untimed
+
 SEEDS = range(25)
 CLUSTER_SEEDS = range(3)
 VERSIONS = 6
@@ -115,6 +117,7 @@ def draw_releases(random):
     return [*sorted(random.sample(range(2, VERSIONS), random.randrange(VERSIONS - 2))), VERSIONS]
 
 
+@pytest.mark.slow
 def test_a_replica_has_the_rows_and_indexes_of_upgrading_step_by_step(monkeypatch):
     reached = Counter()
     for seed in SEEDS:
@@ -132,6 +135,7 @@ def test_a_replica_has_the_rows_and_indexes_of_upgrading_step_by_step(monkeypatc
     assert not {name for name in wanted if reached[name] < 5}, reached
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", CLUSTER_SEEDS)
 def test_a_cluster_that_skips_releases_has_the_rows_and_indexes_of_upgrading_step_by_step(seed, monkeypatch):
     monkeypatch.setattr("tauraft.machine.successor.PORTION_ROWS", 4)

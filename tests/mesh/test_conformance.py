@@ -38,7 +38,6 @@ class OnOwnHosts:
         return MeshTransport(private_key(name), random=Random(name), listen=[LOOPBACK], encryption_keys=[KEY])
 
 
-@pytest.mark.middle
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "harness", [OnStockHosts, lambda: OnStockHosts(keys=()), OnOwnHosts], ids=["stock", "stock-no-key", "own"]

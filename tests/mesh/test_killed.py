@@ -15,7 +15,7 @@ from tests.polling import wait_until
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.history import History, Known
 
-pytestmark = [pytest.mark.middle, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 FAULTS = ("kill", "kill", "pause", "kill", "kill", "pause", "kill")
 WRITES_PER_STEP = 30

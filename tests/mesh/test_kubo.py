@@ -20,7 +20,7 @@ from tauraft.peer_ids import meant_peer_id
 from tests.mesh.kubo import TIMEOUT_S, Kubo, running_kubo
 from tests.mesh.staggered_starts import on_the_dht
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.counterpart, pytest.mark.timeout(300)]
 
 NAMESPACE = "/raft/app"
 PROTOCOL = "/raft/v1/raft/app"

@@ -16,7 +16,7 @@ from tests.polling import until
 
 __all__ = ["anyio_backend"]
 
-pytestmark = [pytest.mark.middle, pytest.mark.anyio]
+pytestmark = [pytest.mark.slow, pytest.mark.anyio]
 
 TRANSPORTS: dict[str, dict[str, Any]] = {
     "tcp": {"listen": LOOPBACK},
@@ -42,7 +42,6 @@ async def test_a_connected_peer_learns_when_a_member_starts_and_stops_serving(tm
         await until(lambda: not knows(f"/raft/v1{NAMESPACE}"), "the protocol is withdrawn")
 
 
-@pytest.mark.slow
 async def test_a_dht_that_has_its_own_record_is_still_searched_for_members_of_every_release() -> None:
     from libp2p.kad_dht.kad_dht import DHTMode, KadDHT
 
@@ -63,7 +62,6 @@ async def test_a_dht_that_has_its_own_record_is_still_searched_for_members_of_ev
         assert reports[-1] == {str(host.get_id()): (str(host.get_transport_addrs()[0]),) for host in (a, b, c)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", TRANSPORTS)
 async def test_a_member_and_a_client_reach_a_member_at_its_multiaddr(tmp_path: Path, kind: str) -> None:
     async with AsyncExitStack() as stack:
@@ -78,7 +76,6 @@ async def test_a_member_and_a_client_reach_a_member_at_its_multiaddr(tmp_path: P
             assert listed == {(str(host.get_addrs()[0]),) for host in (a, b)}
 
 
-@pytest.mark.slow
 async def test_a_peer_id_may_be_written_as_a_cid(tmp_path: Path) -> None:
     async with hosts("ab") as (a, b):
         address = f"{a.get_transport_addrs()[0]}/p2p/{cid_of(a)}"

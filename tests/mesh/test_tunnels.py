@@ -19,7 +19,7 @@ from tests.mesh.hosts import LOOPBACK, connect, stock_host
 from tests.polling import until
 from tests.transport.harnesses import private_key
 
-pytestmark = [pytest.mark.middle, pytest.mark.anyio]
+pytestmark = [pytest.mark.slow, pytest.mark.anyio]
 
 PROTOCOL = "/test/1"
 
@@ -157,7 +157,6 @@ async def test_a_host_survives_when_a_protocol_is_withdrawn_while_a_peer_negotia
         assert await (await b.new_stream(a.get_id(), ["/other/1"])).read(1) == b"!"
 
 
-@pytest.mark.slow
 async def test_a_peer_is_dialled_again_if_its_old_connection_is_silent(monkeypatch) -> None:
     monkeypatch.setattr("tauraft.mesh.dialer.UNRESPONSIVE_S", 0.5)
     async with stock_host("a") as a, stock_host("b") as lost, transport_on(a, "a") as transport:
@@ -184,7 +183,6 @@ async def test_an_address_that_the_host_denies_is_not_dialled() -> None:
             await transport.connect(NAMESPACE, addresses=[str(b.get_addrs()[0])])
 
 
-@pytest.mark.slow
 async def test_strangers_on_the_built_in_libp2p_host_cannot_displace_a_member(monkeypatch) -> None:
     from libp2p.peer.id import ID
     from multiaddr import Multiaddr
@@ -207,7 +205,6 @@ async def test_strangers_on_the_built_in_libp2p_host_cannot_displace_a_member(mo
         assert await receive_count(stream, 1) == [b"hello"]
 
 
-@pytest.mark.slow
 async def test_the_built_in_libp2p_host_does_not_count_closed_connections(monkeypatch) -> None:
     from libp2p.peer.id import ID
     from multiaddr import Multiaddr

@@ -16,7 +16,7 @@ from tests.cluster.harness import Processes, Worker
 from tests.mesh.hosts import host_in_thread, stock_host
 from tests.polling import until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 NAMESPACE = "/raft/test"
 
@@ -62,7 +62,6 @@ def test_stock_peers_and_the_command_line_reach_the_node(processes: Processes) -
     assert (node.process.wait(30), node.errors) == (0, "")
 
 
-@pytest.mark.slow
 def test_a_port_that_is_in_use_is_refused(processes: Processes) -> None:
     (address,) = ready(up(processes, "first", "--force-bootstrap"))["addresses"]
     second = up(processes, "second", address=plain(address))
@@ -70,7 +69,6 @@ def test_a_port_that_is_in_use_is_refused(processes: Processes) -> None:
     assert "cannot listen on" in json.loads(second.errors)["error"]["message"]
 
 
-@pytest.mark.slow
 def test_standalone_nodes_and_an_application_form_one_cluster(processes: Processes, tmp_path: Path) -> None:
     key_file = tmp_path / "key"
     assert processes.tauraft("none", "key", "new", str(key_file)).returncode == 0

@@ -10,7 +10,7 @@ import pytest
 import tauraft
 from tauraft.limits import MIB
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

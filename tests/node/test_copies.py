@@ -46,7 +46,7 @@ def warns_of_a_copy(cluster: Cluster) -> bool:
     return any("has the identity of the node" in text for text in cluster.status().warnings)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_copy_is_refused_before_it_acts_and_the_original_keeps_running(nodes: Nodes) -> None:
     original = nodes.start("a")
     nodes.copy("a")
@@ -62,7 +62,7 @@ def test_a_copy_is_refused_before_it_acts_and_the_original_keeps_running(nodes: 
     assert not warns_of_a_copy(nodes.start("a"))
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), [("b", "copy"), ("copy", "b")])
 def test_the_later_of_two_copies_stops_after_learning_the_others_address(nodes: Nodes, first: str, second: str) -> None:
     leader = nodes.start("a")
@@ -91,6 +91,7 @@ def test_copy_and_original_both_warn_if_the_original_starts_later(
     wait_until(lambda: all(map(warns_of_a_copy, both)), "both warn", timeout_s=60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_old_address", ["nothing", "another node", "silence", "itself"])
 def test_a_node_starts_from_a_moved_directory_without_a_copy_warning(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, at_old_address: str

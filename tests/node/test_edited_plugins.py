@@ -37,7 +37,7 @@ def run(tmp_path):
     return run
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_an_edited_handler_is_reported_and_restoring_it_restores_the_rows(run):
     assert run(tally(1), Add(1)) == (1, [])
     assert run(tally(1), Add(1)) == (2, [])
@@ -46,7 +46,7 @@ def test_an_edited_handler_is_reported_and_restoring_it_restores_the_rows(run):
     assert run(tally(1), Add(0))[0] == 2
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_damaged_file_of_digests_is_ignored(run, tmp_path):
     run(tally(1), Add(1))
     (file,) = tmp_path.rglob(FILE)
@@ -54,7 +54,7 @@ def test_a_damaged_file_of_digests_is_ignored(run, tmp_path):
     assert run(tally(1), Add(1)) == (2, [])
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_flawed_plugin_that_is_already_active_gets_a_warning_and_goes_on(run, monkeypatch):
     plugin = plugin_of(Enum("Colour", {"RED": "red"}) | str)
     with monkeypatch.context() as earlier_release:
@@ -64,14 +64,14 @@ def test_a_flawed_plugin_that_is_already_active_gets_a_warning_and_goes_on(run, 
     assert answer == "b" and "is ambiguous" in warning
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_an_edited_handler_is_reported_at_each_start_until_it_is_restored(run):
     run(tally(1), Add(1))
     assert [len(run(tally(10), Add(0))[1]) for _ in range(2)] == [1, 1]
     assert run(tally(1), Add(0)) == (1, [])
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_deleting_the_file_that_the_warning_names_accepts_an_edited_handler(run):
     run(tally(1), Add(1))
     _, (warning,) = run(tally(10), Add(0))

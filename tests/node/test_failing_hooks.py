@@ -222,7 +222,7 @@ def test_a_failing_transport_stops_only_its_node_and_names_the_plugin(failure: t
         other.kv.put("k", b"v")
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_failing_log_store_stops_only_its_node_and_is_named_in_the_error(tmp_path: Path) -> None:
     class Shelf(SegmentLog):
         def append(self, entries: Any, hard_state: Any = None) -> None:

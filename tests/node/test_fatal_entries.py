@@ -43,7 +43,7 @@ def advised(text: str) -> list[str]:
     return shlex.split(found[1])[-2:]
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_an_entry_that_runs_out_of_memory_is_named_and_can_be_skipped(tmp_path: Path) -> None:
     directory = tmp_path / "node"
     with pytest.raises(TauraftError), node(directory) as cluster:
@@ -62,7 +62,7 @@ def test_an_entry_that_runs_out_of_memory_is_named_and_can_be_skipped(tmp_path: 
         assert cluster.query(Built()) == ("small",)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_handler_that_is_fatal_when_recovery_ends_the_sessions_can_be_skipped_too(tmp_path: Path) -> None:
     directory = tmp_path / "node"
     with pytest.raises(TauraftError), node(directory) as cluster:
@@ -74,7 +74,7 @@ def test_a_handler_that_is_fatal_when_recovery_ends_the_sessions_can_be_skipped_
     assert recover(directory, "--yes", *skips, *advised(second)).exit_code == 0
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_an_entry_that_kills_the_process_is_named_by_a_later_start(tmp_path: Path) -> None:
     directory = tmp_path / "node"
     program = [sys.executable, halls.__file__, str(directory)]

@@ -15,7 +15,7 @@ from tauraft.storage.snapshot_store import SnapshotStore
 from tests.polling import wait_until
 from tests.simulator.plugin_upgrades import BOTH, NAME, Add, TallyV1, TallyV2
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from tauraft.replica import SnapshotMover
 from tests.fsm.plugins_of import NAME, message, record
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 NAMESPACE = "/raft/reset"
 Rows = message("Rows", Query[int])
 Note = record("Note", ("text", str), bases=(type("NoteBase", (message("N", Command[int]),), {}, fsm="acme.notes"),))

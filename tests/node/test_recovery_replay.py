@@ -13,7 +13,7 @@ from tauraft.node.replay_check import FILE as DIGESTS
 from tests.fsm.plugins_of import NAME, message
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 NAMESPACE = "/raft/replay"
 Work = message("Work", Command[int], ("revisions", int), ("key", str))
 Rows = message("Rows", Query[tuple[str, ...]])

@@ -9,7 +9,7 @@ from tauraft.limits import MIB
 from tauraft.replica.maintenance import quota_keeper
 from tests.node.single_host import Host
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from tauraft.engine.engine import SystemClock
 from tests.node.single_host import NAMESPACE, Host
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 def assert_grows(issued):

@@ -265,6 +265,7 @@ def test_the_copys_holds_can_be_watched(copy: Any, alice: Primitives, bob: Primi
     assert [(change.key, change.new) for change in released.changes] == [("x", None)]
 
 
+@pytest.mark.slow
 def test_the_copys_holds_are_in_sql_and_in_the_metrics(copy: Any) -> None:
     with MemoryCluster() as cluster, copy.Lock(cluster, "x") as hold, cluster.lock("y") as original:
         assert list(cluster.sql("SELECT name, token FROM mutexes")) == [("x", hold.token)]

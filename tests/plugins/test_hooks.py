@@ -197,6 +197,7 @@ def test_an_action_that_the_authorize_hook_denies_never_reaches_the_log(action: 
         cluster.lock("l").acquire().release()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("action", "use"), FORBIDDEN[:-1])
 def test_an_action_that_no_authorize_hook_denies_is_allowed(action: str, use: Callable[[Any], Any]) -> None:
     gate = Gate()
@@ -223,7 +224,7 @@ def test_an_authorize_hook_that_raises_denies_the_action() -> None:
         assert cluster.kv.get("k") is None
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_authorize_hook_also_checks_connected_clients(tmp_path: Path) -> None:
     gate, room = Gate("submit:tauraft.kv/Put", "watch:", "call:sql"), MemoryRoom()
     data_dir = tmp_path / "node"
@@ -315,7 +316,7 @@ def in_the_room(room: MemoryRoom, **options: Any) -> Cluster:
     )
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_nodes_form_a_cluster_over_a_plugins_transport_and_discovery() -> None:
     room = MemoryRoom(Gate())
     one, other = in_the_room(room), in_the_room(room)
@@ -341,7 +342,7 @@ def test_nodes_form_a_cluster_over_a_plugins_transport_and_discovery() -> None:
     }
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_peer_that_a_plugin_refuses_does_not_join() -> None:
     gate = Gate("join")
     room = MemoryRoom(gate)
@@ -410,7 +411,7 @@ class Shelf:
         return ShelfLog(config.directory, must_exist=config.must_exist)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_node_restarts_from_the_log_store_of_a_plugin(tmp_path: Path) -> None:
     shelf = Shelf(MemoryRoom())
     options: dict[str, Any] = {"data_dir": tmp_path / "node", "storage": "acme.shelf", "plugins": [shelf]}
@@ -530,6 +531,7 @@ def test_two_classes_with_the_same_state_machine_name_and_version_are_refused() 
         MemoryCluster(plugins=[Board, Other]).start()
 
 
+@pytest.mark.slow
 def test_a_state_machine_is_registered_by_a_hook_or_as_a_class() -> None:
     class Bringing:
         @hookimpl

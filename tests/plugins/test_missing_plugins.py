@@ -28,7 +28,7 @@ class Tally(FSM, name="test.missing", version=1):
         return self.sums[command.name]
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("with_snapshot", [False, True])
 def test_a_start_without_an_active_plugin_fails_at_once_and_names_it(tmp_path: Path, with_snapshot: bool) -> None:
     def cluster(*plugins: type[FSM]) -> Cluster:
@@ -97,7 +97,7 @@ def seats(message: Any, row: type[Any], kind: Enum = Kind.WINDOW) -> type[FSM]:
     return made
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changed", "with_snapshot", "level", "said"),
     [

@@ -16,7 +16,7 @@ def tauraft(*arguments: str | Path) -> Result:
     return CliRunner().invoke(root, [str(argument) for argument in arguments], standalone_mode=False)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_new_plugin_is_installed_found_tested_and_typed_at_once(tmp_path: Path) -> None:
     package = tmp_path / "acme-rate-limit"
     assert tauraft("new-plugin", "acme-rate-limit", "--directory", package).exception is None

@@ -135,6 +135,7 @@ BROKEN_COMMANDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", BROKEN_COMMANDS.values(), ids=BROKEN_COMMANDS)
 def test_a_broken_plugin_does_not_affect_the_commands_of_others(
     text: str, cluster: Any, installed: Install, shell: Shell
@@ -177,7 +178,7 @@ def test_without_autoload_only_the_bundled_commands_and_checks_remain(
     assert "No such command" in shell("seats", "hamlet")[2]
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "unwanted"),
     [
@@ -192,7 +193,7 @@ def test_a_command_imports_no_more_than_it_needs(
     assert not modules_after(f"from tauraft.cli.main import root; {code}", tmp_path) & set(unwanted)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_node_imports_no_commands_pages_or_checks(tmp_path: Path) -> None:
     """The code imports a plugin before pluggy, to check that the plugin's hooks are still marked as implementations."""
     code = "import tauraft_plugins.kv as kv, tauraft.plugin_finder as finder; assert kv.KeyValue in finder.find_plugins().fsms"
@@ -251,6 +252,7 @@ BROKEN_CHECKS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", BROKEN_CHECKS.values(), ids=BROKEN_CHECKS)
 def test_a_broken_check_is_a_finding_and_the_others_run(
     text: str, cluster: Any, installed: Install, shell: Shell

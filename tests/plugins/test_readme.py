@@ -43,6 +43,8 @@ def test_the_readme_plugin_has_at_most_thirty_lines() -> None:
     assert len(snippets()[0].splitlines()) <= 30
 
 
+@pytest.mark.slow
+@pytest.mark.untimed
 def test_the_readme_plugin_passes_check_fsm(tally: ModuleType) -> None:
     check_fsm(tally.Tally)
 
@@ -60,7 +62,7 @@ def test_the_readme_plugin_is_discovered_and_works_with_sql_and_watches(tally: M
             cluster.submit(tally.Add("hits", "three"))
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_readme_plugin_is_restored_from_a_snapshot(tally: ModuleType, tmp_path: Path) -> None:
     with Cluster("/raft/tally", data_dir=tmp_path / "node", force_bootstrap=True, preset="local") as cluster:
         cluster.submit(tally.Add("hits", 5))

@@ -38,6 +38,8 @@ from tauraft_primitives.barriers.messages import (
 from tauraft_primitives.locks.messages import WouldWait
 from tests.primitives.harness import Harness, Reply, SessionOf
 
+pytestmark = pytest.mark.untimed
+
 ALL: list[type[FSM]] = [Gates, Latches, DoubleBarriers, CyclicBarriers]
 
 
@@ -450,7 +452,7 @@ def test_barrier_commands_validate_their_arguments_on_construction(make: Any, er
         make()
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("fsm", ALL)
 def test_the_barrier_state_machines_pass_check_fsm(fsm: type[FSM]) -> None:
     check_fsm(fsm, examples=30)

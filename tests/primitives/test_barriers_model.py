@@ -28,6 +28,8 @@ from tauraft_plugins.barriers.doubles import DoubleBarriers
 from tauraft_primitives.barriers.messages import Abort, Acted, Arrive, Enter, Leave, Reset
 from tests.primitives.harness import Harness, Reply, SessionOf
 
+pytestmark = pytest.mark.untimed
+
 PARTIES = 3
 SESSIONS = 4
 
@@ -264,7 +266,7 @@ class Cycling(Meeting):
         self.settle()
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [Doubling, Cycling])
 def test_random_barrier_operations_match_the_model(machine: type[Meeting]) -> None:
     run_state_machine_as_test(  # type: ignore[no-untyped-call]

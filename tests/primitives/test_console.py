@@ -21,6 +21,8 @@ from tauraft_primitives.console.messages import (
 )
 from tests.primitives.harness import Harness, SessionOf
 
+pytestmark = pytest.mark.untimed
+
 CODE, VISIT = hash_of("code"), hash_of("visit")  # the cluster stores only these hashes
 
 
@@ -119,5 +121,6 @@ def test_admit_refuses_a_value_that_is_not_a_hash(wrong: str) -> None:
         Admit(wrong)
 
 
+@pytest.mark.slow
 def test_the_console_state_machine_passes_check_fsm() -> None:
     check_fsm(Console)

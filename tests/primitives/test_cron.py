@@ -39,6 +39,8 @@ from tauraft_primitives.fencing.messages import CheckHold
 from tests.primitives.cron_jobs import LEADER, START, Runner, declare, done, offsets, rows, states
 from tests.primitives.harness import SECOND_NS, Harness
 
+pytestmark = pytest.mark.untimed
+
 # ---- one row per tick, one run per row ----
 
 
@@ -996,6 +998,7 @@ def jump_wall(replica: Harness, seconds: float) -> None:
     replica.advance(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("misfire", ["latest", "earliest", "skip", "all"])
 def test_a_clock_jump_of_ten_years_and_back_neither_floods_nor_stalls_the_schedule(misfire: str) -> None:
     replica = Harness(Cron)
@@ -1021,6 +1024,7 @@ def test_a_clock_jump_of_ten_years_and_back_neither_floods_nor_stalls_the_schedu
     assert len(replica.fsm(Cron).ticks) < 2_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("misfire", ["latest", "earliest", "skip", "all"])
 def test_ticks_run_while_the_clock_was_ahead_are_not_run_again(misfire: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cron_outcomes, "MAX_JOB_LEDGER", 3)  # the history is then too short to reveal duplicates

@@ -19,6 +19,8 @@ from tauraft_plugins.cron.calendar import latest_tick, micros, moment, next_tick
 from tauraft_primitives.cron.messages import Schedule
 from tauraft_primitives.cron.specs import read_spec
 
+pytestmark = pytest.mark.untimed
+
 BERLIN, NEW_YORK, LORD_HOWE = "Europe/Berlin", "America/New_York", "Australia/Lord_Howe"
 
 
@@ -190,6 +192,7 @@ def test_wildcard_schedules_follow_the_clock_whatever_the_dst_policy(
             assert local(schedule, start, len(expected), gap=gap, repeat=repeat) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("zone", [BERLIN, NEW_YORK, LORD_HOWE, "Antarctica/Troll", "America/Nuuk", "Africa/Casablanca"])
 @pytest.mark.parametrize("line", ["*/15 * * * *", "30 0,1,2,3,23 * * *", "17 */7 * * *"])
 def test_ticks_are_ordered_and_match_the_local_wall_clock(zone: str, line: str) -> None:

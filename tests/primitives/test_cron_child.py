@@ -26,7 +26,7 @@ from tauraft_primitives.cron.child import Child, Forked, Outcome
 from tests.polling import wait_until
 from tests.processes import is_alive
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has subreapers")
 
 TICK = SimpleNamespace(job="j", token=7, args={"user": 1}, lost=Signal(SignalState(None)))

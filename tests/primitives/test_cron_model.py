@@ -35,6 +35,8 @@ from tauraft_primitives.cron.messages import (
 from tauraft_primitives.cron.specs import read_spec
 from tests.primitives.harness import Harness, Reply, SessionOf
 
+pytestmark = pytest.mark.untimed
+
 EVERY_US = {"a": 10_000_000, "b": 7_300_000}
 
 
@@ -444,13 +446,13 @@ class CronAgainstModelAtTheOldestLevel(CronAgainstModel):
     level = levels.OLDEST
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [CronAgainstModel, CronAgainstModelAtTheOldestLevel])
 def test_random_cron_operations_match_the_model(model: type[CronAgainstModel]) -> None:
     chosen = settings(max_examples=60, stateful_step_count=40, deadline=None, derandomize=True)
     run_state_machine_as_test(model, settings=chosen)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_cron_state_machine_passes_check_fsm() -> None:
     check_fsm(Cron, examples=40)

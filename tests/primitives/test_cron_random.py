@@ -28,6 +28,8 @@ from tauraft_primitives.cron.specs import read_spec
 from tests.primitives.harness import Harness, Reply, SessionOf
 from tests.simulator.chaos.checkers.cron_log import CronLog
 
+pytestmark = pytest.mark.untimed
+
 # A function can have a job of its own name, and a job can have the name of another function.
 FUNCTIONS: Final = ("a", "b", "c")
 JOBS: Final = (*FUNCTIONS, "x", "y")
@@ -243,9 +245,9 @@ def play(seed: int, steps: int = 250) -> Counter[str]:
     return use.done
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "seeds", [range(16), pytest.param(range(16, 200), marks=pytest.mark.slow)], ids=["few", "many"]
+    "seeds", [range(16), pytest.param(range(16, 200), marks=pytest.mark.soak)], ids=["few", "many"]
 )
 def test_random_commands_keep_the_rules_of_cron(seeds: range) -> None:
     done = sum(map(play, seeds), Counter[str]())

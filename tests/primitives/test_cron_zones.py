@@ -17,6 +17,8 @@ from tauraft_primitives.cron.messages import Declare, Schedule
 from tauraft_primitives.cron.specs import read_spec, read_zone
 from tests.primitives.harness import Harness
 
+pytestmark = pytest.mark.untimed
+
 # These zones cover daylight saving in both hemispheres, offsets of half an hour, a skipped day, negative daylight
 # saving, TZif footers with hours outside 0 to 24, and no daylight saving at all.
 ZONES = (
@@ -27,6 +29,7 @@ BERLIN = read_zone("Europe/Berlin")[0]
 FOOTER = b"\nCET-1CEST,M3.5.0,M10.5.0/3\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ZONES)
 def test_a_zone_has_the_offsets_that_python_gives_it(name: str) -> None:
     rules = read_zone(name)[0]

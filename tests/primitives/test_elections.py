@@ -25,6 +25,8 @@ from tauraft_primitives.fencing.messages import CheckHold
 from tauraft_primitives.locks.messages import Grant, WouldWait
 from tests.primitives.harness import Harness, Reply, SessionOf
 
+pytestmark = pytest.mark.untimed
+
 
 @pytest.fixture
 def replica() -> Harness:
@@ -213,6 +215,6 @@ def test_a_terms_token_passes_check_hold_until_it_resigns() -> None:
         _ = alice.run(CheckHold(token)).value
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_elections_state_machine_passes_check_fsm() -> None:
     check_fsm(Elections, examples=60)

@@ -19,6 +19,8 @@ from tauraft_primitives.elections.messages import Campaign, GetLeader, Resign, T
 from tauraft_primitives.locks.messages import Grant
 from tests.primitives.harness import Harness, Reply, SessionOf
 
+pytestmark = pytest.mark.untimed
+
 
 @dataclass(eq=False)
 class QueuePosition:
@@ -144,7 +146,7 @@ class Electing(RuleBasedStateMachine):
         assert not [row for row in self.replica.machine.system.timers.values() if row.fsm != "tauraft.system"]
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_random_election_operations_match_the_model() -> None:
     run_state_machine_as_test(  # type: ignore[no-untyped-call]
         Electing,

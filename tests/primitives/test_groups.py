@@ -37,6 +37,8 @@ from tauraft_primitives.partitions.messages import (
 )
 from tests.primitives.harness import Harness, Reply, SessionOf
 
+pytestmark = pytest.mark.untimed
+
 
 @pytest.fixture
 def replica() -> Harness:
@@ -331,7 +333,7 @@ class Sharing(RuleBasedStateMachine):
         assert [table.name for table in self.replica.fsm(Partitions).tables() if len(table)] == []
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_random_worker_operations_never_give_a_partition_two_holders() -> None:
     run_state_machine_as_test(  # type: ignore[no-untyped-call]
         Sharing,
@@ -361,7 +363,7 @@ def test_group_commands_validate_their_arguments_on_construction(make: Any, erro
         make()
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("fsm", [Groups, Partitions])
 def test_the_group_and_partition_state_machines_pass_check_fsm(fsm: type[FSM]) -> None:
     check_fsm(fsm, examples=40)

@@ -146,6 +146,7 @@ def test_a_job_can_be_deleted_with_its_history(was_deleted: bool) -> None:
     assert states(replica) == [] and len(states(replica, "other")) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("misfire", ["latest", "earliest", "all", "skip"])
 @pytest.mark.parametrize("seed", range(3))
 def test_no_tick_runs_twice_when_the_history_is_evicted_and_the_clock_is_set_back(seed: int, misfire: str) -> None:

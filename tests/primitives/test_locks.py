@@ -504,7 +504,7 @@ def hand_over_ns(waiters: int) -> float:
     return best
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_hand_over_among_ten_thousand_waiters_costs_little_more_than_among_a_hundred() -> None:
     few, many = hand_over_ns(100), hand_over_ns(10_000)
     assert many < 4 * few, f"{few} ns with 100 waiters, {many} ns with 10,000"

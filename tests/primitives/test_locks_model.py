@@ -22,6 +22,8 @@ from tauraft_primitives.rwlocks.messages import AcquireRw, Downgrade, ReleaseRw
 from tauraft_primitives.semaphores.messages import AcquirePermits, ReleasePermits
 from tests.primitives.harness import Harness, Reply, SessionOf
 
+pytestmark = pytest.mark.untimed
+
 NAMES = ("a", "b", "c")
 PERMITS = 3
 
@@ -198,7 +200,7 @@ class Locking(RuleBasedStateMachine):
         assert not [row for row in timers.values() if row.fsm != "tauraft.system"]
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_random_lock_operations_match_the_model() -> None:
     run_state_machine_as_test(  # type: ignore[no-untyped-call]
         Locking,

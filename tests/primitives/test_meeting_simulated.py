@@ -7,7 +7,7 @@ import pytest
 from tauraft import errors
 from tauraft.testing import SimulatedCluster
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 def test_a_partitioned_election_leader_loses_its_term_and_is_fenced() -> None:

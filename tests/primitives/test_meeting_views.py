@@ -6,7 +6,7 @@ import pytest
 
 import tauraft
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 
 def test_coordination_primitives_appear_in_their_sql_views() -> None:

@@ -26,6 +26,8 @@ from tauraft_primitives.once.messages import (
 )
 from tests.primitives.harness import Harness, Reply, SessionOf
 
+pytestmark = pytest.mark.untimed
+
 
 @pytest.fixture
 def replica() -> Harness:
@@ -209,7 +211,7 @@ class Doing(RuleBasedStateMachine):
         assert left == ([] if self.result is None else ["tauraft.once/runs"])
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_random_once_operations_match_the_model() -> None:
     run_state_machine_as_test(  # type: ignore[no-untyped-call]
         Doing,
@@ -224,6 +226,6 @@ def test_random_once_operations_match_the_model() -> None:
     )
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_once_state_machine_passes_check_fsm() -> None:
     check_fsm(Once, examples=40)

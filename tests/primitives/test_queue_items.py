@@ -212,7 +212,8 @@ def test_a_watch_names_the_new_transitions():
     assert what_became(interrupted, dataclasses.replace(interrupted, state="purged")) == ["cancelled"]
 
 
-@pytest.mark.middle
+@pytest.mark.slow
+@pytest.mark.untimed
 def test_the_state_machine_obeys_the_rules_of_replication():
     scenario = [
         Enqueue("q", b"", "a", group="g"),

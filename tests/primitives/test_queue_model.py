@@ -36,6 +36,8 @@ from tauraft_primitives.queues.messages import (
 )
 from tests.primitives.harness import Harness, Reply, SessionOf
 
+pytestmark = pytest.mark.untimed
+
 PRESENT = ("ready", "delayed", "claimed")
 groups = st.sampled_from([None, None, "g", "h"])
 seconds = st.integers(1, 20)
@@ -419,7 +421,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
         assert len(self.replica.machine.system.timers) == 3 + len(timers) - len(fired) + len(remembered)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_random_queue_operations_match_the_model() -> None:
     chosen = settings(max_examples=60, stateful_step_count=40, deadline=None, derandomize=True)
     run_state_machine_as_test(QueueAgainstModel, settings=chosen)

@@ -46,6 +46,8 @@ from tauraft_primitives.queues.messages import (
 from tests.primitives.harness import Harness, SessionOf
 from tests.primitives.queue_commands import claim, claim_bodies, put, state_of, wait_for_claim
 
+pytestmark = pytest.mark.untimed
+
 
 @pytest.fixture
 def replica() -> Harness:
@@ -742,7 +744,7 @@ def test_a_queue_survives_a_snapshot_partly_claimed(replica: Harness) -> None:
     assert claim_bodies(alice) == ["3", "4", "5", "late"]
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_each_item_finishes_exactly_once_when_consumers_die_at_random(replica: Harness) -> None:
     """benchmarks/queue_soak.py runs this scenario at full size, with real processes."""
     terminal = {"acked", "dead", "expired"}

@@ -15,6 +15,8 @@ from tauraft_primitives.locks.messages import WouldWait
 from tauraft_primitives.rates.messages import AskRate, Retune, TakeTokens, TokensDue, TryTokens
 from tests.primitives.harness import Harness
 
+pytestmark = pytest.mark.untimed
+
 
 @pytest.fixture
 def replica() -> Harness:
@@ -151,6 +153,6 @@ def test_rate_commands_validate_their_arguments_on_construction(make: Any) -> No
         make()
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_rates_state_machine_passes_check_fsm() -> None:
     check_fsm(Rates, examples=40)

@@ -42,6 +42,7 @@ def test_a_name_of_ids_is_kept_until_it_is_forgotten(cluster):
     assert ids.next() == 1
 
 
+@pytest.mark.slow
 def test_deleting_a_queue_removes_items_in_every_state_and_its_settings(cluster):
     queue, neighbour = cluster.queue("q", max_attempts=3), cluster.queue("q2")
     neighbour.put("kept")

@@ -85,6 +85,7 @@ HELD = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", HELD)
 def test_a_large_session_is_released_in_batches_of_one_frame_each(what: str) -> None:
     kind, take, table = HELD[what]

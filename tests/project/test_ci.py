@@ -1,72 +1,133 @@
-"""Tests that ``.ci/run`` fails whenever one of its commands fails. Every program that it calls is replaced by a stub."""
+"""Tests that the Makefile and ``.ci/run`` run every test, and fail whenever one of their commands fails.
+
+Every program that they call is replaced by a stub.
+"""
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
+from collections import Counter
+from itertools import combinations
 from pathlib import Path
 
 import pytest
 
+from tests.tiers import MARKERS
+from tools.suites.known import SUITES
+
 ROOT = Path(__file__).parent.parent.parent
 
-pytestmark = [pytest.mark.middle, pytest.mark.skipif(sys.platform != "linux", reason="the script needs util-linux")]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the script needs util-linux")
 
 # The stub logs its command line, and fails if that contains $FAILING. As uv, it creates environments of stubs.
 STUB = r"""#!/bin/sh
 line=$(echo "$0 $*" | sed "s#$TMPDIR/[^/]*#WORK#g")
 echo "$line" >>"$LOG"
 case $line in *"$FAILING"*) exit 3 ;; esac
-if [ "$1" = venv ]; then
+if [ "$1" = venv ] || [ "$2" = venv ]; then
     for folder; do :; done
     mkdir -p "$folder/bin" && ln -sf "$STUB" "$folder/bin/python" && ln -sf "$STUB" "$folder/bin/pytest"
 fi
 """
-STUBBED = (".ci/counterparts", ".venv/bin/pytest", ".venv/bin/python", ".venv/bin/uv", "bin/make", "bin/micromamba")
+STUBBED = (
+    *(f".venv/bin/{name}" for name in ("pytest", "python", "uv", "ruff", "mypy", "lint-imports")),
+    "bin/micromamba",
+)
+COPIED = (
+    ".ci/run", ".ci/steps.sh", ".ci/counterparts", "Makefile", "pyproject.toml", "requirements.lock",
+    "tests/project/wheel_check.py", "tools/prepare.sh",
+)  # fmt: skip
 # As another user than root, the script installs nothing. With the real chrt, a busy machine would starve the stubs.
-SILENT = {"bin/id": "echo 1000", "bin/chrt": ""}
+SILENT = {"bin/id": "echo 1000", "bin/chrt": "", "bin/nginx": "", "bin/haproxy": ""}
+NARROWS = re.compile(r" (tests|-k|--ignore|--deselect)")  # the other ways to choose among the tests
 
 
 @pytest.fixture
 def tree(tmp_path: Path) -> Path:
-    for folder in (".ci", ".venv/bin", "bin", "tests/project", "tmp"):
+    for folder in (".ci", ".venv/bin", "bin", "tests/project", "tmp", "tools"):
         (tmp_path / folder).mkdir(parents=True)
-    for name in (".ci/run", ".ci/steps.sh", "requirements.lock", "tests/project/wheel_check.py"):
+    for name in COPIED:
         shutil.copy(ROOT / name, tmp_path / name)
     for name, text in ({name: f"#!/bin/sh\n{text}\n" for name, text in SILENT.items()} | {"stub": STUB}).items():
         (tmp_path / name).write_text(text, encoding="utf-8")
         (tmp_path / name).chmod(0o755)
     for name in STUBBED:
         (tmp_path / name).symlink_to(tmp_path / "stub")
+    (tmp_path / ".venv/.ready").touch()
     return tmp_path
 
 
-def run(tree: Path, failing: str = "no command") -> tuple[int, list[str]]:
-    """Run the script, and return its exit code and the commands that it called."""
+def run(tree: Path, *command: str, failing: str = "no command") -> tuple[int, list[str]]:
+    """Run ``command``, and return its exit code and the commands that it called."""
     (log := tree / "log").write_text("", encoding="utf-8")
     environment = {"PATH": f"{tree}/bin:{os.environ['PATH']}", "FAILING": failing}
     environment |= {"TMPDIR": str(tree / "tmp"), "LOG": str(log), "STUB": str(tree / "stub")}
-    code = subprocess.run(["bash", tree / ".ci/run"], env=environment, stdin=subprocess.DEVNULL).returncode
+    code = subprocess.run(command, cwd=tree, env=environment, stdin=subprocess.DEVNULL).returncode
     return code, log.read_text(encoding="utf-8").splitlines()
 
 
-def test_the_script_passes_if_every_command_passes(tree: Path) -> None:
-    code, commands = run(tree)
+def selections(tree: Path, *command: str) -> list[str]:
+    """Return the marker expressions with which ``command`` runs pytest on all files, in the development environment."""
+    code, commands = run(tree, *command)
     assert code == 0
+    whole = [line for line in commands if line.startswith(".venv/bin/pytest") and not NARROWS.search(line)]
+    return [expression for line in whole for expression in re.findall(r" -m ([a-z ()]+)", line)]
+
+
+def test_each_combination_of_markers_is_run_once_and_in_its_own_tier(tree: Path) -> None:
+    quick, ci, soak = (selections(tree, *command.split()) for command in ("make test", ".ci/run", "make soak"))
+    for markers in (markers for size in range(len(MARKERS) + 1) for markers in combinations(MARKERS, size)):
+        values = {name: name in markers for name in MARKERS}
+        runs = [sum(eval(expression, {}, values) for expression in tier) for tier in (quick, ci, soak)]
+        assert runs == ([0, 0, 1] if "soak" in markers else [0, 1, 0] if "slow" in markers else [1, 1, 0]), markers
+
+
+def test_every_test_function_is_in_a_file_that_pytest_collects(pytestconfig: pytest.Config) -> None:
+    def is_collected(path: Path) -> bool:
+        ignored = pytestconfig.getini("norecursedirs")
+        return any(map(path.match, pytestconfig.getini("python_files"))) and not any(
+            folder.match(pattern) for folder in path.relative_to(ROOT).parents for pattern in ignored
+        )
+
+    assert pytestconfig.getini("testpaths") == ["tests"]
+    assert not NARROWS.search(" ".join(["", *pytestconfig.getini("addopts")]))
+    others = [path for path in (ROOT / "tests").rglob("*.py") if not is_collected(path)]
+    assert others
+    assert [path for path in others if re.search(rb"^(async )?def test_", path.read_bytes(), re.MULTILINE)] == []
+
+
+def test_the_script_passes_if_every_command_passes(tree: Path) -> None:
+    code, commands = run(tree, ".ci/run")
+    assert code == 0
+    assert "ruff check" in commands[0]
+    assert Counter(re.findall(r"tools.suites (\S+)", "\n".join(commands))) == dict.fromkeys(SUITES, 1)
+
+
+def test_a_suite_that_fails_once_fails_the_script(tree: Path) -> None:
+    code, commands = run(tree, ".ci/run", failing="tools.suites kazoo")
+    assert code == 1
     assert sum("tools.suites kazoo" in command for command in commands) == 1
+    assert any("and guard" in command for command in commands), "the later steps still run"
 
 
-def test_a_suite_that_fails_twice_fails_the_script(tree: Path) -> None:
-    code, commands = run(tree, "tools.suites kazoo")
-    assert code == 3
-    assert sum("tools.suites kazoo" in command for command in commands) == 2
+def test_a_named_step_runs_without_the_others(tree: Path) -> None:
+    code, [command] = run(tree, ".ci/run", "guards")
+    assert code == 0 and "and guard" in command
+
+
+def test_an_unknown_step_is_refused_with_the_list_of_steps(tree: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    assert run(tree, ".ci/run", "lnt") == (2, [])
+    assert re.search(r"got 'lnt'. The steps are: .*\blint\b", capfd.readouterr().err)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_the_failure_of_any_command_fails_the_script(tree: Path) -> None:
-    _, commands = run(tree)
-    assert len(commands) > 30
-    assert [command for command in dict.fromkeys(commands) if run(tree, command)[0] != 3] == []
+    for script, at_least in (([".ci/run"], 31), (["make", "soak"], 3)):
+        _, commands = run(tree, *script)
+        assert len(commands) >= at_least
+        assert [one for one in dict.fromkeys(commands) if run(tree, *script, failing=one)[0] == 0] == []

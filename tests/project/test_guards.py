@@ -2,11 +2,11 @@
 
 ``guards.toml`` lists edits that each remove a rule from the code, together with a test that must then fail. ``make
 guards`` applies the edits in a copy of the tree, and ``make guards ARGS="-k SAFETY-4-"`` applies only those of one
-rule. The fast tests check that each edit still matches the source, and that the edited file is still valid Python. An
+rule. The quick tests check that each edit still matches the source, and that the edited file is still valid Python. An
 edit that causes a ``SyntaxError`` or a ``NameError`` would fail its test whether or not the test checks the rule.
 
-A guard's test must also pass without the edit. ``.ci/run`` sets ``PASSED_TESTS`` to the JUnit report of ``make test``,
-and the tests that have passed there are not run unedited again.
+A guard's test must also pass without the edit. ``.ci/run`` sets ``PASSED_TESTS`` to a folder with the JUnit reports of
+its other steps, and the tests that have passed there are not run unedited again.
 """
 
 from __future__ import annotations
@@ -27,8 +27,15 @@ from xml.etree import ElementTree
 
 import pytest
 
+from tools.quick_python import QuickPython
+
 ROOT = Path(__file__).parent.parent.parent
 SOURCE_FOLDERS = ("", "plugins", "primitives", "integrations")
+# Each run of pytest is forked from a process that has imported these, but none of the code that a guard edits.
+LIBRARIES = (
+    "pytest", "hypothesis.stateful", "trio.testing", "asyncio", "click", "msgpack", "sortedcontainers", "zeroconf",
+    "noise.connection", "dns.asyncresolver",
+)  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,8 +58,14 @@ GUARDS = {
 def environment_for(tree: Path) -> dict[str, str]:
     """Return the environment in which Python imports from ``tree``, and not from the installed checkout."""
     search_path = os.pathsep.join(str(tree / folder) for folder in SOURCE_FOLDERS)
-    # Write no bytecode. After two edits of equal length within one second, Python would use the stale cached file.
-    return {**os.environ, "PYTHONPATH": search_path, "PYTHONDONTWRITEBYTECODE": "1"}
+    return {**os.environ, "PYTHONPATH": search_path, "PYTHONDONTWRITEBYTECODE": ""}
+
+
+def rewrite(file: Path, source: str) -> None:
+    file.write_text(source, encoding="utf-8")
+    # After two edits of equal length within one second, Python would use the stale bytecode.
+    for cached in file.parent.glob(f"__pycache__/{file.stem}.*"):
+        cached.unlink()
 
 
 def exit_code(test: str, tree: Path) -> int:
@@ -61,15 +74,21 @@ def exit_code(test: str, tree: Path) -> int:
     The code is 0 if the test passes, 1 if it fails, and something else if it cannot run.
     """
     # pytest's own tracebacks parse the source of each frame, which takes longer than most of these tests.
-    command = [sys.executable, "-m", "pytest", "-qx", "--tb=native", test]
-    return subprocess.run(command, cwd=tree, env=environment_for(tree)).returncode
+    options = ["-qx", "--tb=native", "-m", "not soak"]
+    options += ["-W", "ignore:Module already imported:pytest.PytestAssertRewriteWarning"]  # Hypothesis is a plugin
+    command = [sys.executable, "-m", "pytest", *options, test]
+    with QuickPython(command, preloaded=LIBRARIES, cwd=tree, env=environment_for(tree)) as process:
+        try:
+            return process.wait()
+        finally:
+            process.kill()
 
 
 @cache
-def results_in(report: str) -> dict[str, bool]:
-    """Return whether each test of a JUnit report has passed, by the test's node id."""
+def results_in(folder: Path) -> dict[str, bool]:
+    """Return whether each test in the JUnit reports of ``folder`` has passed, by the test's node id."""
     results: dict[str, bool] = {}
-    for case in ElementTree.parse(report).iter("testcase"):
+    for case in (case for report in folder.glob("*.xml") for case in ElementTree.parse(report).iter("testcase")):
         test = f"{case.attrib['classname'].replace('.', '/')}.py::{case.attrib['name']}"
         results[test] = results.get(test, True) and not any(
             part.tag in ("error", "failure", "skipped") for part in case
@@ -77,20 +96,16 @@ def results_in(report: str) -> dict[str, bool]:
     return results
 
 
-def has_passed(test: str, results: Mapping[str, bool], source: str) -> bool:
-    """Return whether ``results`` show that ``test`` has passed, in all its cases. ``source`` is the test's file."""
-    if test in results:
-        return results[test]
-    cases = [passed for case, passed in results.items() if case.startswith(f"{test}[")]
-    # A report does not list the slow cases that were left out.
-    return bool(cases) and all(cases) and "mark.slow" not in source
+def has_passed(test: str, results: Mapping[str, bool]) -> bool:
+    """Return whether ``results`` show that ``test`` has passed, in all its cases."""
+    cases = [passed for case, passed in results.items() if case == test or case.startswith(f"{test}[")]
+    return bool(cases) and all(cases)
 
 
 @cache  # several guards share a test
 def passes_without_edits(test: str, tree: Path) -> bool:
-    results = results_in(report) if (report := os.environ.get("PASSED_TESTS")) else {}
-    source = (tree / test.partition("::")[0]).read_text(encoding="utf-8")
-    return has_passed(test, results, source) or exit_code(test, tree) == 0
+    results = results_in(Path(folder)) if (folder := os.environ.get("PASSED_TESTS")) else {}
+    return has_passed(test, results) or exit_code(test, tree) == 0
 
 
 def static_errors(sources: Mapping[str, str], folder: Path) -> dict[str, str]:
@@ -151,14 +166,11 @@ def test_static_errors_reports_syntax_errors_and_undefined_names(tmp_path: Path)
 def test_only_a_test_whose_cases_have_all_passed_counts_as_passed(tmp_path: Path) -> None:
     cases = {"good": "", "each[1]": "", "each[2]": "", "some[1]": "", "some[2]": "<skipped/>", "bad": "<failure/>"}
     rows = [f'<testcase classname="tests.a" name="{name}">{result}</testcase>' for name, result in cases.items()]
-    (report := tmp_path / "report.xml").write_text(f"<testsuite>{''.join(rows)}</testsuite>", encoding="utf-8")
-
-    def passed(source: str) -> list[str]:
-        names = ["good", "goo", "each", "each[1]", "each[3]", "some", "bad"]
-        return [name for name in names if has_passed(f"tests/a.py::{name}", results_in(str(report)), source)]
-
-    assert passed("") == ["good", "each", "each[1]"]
-    assert passed("pytest.param(3, marks=pytest.mark.slow)") == ["good", "each[1]"]
+    for report, part in (("quick.xml", rows[::2]), ("timed.xml", rows[1::2])):
+        (tmp_path / report).write_text(f"<testsuite>{''.join(part)}</testsuite>", encoding="utf-8")
+    names = ["good", "goo", "each", "each[1]", "each[3]", "some", "bad"]
+    passed = [name for name in names if has_passed(f"tests/a.py::{name}", results_in(tmp_path))]
+    assert passed == ["good", "each", "each[1]"]
 
 
 def test_the_packages_are_imported_from_the_tree_that_contains_the_tests(tmp_path: Path) -> None:
@@ -177,16 +189,15 @@ def test_the_packages_are_imported_from_the_tree_that_contains_the_tests(tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.guard
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("guard", GUARDS.values(), ids=GUARDS)
 def test_each_guards_test_fails_when_its_safety_rule_is_broken(guard: Guard, tree: Path) -> None:
     assert passes_without_edits(guard.test, tree)
     file = tree / guard.edit[0]
-    original, status = file.read_text(encoding="utf-8"), file.stat()
-    file.write_text(guard.edited_source(tree), encoding="utf-8")
+    original = file.read_text(encoding="utf-8")
+    rewrite(file, guard.edited_source(tree))
     try:
         assert exit_code(guard.test, tree) == 1
     finally:
-        file.write_text(original, encoding="utf-8")
-        # With its old timestamp, the file's cached bytecode is valid again. Otherwise every later run would compile it.
-        os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
+        rewrite(file, original)

@@ -76,7 +76,7 @@ def test_packages_have_no_import_cycle_even_under_type_checking() -> None:
     assert order.index("core") < order.index("replica") < order.index("node")
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_source_tree_passes_lint_imports() -> None:
     finished = subprocess.run(
         [Path(sys.executable).with_name("lint-imports"), "--no-logo", "--no-cache"],

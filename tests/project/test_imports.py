@@ -65,6 +65,7 @@ def test_importing_the_plugin_api_loads_no_network_or_database_module() -> None:
     assert not set(json.loads(in_fresh_process(code))) & HEAVY
 
 
+@pytest.mark.slow
 def test_a_sync_program_with_a_node_imports_nothing_that_it_does_not_use(tmp_path: Path) -> None:
     code = f"""
 import json, os, sys, tauraft
@@ -77,7 +78,8 @@ print(json.dumps(list(sys.modules)))
     assert not loaded & {"anyio", "asyncio", "decimal", "difflib", "duckdb", "psutil", "rich", "tarfile", "tomllib"}
 
 
-@pytest.mark.slow  # it forks once for each module; `.ci/run` runs it
+@pytest.mark.slow  # it forks once for each module
+@pytest.mark.untimed
 @pytest.mark.timeout(300)
 def test_every_module_can_be_imported_first() -> None:
     assert json.loads(in_fresh_process(IMPORT_EACH, json.dumps(every_module()))) == {}

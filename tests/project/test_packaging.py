@@ -48,6 +48,8 @@ def test_every_package_has_a_py_typed_marker(package: str) -> None:
     assert (ROOT / package / "py.typed").is_file()
 
 
+@pytest.mark.slow
+@pytest.mark.untimed
 def test_every_imported_package_is_a_declared_dependency() -> None:
     project = PROJECT["project"]
     declared = {normal(requirement) for requirement in project["dependencies"]}
@@ -89,7 +91,7 @@ def test_files_exempt_from_the_banned_api_rule_exist() -> None:
     assert [room for room in rooms if not (ROOT / room).exists()] == []
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_wheel_check_lists_exactly_the_modules_that_need_an_extra() -> None:
     extras = {normal(one) for extra in PROJECT["project"]["optional-dependencies"].values() for one in extra}
     extras -= {normal(one) for one in PROJECT["project"]["dependencies"]} | {"tauraft"}

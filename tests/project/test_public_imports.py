@@ -14,6 +14,7 @@ from tests.project.public_imports import private_imports
 ROOT = Path(__file__).parent.parent.parent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["primitives", "plugins"])
 def test_the_bundled_primitives_import_only_public_names(folder: str) -> None:
     files = sorted((ROOT / folder).rglob("*.py"))

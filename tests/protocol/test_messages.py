@@ -85,6 +85,7 @@ def test_a_truncated_or_padded_frame_is_refused(message: Any, golden: str) -> No
         _decode(message, frame + b"\x00")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("message", "golden"), GOLDEN, ids=lambda value: type(value).__name__ if not isinstance(value, str) else ""
 )

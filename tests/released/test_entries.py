@@ -12,6 +12,8 @@ from tauraft.protocol import AnswerKind
 from tests.released.entries import new_machine, play, read
 from tests.released.releases import LEVELS
 
+pytestmark = pytest.mark.untimed
+
 RELEASES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/entries.gz"))
 # The commands and error codes that a level added. The log of the release with that level must contain them.
 ADDED = {
@@ -27,6 +29,7 @@ ADDED = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
 def test_each_entry_produces_the_same_state_as_in_the_released_version(release: str) -> None:
     """If this fails, members that run the release would compute a different state from the entry.

@@ -183,6 +183,7 @@ def test_a_new_node_restores_all_data_from_a_releases_automatic_backups(processe
     assert node.ask("cluster.kv.get('goes')") is None  # its session has ended
 
 
+@pytest.mark.slow
 def test_data_of_the_first_release_is_migrated_by_the_command_that_the_error_names(processes: Processes) -> None:
     unpack("816798e", processes.directory)
     folder = processes.directory / "d0" / "raft-kept"
@@ -300,6 +301,7 @@ def test_migrate_reads_snapshots_from_a_separate_snapshot_dir(processes: Process
 
 
 @pytest.mark.slow
+@pytest.mark.dependency_internals
 def test_a_plugin_whose_annotations_are_lazy_is_migrated(processes: Processes) -> None:
     """Since Python 3.14, annotations are lazy unless the module imports ``annotations`` from ``__future__``."""
     unpack("816798e", processes.directory)

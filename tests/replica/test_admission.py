@@ -23,6 +23,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", REFUSED)
 def test_a_command_that_no_replica_could_apply_never_enters_the_log(what: str) -> None:
     cluster = Cluster("abc").start()

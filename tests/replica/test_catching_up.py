@@ -15,6 +15,8 @@ from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_w
 from tauraft_primitives.kv.messages import Put
 from tests.replica.biased_plugin import Write, biased
 
+pytestmark = pytest.mark.untimed
+
 MIB = 1 << 20
 
 
@@ -113,18 +115,18 @@ def nothing_from_memory(monkeypatch: pytest.MonkeyPatch) -> None:
 SLOW: Sequence[Callable[[World, SimulatedNode], None]] = (slow_link, slow_reading)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", SLOW)
 def test_a_slow_follower_catches_up_with_one_snapshot(slow: Callable[[World, SimulatedNode], None]) -> None:
     assert catches_up(slow, replicas=3, away=1) == 1
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_two_slow_followers_catch_up_with_one_snapshot_each() -> None:
     assert catches_up(slow_link, replicas=5, away=2) == 1
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.simulation(seed=6)
 async def test_a_diverged_replica_resyncs_with_one_snapshot_over_a_slow_link(
     world: World,

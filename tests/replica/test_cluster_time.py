@@ -62,6 +62,7 @@ async def write_now_and_then(client: SimulatedClient) -> None:
         await trio.sleep(0.3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stopped_s", [0.5, 0.9, 3.0])
 @pytest.mark.simulation(seed=3)
 async def test_a_lock_granted_after_a_leader_pause_lasts_its_full_ttl(world: World, stopped_s: float) -> None:

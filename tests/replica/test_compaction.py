@@ -12,6 +12,8 @@ from tauraft.replica.snapshots.mover import SnapshotMover
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Put, Write, WriteBatch
 
+pytestmark = pytest.mark.untimed
+
 
 async def put(world: World, count: int, size_bytes: int = 1, at_once: int = 50) -> None:
     """Submit ``count`` puts, ``at_once`` of them concurrently."""
@@ -34,6 +36,7 @@ async def applied_again(node: SimulatedNode) -> int:
     return revision - node.replica.change_log.base
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=1)
 async def test_snapshots_are_triggered_by_command_count_not_entry_count(world: World) -> None:
     world.snapshot_commands = 400
@@ -45,6 +48,7 @@ async def test_snapshots_are_triggered_by_command_count_not_entry_count(world: W
         assert await applied_again(node) < 2 * 400
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=2)
 async def test_large_commands_trigger_a_snapshot_sooner(world: World) -> None:
     world.snapshot_commands = 1_000
@@ -55,6 +59,7 @@ async def test_large_commands_trigger_a_snapshot_sooner(world: World) -> None:
         assert await applied_again(node) < 100
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=3)
 async def test_the_final_snapshot_leaves_few_commands_to_replay(world: World) -> None:
     world.snapshot_commands = 10_000
@@ -71,6 +76,7 @@ async def test_the_final_snapshot_leaves_few_commands_to_replay(world: World) ->
     assert trio.current_time() == began, "nothing happened since: there is nothing to write"
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=4, replicas=1)
 async def test_the_log_is_compacted_with_only_one_snapshot_per_restart(world: World) -> None:
     """Otherwise a replica that takes only one snapshot between restarts would never compact its log."""
@@ -91,6 +97,7 @@ async def test_the_log_is_compacted_with_only_one_snapshot_per_restart(world: Wo
     assert all(first > last - 10 for (_, last), (first, _) in pairwise(ends)), ends
 
 
+@pytest.mark.slow
 def test_a_large_state_is_snapshotted_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tauraft.replica.snapshots.compaction.SMALL_SNAPSHOT_COST", 50)
     taken: list[int] = []
@@ -113,6 +120,7 @@ def test_a_large_state_is_snapshotted_less_often(monkeypatch: pytest.MonkeyPatch
     assert 2_000 // 250 <= often <= 2_000 // 120
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=6, replicas=1)
 async def test_small_commands_rarely_trigger_a_snapshot_of_a_few_large_rows(
     world: World, monkeypatch: pytest.MonkeyPatch

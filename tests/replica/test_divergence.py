@@ -239,6 +239,7 @@ def tampered(node: SimulatedNode) -> None:
     node.replica.machine.user_commands += 1 + int(node.peer_id[-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True])
 @pytest.mark.simulation(seed=3)
 async def test_a_replica_whose_system_state_diverges_halts_permanently(world: World, leads: bool) -> None:
@@ -268,6 +269,7 @@ def values_of(node: SimulatedNode) -> dict[str, int]:
     return dict(node.replica.machine.tables["test.biased/values"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True])
 @pytest.mark.simulation(seed=3)
 async def test_a_diverged_plugin_is_resynced_first_and_suspended_if_it_diverges_again(

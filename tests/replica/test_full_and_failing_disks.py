@@ -152,6 +152,7 @@ async def test_the_cluster_recovers_from_all_disks_full_without_losing_writes(wo
             assert await client.query(Get(f"key-{number}")) is not None
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=11)
 async def test_a_snapshot_on_a_full_disk_is_retried_while_writes_continue(world: World) -> None:
     await start(world, snapshot_commands=20)
@@ -243,6 +244,7 @@ def damage_tail(node: SimulatedNode) -> None:
         return
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=11)
 async def test_a_voter_whose_tail_may_be_lost_votes_only_after_a_leader_has_resynced_it(world: World) -> None:
     await start(world)

@@ -362,6 +362,7 @@ def returns_after_compaction(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) 
     repair()
 
 
+@pytest.mark.slow
 def test_a_member_that_receives_a_snapshot_is_catching_up_with_a_shrinking_lag(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = started()
     returns_after_compaction(cluster, monkeypatch)

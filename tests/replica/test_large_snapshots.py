@@ -26,6 +26,8 @@ from tests.watch.board import Board, Pin
 from tests.watch.roamer import Roamer
 from tests.watch.simulated_watches import caught_up, request
 
+pytestmark = pytest.mark.untimed
+
 
 @pytest.fixture(autouse=True)
 def every_snapshot_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -163,6 +165,7 @@ async def test_a_power_cut_during_the_load_loses_nothing(world: World) -> None:
         assert value_at(it.node, "key-0") == b"new"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("large_bytes", [0, 1 << 30], ids=["large", "small"])
 @pytest.mark.simulation(seed=6)
 async def test_a_newer_snapshot_supersedes_the_one_being_loaded(
@@ -177,6 +180,7 @@ async def test_a_newer_snapshot_supersedes_the_one_being_loaded(
         assert value_at(it.node, "key-0") == b"newer" and it.replica.raft.may_lead
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=12)
 async def test_a_member_stays_stopped_if_a_small_snapshot_needs_a_missing_plugin_during_the_load(
     world: World, monkeypatch: pytest.MonkeyPatch
@@ -283,7 +287,7 @@ async def test_a_snapshot_that_is_damaged_during_the_load_stops_the_member(
         assert pytest.RaisesGroup(SnapshotCorrupt, flatten_subgroups=True).matches(it.node.stopped_by)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.timeout(400)
 def test_invariants_hold_under_random_faults_when_every_snapshot_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
     loads, discard_rows = [], Machine.discard_rows

@@ -32,6 +32,7 @@ def forged_command(to: Member) -> bytes:
     return wire.pack(wire.FORWARD, [pack_item(Item(0, 0, 0, 0, encode_message(SetWall(10**18))))])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forge", [forged_heartbeat, forged_command])
 @pytest.mark.parametrize("at", [A, B])
 def test_messages_from_a_non_member_have_no_effect(at: Member, forge: object) -> None:

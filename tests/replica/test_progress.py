@@ -62,7 +62,7 @@ def backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "backup.tar"
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_restore_prints_each_phase_unless_its_output_is_json(backup: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logging.getLogger(), "handlers", [])  # remove pytest's handlers
 
@@ -77,7 +77,7 @@ def test_a_restore_prints_each_phase_unless_its_output_is_json(backup: Path, mon
     assert restore("other", "--json") == ""
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_starting_node_gives_its_progress_as_the_reason_for_waiting(
     backup: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

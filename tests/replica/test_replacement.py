@@ -48,6 +48,7 @@ def test_a_learner_replaces_a_dead_voter_which_returns_as_a_learner() -> None:
     assert cluster["c"].raft.membership.voters == {A, B, D}
 
 
+@pytest.mark.slow
 def test_an_intermittently_reachable_voter_is_not_replaced() -> None:
     cluster, leader = with_learners(D)
     for _ in range(6):
@@ -100,6 +101,7 @@ def test_a_learner_that_has_just_returned_replaces_a_voter_only_after_staying_he
     assert leader.raft.membership.voters == {A, B, D}
 
 
+@pytest.mark.slow
 def test_of_two_dead_voters_the_second_is_replaced_half_a_minute_after_the_first() -> None:
     voters = "abcfg"
     cluster, leader = with_learners(D, E, voters=voters)
@@ -192,6 +194,7 @@ def alternate_leaders(cluster: Cluster, ticks: int) -> Replica:
     return other
 
 
+@pytest.mark.slow
 def test_dead_members_are_replaced_and_forgotten_on_time_although_the_leader_keeps_changing() -> None:
     cluster, _ = with_learners(D)
     for node in cluster.nodes.values():

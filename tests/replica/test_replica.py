@@ -136,6 +136,7 @@ def test_a_resyncing_replica_applies_no_entry_twice() -> None:
     assert (late.machine.applied_index, late.machine.revision) == (leader.applied_index, leader.machine.revision)
 
 
+@pytest.mark.slow
 def test_a_resynced_replica_offers_the_leaders_snapshot_and_not_its_own() -> None:
     """The replica must not send its own earlier snapshot, which holds the diverged rows."""
     cluster = Cluster("abc").start()
@@ -333,6 +334,7 @@ def test_a_lone_voter_ticks_within_a_heartbeat_once_a_peer_is_added() -> None:
 # Frames that no correct replica sends.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "frame",
     [

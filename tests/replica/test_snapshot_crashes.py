@@ -41,7 +41,7 @@ def death_and_a_power_cut_while_it_starts_again(node: Node, random: Random) -> N
     node.start()
 
 
-pytestmark = [pytest.mark.middle, pytest.mark.slow]
+pytestmark = [pytest.mark.slow, pytest.mark.untimed]
 
 CRASHES: tuple[Callable[[Node, Random], None], ...] = (
     power_cut,

@@ -446,7 +446,7 @@ trio.run(main)
 """
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="it is about glibc")
 def test_replacing_a_large_state_does_not_make_the_process_larger(tmp_path: Path) -> None:
     rows, grown = map(int, subprocess.check_output([sys.executable, "-c", REPLACE_STATE, tmp_path]).split())

@@ -33,7 +33,7 @@ from tests.simulator.chaos.automatic_backups import restore_on
 from tests.simulator.chaos.programs import SESSION_TTLS_S
 from tests.simulator.chaos.stopwatch import Stopwatch
 
-pytestmark = pytest.mark.middle
+pytestmark = [pytest.mark.slow, pytest.mark.untimed]
 
 INTERVAL_S = 5
 OTHER = "f" * 32

@@ -23,6 +23,8 @@ from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.groups.messages import Join
 from tauraft_primitives.locks.messages import Acquire
 
+pytestmark = pytest.mark.untimed
+
 SESSION_TTL_S = 600.0  # so long that no session of a dead process expires during the test
 CRASHES_S = 20.0
 
@@ -114,6 +116,7 @@ async def story(world: World) -> None:
     world.observe()
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 60))])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 60))])
 def test_restarted_workers_never_wait_for_their_own_old_locks_and_leave_nothing_behind(seed: int) -> None:
     run_world(seed, story)

@@ -18,6 +18,8 @@ from tauraft_primitives.cron.messages import Assigned, Declare, Finish, Pause, P
 from tauraft_primitives.cron.specs import read_spec
 from tests.simulator.chaos.checkers.exclusion import Exclusion
 
+pytestmark = pytest.mark.untimed
+
 OVER = ("OK", "FAILED", "LOST", "SKIPPED")
 
 
@@ -218,12 +220,12 @@ async def clocks_run_ahead_and_are_set_back(world: World) -> None:
     assert len(machine._fsms["tauraft.cron"].ticks) < 80  # type: ignore[attr-defined]
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_ten_year_clock_jump_neither_floods_nor_stalls_cron_runs() -> None:
     run_world(0, clocks_run_ahead_and_are_set_back)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_each_tick_has_one_finished_row_despite_leader_changes_and_crashes() -> None:
     story = Story(jobs=4, seconds=45, leader_changes=9)
     run_world(2, story.play)
@@ -232,7 +234,7 @@ def test_each_tick_has_one_finished_row_despite_leader_changes_and_crashes() -> 
     assert story.again, "nobody died in the middle of a run: nothing was put to the test"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.timeout(3_600)
 def test_ten_thousand_ticks_over_two_hundred_leader_changes_have_one_row_each(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cron_outcomes, "MAX_JOB_LEDGER", 10_000)

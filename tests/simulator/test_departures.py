@@ -21,6 +21,8 @@ from tauraft.protocol import Hello
 from tauraft.simulator.world import SimulatedNode, World, run_world
 from tauraft_primitives.kv.messages import Get, Put
 
+pytestmark = pytest.mark.untimed
+
 
 def member(node: SimulatedNode) -> Member:
     return Member(node.peer_id, node.incarnation)
@@ -116,6 +118,7 @@ async def test_one_of_two_voters_waits_for_the_other_to_return(world: World, aft
     assert await roles_after_a_write(world) == (names(staying), set())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leaver", [0, 1], ids=["leader", "follower"])
 @pytest.mark.parametrize("has_learner", [True, False])
 def test_a_voter_leaves_while_another_is_dead(leaver: int, has_learner: bool) -> None:
@@ -147,6 +150,7 @@ async def test_a_dead_voter_keeps_its_vote_if_the_others_have_a_majority_without
     assert await roles_after_a_write(world) == (names(*staying, dead), set())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("staying", [1, 3])
 @pytest.mark.simulation(replicas=7)
@@ -157,6 +161,7 @@ async def test_all_voters_and_some_learners_leave_at_once(world: World, staying:
     assert await roles_after_a_write(world) == (names(*nodes[-staying:]), set())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.simulation(replicas=4)
 async def test_distant_voters_that_leave_at_once_do_not_pass_the_leadership_back_and_forth(
@@ -181,6 +186,7 @@ async def test_if_all_members_leave_at_once_the_last_one_keeps_the_data(world: W
     assert await roles_after_a_write(world) == (names(last), set())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answers", [True, False])
 @pytest.mark.parametrize(("busy_s", "leaves"), [(LEAVE_TIMEOUT_S + 5, True), (LONGEST_LEAVE_S + 5, False)])
 @pytest.mark.simulation(seed=1)

@@ -22,6 +22,8 @@ from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft_primitives.counters.messages import Add, Count
 from tauraft_primitives.locks.messages import Acquire, Info, Release
 
+pytestmark = pytest.mark.untimed
+
 TTL_S = 20
 MARGIN_S = 1.0  # for the drift of the simulated clocks
 
@@ -170,7 +172,8 @@ class Worker:
         return decode_answer(command, await self.site.request(message))
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 41))])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 41))])
 @pytest.mark.simulation
 async def test_retries_take_effect_once_and_a_lock_never_has_two_holders(world: World, seed: int) -> None:
     world.snapshot_commands = 50

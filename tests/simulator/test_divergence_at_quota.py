@@ -17,6 +17,7 @@ class Collect(Command[None], fsm="test.reports"):
     pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("free_bytes", "wait_s", "fits"), [(100_000, 0, True), (30_000, 3, False)])
 def test_a_write_below_the_quota_or_after_the_window_has_one_outcome(free_bytes: int, wait_s: int, fits: bool) -> None:
     calls = count()

@@ -28,6 +28,8 @@ from tests.simulator.forming import (
 )
 from tests.simulator.released_formation import COMMIT, released_formation
 
+pytestmark = pytest.mark.untimed
+
 
 @pytest.fixture
 def forming() -> Simulation:
@@ -41,7 +43,7 @@ async def with_different_windows(forming: Forming) -> None:
     await forming.all_are_members()
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2, 3, 5, 20])
 @pytest.mark.parametrize("seed", range(4))
 def test_nodes_with_different_discovery_windows_form_one_cluster(seed: int, count: int) -> None:
@@ -59,7 +61,7 @@ def test_two_competing_founders_do_not_deadlock() -> None:
     assert reached["yielded"], "no founder had to yield to a rival; find a seed in which one does"
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, 5])
 @pytest.mark.parametrize("seed", range(15))
 def test_with_expect_crashes_and_partitions_never_form_a_second_cluster(seed: int, count: int) -> None:
@@ -71,6 +73,7 @@ def test_fewer_than_twice_expect_nodes_form_one_cluster_under_all_faults(count: 
     play(count, count, fewer_than_twice_expect)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2, 4, 6, 10])
 def test_any_number_of_nodes_that_reach_each_other_form_one_cluster(count: int) -> None:
     play(count, count, all_reach_each_other)
@@ -81,7 +84,7 @@ def test_nodes_that_have_met_form_one_cluster_despite_later_partitions(count: in
     play(count, count, split_after_meeting)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "count"), [(0, 2), (0, 3), (1, 3), (0, 5)])
 def test_nodes_of_two_releases_form_one_cluster(seed: int, count: int) -> None:
     try:

@@ -10,11 +10,14 @@ from tauraft.simulator.world import SimulatedClient, World
 from tauraft_primitives.locks.messages import Acquire
 from tests.simulator.helpers import committed
 
+pytestmark = pytest.mark.untimed
+
 MANY = 1_000
 TTL_S = 10.0
 MINUTE_S = 60.0
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=11)
 async def test_waiters_and_deadlines_commit_nothing_while_they_wait(world: World) -> None:
     world.snapshot_commands = 1_000_000

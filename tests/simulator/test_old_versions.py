@@ -21,6 +21,8 @@ from tauraft.storage.snapshot_store import Manifest, SnapshotStore
 from tests.simulator.helpers import make_full, make_room
 from tests.simulator.plugin_upgrades import BOTH, NAME, Add, TallyV1, TallyV2, is_serving, restart_with, version_of
 
+pytestmark = pytest.mark.untimed
+
 NEW = (TallyV2,)  # it is not a subclass of the old version
 
 
@@ -110,6 +112,7 @@ STEPS: dict[str, Callable[[SimulatedNode], bool]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [1, 3])
 @pytest.mark.parametrize("step", STEPS)
 def test_after_a_power_cut_at_any_step_the_old_class_still_becomes_removable(step: str, replicas: int) -> None:
@@ -141,6 +144,7 @@ async def test_a_damaged_newest_snapshot_has_a_fallback_that_needs_only_the_new_
     await must_all_serve(world, [node])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leading", range(3))
 def test_a_new_member_with_only_the_new_class_can_join_under_any_leader(leading: int) -> None:
     async def story(world: World) -> None:
@@ -158,6 +162,7 @@ def test_a_new_member_with_only_the_new_class_can_join_under_any_leader(leading:
     run_world(leading, story, replicas=4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plugins", [BOTH, NEW], ids=["both classes", "only the new class"])
 @pytest.mark.simulation(seed=0, replicas=4)
 async def test_a_learner_that_missed_the_upgrade_is_named_until_it_has_caught_up(
@@ -208,6 +213,7 @@ async def test_a_member_without_space_for_a_snapshot_is_named_until_it_has_taken
     await until_removable(world, nodes[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshots", [0, 1, 3])
 @pytest.mark.simulation(seed=0, replicas=1)
 async def test_a_cluster_that_an_earlier_release_upgraded_is_cleared_at_its_next_start(

@@ -28,10 +28,12 @@ from tests.simulator.chaos.hosts import Site
 from tests.simulator.chaos.operations import employ, play, run_site
 from tests.simulator.chaos.scripted_operator import Lapse, Operator
 
+pytestmark = pytest.mark.untimed
+
 STEPS = ("stop of a voter", "stop of a voter of a degraded cluster", "stop refused", "ready", "doctor")
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_few_seeds_of_operations_keep_the_quorum() -> None:
     counts = sum((play(seed).counts for seed in range(3)), Counter[str]())
     assert any(event.startswith(("stop of", "removal of")) for event in counts), counts
@@ -39,7 +41,7 @@ def test_a_few_seeds_of_operations_keep_the_quorum() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("first", [100, 150])
+@pytest.mark.parametrize("first", [100, pytest.param(150, marks=pytest.mark.soak)])
 def test_fifty_seeds_of_operations_keep_the_quorum_and_contain_every_step(first: int) -> None:
     counts = sum((play(seed).counts for seed in range(first, first + 50)), Counter[str]())
     for event in (*STEPS, "removal of a voter of a degraded cluster", "removal refused: quorum-at-risk", "new host"):
@@ -58,7 +60,7 @@ def while_a_follower_is_down(task: Callable[[Operator, SimulatedNode], Awaitable
     return run_site(0, script)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "lapse", "refusal"),
     [
@@ -74,7 +76,7 @@ def test_the_checker_blames_an_operator_who_bypasses_a_refusal(
         while_a_follower_is_down(task, lapse)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_checker_blames_an_operator_who_leaves_the_quorum_to_a_very_slow_voter() -> None:
     """All voters run and are connected, so only the rule about stalls can notice this."""
 

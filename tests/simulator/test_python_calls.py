@@ -32,6 +32,7 @@ def locking(client: Any) -> Operation:
 MEASURED_CALLS = {putting: 610, getting: 287, locking: 1435}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("begin", list(MEASURED_CALLS))
 def test_an_operation_stays_within_its_budget_of_python_calls(begin: Callable[[Any], Operation], monkeypatch) -> None:
     # A simulated log starts a new segment every 64 KiB, and whether that happens during the count depends on how long the

@@ -11,10 +11,12 @@ from tauraft.errors import Refused, TauraftError
 from tauraft.simulator.world import World, run_world
 from tauraft_primitives.queues.messages import Ack, Enqueue, Length, TakeItems
 
+pytestmark = pytest.mark.untimed
+
 ITEMS = 40
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_every_queue_item_is_settled_once_despite_crashes(seed: int) -> None:
     run_world(seed, story)

@@ -18,6 +18,8 @@ from tauraft.transport.memory import MemoryChannel
 from tauraft_primitives.kv.messages import Get
 from tests.simulator.idle_clusters import are_quiescent, followers_of, isolate, replica_of, replicas, seconds_until
 
+pytestmark = pytest.mark.untimed
+
 BEAT_S = 2 * TIMING.heartbeat_s
 SETTLE_S = 9.0  # two keepalives, and some heartbeats after them
 
@@ -48,6 +50,7 @@ def count_calls(monkeypatch: pytest.MonkeyPatch, counts: Counter[str], owner: ty
     monkeypatch.setattr(owner, name, counting)
 
 
+@pytest.mark.slow
 def test_idle_namespaces_without_sessions_cost_one_wake_up_and_one_frame_for_each_peer_and_no_sync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -78,6 +81,7 @@ def test_idle_namespaces_without_sessions_cost_one_wake_up_and_one_frame_for_eac
     run_world(1, story)
 
 
+@pytest.mark.slow
 def test_a_quiescent_replica_rarely_looks_for_work(monkeypatch: pytest.MonkeyPatch) -> None:
     counts: Counter[str] = Counter()
     for owner, name in ((Replica, "_has_work"), (Replica, "turn")):
@@ -111,6 +115,7 @@ async def pause(world: World, node: SimulatedNode) -> None:
     node.pause()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize(
     ("fail", "within_s"), [(kill, 0.05), (cut_off, 2 * TIMING.election_s), (pause, 2 * TIMING.election_s)]
@@ -161,6 +166,7 @@ async def test_one_namespace_that_stops_answering_loses_its_leader_although_its_
     assert others == [one.raft.term for node in world.nodes for one in node.other_replicas]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_old_at_start", [True, False])
 @pytest.mark.simulation(seed=6)
 async def test_a_member_that_drops_the_new_frames_gets_ordinary_heartbeats_and_starts_no_election(
@@ -207,6 +213,7 @@ async def test_a_short_stall_of_a_node_brings_no_ordinary_heartbeats(
     assert not counts
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=13)
 async def test_a_replica_that_drops_all_frames_causes_no_election_in_other_namespaces(
     world: World, monkeypatch: pytest.MonkeyPatch
@@ -220,6 +227,7 @@ async def test_a_replica_that_drops_all_frames_causes_no_election_in_other_names
     assert changes == [one.leader_changes for one in others]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_at_leader", [True, False])
 @pytest.mark.simulation(seed=7)
 async def test_the_first_calls_after_idleness_need_only_their_round_trips(world: World, is_at_leader: bool) -> None:
@@ -232,6 +240,7 @@ async def test_the_first_calls_after_idleness_need_only_their_round_trips(world:
             await call()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_leader_killed", [False, True])
 @pytest.mark.simulation(seed=8)
 async def test_a_ttl_ends_on_time_after_idleness(world: World, is_leader_killed: bool) -> None:

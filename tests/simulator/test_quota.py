@@ -116,6 +116,7 @@ async def test_an_idle_namespace_notices_that_a_followers_share_has_changed(worl
     await world.wait_until(lambda: pacer.is_quiescent)
 
 
+@pytest.mark.slow
 def test_a_learner_lowers_the_quota_only_if_it_can_hold_the_state() -> None:
     with SimulatedCluster() as cluster:
         client = cluster.client(cluster.leader)
@@ -134,6 +135,7 @@ def test_a_learner_lowers_the_quota_only_if_it_can_hold_the_state() -> None:
         assert client.quota().quota_bytes == 100 * MIB
 
 
+@pytest.mark.slow
 def test_an_upgraded_cluster_only_warns_until_an_operator_sets_a_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr("tauraft.machine.levels.NEWEST", 2)
@@ -180,6 +182,7 @@ def test_the_leader_evicts_history_before_it_causes_a_warning_and_an_operator_ca
         assert "tauraft.queues" not in {table.fsm for table in cluster.evict_history().tables}
 
 
+@pytest.mark.slow
 def test_members_agree_on_every_refusal_across_restarts_and_snapshots() -> None:
     with SimulatedCluster(seed=3) as cluster:
         client, refused = cluster.client(), 0
@@ -233,6 +236,7 @@ def _work_off_the_queue(cluster: Any) -> None:
     assert queue.purge() == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "use",
     [
@@ -302,6 +306,7 @@ def test_doctor_reports_a_full_quota_and_one_that_does_not_protect_the_members(
         assert finding.is_urgent == is_urgent and text in finding.text
 
 
+@pytest.mark.slow
 def test_a_dead_learner_stops_limiting_the_automatic_quota() -> None:
     with SimulatedCluster() as cluster:
         small = (cluster.leader + 1) % 3
@@ -315,6 +320,7 @@ def test_a_dead_learner_stops_limiting_the_automatic_quota() -> None:
         assert client.quota().quota_bytes == 100 * MIB
 
 
+@pytest.mark.slow
 def test_a_learner_that_is_too_small_for_the_state_is_promoted_only_once_it_has_more_memory() -> None:
     with SimulatedCluster() as cluster:
         small, leader = (cluster.leader + 1) % 3, cluster.world.leader.replica

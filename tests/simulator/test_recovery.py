@@ -18,6 +18,8 @@ from tauraft_primitives.kv.messages import Put
 from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.recoveries import LostMajority
 
+pytestmark = pytest.mark.untimed
+
 
 class Recoverer:
     is_requested = False
@@ -61,6 +63,7 @@ async def leave_unequal_survivors(world: World) -> tuple[SimulatedNode, Simulate
     return ahead, behind
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=1, replicas=5)
 async def test_only_the_survivor_with_the_best_log_may_be_recovered(world: World) -> None:
     ahead, behind = await leave_unequal_survivors(world)
@@ -117,6 +120,7 @@ async def try_to_recover(node: SimulatedNode) -> None:
         await recover(node, successor=bytes([node.number + 1]) * 16)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0, 0.002, 1])
 @pytest.mark.simulation(seed=1, replicas=5)
 async def test_two_operators_do_not_recover_two_survivors_at_once(world: World, delay_s: float) -> None:
@@ -130,6 +134,7 @@ async def test_two_operators_do_not_recover_two_survivors_at_once(world: World, 
     assert first.recoverer.is_requested + second.recoverer.is_requested == 1
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=1, replicas=5)
 async def test_a_survivor_is_not_recovered_while_a_silent_member_may_be_recovering(world: World) -> None:
     first, second = await lose_three_of_five(world)
@@ -153,6 +158,7 @@ async def test_a_survivor_may_be_recovered_at_once_after_the_recovery_of_another
     assert second.recoverer.is_requested
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=1, replicas=5)
 async def test_the_chaos_test_recovers_the_survivor_that_has_applied_most(world: World) -> None:
     ending = LostMajority(world, Random(3))
@@ -162,6 +168,7 @@ async def test_the_chaos_test_recovers_the_survivor_that_has_applied_most(world:
     await ending.check_restored(world)
 
 
+@pytest.mark.slow
 def test_a_member_does_not_follow_the_recovery_of_a_shorter_log(monkeypatch: pytest.MonkeyPatch) -> None:
     """The recovering member goes on if the answer is lost, so the member that answers must compare the logs too."""
     followed: list[bytes] = []
@@ -177,6 +184,7 @@ def test_a_member_does_not_follow_the_recovery_of_a_shorter_log(monkeypatch: pyt
     run_world(1, story, replicas=5)
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=1, replicas=5)
 async def test_a_member_that_votes_but_answers_no_calls_does_not_count_as_lost(world: World) -> None:
     ahead, behind = await leave_unequal_survivors(world)

@@ -100,6 +100,7 @@ FAULTS: dict[str, Callable[[World, SimulatedNode, SimulatedNode], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     ["link down", "full disk of the leader"]
@@ -143,6 +144,7 @@ async def test_sessions_survive_and_commands_run_once_as_relaying_starts_and_sto
     assert [frame.revision for frame in watched.seen][: len(revisions)] == revisions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits_for", ["keepalive", "read", "command"])
 @pytest.mark.simulation(seed=1)
 async def test_any_unanswered_request_makes_a_lagging_member_relay(world: World, waits_for: str) -> None:
@@ -193,6 +195,7 @@ def test_an_election_moves_no_client() -> None:
         play(story, seed=seed)
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=1)
 async def test_the_delay_before_relaying_ends_grows_with_each_link_failure(world: World) -> None:
     leader, here, _ = await start_members(world)
@@ -329,6 +332,7 @@ def test_the_hooks_of_both_members_authorize_a_relayed_client_under_its_own_iden
     play(story, prepare=prepare)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("opened", ["before", "during"])
 @pytest.mark.parametrize("dies", ["during", "after"])
 @pytest.mark.simulation(seed=1)

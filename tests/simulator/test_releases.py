@@ -18,6 +18,8 @@ from tauraft.protocol.system import Transaction
 from tauraft.simulator.world import World
 from tests.primitives.harness import Harness
 
+pytestmark = pytest.mark.untimed
+
 NAME = "acme.notes"
 
 
@@ -50,6 +52,7 @@ class NewNotes(FSM, name=NAME, version=1):
         return self.sums[command.name]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.simulation
 async def test_a_new_field_is_used_once_every_member_knows_it(world: World, seed: int) -> None:

@@ -14,6 +14,8 @@ from tauraft.replica import Replica
 from tests.async_tests import Simulation
 from tests.simulator.two_clusters import SimulatedHost, SimulatedHosts, play
 
+pytestmark = pytest.mark.untimed
+
 FIRST, LATER = ("n0", "n1", "n2"), ("n3", "n4")
 
 
@@ -60,6 +62,7 @@ async def replace_all_but(hosts: SimulatedHosts, away: SimulatedHost) -> None:
     assert "meanwhile" in hosts.by_name["n3"].acknowledged
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("says_who", [True, False])
 @pytest.mark.parametrize("runs", [True, False])
 @pytest.mark.simulation(seed=1, count=5)
@@ -86,6 +89,7 @@ async def test_an_absent_member_finds_the_cluster_after_all_others_were_replaced
     assert "with it alone" in hosts.by_name["n3"].acknowledged, "it makes up a majority"
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=1, count=5)
 async def test_a_member_removed_while_absent_finds_the_new_members_and_rejoins(hosts: SimulatedHosts) -> None:
     hosts.says_who = False
@@ -101,6 +105,7 @@ async def test_a_member_removed_while_absent_finds_the_new_members_and_rejoins(h
     assert await away.has("meanwhile")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("was_sent", [True, False])
 @pytest.mark.simulation(count=3)

@@ -12,7 +12,7 @@ from tests.simulator.chaos.replay.awkward_commands import bundled_messages
 from tests.simulator.chaos.replay.interpreters import Interpreter, compare, record
 from tests.simulator.chaos.replay.logs import Log
 
-pytestmark = pytest.mark.middle
+pytestmark = [pytest.mark.slow, pytest.mark.untimed]
 
 
 @pytest.fixture(scope="module")

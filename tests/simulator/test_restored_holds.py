@@ -18,6 +18,8 @@ from tests.simulator.chaos.programs import Program
 from tests.simulator.chaos.restores import Backup
 from tests.simulator.chaos.workload import Workload
 
+pytestmark = pytest.mark.untimed
+
 
 def play(story: Callable[[World, Backup, AsyncClient], Awaitable[None]], level: int = levels.NEWEST) -> None:
     """Run ``story`` with a cluster of one member, a backup of it, and a program whose session lasts 30 s."""
@@ -45,6 +47,7 @@ async def restore(world: World, backup: Backup) -> None:
     await world.wait_for_leader()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [levels.HOLDS_OFF - 1, levels.NEWEST])
 @pytest.mark.parametrize("restarts", [0, 2])
 def test_a_restored_cluster_grants_a_lock_only_after_the_old_holder_has_lost_it(level: int, restarts: int) -> None:

@@ -17,7 +17,7 @@ from tauraft.simulator.world import World
 from tauraft_primitives.kv.messages import Get, Put
 from tests.simulator.chaos.pods import SERVICE, Pod, assembling_pods
 
-pytestmark = pytest.mark.middle
+pytestmark = [pytest.mark.slow, pytest.mark.untimed]
 
 
 class Deployment:

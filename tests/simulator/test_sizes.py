@@ -22,6 +22,8 @@ from tauraft.limits import MAX_ANSWER_BYTES, MAX_COMMAND_BYTES, MAX_KEY_BYTES, M
 from tauraft.simulator.world import SimulatedClient, World
 from tests.watch.roamer import Roamer
 
+pytestmark = pytest.mark.untimed
+
 NAME: Final = "test.store"
 SIZES: Final = (10, MIB, MAX_COMMAND_BYTES // 2, MAX_COMMAND_BYTES - 200, MAX_COMMAND_BYTES - 30, MAX_COMMAND_BYTES)
 
@@ -105,6 +107,7 @@ async def do_something(client: SimulatedClient, random: Random, model: dict[str,
         assert len(model[name]) <= MAX_ROW_BYTES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.simulation
 async def test_any_admitted_command_can_be_applied_answered_stored_and_watched(world: World, seed: int) -> None:

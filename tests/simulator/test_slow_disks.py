@@ -15,6 +15,8 @@ from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_w
 from tauraft_primitives.kv.messages import Put
 from tauraft_primitives.locks.messages import Acquire
 
+pytestmark = pytest.mark.untimed
+
 
 async def time_of_put_s(client: SimulatedClient) -> float:
     began_s = trio.current_time()
@@ -70,6 +72,7 @@ async def busy_cluster(world: World, think_s: float = 0.3) -> AsyncIterator[tupl
         assert not client.is_lost
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sync_s", "think_s"), [(0.15, 0.1), (0.6, 0.05), (0.5, math.inf)])
 def test_a_slow_leader_warns_and_hands_over_once(
     sync_s: float, think_s: float, caplog: pytest.LogCaptureFixture
@@ -87,6 +90,7 @@ def test_a_slow_leader_warns_and_hands_over_once(
     assert caplog.text.count("much longer than on other members; transferring leadership to") == 1
 
 
+@pytest.mark.slow
 def test_leadership_moves_only_once_if_leading_is_what_slows_a_disk(caplog: pytest.LogCaptureFixture) -> None:
     async def story(world: World) -> None:
         async with busy_cluster(world) as (_, successors):
@@ -99,6 +103,7 @@ def test_leadership_moves_only_once_if_leading_is_what_slows_a_disk(caplog: pyte
     assert caplog.text.count(FOLLOWS_LEADERSHIP) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("follower", ["slow", "dead", "silent"])
 def test_a_slow_leader_stays_unless_a_majority_without_it_is_known_to_be_fast(
     follower: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch

@@ -11,7 +11,10 @@ from tauraft.core.membership import MembershipChange, Step, StepKind
 from tauraft.core.messages import Member
 from tauraft.simulator.world import TIMING, World, run_world
 
+pytestmark = pytest.mark.untimed
 
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("replicas", "away"), [(3, 0), (3, 1), (5, 0), (5, 2)])
 def test_a_restarted_cluster_elects_a_leader_before_the_election_timeout(replicas: int, away: int) -> None:
     took = []
@@ -41,6 +44,7 @@ def test_a_restarted_cluster_elects_a_leader_before_the_election_timeout(replica
     assert max(took) < (TIMING.election_s / 2 if away else TIMING.heartbeat_s), sorted(took)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.simulation
 async def test_a_restarted_follower_does_not_depose_the_leader(world: World, seed: int) -> None:

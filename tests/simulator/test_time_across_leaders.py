@@ -14,6 +14,8 @@ from tests.simulator.chaos.checkers.cluster_time import checking_cluster_time
 from tests.simulator.chaos.stopwatch import ReadTime, Stopwatch
 from tests.simulator.helpers import ask_stale
 
+pytestmark = pytest.mark.untimed
+
 
 @pytest.fixture(autouse=True)
 def _checked_cluster_time() -> Iterator[None]:
@@ -55,6 +57,7 @@ async def restart(world: World, *nodes: SimulatedNode) -> None:
         await trio.lowlevel.checkpoint()
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=1)
 async def test_a_lock_stays_exclusive_when_a_member_remembers_a_time_that_the_cluster_has_lost(world: World) -> None:
     first, second, stays = await start_members(world)
@@ -120,6 +123,7 @@ async def test_a_read_in_an_idle_cluster_sees_a_recent_time_without_waiting_for_
         assert trio.current_time() - began_s < 0.03
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=1)
 async def test_only_reads_that_need_the_time_cause_entries_and_ten_a_second_at_most(world: World) -> None:
     leader, follower, _ = await start_members(world)

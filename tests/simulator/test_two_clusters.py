@@ -14,12 +14,15 @@ from tauraft_primitives.cron.specs import read_spec
 from tests.async_tests import Simulation
 from tests.simulator.two_clusters import SimulatedHost, SimulatedHosts, met, play
 
+pytestmark = pytest.mark.untimed
+
 
 @pytest.fixture
 def hosts() -> Simulation:
     return Simulation(play)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.simulation(count=5)
 async def test_two_empty_clusters_merge_into_the_one_with_the_lower_id(hosts: SimulatedHosts, seed: int) -> None:
@@ -48,6 +51,7 @@ async def test_a_client_keeps_working_and_keeps_its_declarations_across_a_merge(
     assert await staying.ask(GetJob("nightly")) is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.simulation(count=4)
 async def test_a_member_that_missed_a_merge_joins_the_surviving_cluster(hosts: SimulatedHosts, seed: int) -> None:
@@ -64,13 +68,13 @@ async def test_a_member_that_missed_a_merge_joins_the_surviving_cluster(hosts: S
     await hosts.until(lambda: hosts.clusters() == {stays})
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_no_acknowledged_write_is_lost_when_two_clusters_meet(seed: int) -> None:
     play(seed, 2 + seed % 4, met)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_concurrent_conflicting_heals_leave_one_cluster_and_keep_or_archive_all_writes(
     seed: int, tmp_path: Path
@@ -119,7 +123,7 @@ def test_concurrent_conflicting_heals_leave_one_cluster_and_keep_or_archive_all_
     play(seed, 2 + seed % 3, story)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.simulation(seed=1, count=2, limit_s=100_000)
 async def test_heal_merges_two_clusters_after_a_day_long_partition(hosts: SimulatedHosts, tmp_path: Path) -> None:
     one, other = hosts.by_name.values()

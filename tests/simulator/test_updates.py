@@ -16,6 +16,8 @@ from tauraft.machine import levels
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tests.simulator.chaos.tally import RELEASES, Add
 
+pytestmark = pytest.mark.untimed
+
 FIRST, BEFORE, NOW, NEXT = range(len(RELEASES))
 
 
@@ -69,6 +71,7 @@ def at_work(seed: int, act: Callable[[World, SimulatedClient], Awaitable[None]])
     run_world(seed, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_the_level_rises_with_the_last_member_and_all_write_the_same_rows(seed: int) -> None:
     async def act(world: World, client: SimulatedClient) -> None:
@@ -82,6 +85,7 @@ def test_the_level_rises_with_the_last_member_and_all_write_the_same_rows(seed: 
     at_work(seed, act)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_a_rollback_is_possible_only_until_all_members_are_upgraded(seed: int) -> None:
     async def act(world: World, client: SimulatedClient) -> None:

@@ -31,7 +31,10 @@ from tests.simulator.plugin_upgrades import (
     version_of,
 )
 
+pytestmark = pytest.mark.untimed
 
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.simulation
 async def test_a_rolling_upgrade_runs_once_while_commands_go_on(world: World, seed: int) -> None:
@@ -67,6 +70,7 @@ async def test_a_rolling_upgrade_runs_once_while_commands_go_on(world: World, se
     world.observe()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.simulation
 async def test_a_replica_without_the_plugin_version_stops_applying_but_stores_entries_and_never_leads(
@@ -143,6 +147,7 @@ async def test_a_voter_that_blocks_the_election_is_named_and_installing_its_pack
         assert await client.submit(Add("a")) == 20
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=3)
 async def test_a_replica_keeps_voting_after_a_snapshot_of_a_plugin_version_it_lacks(world: World) -> None:
     world.snapshot_commands = 5
@@ -251,6 +256,7 @@ async def warned(nodes: Sequence[SimulatedNode], *words: str) -> None:
     await nodes[0].world.wait_until(lambda: all(map(says, nodes)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "why"), [("raises", "KeyError: 'not there'"), ("differs", "gives different states on")]
 )
@@ -295,6 +301,7 @@ async def test_activation_waits_for_a_voter_that_crashed_during_the_trial(
     world.observe()
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=5)
 async def test_a_voter_without_the_version_compacts_its_log_with_received_snapshots(world: World) -> None:
     world.snapshot_commands = 50
@@ -318,6 +325,7 @@ async def test_a_voter_without_the_version_compacts_its_log_with_received_snapsh
     world.observe()
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=6)
 async def test_large_commands_trigger_compaction_on_a_voter_without_the_version(world: World) -> None:
     """If only the number of entries triggered compaction, 10,000 commands of 1 MiB would fill the laggard's disk."""

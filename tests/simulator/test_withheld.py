@@ -19,6 +19,7 @@ WITHHELD_S = WITHHELD_NS / 1e9
 WAYS_S = 10 * ONE_WAY_S
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("begin", [putting, getting])
 @pytest.mark.parametrize("follower", [1, 2])
 def test_a_stalled_follower_delays_only_one_call_briefly(begin, follower):
@@ -78,6 +79,7 @@ def lag_behind_a_busy_writer_s(cluster, client, between=lambda: None):
     return lag_s
 
 
+@pytest.mark.slow
 def test_an_unattended_spare_member_lags_under_load_but_gets_the_last_write_promptly():
     with SimulatedCluster() as cluster:
         make_links_alike(cluster)
@@ -88,6 +90,7 @@ def test_an_unattended_spare_member_lags_under_load_but_gets_the_last_write_prom
         assert all(node.replica.machine.revision >= last for node in cluster.world.nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["watches", "waits", "reads stale"])
 def test_no_member_lags_while_a_follower_has_a_watcher_holder_or_stale_reader(how):
     with SimulatedCluster() as cluster, ExitStack() as stack:

@@ -65,6 +65,7 @@ def test_one_command_that_deletes_many_large_rows_is_recorded_in_little_memory(d
     assert desk.ask("SELECT value FROM kv WHERE key = 'k/7'", as_of=before) == [(VALUE,)]
 
 
+@pytest.mark.slow
 def test_large_rows_and_their_history_are_loaded_for_sql_in_little_memory(desk: Desk) -> None:
     with desk_at(None) as other:
         other.ask("SELECT 1")  # imports DuckDB
@@ -142,6 +143,7 @@ def test_a_deletion_that_is_larger_than_the_history_leaves_a_gap(
             desk.ask("SELECT 1", as_of=before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [MemoryError(), OSError(28, "No space left on device"), ValueError("a bug")])
 @pytest.mark.parametrize(
     ("owner", "name"), [(lines, "_json"), (history, "_head"), (HistoryFiles, "sync"), (recorder.Recorder, "shapes")]

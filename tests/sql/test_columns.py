@@ -84,6 +84,7 @@ def rows_of(shape: TableShape, key: Any, row: Any) -> tuple[list[str], list[str]
         return names, [str(column[1]) for column in found.description], row_found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hint", "value", "kind"),
     [

@@ -98,6 +98,7 @@ def test_times_are_in_utc_wherever_the_host_is(tmp_path: Path, monkeypatch: pyte
         database.close()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="macOS has no limit on a process's data, and no /proc")
 @pytest.mark.parametrize(
     "query",
@@ -142,7 +143,7 @@ def test_queries_and_writes_raise_database_gone_after_the_process_is_killed(data
     assert not database.is_alive
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_sql_process_exits_when_its_parent_is_killed(tmp_path: Path) -> None:
     program = (
         "import os, signal; from tauraft.sql.process import DatabaseProcess; "
@@ -190,6 +191,7 @@ def desk() -> Iterator[Desk]:
 ENDLESS = "SELECT count(*) FROM range(10000000000) a, range(1000) b WHERE a.range + b.range = -1"
 
 
+@pytest.mark.slow
 def test_a_query_that_does_not_stop_in_time_ends_its_process_and_the_next_one_starts_another(
     desk: Desk, request: pytest.FixtureRequest
 ) -> None:
@@ -216,6 +218,7 @@ def test_a_query_that_does_not_stop_in_time_ends_its_process_and_the_next_one_st
     trio.run(story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", [signal.SIGSTOP, signal.SIGKILL])
 def test_recording_and_queries_continue_after_the_sql_process_hangs_or_dies(
     desk: Desk, how: signal.Signals, monkeypatch: pytest.MonkeyPatch
@@ -253,7 +256,7 @@ async def test_a_cancelled_query_is_stopped_without_restarting_the_sql_process(d
     assert len(desk.processes) == 1
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_history_is_read_whatever_its_directory_is_called(tmp_path: Path) -> None:
     # The last directory is one that the second would match as a glob pattern.
     names = ["env=prod/key=x/it's {a,b} %20 \\ é \udcff", "a[1]*?", "a1bc"]
@@ -267,7 +270,7 @@ def test_history_is_read_whatever_its_directory_is_called(tmp_path: Path) -> Non
             assert ask(database, "SELECT revision, key FROM history") == [(revision, "k")]
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_query_cannot_reach_beyond_the_history_directory_by_a_relative_path(tmp_path: Path) -> None:
     (tmp_path / "history").mkdir()
     (tmp_path / "identity").write_text("secret")

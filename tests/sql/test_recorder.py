@@ -128,6 +128,7 @@ def test_history_has_every_change_once(on_disk: Desk) -> None:
     assert found[0][2] == WALL_START
 
 
+@pytest.mark.slow
 def test_as_of_a_revision_returns_the_state_at_that_revision(on_disk: Desk) -> None:
     """For every past revision, a query with ``as_of`` returns the state at that revision."""
     session = on_disk.replica.open()
@@ -173,6 +174,7 @@ def test_in_memory_history_begins_with_the_first_query() -> None:
         assert caught.value.oldest == asked
 
 
+@pytest.mark.slow
 def test_in_memory_history_stays_bounded() -> None:
     with desk_at(None) as desk:
         desk.recorder._memory_bytes = 2_000
@@ -397,6 +399,7 @@ def activate(replica: Harness, *version: Any) -> None:
     replica.system(Activate(*next(one for one in replica.registry.supported() if one[:2] == version)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["upgraded", "retired and resumed"])
 def test_an_upgrade_cuts_off_the_history_of_only_the_upgraded_plugin(how: str, tmp_path: Path) -> None:
     with desk_at(tmp_path, replica=with_store_v1()) as desk:
@@ -463,6 +466,7 @@ def test_changes_in_sealed_files_appear_once_in_history(tmp_path: Path) -> None:
         assert desk.ask("SELECT value FROM kv", as_of=desk.replica.machine.revision - 50) == [(b"50",)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "query",
     [
@@ -505,6 +509,7 @@ def test_writes_file_access_and_invalid_statements_are_refused(on_disk: Desk, tm
     assert not list(tmp_path.glob("stolen*"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "ANALYZE", "(FORMAT json)", "(ANALYZE, FORMAT json)"])
 def test_an_explain_query_returns_a_plan(desk: Desk, options: str) -> None:
     assert desk.ask(f"EXPLAIN {options} SELECT key FROM kv WHERE key = 'a'")
@@ -526,6 +531,7 @@ def test_sql_values_are_returned_as_python_types(desk: Desk) -> None:
     )  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "query",
     ["SELECT at FROM history", "SELECT max(at) AS at FROM history WHERE at < now()", "SELECT history.at, at::DATE FROM history",
@@ -535,6 +541,7 @@ def test_the_column_at_can_be_used_without_quotes(desk: Desk, query: str) -> Non
     desk.ask(query)
 
 
+@pytest.mark.slow
 def test_a_result_is_bounded(desk: Desk) -> None:
     with pytest.raises(TooLarge):
         desk.ask("SELECT * FROM range(1000000)")

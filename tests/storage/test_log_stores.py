@@ -55,5 +55,6 @@ def test_the_conformance_suite_rejects_a_log_that_loses_entries_on_restart() -> 
         check_log_store(lambda: lambda: small_segment_log(MemoryFileSystem()))
 
 
+@pytest.mark.slow
 def test_a_power_cut_at_any_operation_loses_nothing_acknowledged() -> None:
     assert check_power_cuts(small_segment_log) > 100

@@ -37,14 +37,14 @@ def test_only_a_persistent_volume_outlives_its_pod(tmp_path: Path, directory: st
     assert not pod_disk.ends_with_pod(directory, {}, f"{tmp_path}/")
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 @pytest.mark.parametrize("is_disposable", [False, True])
 def test_the_log_and_doctor_warn_unless_the_replica_is_disposable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_disposable: bool
 ) -> None:
     monkeypatch.setattr(pod_disk, "ends_with_pod", lambda directory: True)
-    options = {"disposable": True, "backup_url": tmp_path, "expect": 1} if is_disposable else {}
-    with tauraft.Cluster("/raft/app", data_dir=tmp_path / "node", discovery=[], **options) as cluster:
+    options = {"disposable": True, "backup_url": tmp_path} if is_disposable else {}
+    with tauraft.Cluster("/raft/app", data_dir=tmp_path / "node", discovery=[], expect=1, **options) as cluster:
         urgent = [one.text for one in cluster.examine().findings if one.is_urgent and "pod" in one.text]
     assert len(urgent) == (0 if is_disposable else 2)
     assert ("disposable=True" in caplog.text) != is_disposable

@@ -19,6 +19,8 @@ from tauraft.storage.memory_file_system import MemoryFileSystem, PowerLost
 from tauraft.storage.segment_log import SegmentLog
 from tauraft.testing.log_store_suite import ALICE, BOB, Model, Step, make_entries, make_meta
 
+pytestmark = pytest.mark.untimed
+
 Life = Callable[[Model], Step]
 
 
@@ -105,6 +107,7 @@ def assert_holds(disk: MemoryFileSystem, acknowledged: Model, attempted: Model, 
     assert model.describes(log, log.open()), where
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_power_cut_loses_at_most_the_write_in_progress(name: str) -> None:
     sizes, change = CHANGES[name]

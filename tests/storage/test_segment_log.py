@@ -73,6 +73,8 @@ def copy_of(files: FileSystem, content: bytes) -> MemoryFileSystem:
     return copy
 
 
+@pytest.mark.slow
+@pytest.mark.untimed
 @pytest.mark.parametrize("padding", ["zeros", "end of file"])
 def test_a_log_truncated_at_any_byte_keeps_its_complete_records(padding: str) -> None:
     files, models, sizes = small_log()
@@ -92,6 +94,7 @@ def test_a_log_truncated_at_any_byte_keeps_its_complete_records(padding: str) ->
         again.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mask", [0x01, 0x80, 0xFF])
 def test_any_flipped_byte_is_detected_or_harmless(mask: int) -> None:
     files, models, sizes = small_log()

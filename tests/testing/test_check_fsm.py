@@ -12,7 +12,7 @@ from tauraft.fsm import FSM, Context, Table, applies
 from tauraft.testing import FSMViolation, check_fsm
 from tests.testing import bad_fsms as bad
 
-pytestmark = pytest.mark.middle
+pytestmark = [pytest.mark.slow, pytest.mark.untimed]
 
 
 def test_a_good_state_machine_passes() -> None:

@@ -16,6 +16,8 @@ from tauraft.fsm import FSM
 from tauraft.testing import FSMReport, FSMViolation, Scenario, check_fsm, fsm_check
 from tests.testing import deep_fsms as deep
 
+pytestmark = pytest.mark.untimed
+
 
 @pytest.fixture(autouse=True, scope="module")
 def _without_child_processes() -> Any:
@@ -35,11 +37,13 @@ def steps_to_the_clock(fsm: type[FSM], **options: Any) -> list[str]:
     return [line.strip() for line in str(violation.value).splitlines()[1:]]
 
 
+@pytest.mark.slow
 def test_values_inside_answers_are_fed_into_later_commands_and_the_failure_is_still_shortened() -> None:
     steps = steps_to_the_clock(deep.BugAfterFourCommands)
     assert [step.split()[3].partition("(")[0] for step in steps] == ["Open", "Hold", "Confirm", "Refund"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fsm", "last_step"),
     [
@@ -53,6 +57,7 @@ def test_a_hidden_bug_is_found_with_the_default_settings(fsm: type[FSM], last_st
     assert last_step in steps_to_the_clock(fsm)[-1]
 
 
+@pytest.mark.slow
 def test_an_upgrade_runs_on_the_rows_of_the_previous_version() -> None:
     steps = steps_to_the_clock(deep.BugInTheUpgrade, upgrade_from=deep.Seats)
     assert len(steps) == 3
@@ -106,6 +111,7 @@ def report() -> FSMReport:
     return check_fsm(deep.NeverGetsThere, examples=20, unreached="ignore")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("handler", "reason"),
     [
@@ -134,6 +140,7 @@ def test_a_handler_that_succeeded_is_reported_with_its_crashes_and_the_lines_tha
     assert report.missed_lines == {"NeverGetsThere.open (deep_fsms.py, reached by Open)": (first + len(source) - 1,)}
 
 
+@pytest.mark.slow
 def test_nothing_is_printed_if_everything_was_reached(capsys: pytest.CaptureFixture[str]) -> None:
     assert check_fsm(deep.Seats, examples=30, unreached="raise").gaps() == []
     assert capsys.readouterr() == ("", "")
@@ -176,7 +183,7 @@ def test_bad_arguments_are_refused(options: dict[str, Any], message: str) -> Non
         check_fsm(deep.Seats, **options)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_pytest_shows_the_report_of_a_passing_test_even_if_warnings_are_errors(tmp_path: Path) -> None:
     (tmp_path / "test_seats.py").write_text(
         "from tauraft.testing import check_fsm\n"

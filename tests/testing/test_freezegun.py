@@ -30,7 +30,7 @@ for value, stand_in in zip([date(2021, 2, 3), datetime(2021, 2, 3, tzinfo=UTC)],
 """
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_dates_keep_their_standard_classes_after_a_first_use_under_freezegun() -> None:
     ran = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=120, check=False)
     assert ran.returncode == 0, ran.stderr

@@ -33,6 +33,7 @@ def test_a_key_expires_only_when_advance_reaches_its_ttl(tauraft_cluster: Memory
     assert tauraft_cluster.kv.get("k") is None
 
 
+@pytest.mark.slow
 def test_the_session_survives_an_advance_of_hours(tauraft_cluster: MemoryCluster) -> None:
     with tauraft_cluster.lock("l") as hold:
         tauraft_cluster.advance(7_200)

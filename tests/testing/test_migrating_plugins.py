@@ -74,6 +74,7 @@ def check(fsm, examples=5, rows=8):
     return check_fsm(fsm, upgrade_from=First, scenario=scenario, samples=samples, examples=examples)
 
 
+@pytest.mark.slow
 def test_check_fsm_interrupts_a_migration_with_other_steps_and_finishes_it(monkeypatch):
     during, players, play = set(), set(), Player.play
 
@@ -95,6 +96,7 @@ def test_check_fsm_reports_a_migration_that_never_ran():
     assert report.unreached["@migrates(notes)"] == "never ran: pass First as upgrade_from="
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fsm", "message"),
     [
@@ -113,6 +115,7 @@ def test_check_fsm_reports_a_migration_whose_keys_collide():
     assert "would overwrite another row" in check(Collides).crashes["the upgrade"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fsm", "is_warned"), [(Iterates, True), (LooksUp, False)])
 def test_the_kit_warns_if_upgrade_iterates_over_a_table(fsm, is_warned, capsys):
     check(fsm)
@@ -123,7 +126,7 @@ def test_the_kit_warns_if_upgrade_iterates_over_a_table(fsm, is_warned, capsys):
     assert (WARNING in capsys.readouterr().err) == is_warned
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_pytest_shows_the_warning_and_passes_with_warnings_as_errors(tmp_path):
     test = tmp_path / "test_upgrade.py"
     test.write_text(f"import {__name__} as kit\ndef test_upgrade(): kit.check(kit.Iterates)\n", encoding="utf-8")
@@ -153,6 +156,7 @@ def test_the_trial_warns_in_the_status_if_upgrade_would_stall_the_cluster(rows, 
         assert any(WARNING in text and "@migrates" in text for text in client.status().warnings) == is_warned
 
 
+@pytest.mark.slow
 def test_a_simulated_upgrade_waits_while_the_migration_makes_progress(monkeypatch):
     monkeypatch.setattr(activation, "BETWEEN_PORTIONS_NS", 40 * 10**9)
     with SimulatedCluster(replicas=1, plugins=[First]) as cluster:
@@ -174,6 +178,7 @@ def metrics_of(cluster):
     return cluster._do(read)
 
 
+@pytest.mark.slow
 def test_a_migrating_cluster_shows_its_progress_and_is_healthy(monkeypatch):
     monkeypatch.setattr(activation, "BETWEEN_PORTIONS_NS", 60 * 10**9)
     monkeypatch.setattr("tauraft.testing.simulated_cluster.wait_for_activation", lambda world: trio.sleep(10))

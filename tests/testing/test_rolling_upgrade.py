@@ -85,6 +85,7 @@ def test_a_partial_upgrade_activates_nothing_until_it_is_finished(cluster: Simul
     assert cluster.active_version(NAME) == 2
 
 
+@pytest.mark.slow
 def test_a_failing_upgrade_method_is_reported_and_can_be_repaired(cluster: SimulatedCluster) -> None:
     with pytest.raises(UpgradeFailed, match="ValueError: no exchange rate") as failed:
         cluster.upgrade([Euros, BrokenCents])
@@ -108,6 +109,7 @@ def test_a_release_without_the_active_version_fails_at_the_first_replica_and_can
     assert cluster.client(1).submit(Deposit(1)) == 2
 
 
+@pytest.mark.slow
 def test_a_replica_that_cannot_reach_the_others_fails_the_upgrade(cluster: SimulatedCluster) -> None:
     cluster.kill(1)
     cluster.kill(2)

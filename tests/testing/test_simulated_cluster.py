@@ -28,6 +28,7 @@ def test_a_write_survives_the_kill_of_its_leader() -> None:
         assert cluster.client(first).kv.get("k") is not None
 
 
+@pytest.mark.slow
 def test_a_client_in_a_minority_partition_cannot_write_and_loses_its_lock() -> None:
     with SimulatedCluster(seed=3) as cluster:
         leader = cluster.leader

@@ -75,6 +75,7 @@ def gpus(cluster):
     return cluster.active_version(NAME), cluster.client().browse("acme_gpus_gpus").items[0]["value"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "release",
     [
@@ -90,6 +91,7 @@ def test_the_upgrade_of_a_skipped_version_runs_once(cluster, release):
     assert gpus(cluster) == (3, 16)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("release", "message"),
     [

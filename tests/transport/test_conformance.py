@@ -24,6 +24,7 @@ def test_the_memory_transport_meets_the_transport_contract(check: Check, delay_s
     trio.run(check, MemoryHarness(delay_s), clock=trio.testing.MockClock(autojump_threshold=0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", TRANSPORT_CHECKS, ids=lambda check: check.__name__)
 @pytest.mark.parametrize("harness", HARNESSES)
 def test_each_real_transport_meets_the_transport_contract(check: Check, harness: str) -> None:

@@ -44,7 +44,7 @@ async def test_a_forked_child_keeps_no_local_socket_and_the_parents_stream_still
         await stream.aclose()
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_forked_child_keeps_no_libp2p_connection(tmp_path: Path) -> None:
     from tauraft.transport.libp2p.transport import Libp2pTransport
 

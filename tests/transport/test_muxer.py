@@ -286,6 +286,7 @@ async def test_a_silent_connection_is_closed_even_if_another_to_the_same_peer_is
 # Many namespaces, and high latency.
 
 
+@pytest.mark.slow
 async def test_a_thousand_namespaces_share_a_connection_and_each_gets_only_its_frames() -> None:
     async with Libp2pHarness().start("a") as a, Libp2pHarness().start("b") as b:
         sinks = {f"/raft/n{number}": RecordingSink() for number in range(1_000)}
@@ -343,6 +344,7 @@ async def far_away(port: int, one_way_s: float) -> AsyncIterator[int]:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_the_window_fits_the_round_trip_time_of_distant_nodes() -> None:
     async with Libp2pHarness().start("a") as a, Libp2pHarness().start("b") as b:
         b.serve(NAMESPACE, echo)
@@ -361,6 +363,7 @@ async def test_the_window_fits_the_round_trip_time_of_distant_nodes() -> None:
             assert trio.current_time() - began < 5
 
 
+@pytest.mark.slow
 async def test_a_silent_port_is_reported_as_not_answering() -> None:
     with socket.create_server(("127.0.0.1", 0)) as mute:
         async with Libp2pHarness().start("a") as a:

@@ -87,6 +87,7 @@ def test_dialling_a_stock_peer_logs_once_that_it_is_not_a_tauraft_node(caplog):
     assert logged.startswith(peer_id_of(SEED))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key_type", "detail"), [(ed25519, "asks for the protocol '/yamux/1.0.0'"), (secp256k1, "has no Ed25519 identity")]
 )

@@ -89,6 +89,7 @@ def port_of(node: Transport) -> tuple[str, int]:
     return "127.0.0.1", int(node.addresses[0].split("/")[4])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", WORDS)
 async def test_garbage_on_a_stream_closes_it_and_the_node_keeps_serving(what: str) -> None:
     async with node_and_client() as (node, client):
@@ -332,6 +333,7 @@ def test_origin_of_groups_an_ipv6_subnet_and_unwraps_mapped_ipv4_addresses() -> 
     assert origin_of("10.0.0.1") == origin_of("::ffff:10.0.0.1") != origin_of("::ffff:10.0.0.2")
 
 
+@pytest.mark.slow
 async def test_unauthenticated_handshakes_are_rate_limited_without_delaying_key_holders(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -15,6 +15,8 @@ import pytest
 
 from tests.docs.pages import PAGES, ROOT, snippets
 
+pytestmark = pytest.mark.untimed
+
 MARKS = ("typed", "file")
 # The fences of each of these pages form one module, apart from files.
 CHECKED_WHOLE = ("writing-a-plugin.md", "custom-holds.md", "plugin-reference.md")
@@ -24,7 +26,7 @@ PLUGIN = ROOT / "examples" / "acme_counter" / "v2" / "src"
 TICKETS = ROOT / "examples" / "acme_tickets"
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_application_code_passes_mypy_strict(tmp_path: Path) -> None:
     pages = tmp_path / "pages"
     pages.mkdir()

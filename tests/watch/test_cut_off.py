@@ -31,6 +31,7 @@ def roles(cluster: SimulatedCluster) -> tuple[int, int]:
     return leader, (leader + 1) % 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["partition", "kill", "full disk"])
 def test_a_watch_is_cut_off_when_its_replica_stops_following(cluster: SimulatedCluster, fault: str) -> None:
     leader, follower = roles(cluster)
@@ -62,6 +63,7 @@ def test_an_election_does_not_cut_a_watch_off(cluster: SimulatedCluster) -> None
             assert not watch.is_cut_off
 
 
+@pytest.mark.slow
 def test_a_watch_that_requires_a_leader_raises_until_it_continues_without_a_gap(cluster: SimulatedCluster) -> None:
     leader, follower = roles(cluster)
     client, writer = cluster.client(follower), cluster.client(leader)

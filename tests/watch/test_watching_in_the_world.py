@@ -21,6 +21,8 @@ from tests.watch.board import Board, Clear, Note, Pin, PinMany
 from tests.watch.roamer import Roamer
 from tests.watch.simulated_watches import caught_up, request
 
+pytestmark = pytest.mark.untimed
+
 TABLE = "acme.board/notes"
 
 
@@ -62,7 +64,7 @@ async def write(client: SimulatedClient, random: Random, size: int = 20) -> None
         pass
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_reconnected_a_hundred_times_on_other_nodes_a_watch_has_no_gap_and_no_duplicate() -> None:
     async def story(world: World) -> None:
         random = Random(world.seed)
@@ -112,6 +114,7 @@ def test_reconnected_a_hundred_times_on_other_nodes_a_watch_has_no_gap_and_no_du
         run_world(seed, story)
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=1)
 async def test_a_slow_watcher_costs_bounded_memory_on_both_sides(world: World) -> None:
     world.plugins = [Board]
@@ -187,6 +190,7 @@ async def test_a_replica_that_lags_behind_the_cursor_waits_rather_than_resyncs(w
         assert [type(frame) for frame in watched.seen] == [Frame, Frame]
 
 
+@pytest.mark.slow
 @pytest.mark.simulation(seed=5)
 async def test_installing_a_snapshot_resyncs_the_watches_on_that_replica(world: World) -> None:
     world.plugins = [Board]

@@ -51,6 +51,7 @@ def operations(api: Served) -> Iterator[tuple[str, str, dict[str, Any]]]:
             yield method.upper(), re.sub(r"\{\w+\}", "1", path.removeprefix("/v1")), operation
 
 
+@pytest.mark.slow
 class TestEveryRoute:
     def test_every_route_refuses_a_missing_token(self, api: Served) -> None:
         for method, path, _ in operations(api):
@@ -179,7 +180,7 @@ def test_each_namespace_has_its_own_state_and_keys(api: Served) -> None:
         assert both.send("GET", "/kv?namespace=/raft/none", token=None).status == 401
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_namespaces_of_a_node_follow_its_key_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keyring, "POLL_S", 0.02)
     monkeypatch.setattr("tauraft.client.key_file.LOOK_S", 0.02)

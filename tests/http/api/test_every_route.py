@@ -181,6 +181,7 @@ def test_every_route_has_a_case() -> None:
     assert ALL_CASES.keys() == ROUTES.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_a_token_with_prefixes_works_inside_them_and_not_outside(api: Served, session: str, name: str) -> None:
     for request in map(Template, CASES[name]):
@@ -190,6 +191,7 @@ def test_a_token_with_prefixes_works_inside_them_and_not_outside(api: Served, se
         assert refusal(api, ROUTES[name], request.substitute(outside), LIMITED, session) == (403, "not-authorized")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALL_CASES)
 def test_every_route_enforces_namespace_and_read_only_limits_and_revocation(api: Served, name: str) -> None:
     route, scene = ROUTES[name], Scene(api, "other-", OPERATOR)

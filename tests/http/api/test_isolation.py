@@ -52,6 +52,7 @@ def test_large_waits_are_refused_before_they_hold_up_the_members_other_commands(
     assert api.send("POST", "/elections/large/campaign?wait=0.01", body, **session).failure == (409, "wait-timeout")
 
 
+@pytest.mark.slow
 def test_a_watch_that_missed_changes_does_not_copy_the_state() -> None:
     count, value = 300, bytes(100_000)
     assert count * len(value) > change_log.MAX_BYTES

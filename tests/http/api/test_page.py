@@ -31,7 +31,7 @@ def without_ids(text: str) -> str:
     return re.sub(r'(revision":"|"id":"|^id: |"session":")\d[\w.-]*', r"\1N", text.strip(), flags=re.MULTILINE)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_commands_print_what_the_page_shows(nodes: Nodes, tmp_path: Path) -> None:
     fences = [one.text for one in snippets(DOCS / "http.md", "console") if one.mark != "started"]
     steps = [step.partition("\n") for step in re.split(r"^\$ ", "".join(fences), flags=re.MULTILINE)[1:]]
@@ -52,7 +52,7 @@ def test_the_commands_print_what_the_page_shows(nodes: Nodes, tmp_path: Path) ->
         assert without_ids(printed) == without_ids(shown), command
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.timeout(3_600)
 def test_schemathesis_finds_no_server_error_and_no_response_outside_the_description() -> None:
-    subprocess.run([sys.executable, "-m", "tools.fuzz_http"], cwd=DOCS.parent, check=True)
+    subprocess.run([sys.executable, "-m", "tools.fuzz_http", "--seed=1"], cwd=DOCS.parent, check=True)

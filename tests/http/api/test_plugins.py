@@ -155,7 +155,7 @@ def test_a_wrong_declaration_is_refused(path: str, function: Any, message: str) 
         route("GET", path)(function)
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_plain_start_loads_no_routes_and_declaring_them_loads_no_server() -> None:
     program = """
 import sys, tauraft

@@ -61,6 +61,7 @@ class TestKeys:
         wait_until(lambda: api.cluster.kv.get("alive") is None, "the key is deleted")
 
 
+@pytest.mark.slow
 class TestWatches:
     def test_a_watch_resumes_from_its_first_id_and_keeps_a_revision_together(self, api: Served) -> None:
         with api.watch("/watch/kv?prefix=seen/") as events:
@@ -251,6 +252,7 @@ def test_a_read_is_fresh_even_if_it_repeats_a_request_id(api: Served) -> None:
         api.cluster.queue("fresh").put(b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 async def test_an_async_cluster_is_served_too(backend: str) -> None:
     async with tauraft.AsyncCluster("/raft/api", storage="memory", encryption_key=KEY.secret) as cluster:

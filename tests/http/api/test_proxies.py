@@ -21,7 +21,7 @@ from tests.http.api.served import CLIENT, KEY, Served, finish, serving
 from tests.http.nodes import PATIENCE_S, Nodes
 from tests.polling import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.counterpart, pytest.mark.timeout(600)]
 
 
 @pytest.fixture

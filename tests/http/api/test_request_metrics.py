@@ -7,12 +7,14 @@ import http.client
 import re
 from contextlib import closing
 
+import pytest
 from starlette.types import Receive, Scope, Send
 
 from tauraft.http.request_metrics import RequestMetrics
 from tests.http.api.served import Served
 
 
+@pytest.mark.slow
 def test_requests_are_counted_by_labels_that_a_caller_cannot_choose(api: Served) -> None:
     for name in ("private-1", "private-2"):
         api.send("PUT", f"/kv/{name}", {"value": "x"})

@@ -29,6 +29,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 KILLS = 50
 
 
+@pytest.mark.soak
 def test_typescript_and_python_share_a_lock_and_a_queue_while_members_are_killed(nodes: Nodes, tmp_path: Path) -> None:
     key_file = tmp_path / "members.key"
     key_file.touch(0o600)

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 pytestmark = [
-    pytest.mark.middle,
     pytest.mark.slow,
     pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium here (Debian's package: chromium)"),
 ]
@@ -53,7 +52,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tauraft.Cluste
     """Run a cluster with realistic keys, locks, queue items and a cron job."""
     data_dir = tmp_path_factory.mktemp("shop")
     with ExitStack() as stack:
-        made = stack.enter_context(tauraft.Cluster("/raft/shop", data_dir=data_dir, discovery=[], label="web-1"))
+        made = stack.enter_context(
+            tauraft.Cluster("/raft/shop", data_dir=data_dir, discovery=[], expect=1, label="web-1")
+        )
         workers = [
             stack.enter_context(tauraft.Client("/raft/shop", data_dir=data_dir, label=f"billing-{number}"))
             for number in (1, 2, 3)

@@ -43,6 +43,7 @@ def test_a_cursor_resumes_after_the_last_row_even_if_that_row_is_deleted(cluster
             cluster.kv.put(key, b"")
 
 
+@pytest.mark.slow
 def test_browse_returns_the_same_columns_and_rows_as_a_sql_query(cluster: MemoryCluster) -> None:
     cluster.lock("x", reason="billing").acquire()
     told = {table.name: table for table in cluster.tables()}
@@ -55,7 +56,7 @@ def test_browse_returns_the_same_columns_and_rows_as_a_sql_query(cluster: Memory
 
 def test_a_client_browses_the_same_rows_as_its_node(tmp_path: Path) -> None:
     with (
-        tauraft.Cluster("/raft/browsed", data_dir=tmp_path, discovery=[]) as node,
+        tauraft.Cluster("/raft/browsed", data_dir=tmp_path, discovery=[], expect=1) as node,
         tauraft.Client("/raft/browsed", data_dir=tmp_path) as client,
     ):
         node.queue("mail").put(b"letter")
@@ -106,6 +107,7 @@ def test_large_rows_make_short_pages(cluster: MemoryCluster) -> None:
     assert 1 <= len(page) < 4 and page.cursor is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wrong", "error"),
     [

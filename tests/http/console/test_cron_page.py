@@ -47,6 +47,7 @@ def rows_of(page: str) -> list[str]:
     return [" ".join(unescape(re.sub("<[^>]+>", " ", row)).split()) for row in re.findall("<tr.*?</tr>", page, re.S)]
 
 
+@pytest.mark.slow
 def test_the_first_page_shows_every_kind_of_problem(address: str) -> None:
     rows = rows_of(Visitor(address).see("cron"))
     assert "remind/59 a run failed none" in rows
@@ -100,6 +101,7 @@ def test_the_history_view_lists_the_same_schedules_as_the_live_page(address: str
     assert {"remind/59 a run failed none", "waits/gpu no process with the label 'gpu' runs it none"} <= set(past)
 
 
+@pytest.mark.slow
 def test_a_truncated_list_of_problems_shows_a_notice(address: str) -> None:
     assert "More jobs may have a problem." not in Visitor(address).see("cron")
     with tauraft.Cluster("/raft/many", storage="memory") as many, tauraft.http.serve(many, "127.0.0.1:0") as server:

@@ -122,6 +122,7 @@ def operator(address: str, cluster: tauraft.Cluster) -> Visitor:
     return Visitor(address, cluster, is_operator=True)
 
 
+@pytest.mark.slow
 def test_an_anonymous_visitor_sees_names_but_no_values(
     stranger: Visitor, reader: Visitor, cluster: tauraft.Cluster
 ) -> None:
@@ -303,6 +304,7 @@ def test_an_out_of_range_time_is_refused(operator: Visitor, at: str) -> None:
     assert (status, "is not a valid date and time" in text) == (503, True)
 
 
+@pytest.mark.slow
 def test_pages_can_show_the_state_at_a_past_time(operator: Visitor, cluster: tauraft.Cluster) -> None:
     cluster.kv.put("colour", b"red")
     with cluster.lock("of-old", reason="once"):
@@ -406,6 +408,7 @@ def test_a_plugin_that_cannot_be_loaded_is_logged_and_other_pages_still_work(
     assert "acme_not_on_the_path" in caplog.text
 
 
+@pytest.mark.slow
 def test_an_operator_sees_the_delay_of_a_lock_and_ends_it(operator: Visitor, cluster: tauraft.Cluster) -> None:
     async def lose() -> None:
         holder = Delegate(cluster, "gone", Rank.CLIENT)

@@ -24,10 +24,12 @@ from tests.polling import wait_until
 NAMESPACE = "/raft/signed-in"
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_a_client_key_signs_in_read_only_and_an_operator_key_may_make_changes(tmp_path: Path) -> None:
     key = Key(Rank.MEMBER, bytes(range(32)))
-    with tauraft.Cluster(NAMESPACE, data_dir=tmp_path / "node", encryption_key=key.secret, discovery=[]) as cluster:
+    with tauraft.Cluster(
+        NAMESPACE, data_dir=tmp_path / "node", encryption_key=key.secret, discovery=[], expect=1
+    ) as cluster:
 
         def console(rank: Rank, *options: str) -> dict[str, Any]:
             file = tmp_path / rank.word
@@ -67,7 +69,7 @@ def test_the_local_console_comes_first_and_wildcard_addresses_become_dialable() 
     ]
 
 
-@pytest.mark.middle
+@pytest.mark.slow
 def test_the_cookie_is_secure_whenever_the_browser_has_used_https(tmp_path: Path) -> None:
     cases: list[tuple[bool, dict[str, str], bool]] = [
         (False, {}, False),
@@ -79,7 +81,7 @@ def test_the_cookie_is_secure_whenever_the_browser_has_used_https(tmp_path: Path
         (True, {"Origin": "http://node:8080", "Host": "node:8080"}, False),  # a visitor who bypasses the proxy
     ]
     with (
-        tauraft.Cluster(NAMESPACE, data_dir=tmp_path / "node", discovery=[], force_bootstrap=True) as cluster,
+        tauraft.Cluster(NAMESPACE, data_dir=tmp_path / "node", discovery=[], expect=1, force_bootstrap=True) as cluster,
         tauraft.http.serve(cluster, "127.0.0.1:0") as plain,
         tauraft.http.serve(cluster, "127.0.0.1:0", behind_proxy=True) as proxied,
     ):

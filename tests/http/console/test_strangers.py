@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from html import unescape
 
+import pytest
+
 import tauraft.http
 from tests.http.api.served import new_cluster
 from tests.http.console.visitors import Visitor
@@ -26,6 +28,7 @@ def test_an_anonymous_visitor_cannot_load_the_health_report_by_its_url() -> None
         assert "free disk" not in Visitor(server.address).ask("GET", "/console/cluster?part=health")[1]
 
 
+@pytest.mark.slow
 def test_no_page_shows_ids_reasons_values_or_tokens_to_an_anonymous_visitor() -> None:
     with new_cluster() as cluster, tauraft.http.serve(cluster, "127.0.0.1:0") as server:
         cluster.kv.put("private-key", b"private-value")

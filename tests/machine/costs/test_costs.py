@@ -60,6 +60,7 @@ def many(few: Played) -> Played:
     return play(MANY)
 
 
+@pytest.mark.slow
 def test_the_cost_of_a_step_does_not_grow_with_unrelated_state(few: Played, many: Played) -> None:
     """Covers: SAFETY 79."""
     changed = [

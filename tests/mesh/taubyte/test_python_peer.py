@@ -24,7 +24,7 @@ from tests.mesh.hosts import create_new_key_pair, host_in_thread, stock_host
 from tests.mesh.taubyte.peer import NAMESPACE, TIMEOUT_S, Peer, request, sealed
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.middle
+pytestmark = pytest.mark.slow
 
 KEY = bytes(range(32))
 CLIENT_KEY = Key(Rank.MEMBER, KEY).derive(Rank.CLIENT).secret
