@@ -344,6 +344,10 @@ class Server:
             self.process.send_signal(signal.SIGHUP)
         else:
             os.utime(self.directory / "shop.py")
+        if self.place.waits:
+            # The old workers linger for a moment, which would look as if the server had already recovered.
+            ending = {victim} if what == "kill" else set(workers)
+            wait_until(lambda: ending.isdisjoint(self.workers()), "the old workers exit", timeout_s=START_S)
 
     def stop(self) -> list[str]:
         family = self.family()
