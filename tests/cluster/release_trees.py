@@ -26,11 +26,12 @@ def with_release(release: str, *marks: pytest.MarkDecorator) -> Any:
     return pytest.param(release, marks=[*marks, *([pytest.mark.libp2p] if needs_libp2p else [])])
 
 
-def joinable_releases(in_ci: int = 1) -> list[Any]:
-    """Return the releases that can join a cluster of this tree. The newest ``in_ci`` are slow, and the others soak."""
-    return [
-        with_release(one, pytest.mark.slow if one in RELEASES[-in_ci:] else pytest.mark.soak) for one in RELEASES[1:]
-    ]
+def joinable_releases() -> list[Any]:
+    """Return the releases that can join a cluster of this tree.
+
+    CI runs the newest two, because the newest may have this tree's cluster level. The others are soak tests.
+    """
+    return [with_release(one, pytest.mark.slow if one in RELEASES[-2:] else pytest.mark.soak) for one in RELEASES[1:]]
 
 
 def git(*arguments: str) -> bytes | None:

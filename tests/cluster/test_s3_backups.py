@@ -5,7 +5,6 @@ These tests need rclone 1.65 or later on the PATH, and s3fs. ``.ci/counterparts`
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import shutil
 import socket
@@ -27,7 +26,6 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.counterpart,
     pytest.mark.timeout(400),
-    pytest.mark.skipif(not shutil.which("rclone") or not importlib.util.find_spec("s3fs"), reason="needs rclone, s3fs"),
 ]
 
 KEY, SECRET = "dummy-key", "dummy-secret"

@@ -147,7 +147,7 @@ def collect_and_close(processes: Processes, addresses: list[str], order: str) ->
 
 
 # The newest release may have the level of this tree, so CI also upgrades from the one before it.
-@pytest.mark.parametrize("release", joinable_releases(in_ci=2))
+@pytest.mark.parametrize("release", joinable_releases())
 def test_a_rolling_upgrade_keeps_a_third_party_plugin_running(
     processes: Processes, tmp_path: Path, release: str
 ) -> None:

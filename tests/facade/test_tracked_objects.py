@@ -19,6 +19,8 @@ from tauraft_plugins.fencing.fsm import HOLDERS
 from tauraft_plugins.kv.fsm import KeyValue
 from tests.service.machine_replica import MachineHost
 
+pytestmark = pytest.mark.dependency_internals
+
 ROUNDS: Final = 4
 HOLDS: Final = 25  # in each round
 # For each kind, the most objects of one hold, and a function that acquires one.

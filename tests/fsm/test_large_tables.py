@@ -69,6 +69,7 @@ def walked_from(root: object) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.dependency_internals
 def test_gc_traversal_does_not_grow_with_a_queue(always_large: None) -> None:
     replica = Harness(Queues)
     session, put = replica.open(), replica.registry.encode(Enqueue("jobs", b"item"))
@@ -223,6 +224,7 @@ def failures_near_the_stack_limit() -> list[tuple[int, int, type]]:
 
 
 @pytest.mark.slow
+@pytest.mark.dependency_internals
 @pytest.mark.parametrize("level", [3, 4])
 def test_a_write_to_a_hidden_table_needs_no_more_stack(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
     with at_level(level):

@@ -123,6 +123,7 @@ def test_a_handler_that_is_run_again_in_a_new_thread_ignores_the_default_decimal
 
 
 @pytest.mark.slow
+@pytest.mark.dependency_internals
 @pytest.mark.parametrize("then", ["refuse", "run", "answer"])
 def test_a_converted_recursion_error_gives_the_same_result_at_any_stack_depth(
     then: Literal["refuse", "run", "answer"],

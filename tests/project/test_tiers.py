@@ -28,7 +28,7 @@ def test_marked(): work("alone")
 
 def test_quick_with_processes(processes): work("alone")
 
-@pytest.mark.parametrize("number", range(40))
+@pytest.mark.parametrize("number", range(100))
 def test_other(number): work("other")
 """
 

@@ -30,6 +30,7 @@ ADDED = {
 
 
 @pytest.mark.slow
+@pytest.mark.dependency_internals
 @pytest.mark.parametrize("release", RELEASES)
 def test_each_entry_produces_the_same_state_as_in_the_released_version(release: str) -> None:
     """If this fails, members that run the release would compute a different state from the entry.

@@ -28,8 +28,7 @@ def unpacked(release: str, where: Path) -> Path:
     return where
 
 
-# The newest release has nothing to run until a page changes, so CI runs the one before it too.
-@pytest.fixture(params=[*(pytest.param(old, marks=pytest.mark.soak) for old in RELEASES[:-2]), *RELEASES[-2:]])
+@pytest.fixture(params=RELEASES)
 def trees(request: pytest.FixtureRequest, tmp_path: Path) -> list[Path]:
     """The tree of a release, followed by those of all later releases and by the working tree."""
     releases = RELEASES[RELEASES.index(request.param) :]
