@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
 import shutil
@@ -154,4 +155,5 @@ def pytest_unconfigure() -> None:
     Extension modules warn at exit about objects that were never freed.
     """
     gc.unfreeze()
+    atexit.unregister(gc.freeze)  # the command line registers this when a test calls it
     shutil.rmtree(STATE_HOME, ignore_errors=True)
