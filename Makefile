@@ -55,6 +55,7 @@ test: $(READY)
 	$(BIN)/pytest -n 3 --dist worksteal -q -m "not slow and not soak" $(ARGS)
 
 soak:
+	$(if $(ARGS),$(error make soak takes no ARGS; to run a part, use $(BIN)/pytest -m soak $(ARGS)))
 	.ci/run soak
 
 verify: lint test

@@ -13,7 +13,7 @@ step() {
     echo "=== $1: passed in $((SECONDS - began)) s"
 }
 
-# attempt NAME COMMAND...: like `step`, but the script fails only at its end, so that one run reports every failure.
+# attempt NAME COMMAND...: like `step`, but the script fails only at its end, so that the later steps still run.
 attempt() {
     local began=$SECONDS status
     set +e

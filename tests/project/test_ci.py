@@ -43,7 +43,10 @@ COPIED = (
 )  # fmt: skip
 # As another user than root, the script installs nothing. With the real chrt, a busy machine would starve the stubs.
 SILENT = {"bin/id": "echo 1000", "bin/chrt": "", "bin/nginx": "", "bin/haproxy": ""}
-NARROWS = re.compile(r" (tests|-k|--ignore|--deselect)")  # the other ways to choose among the tests
+# A call of pytest with any other argument might leave tests out, so it does not count as running a tier.
+WHOLE_RUN = re.compile(
+    r"\.venv/bin/pytest(?: -q| -n \d| --dist \w+| --durations \d+| --junitxml=\S+| -m ([a-z ()]+?))+"
+)
 
 
 @pytest.fixture
@@ -74,8 +77,7 @@ def selections(tree: Path, *command: str) -> list[str]:
     """Return the marker expressions with which ``command`` runs pytest on all files, in the development environment."""
     code, commands = run(tree, *command)
     assert code == 0
-    whole = [line for line in commands if line.startswith(".venv/bin/pytest") and not NARROWS.search(line)]
-    return [expression for line in whole for expression in re.findall(r" -m ([a-z ()]+)", line)]
+    return [whole[1] for line in commands if (whole := WHOLE_RUN.fullmatch(line))]
 
 
 def test_each_combination_of_markers_is_run_once_and_in_its_own_tier(tree: Path) -> None:
@@ -94,7 +96,7 @@ def test_every_test_function_is_in_a_file_that_pytest_collects(pytestconfig: pyt
         )
 
     assert pytestconfig.getini("testpaths") == ["tests"]
-    assert not NARROWS.search(" ".join(["", *pytestconfig.getini("addopts")]))
+    assert not [one for one in pytestconfig.getini("addopts") if one.startswith(("-k", "--ignore", "--deselect"))]
     others = [path for path in (ROOT / "tests").rglob("*.py") if not is_collected(path)]
     assert others
     assert [path for path in others if re.search(rb"^(async )?def test_", path.read_bytes(), re.MULTILINE)] == []

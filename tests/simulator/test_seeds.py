@@ -42,7 +42,7 @@ SEEDS = [
     if seed != REPLAYED_SEED
 ]
 
-pytestmark = pytest.mark.timeout(900)  # untimed tests may get only a small share of a processor
+pytestmark = pytest.mark.timeout(900)
 
 
 @pytest.fixture(autouse=True)
