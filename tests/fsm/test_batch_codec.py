@@ -15,6 +15,8 @@ from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.tables import row_hash, rows_hash
 from tests.fsm.generated_types import Case, Generator, canonical
 
+pytestmark = pytest.mark.untimed
+
 
 @dataclass(frozen=True, slots=True)
 class Item:

@@ -18,6 +18,8 @@ from tauraft.limits import MAX_KEY_BYTES, MAX_ROW_BYTES
 from tests.fsm.generated_types import Case, Generator
 from tests.fsm.sample_tables import all_rows, make, write
 
+pytestmark = pytest.mark.untimed
+
 
 @dataclass(frozen=True, slots=True)
 class Item:

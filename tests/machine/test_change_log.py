@@ -11,6 +11,8 @@ from tauraft_primitives.kv.messages import PutIf
 from tests.primitives.harness import Harness
 from tests.watch.board import Board, Clear, Note, Pin, PinMany
 
+pytestmark = pytest.mark.untimed
+
 
 def test_the_change_log_stays_within_its_byte_limit_and_reports_its_oldest_revision() -> None:
     replica = Harness(Board)

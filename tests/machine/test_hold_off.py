@@ -48,6 +48,8 @@ from tauraft_primitives.semaphores.messages import AcquirePermits
 from tests.machine.delegated_callers import Caller, code_of
 from tests.primitives.harness import SECOND_NS, Harness
 
+pytestmark = pytest.mark.untimed
+
 WHO = Owner(0, "peer", "host", 1, None)
 
 

@@ -17,6 +17,8 @@ from tauraft.fsm.payloads import encode_message
 from tests.deep_stack import below
 from tests.primitives.harness import Harness
 
+pytestmark = pytest.mark.untimed
+
 NAME = "test.interpreter"
 Nested = tuple[tuple[tuple[tuple[int]]]]  # decoding this needs more stack than the rest of a command does
 NESTED: Nested = ((((1,),),),)

@@ -31,6 +31,8 @@ from tauraft_primitives.rwlocks.messages import AcquireRw
 from tauraft_primitives.semaphores.messages import AcquirePermits
 from tests.primitives.harness import Harness
 
+pytestmark = pytest.mark.untimed
+
 
 def test_session_end_releases_locks_claims_terms_barriers_and_partitions_in_order() -> None:
     replica = Harness(KeyValue, Partitions, CyclicBarriers, Elections, Queues, Locks)

@@ -11,6 +11,8 @@ import pytest
 
 from tests.project.public_imports import private_imports
 
+pytestmark = pytest.mark.untimed
+
 ROOT = Path(__file__).parent.parent.parent
 
 

@@ -12,6 +12,8 @@ from hypothesis import given, strategies as st
 from tauraft import limits, protocol as protocol
 from tauraft.protocol import AnswerKind, MalformedFrame, MemberAddress, WatchStart
 
+pytestmark = pytest.mark.untimed
+
 # A complete frame in which revision 9 creates the row k.
 RECORDS = protocol.encode_records([(False, True, 9, 5, 7, [[b"k", None, b"n"]])])
 # Never change these bytes: a tauraft version that cannot read them cannot talk to adjacent versions.

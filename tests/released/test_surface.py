@@ -10,6 +10,8 @@ import pytest
 from tests.released.releases import PLACE, RELEASES, differences
 from tools.surface import MODULES, broken_by, surface
 
+pytestmark = pytest.mark.untimed
+
 IMPORT = re.compile(r"^ *from (tauraft[\w.]*) import (\([^)]*\)|[\w, ]+)", re.MULTILINE)
 
 

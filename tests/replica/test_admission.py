@@ -14,6 +14,8 @@ from tauraft_primitives.kv.messages import Put
 from tauraft_primitives.queues.messages import Enqueue
 from tests.replica.cluster import Cluster
 
+pytestmark = pytest.mark.untimed
+
 REFUSED = {
     "noise": Item(5, 1, 0, 0, b"\xc1 no message"),
     "an unknown tag": Item(5, 1, 0, 0, encode_message(Put("k", b"v")).replace(b"Put", b"Pot")),

@@ -12,6 +12,8 @@ from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft_primitives.kv.messages import Put
 from tauraft_primitives.locks.messages import Acquire
 
+pytestmark = pytest.mark.untimed
+
 TTL_S = 2.0
 RATE = 0.01  # the fraction by which clock rates may differ
 

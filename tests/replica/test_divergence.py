@@ -31,6 +31,8 @@ from tauraft_primitives.locks.messages import Acquire, Grant, Release
 from tests.primitives.harness import SECOND_NS, Harness
 from tests.replica.biased_plugin import Read, Write, biased, is_suspended_everywhere, start_biased
 
+pytestmark = pytest.mark.untimed
+
 A, B, C, D, E = (Member(name, 1) for name in "ABCDE")
 
 

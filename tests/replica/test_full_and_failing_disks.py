@@ -16,6 +16,8 @@ from tauraft.storage.segment_log import SegmentLog
 from tauraft_primitives.kv.messages import Get, Put
 from tests.simulator.helpers import ask_stale, make_full, make_room
 
+pytestmark = pytest.mark.untimed
+
 
 async def fill(world: World, client: SimulatedClient, number: int = 20) -> None:
     for count in range(number):

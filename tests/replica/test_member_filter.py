@@ -16,6 +16,8 @@ from tauraft.replica.member_filter import ASK_EVERY_NS, MemberFilter
 from tauraft_primitives.kv.messages import Put
 from tests.replica.cluster import CLUSTER_ID, Cluster
 
+pytestmark = pytest.mark.untimed
+
 A, B, C, D, E = (Member(letter, 1) for letter in "abcde")
 STRANGER = "somebody with the key"
 

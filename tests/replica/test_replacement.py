@@ -12,6 +12,8 @@ from tauraft.replica.maintenance.replacement import DEAD_AFTER_NS, Replacement, 
 from tauraft.replica.replica import Replica
 from tests.replica.cluster import TIMING, Cluster
 
+pytestmark = pytest.mark.untimed
+
 A, B, C, D, E = (Member(letter, 1) for letter in "abcde")
 DEAD_AFTER = int(DEAD_AFTER_NS / 1e9 / TIMING.heartbeat_s)  # in heartbeats
 

@@ -20,6 +20,8 @@ from tauraft.protocol.system import Close, KeepAlive, Open
 from tauraft.replica import wire
 from tests.replica.cluster import CLUSTER_ID, TIMING, Cluster, ManualClock, Wire, take_snapshot
 
+pytestmark = pytest.mark.untimed
+
 A, B, C, D, E = (Member(letter, 1) for letter in "abcde")
 
 

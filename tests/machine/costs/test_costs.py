@@ -16,6 +16,8 @@ from tests.machine.costs.bystanders import World
 from tests.machine.costs.meter import BUNDLED, Cost
 from tests.machine.costs.stories import STORIES
 
+pytestmark = pytest.mark.untimed
+
 FEW: Final = 4
 MANY: Final = 10 * FEW
 # Periodic work, such as reporting progress, falls on different steps. One line for every other bystander exceeds this.
