@@ -6,6 +6,7 @@ These tests need rclone 1.65 or later on the PATH, and s3fs. ``.ci/counterparts`
 from __future__ import annotations
 
 import os
+import resource
 import shutil
 import socket
 import subprocess
@@ -46,19 +47,22 @@ class Server:
         self.endpoint = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
         threading.Thread(target=self._accept, daemon=True).start()
 
-    def start(self, largest_file_bytes: int | None = None) -> None:
-        """Start the server. With a limit, the kernel fails its larger writes, as it does on a full disk."""
+    def start(self) -> None:
         self.kill()
         command = ["rclone", "serve", "s3", str(self._directory), "--addr", f"127.0.0.1:{self._own_port}"]
         command += ["--auth-key", f"{KEY},{SECRET}", "--config", os.devnull, "--cache-dir", f"{self._directory}-cache"]
-        limit = [] if largest_file_bytes is None else ["prlimit", f"--fsize={largest_file_bytes}"]
-        self._process = subprocess.Popen([*limit, *command], stderr=subprocess.DEVNULL)
+        self._process = subprocess.Popen(command, stderr=subprocess.DEVNULL)
 
         def answers() -> bool:
             with socket.socket() as probe:
                 return probe.connect_ex(("127.0.0.1", self._own_port)) == 0
 
         wait_until(answers, "the S3 server listens")
+
+    def limit_files(self, largest_bytes: int) -> None:
+        """Make the kernel fail the running server's larger writes, as it does on a full disk."""
+        assert self._process is not None
+        resource.prlimit(self._process.pid, resource.RLIMIT_FSIZE, (largest_bytes, largest_bytes))
 
     def kill(self) -> None:
         if self._process is not None:
@@ -212,7 +216,7 @@ def test_a_full_bucket_is_reported_and_leaves_the_previous_backup_restorable(
 ) -> None:
     old = started(begin(processes))
     put_and_back_up(server, old[0], "saved")
-    server.start(largest_file_bytes=4_096)
+    server.limit_files(4_096)
     old[0].ask("cluster.kv.put('key', b'lost') and None")
     wait_until(
         lambda: any("could not write to" in worker.errors for worker in old), "a write fails", timeout_s=PATIENCE_S

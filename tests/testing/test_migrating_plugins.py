@@ -140,6 +140,8 @@ def test_pytest_shows_the_warning_and_passes_with_warnings_as_errors(tmp_path):
         "pyproject.toml",
         "-p",
         "no:cacheprovider",
+        "-p",
+        "tests.tiers",  # registers this module's markers
         str(test),
     ]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

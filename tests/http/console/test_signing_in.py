@@ -81,7 +81,7 @@ def test_the_cookie_is_secure_whenever_the_browser_has_used_https(tmp_path: Path
         (True, {"Origin": "http://node:8080", "Host": "node:8080"}, False),  # a visitor who bypasses the proxy
     ]
     with (
-        tauraft.Cluster(NAMESPACE, data_dir=tmp_path / "node", discovery=[], expect=1, force_bootstrap=True) as cluster,
+        tauraft.Cluster(NAMESPACE, data_dir=tmp_path / "node", discovery=[], force_bootstrap=True) as cluster,
         tauraft.http.serve(cluster, "127.0.0.1:0") as plain,
         tauraft.http.serve(cluster, "127.0.0.1:0", behind_proxy=True) as proxied,
     ):
