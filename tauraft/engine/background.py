@@ -27,6 +27,7 @@ from types import GeneratorType
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from tauraft.engine.failures import AsException, is_in_trio_task
+from tauraft.engine.running_blocks import despite_lost_holds
 from tauraft.logs import get_logger
 from tauraft.types import as_seconds
 
@@ -180,7 +181,7 @@ class AsyncTasks:
 
     async def _logged(self, work: Work, arguments: tuple[Any, ...]) -> None:
         try:
-            with AsException():
+            with AsException(), despite_lost_holds():  # this task is not part of the block that started it
                 await work(*arguments)
         except Exception:
             _log.exception("%s failed", _name_of(work))

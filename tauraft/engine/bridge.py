@@ -34,6 +34,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from tauraft import errors, forks
 from tauraft.engine.background import asyncio_loop_here, close_connections, must_have_run, report_start
+from tauraft.engine.running_blocks import blocks_here
 from tauraft.logs import get_logger
 
 if TYPE_CHECKING:
@@ -380,14 +381,6 @@ def scope_here() -> int:
         return thread_number()
 
 
-def blocks_here() -> list[Any]:
-    """Return the ``Tenure`` objects (held locks and the like) whose ``with`` blocks this thread is running."""
-    blocks: list[Any] | None = getattr(_here, "blocks", None)
-    if blocks is None:
-        blocks = _here.blocks = []
-    return blocks
-
-
 _numbers = count(1)
 _task_numbers: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 _scopes: WeakValueDictionary[int, Any] = WeakValueDictionary()  # the task or ``_ThreadLife`` of each number
@@ -489,7 +482,7 @@ class Reply(Waiter):
         self.error: BaseException | None = None
         self.held: Any = None
         self.session: Any = None
-        self.blocks = tuple(blocks_here())  # the holds whose ``with`` blocks enclose the call
+        self.blocks = blocks_here()
 
     @staticmethod
     def _mailbox() -> Mailbox | None:
@@ -773,6 +766,11 @@ class Work:
     def ended(self) -> None:
         self._of.end(self.number)
 
+    @property
+    def is_too_late(self) -> bool:
+        """Whether a close has begun, and may not wait for this work. Read this right after the work has begun."""
+        return self._of.is_too_late(self.number)
+
     def abandon(self) -> None:
         """Stop waiting for the task or thread that began this work, including for any other work that it has begun.
 
@@ -830,6 +828,10 @@ class InFlightWork:
     def is_in(self, scope: int) -> bool:
         """Return the same as ``is_here`` for the task or thread with the number ``scope``."""
         return scope in self._scopes.copy().values()
+
+    def is_too_late(self, number: int) -> bool:
+        """Return whether a close has begun, and the task or thread of the work ``number`` has no other work."""
+        return bool(self._closers) and list(self._scopes.copy().values()).count(self._scopes.get(number, 0)) <= 1
 
     def is_only_here(self) -> bool:
         """Return whether no other task or thread has work in progress."""

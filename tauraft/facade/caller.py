@@ -68,12 +68,12 @@ class AsyncCaller(CallerCore):
         for wait_s in self._polls(self.shutdown_timeout if timeout is None else timeout):
             if await AsyncSignal(resting).wait(wait_s):
                 return True
-            if self.engine.is_hung and self.work.is_only_here():
+            if self.lifecycle.has_ended or (self.lifecycle.is_hung and self.work.is_only_here()):
                 break
         return False
 
     def _polls(self, timeout: float | None) -> Iterator[float | None]:
-        """Split ``timeout`` into short waits, between which the caller can notice that the engine hangs."""
+        """Split ``timeout`` into short waits, between which the caller can notice a hang or another close."""
         # The engines of the test kit count a wait as simulated time, so they get it in one piece.
         while self.lifecycle.own_engine is None and (timeout is None or timeout > HANG_POLL_S):
             yield HANG_POLL_S
@@ -86,9 +86,9 @@ class AsyncCaller(CallerCore):
         try:
             reply = self.lifecycle.tell(AsyncPending, self._begin_close)
             for wait_s in self._polls(None if timeout is None else max(timeout, CLOSE_GRACE_S) + self._leaving_s):
-                if await reply.comes_within(wait_s):
+                if await reply.comes_within(wait_s) or self.lifecycle.has_ended:
                     break
-                if self.engine.is_hung:
+                if self.lifecycle.is_hung:
                     logger.error("closing without a graceful shutdown, because a plugin's handler does not return")
                     break
             if reply.error is not None:

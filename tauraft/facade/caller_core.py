@@ -20,6 +20,7 @@ import os
 import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from random import Random
 from typing import Any, Final, Protocol, Self, TypeAlias, TypeVar, cast
 
@@ -44,6 +45,8 @@ from tauraft.engine.bridge import (
     SignalState,
 )
 from tauraft.engine.engine import Engine
+from tauraft.engine.running_blocks import RunningBlock, blocks_here
+from tauraft.facade.hold_commands import HoldChange, HoldCommands
 from tauraft.facade.hold_renewals import HoldRenewals
 from tauraft.facade.lifecycle import Lifecycle
 from tauraft.facade.reminders import reminders_of
@@ -117,12 +120,13 @@ class Background(Protocol):
 class Life:
     """The per-session part of a cluster object's state. Each new session gets a new ``Life``."""
 
-    __slots__ = ("began_ns", "holds_ended", "lost", "renewals", "session")
+    __slots__ = ("began_ns", "commands", "holds_ended", "lost", "renewals", "session")
 
     def __init__(self, completions: Completions | None, began_ns: int = 0) -> None:
         self.session: Session | None = None
         self.renewals: HoldRenewals | None = None  # created together with the session
         self.began_ns = began_ns
+        self.commands = HoldCommands()
         self.lost = SignalState(completions)
         # Set when the session is lost or closed, which ends all of its holds.
         self.holds_ended = SignalState(completions)
@@ -282,7 +286,15 @@ class CallerCore(OfThisProcess):
     def submit_soon(self, command: Command[Any]) -> None:
         if self.lifecycle.is_running:
             self.lifecycle.must_be_own()
-            self.post_if_open(self._begin_soon, (encode_message(command), types_of(type(command), False)))
+            payload = encode_message(command)
+            change = self.life.commands.find(command, payload)
+            self._refuse_if_lost(blocks_here() if change is None else change.unfenced(blocks_here()))
+            self.post_if_open(self._begin_soon, (payload, types_of(type(command), False), change))
+
+    def _refuse_if_lost(self, blocks: Sequence[RunningBlock]) -> None:
+        for block in blocks:
+            if block.tenure.binds(self):
+                raise block.refusal()
 
     def send_ahead(
         self, session: Session, command: Command[Any], what: str, overtaken_by: Collection[type[Any]]
@@ -336,11 +348,14 @@ class CallerCore(OfThisProcess):
     def send_without_waiting(self, command: Command[Any]) -> None:
         self._begin_unwatched(encode_message(command), types_of(type(command), False))
 
-    def _begin_soon(self, encoded: tuple[bytes, Types]) -> None:
+    def _begin_soon(self, encoded: tuple[bytes, Types, HoldChange | None]) -> None:
+        payload, types, change = encoded
+        if change is not None:
+            change.begin(self.now_ns())  # it is never settled, because the command may be retried after a refusal
         assert self.lifecycle.engine is not None
         # Use ``lifecycle.engine``, because the ``engine`` property raises if this object has been closed meanwhile.
         self.lifecycle.engine.expect_successor()
-        self._begin_unwatched(*encoded)
+        self._begin_unwatched(payload, types)
 
     def _begin_unwatched(self, payload: bytes, types: Types) -> None:
         """Submit a command without waiting, and retry until it is accepted or the session ends."""
@@ -423,11 +438,8 @@ class CallerCore(OfThisProcess):
         reply.session = session = self._session
         assert session is not None
         try:
-            if reply.blocks and any(tenure.binds(self) for tenure in reply.blocks):
-                raise errors.LockLost(
-                    "the session was lost, so this `with` block has lost its lock (or its lease, permit or claim); "
-                    "nothing was sent. Exit the block, and acquire it again"
-                )
+            if reply.blocks:
+                self._refuse_if_lost(reply.blocks)
             reply.held = reply.ask(session, reply)
         except errors.TauraftError as error:
             if not isinstance(error, errors.SessionLost):
@@ -647,6 +659,7 @@ class CallerCore(OfThisProcess):
         # A close refuses calls that take new work. Exempt a call from work that is already in progress, because that
         # work may need the call in order to finish.
         takes_work = command.takes_work and not self.work.is_here()
+        change = self.life.commands.find(command, payload)
 
         def ask(session: Session, reply: Reply) -> Submission:
             done: Callable[[Any, BaseException | None], object] = reply.complete
@@ -662,19 +675,23 @@ class CallerCore(OfThisProcess):
             remind = None
             if reminder is not None:
                 remind = int(as_seconds(reminder.after) * 1e9), lambda: reminders_of(way).add(self, reply, reminder)
-            return session.submit(
+            submit = partial(
+                session.submit,
                 payload,
                 waits=waits,
                 timeout_ns=timeout_ns,
                 plain_timeout_ns=self._plain_ns,
-                done=done,
                 remind=remind,
                 declares=command.declares,
                 types=types,
                 kind=type(command),
             )
+            return submit(done=done) if change is None else change.send(submit, done, self.now_ns())
 
-        return kind(way, ask, self._abandon, None if waits is False else self._taken)
+        reply = kind(way, ask, self._abandon, None if waits is False else self._taken)
+        if change is not None:
+            reply.blocks = change.unfenced(reply.blocks)
+        return reply
 
     def _was_applied(self, command: Command[Any]) -> None:
         applied = self.expected[type(command)].get(command)

@@ -176,11 +176,8 @@ class HoldRenewals:
             self._under_way -= 1
             if data is not None:
                 answers = (data,) if is_alone else decode_answer(command, data)
-                for (held, renewal, ttl_ns), answer in zip(renewed, answers, strict=True):
-                    if decode_answer(renewal, answer) == ():
-                        held.is_over()
-                    else:
-                        held.was_renewed(sent_ns, ttl_ns)
+                for (held, renewal, _), answer in zip(renewed, answers, strict=True):
+                    held.was_renewed(sent_ns, decode_answer(renewal, answer))
                     self._push(held)
             elif isinstance(error, errors.Overloaded | errors.Suspended | errors.QuotaExceeded):
                 for held, _, ttl_ns in renewed:
@@ -188,9 +185,12 @@ class HoldRenewals:
                     self._push(held)
             elif not isinstance(error, errors.Unavailable | errors.Shutdown):
                 self._was_refused([held for held, _, _ in renewed], error)
+            for held, _, _ in renewed:
+                held.renewal_ends(error)
             self._stir()
 
         for held, _, ttl_ns in renewed:
+            held.renewal_begins(ttl_ns)
             held.renew_at_ns = sent_ns + ttl_ns // 3  # the time to retry if no answer has arrived by then
             self._push(held)
         least_ns = min(ttl_ns for _, _, ttl_ns in renewed)

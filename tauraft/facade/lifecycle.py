@@ -75,6 +75,10 @@ class Lifecycle:
         """True in a child process that was forked after the start."""
         return self.engine is not None and self.engine.is_poisoned
 
+    @property
+    def is_hung(self) -> bool:
+        return self.engine is not None and self.engine.is_hung
+
     def must_be_own(self) -> None:
         """Raise ``ForkedProcess`` if this is a child process that was forked after the start."""
         if self.engine is not None and self.engine.is_poisoned:

@@ -43,6 +43,7 @@ from tauraft.handle import (
     check_patience,
     check_timeout,
     check_ttl,
+    despite_lost_holds,
 )
 from tauraft.limits import MAX_BROWSED_ROWS, MAX_ROW_BYTES
 from tauraft.protocol.system import Barrier
@@ -180,15 +181,16 @@ class AsyncPrimitives(AsyncWith):
         """
         wait_timeout = check_patience(timeout)
         has_ended = False
-        self._background.drain()
-        try:
-            has_ended = await self._caller.rest(wait_timeout)
-            await self._before_session_ends()
-        finally:  # also if this task is cancelled
-            self._background.stop()
-            await self._caller.close(
-                wait_timeout if has_ended or wait_timeout is None else min(wait_timeout, CUT_OFF_S)
-            )
+        with despite_lost_holds():
+            self._background.drain()
+            try:
+                has_ended = await self._caller.rest(wait_timeout)
+                await self._before_session_ends()
+            finally:  # also if this task is cancelled
+                self._background.stop()
+                await self._caller.close(
+                    wait_timeout if has_ended or wait_timeout is None else min(wait_timeout, CUT_OFF_S)
+                )
         await self._background.wait(CUT_OFF_S if wait_timeout is None else min(wait_timeout, CUT_OFF_S))
 
     async def _before_session_ends(self) -> None:

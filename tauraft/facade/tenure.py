@@ -10,12 +10,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from tauraft import errors
 from tauraft.client.renewals import margin_ns
+from tauraft.client.session import State
 from tauraft.client.waiters import NEVER, Submission
-from tauraft.engine.bridge import SignalState, Work, blocks_here
+from tauraft.engine.bridge import SignalState, Work
+from tauraft.engine.running_blocks import RunningBlock, blocks_here
 from tauraft.fsm import Command
 from tauraft.fsm.caller_types import types_of
 from tauraft.fsm.payloads import decode_answer, encode_message
@@ -42,8 +45,10 @@ class EngineTenure(SignalState):
     """
 
     __slots__ = (
-        "__weakref__", "_awaited", "_awaits", "_blocks", "_caller", "_deadline_ns", "_expected", "_life", "_renewal",
-        "_return_command", "_returned", "_session", "_ttl_ns", "has_ended", "looked_at_ns", "recall", "renew_at_ns",
+        "__weakref__", "_awaited", "_awaits", "_blocks", "_caller", "_deadline_ns", "_declared", "_expected",
+        "_is_forfeited", "_life", "_renewal", "_renewals_in_flight", "_return_command", "_returned", "_session",
+        "_shortest_ttl_ns", "_ttl_change", "_ttl_ns", "has_ended", "looked_at_ns", "possible_ends", "recall",
+        "renew_at_ns", "was_given_up",
     )  # fmt: skip
 
     def __init__(
@@ -70,8 +75,15 @@ class EngineTenure(SignalState):
         self.renew_at_ns = NEVER if ttl_ns is None else started_ns + ttl_ns // 3
         self.looked_at_ns = NEVER  # the time of the next check by ``HoldRenewals``
         self.has_ended = False  # the hold was released
-        # Keyed by the number of each block. A list would be one more object for the garbage collector to track.
-        self._blocks: dict[int, Work] = {}
+        self._is_forfeited = False  # the hold is lost, and the cluster will not wait for its block to end
+        self._declared: tuple[bytes, ...] = ()  # this hold's payloads in ``HoldCommands``
+        # Only the engine writes the next five (SAFETY 80).
+        self.was_given_up = False  # a command that was sent before any loss has ended the hold
+        self.possible_ends = 0  # the number of sent commands that may end the hold, or have ended it
+        self._ttl_change: Command[Any] | None = None  # the command that set ``_ttl_ns``, which replaces ``_renewal``
+        self._renewals_in_flight = 0
+        self._shortest_ttl_ns = 0  # of all renewals since the last time that none was in flight
+        self._blocks: dict[RunningBlock, Work | None] = {}
         self._awaits = False
         self._expected: Command[Any] | None = None  # the command of ``when_applied``
         self._return_command: Callable[[], Command[Any]] | None = None  # this and the next are set by ``return_by``
@@ -79,7 +91,7 @@ class EngineTenure(SignalState):
         self._awaited: Submission | None = None  # the command of ``lose_when``: the hold is lost when it is answered
         life.holds_ended.add_hook(self)
         if ttl_ns is not None:
-            caller.engine.post(self._look, None)
+            caller.engine.post(self.reschedule, None)
         self.recall = recall
         if recall is not None:
             never_collect(recall)
@@ -100,7 +112,7 @@ class EngineTenure(SignalState):
     def remaining(self) -> float:
         self.must_be_own()
         left = (self.deadline_ns - self._caller.now_ns()) / 1e9
-        return min(0.0, left) if self.is_set else left
+        return min(0.0, left) if self.is_set or self.has_ended or self.possible_ends else left
 
     @property
     def is_lost(self) -> bool:
@@ -115,16 +127,33 @@ class EngineTenure(SignalState):
         if not self.is_lost:
             self._deadline_ns = int(started * 1e9) + self._ttl_ns - margin_ns(self._ttl_ns)
             self.renew_at_ns = min(self.renew_at_ns, int(started * 1e9) + self._ttl_ns // 3)
-        self._caller.post_if_open(self._look, None)
+        self._caller.post_if_open(self.reschedule, None)
 
     def renew_by(self, renewal: Command[Any]) -> None:
         self._renewal = renewal
         if self.renew_at_ns == NEVER:  # a renewal was due, but there was no command for it yet
             self.renew_at_ns = 0
-            self._caller.post_if_open(self._look, None)
+            self._caller.post_if_open(self.reschedule, None)
+
+    def declare_end(self, command: Command[Any]) -> None:
+        self._declare(encode_message(command))
+
+    def declare_renewal(self, command: Command[Any], *, ttl: float | timedelta) -> None:
+        payload = encode_message(command)
+        self._life.commands.renewals[payload] = command, int(as_seconds(ttl) * 1e9)
+        self._declare(payload)
+
+    def _declare(self, payload: bytes) -> None:
+        if self._life.commands.holds.get(payload) is not self:
+            self._life.commands.holds[payload] = self
+            self._declared += (payload,)
 
     def end(self) -> None:
+        if self._blocks and self.refuses_calls:
+            self._is_forfeited = True  # a block that is still running stays lost
         self.has_ended = True
+        declared, self._declared = self._declared, ()
+        self._life.commands.forget(declared)
         self._life.holds_ended.remove_hook(self)
         if self._return_command is not None:
             self._life.lost.remove_hook(self._return_soon)
@@ -136,10 +165,8 @@ class EngineTenure(SignalState):
             self._expect_no_more(self._expected)
 
     def end_by(self, command: Command[Any], *, what: str, overtaken_by: Collection[type[Command[Any]]]) -> SignalState:
-        try:
-            return self._caller.send_ahead(self._session, command, what, overtaken_by)
-        finally:
-            self.end()
+        self.end()
+        return self._caller.send_ahead(self._session, command, what, overtaken_by)
 
     def when_applied(self, command: Command[Any], applied: Callable[[], object]) -> None:
         if self._expected is not None:
@@ -150,13 +177,13 @@ class EngineTenure(SignalState):
     def _expect_no_more(self, command: Command[Any]) -> None:
         self._caller.expected[type(command)].pop(command, None)
 
-    def lose(self) -> None:
+    def lose(self, *, handover: bool = False) -> None:
         # If the cluster object is closed, nothing is posted, but the hold is already lost.
-        self._caller.post_if_open(lambda _: self._lose(), None)
+        self._caller.post_if_open(self._lose, handover)
 
-    def lose_when(self, command: Command[Any]) -> None:
+    def lose_when(self, command: Command[Any], *, handover: bool = False) -> None:
         self._awaits = True
-        self._caller.post_if_open(self._await, encode_message(command))
+        self._caller.post_if_open(partial(self._await, encode_message(command)), handover)
 
     def return_by(self, command: Callable[[], Command[A]], returned: Callable[[A, float], object]) -> None:
         self._return_command, self._returned = command, returned
@@ -175,37 +202,40 @@ class EngineTenure(SignalState):
     def leaving(self) -> Work:
         return self._caller.work.begin()
 
-    def body_begins(self) -> None:
-        self._begin_block()
+    def body_begins(self, error: Callable[[], errors.TauraftError] | None = None) -> None:
+        self.block_begins(error)
         self._caller.bodies.begin()
 
     def body_ended(self) -> None:
-        self._blocks.popitem()[1].ended()
+        self.block_ended()
         self._caller.bodies.end()
 
-    def block_begins(self) -> None:
-        blocks = blocks_here()
-        # Drop ended holds. One stays in the list if its ``with`` block was interrupted while being entered.
-        blocks[:] = [tenure for tenure in blocks if not tenure.has_ended]
-        blocks.append(self)
-        self._begin_block()
+    def block_begins(
+        self, error: Callable[[], errors.TauraftError] | None = None, *, delays_close: bool = True
+    ) -> None:
+        self._blocks[RunningBlock(self, error)] = self._caller.work.begin() if delays_close else None
 
     def block_ended(self) -> None:
-        # The block may end in a different thread from the one in which it began.
-        if self in blocks_here():
-            blocks_here().remove(self)
-        if self._blocks:
-            self._blocks.popitem()[1].ended()
-
-    def _begin_block(self) -> None:
-        work = self._caller.work.begin()
-        self._blocks[work.number] = work
+        # Several threads or tasks may be in blocks of one hold, so prefer the caller's own block. The caller has none
+        # if the block began in another thread or task.
+        for block in reversed((*self._blocks, *blocks_here())):
+            if block in self._blocks:
+                block.has_ended = True
+                if (work := self._blocks.pop(block, None)) is not None:
+                    work.ended()
+                return
 
     def binds(self, caller: CallerCore) -> bool:
-        """Return whether ``caller`` is still inside this hold's ``with`` block after losing the hold's session."""
-        return caller is self._caller and caller.life is not self._life and not self.has_ended
+        """Return whether ``caller`` must refuse the calls from this hold's ``with`` blocks (SAFETY 81)."""
+        return caller is self._caller and self.refuses_calls
 
-    def _await(self, payload: bytes) -> None:
+    @property
+    def refuses_calls(self) -> bool:
+        if self.was_given_up:
+            return False  # the cluster may have refused a renewal since, but that is no loss
+        return self._is_forfeited or (not self.has_ended and self._caller.now_ns() >= self.deadline_ns)
+
+    def _await(self, payload: bytes, handover: bool) -> None:
         if self.has_ended or self.is_set:
             return
 
@@ -214,10 +244,10 @@ class EngineTenure(SignalState):
             if answered is not None:
                 self._session.taken(answered)
             if not self._caller.retry_later(error, again) and (error is None or isinstance(error, errors.Refused)):
-                self._lose()
+                self._lose(handover and error is None)
 
         def again() -> None:
-            self._await(payload)
+            self._await(payload, handover)
 
         try:
             self._awaited = self._session.submit(payload, waits=True, timeout_ns=None, plain_timeout_ns=0, done=done)
@@ -230,24 +260,27 @@ class EngineTenure(SignalState):
         if self._awaited is not None:
             self._session.abandon(self._awaited)
 
-    def _look(self, _: None) -> None:
+    def reschedule(self, _: None = None) -> None:
         assert self._life.renewals is not None
         self._life.renewals.look_at(self)
 
-    def _lose(self) -> None:
+    def _lose(self, handover: bool = False) -> None:
         if not self.has_ended:
+            if not handover:
+                self._is_forfeited = True
             self.set()
 
     def __call__(self) -> None:
-        self._lose()
+        # A close keeps the session open while the blocks end.
+        self._lose(handover=self._session.state is not State.LOST)
 
-    # ---- for ``HoldRenewals``, in the engine ----
+    # ---- for ``HoldRenewals`` and ``HoldChange``, in the engine ----
 
     @property
     def renewal(self) -> Command[Any]:
         """The command that renews this hold. Read it only after ``take_renewal`` has returned True."""
         assert self._renewal is not None
-        return self._renewal
+        return self._renewal if self._ttl_change is None else self._ttl_change
 
     @property
     def ttl_ns(self) -> int:
@@ -269,7 +302,8 @@ class EngineTenure(SignalState):
         """
         if self.is_kept(now_ns):
             return False
-        self._lose()
+        if now_ns >= self._deadline_ns:
+            self._lose()
         return True
 
     def is_due(self, by_ns: int) -> bool:
@@ -285,9 +319,28 @@ class EngineTenure(SignalState):
         self.renew_at_ns = NEVER
         return self._renewal is not None
 
-    def was_renewed(self, sent_ns: int, ttl_ns: int) -> None:
+    def change_ttl(self, command: Command[Any], ttl_ns: int, now_ns: int) -> None:
+        """Record that ``command``, which sets the TTL to ``ttl_ns``, is about to be sent."""
+        self._ttl_change, self._ttl_ns = command, ttl_ns
+        self._deadline_ns = min(self._deadline_ns, now_ns + ttl_ns - margin_ns(ttl_ns))
+        self.renew_at_ns = min(self.renew_at_ns, now_ns + ttl_ns // 3)
+        self.renewal_begins(ttl_ns)
+        self.reschedule()
+
+    def renewal_begins(self, ttl_ns: int) -> None:
+        self._shortest_ttl_ns = min(self._shortest_ttl_ns, ttl_ns) if self._renewals_in_flight else ttl_ns
+        self._renewals_in_flight += 1
+
+    def renewal_ends(self, error: BaseException | None) -> None:
+        if error is None or getattr(error, "outcome", None) == "not-applied":
+            self._renewals_in_flight -= 1
+
+    def was_renewed(self, sent_ns: int, answer: object) -> None:
+        ttl_ns = self._shortest_ttl_ns
+        if answer == ():
+            self.is_over()
         # An answer that arrives after the deadline must not revive the hold (SAFETY 16).
-        if self._caller.now_ns() < self._deadline_ns:
+        elif self._caller.now_ns() < self._deadline_ns:
             self._deadline_ns = max(self._deadline_ns, sent_ns + ttl_ns - margin_ns(ttl_ns))
             self.renew_at_ns = sent_ns + ttl_ns // 2
 

@@ -32,6 +32,7 @@ from tauraft.engine.background import AsyncCalls, AsyncTasks, Calls, Tasks, chec
 from tauraft.engine.bridge import Work
 from tauraft.engine.failures import in_words
 from tauraft.engine.ownership import Acquisitions
+from tauraft.engine.running_blocks import despite_lost_holds
 from tauraft.engine.supervisor import Supervisor
 from tauraft.fsm import TableName
 from tauraft.fsm.checks import check_name
@@ -76,7 +77,7 @@ __all__ = [
     "Reminder", "Returned", "RowChange", "Signal", "State", "Submitter", "TableName", "Tasks", "Tenure", "Watch",
     "With", "Work", "as_bytes", "as_seconds", "check_callback", "check_name", "check_patience", "check_timeout", "check_ttl",
     "clean_text", "decode_part", "encode_part", "how_long_since", "in_words", "must_have_run", "never_collect",
-    "parse_seconds", "Acquisitions", "Supervisor",
+    "parse_seconds", "Acquisitions", "Supervisor", "despite_lost_holds",
 ]  # fmt: skip
 
 

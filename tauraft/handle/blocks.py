@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Annotated, Any, Generic, Protocol, Self, TypeAlias, TypeVar, cast
 
+from tauraft import errors
 from tauraft.engine import bridge
 from tauraft.engine.ownership import RemembersCaller
 from tauraft.handle.tenure import Tenure
@@ -108,10 +109,13 @@ Returned: TypeAlias = Annotated[T, "returned"]
 class AsyncLossGuard:
     """Cancels the body of its ``with`` block when one of the holds in ``tenures`` is lost, and then sets ``was_cut``.
 
+    After the loss, any call from the body to the cluster raises ``error()``, by default ``LockLost``.
+
     A block that moves to another task, as can happen in an async generator, cannot be cancelled.
     """
 
-    def __init__(self, *tenures: Tenure) -> None:
+    def __init__(self, *tenures: Tenure, error: Callable[[], errors.TauraftError] | None = None) -> None:
+        self._error = error
         self._tenures = tenures
         self._scope: Any = None
         self._cancel: Callable[[], object] = lambda: None
@@ -126,7 +130,7 @@ class AsyncLossGuard:
         self._task = AsyncHere.scope()
         self._cancel = bridge.mailbox_here().caller_of(self._scope.cancel)
         for tenure in self._tenures:
-            tenure.body_begins()
+            tenure.body_begins(self._error)
             tenure.state.add_hook(self._cancel)
         return self
 
@@ -147,18 +151,19 @@ class AsyncLossGuard:
 class LossGuard:
     """The sync version of ``AsyncLossGuard``.
 
-    Sync code cannot be cancelled, so the body of the ``with`` block must call ``hold.check()`` itself. If the session
-    is lost, any call from the body to the cluster raises ``LockLost``.
+    Sync code cannot be cancelled, so the body of the ``with`` block must call ``hold.check()`` itself. If a hold is
+    lost, any call from the body to the cluster raises ``error()``, by default ``LockLost``.
     """
 
     was_cut = False
 
-    def __init__(self, *tenures: Tenure) -> None:
+    def __init__(self, *tenures: Tenure, error: Callable[[], errors.TauraftError] | None = None) -> None:
+        self._error = error
         self._tenures = tenures
 
     def __enter__(self) -> Self:
         for tenure in self._tenures:
-            tenure.block_begins()
+            tenure.block_begins(self._error)
         return self
 
     def __exit__(self, *exc: object) -> bool | None:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection
 from datetime import timedelta
 from typing import Any, Protocol, TypeVar
 
+from tauraft import errors
 from tauraft.engine import bridge
 from tauraft.engine.bridge import Work
 from tauraft.fsm import Command
@@ -27,8 +28,9 @@ class Tenure(Protocol):
         """
 
     def remaining(self) -> float:
-        """Return the seconds until this process must consider the hold lost. Zero or less means that it is lost.
+        """Return the seconds for which this process may still rely on the hold. A handle's ``check()`` tests this.
 
+        The result is zero or less if the hold is lost or has ended, or if a command that ends it may take effect.
         Raises ``ForkedProcess`` in a forked child.
         """
 
@@ -49,7 +51,24 @@ class Tenure(Protocol):
     def restart(self, *, ttl: float | timedelta, started: float) -> None:
         """Give the hold a new TTL, counted from ``started``, after the cluster has extended it.
 
-        This has no effect on a hold that is already lost.
+        This has no effect on a hold that is already lost. If the TTL can differ from the previous one, use
+        ``declare_renewal`` instead, because the cluster may shorten the hold long before its answer arrives.
+        """
+
+    def declare_renewal(self, command: Command[Any], *, ttl: float | timedelta) -> None:
+        """Declare that ``command`` makes the hold expire ``ttl`` seconds after it takes effect (SAFETY 80).
+
+        If this cluster object submits the command, a later deadline is lowered before the command is sent, and an
+        earlier one is raised by the answer. From then on, automatic renewals send this command too.
+        """
+
+    def declare_end(self, command: Command[Any]) -> None:
+        """Declare that ``command`` ends the hold or gives it away (SAFETY 80).
+
+        If this cluster object submits the command, alone or in a transaction, ``remaining()`` drops to zero before it
+        is sent. The hold can be relied on again only if the command is known to have had no effect.
+
+        The command must name the hold's token, and the state machine must refuse it if that token is stale.
         """
 
     def renew_by(self, renewal: Command[Any]) -> None:
@@ -83,14 +102,18 @@ class Tenure(Protocol):
         raise. Calling this method again replaces the callback.
         """
 
-    def lose(self) -> None:
-        """Mark the hold as lost now, even before its deadline, so that the code that relies on it stops."""
+    def lose(self, *, handover: bool = False) -> None:
+        """Mark the hold as lost now, even before its deadline, so that the code that relies on it stops.
 
-    def lose_when(self, command: Command[Any]) -> None:
+        Pass ``handover=True`` if the cluster keeps the hold for this process until it is released. The hold's ``with``
+        block can then still call the cluster.
+        """
+
+    def lose_when(self, command: Command[Any], *, handover: bool = False) -> None:
         """Mark the hold as lost as soon as the cluster answers or refuses ``command``.
 
         This method submits ``command``, which should be one that blocks in the cluster until the hold is revoked. The
-        command is cancelled if the hold is released first.
+        command is cancelled if the hold is released first. ``handover`` applies to an answer, and is as for ``lose``.
         """
 
     def return_by(self, command: Callable[[], Command[A]], returned: Callable[[A, float], object]) -> None:
@@ -101,20 +124,23 @@ class Tenure(Protocol):
         tracking the new grant. Both callbacks run on tauraft's background thread, and must neither block nor raise.
         """
 
-    def body_begins(self) -> None:
+    def body_begins(self, error: Callable[[], errors.TauraftError] | None = None) -> None:
         """Record that an async ``with`` block has started that will be cancelled if this hold is lost.
 
-        Closing the cluster object waits briefly for the block to end before it releases the hold.
+        Closing the cluster object waits briefly for the block to end before it releases the hold. Its calls are
+        refused as ``block_begins`` describes.
         """
 
     def body_ended(self) -> None:
         """Record that the block passed to ``body_begins`` has ended, whether normally or by an exception."""
 
-    def block_begins(self) -> None:
-        """Record that this thread has entered a synchronous ``with`` block, such as ``with lock:``.
+    def block_begins(
+        self, error: Callable[[], errors.TauraftError] | None = None, *, delays_close: bool = True
+    ) -> None:
+        """Record that the caller has entered a ``with`` block that is not cancelled if this hold is lost.
 
-        tauraft cannot interrupt a thread when the session is lost. To stop the work, it makes every call that this
-        thread sends to the cluster raise ``LockLost``, from the loss until the end of the block.
+        From the loss until the end of the block, every call from the block to the cluster raises ``error()``, by
+        default ``LockLost`` (SAFETY 81). With ``delays_close``, closing the cluster object waits for the block.
         """
 
     def block_ended(self) -> None:

@@ -24,12 +24,16 @@ A handle that is built from these helpers behaves as follows:
 - If the hold is lost before its block begins, the block raises ``LockLost``, and its body does not run.
 - If the session is lost during a block, ``hold.lost`` is set before anybody else is granted the hold, and the block
   raises ``LockLost``. If the body runs in an event loop, it is also cancelled, unless ``on_loss`` is ``"signal"``.
+- A block that has lost its hold can no longer call the cluster, except to release holds, unless ``on_loss`` is
+  ``"signal"``.
 - If the cluster object is closed, running blocks get 5 seconds by default to finish before the session ends.
 
 The bundled locks and semaphores show how to add these features:
 
 - For a hold that expires, pass ``ttl`` and ``renewal`` to ``holder.tenure()``, and ``ttl`` and ``renewals`` to
   ``acquire_hold()``.
+- If a command other than the release ends the hold or gives it away, pass it to the tenure's ``declare_end`` before
+  you submit it. Pass a command that changes the ttl to ``declare_renewal``.
 - For a hold that can be revoked, pass a ``tauraft.handle.Recall`` to ``holder.tenure()``. The state machine must notify
   the holder, and may grant the hold again only after the holder has released it.
 - For a ``release()`` method on the handle itself, record each hold in a ``tauraft.handle.Acquisitions``. That class
@@ -74,6 +78,7 @@ from tauraft.handle import (
     as_seconds,
     check_name,
     check_patience,
+    despite_lost_holds,
     how_long_since,
 )
 from tauraft.handle.protocols import HoldReminder
@@ -190,7 +195,8 @@ async def acquire_hold(
         raise errors.WaitTimeout(f"{what}: not available within the timeout, so nothing is held by this call") from None
     except BaseException as error:
         if is_granted or not _is_certain(error):
-            holder.submit_soon(give_back)
+            with despite_lost_holds():
+                holder.submit_soon(give_back)
         if isinstance(error, errors.WaitTimeout):
             raise errors.WaitTimeout(f"{what}: {error}", outcome=error.outcome) from None
         raise
@@ -240,7 +246,8 @@ async def wait_for(
         raise errors.WaitTimeout(str(error)) from None
     except BaseException as error:
         if undo is not None and (is_answered or not _is_certain(error)):
-            holder.submit_soon(undo)
+            with despite_lost_holds():
+                holder.submit_soon(undo)
         if isinstance(error, errors.Refused):
             _name_owner(error)
         raise
@@ -303,6 +310,7 @@ class AsyncHold:
         "__dict__", "__weakref__", "_depth", "_ended", "_holder", "_holds", "_is_released", "_release", "_tenure",
         "_what", "name", "token",
     )  # fmt: skip
+    _guards_block = True  # whether the calls from ``async with hold:`` are refused after a loss
 
     def __init__(
         self,
@@ -326,6 +334,7 @@ class AsyncHold:
         self._ended = ended
         self._depth = 1
         self._is_released = False
+        tenure.declare_end(release)
         never_collect(release)
         never_collect(holds)
 
@@ -346,12 +355,15 @@ class AsyncHold:
         return self._tenure.deadline
 
     def remaining(self) -> float:
-        """Return the seconds until ``deadline``. Zero or less means that the hold is lost."""
+        """Return the seconds until ``deadline``. Zero or less means that ``check`` raises."""
         return self._tenure.remaining()
 
     def check(self) -> None:
-        """Raise ``LockLost`` if the hold is lost or released. This reads the local clock and does not ask the cluster."""
-        if self._tenure.is_lost or self._is_released:
+        """Raise ``LockLost`` if the hold is lost or released. This reads the local clock and does not ask the cluster.
+
+        It also raises while a command that releases the hold or gives it away may take effect.
+        """
+        if self._tenure.remaining() <= 0 or self._is_released:
             raise self._lost()
 
     async def verify(self) -> None:
@@ -387,7 +399,8 @@ class AsyncHold:
                 self._depth -= 1
                 return
             self._end()
-            await self._holder.submit(self._release)
+            with despite_lost_holds():
+                await self._holder.submit(self._release)
         except errors.Refused:
             raise
         except BaseException:
@@ -401,13 +414,15 @@ class AsyncHold:
         """Release the hold without waiting for the cluster's answer."""
         try:
             self._end()
-            self._holder.submit_soon(self._release)
+            with despite_lost_holds():
+                self._holder.submit_soon(self._release)
         except errors.TauraftError:
             raise
         # Interrupted, for example by Ctrl-C or a time limit. The engine may not have received the release yet, so send
         # it again, which does no harm.
         except BaseException:
-            self._holder.submit_soon(self._release)
+            with despite_lost_holds():
+                self._holder.submit_soon(self._release)
             raise
 
     async def __aenter__(self) -> Self:
@@ -415,6 +430,8 @@ class AsyncHold:
             if self._tenure.is_lost or self._is_released:
                 self._end()
                 raise self._lost()
+        if self._guards_block:
+            self._tenure.block_begins(self._lost, delays_close=False)
         return self
 
     async def __aexit__(
@@ -431,6 +448,9 @@ class AsyncHold:
             if not self._is_released and self._depth == 1:
                 self._drop()
             raise
+        finally:
+            if self._guards_block:
+                self._tenure.block_ended()
         return None
 
     def _left(self, kind: type[BaseException] | None) -> None:
@@ -527,7 +547,7 @@ class AsyncHoldBlock(AsyncWith, Generic[H]):
                     await self._exit(entered, type(lost), lost, None)
                     raise lost
             if self._on_loss == "cancel":
-                guard = AsyncLossGuard(*[hold._tenure for hold in holds])
+                guard = AsyncLossGuard(*[hold._tenure for hold in holds], error=lambda: _first_lost(holds)._lost())
             self._entered.setdefault(frame, []).append(Entered(frame, AsyncHere.scope(), held, guard))
             if guard is not None:
                 guard.__enter__()
@@ -589,7 +609,7 @@ class AsyncHoldBlock(AsyncWith, Generic[H]):
         swallowed = guard.__exit__(kind, error, trace)
         if guard.was_cut:
             holds = self._parts(held)
-            lost = next((hold for hold in holds if hold._tenure.is_lost), holds[0])
+            lost = _first_lost(holds)
             for hold in holds:
                 if hold is lost or hold._tenure.is_lost:
                     hold._end()
@@ -613,6 +633,10 @@ class AsyncHoldBlock(AsyncWith, Generic[H]):
         here = AsyncHere.scope()
         last_first = [entered for blocks in list(self._entered.values()) for entered in blocks][::-1]
         return next((entered for entered in last_first if entered.scope == here), last_first[0])
+
+
+def _first_lost(holds: tuple[AsyncHold, ...]) -> AsyncHold:
+    return next((hold for hold in holds if hold._tenure.is_lost), holds[0])
 
 
 class AsyncSingleHoldBlock(AsyncHoldBlock[H], Generic[H]):

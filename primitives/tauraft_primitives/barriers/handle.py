@@ -24,6 +24,7 @@ from tauraft.handle import (
     check_callback,
     check_name,
     check_patience,
+    despite_lost_holds,
     must_have_run,
 )
 from tauraft.holds import next_attempt, wait_for
@@ -215,7 +216,8 @@ class AsyncDoubleBarrier:
             await wait_for(self._holder, Leave(self.name, place, wait_timeout), wait_timeout)
         except BaseException as error:
             if not isinstance(error, errors.Refused | errors.WaitTimeout):
-                self._holder.submit_soon(Depart(self.name, place))
+                with despite_lost_holds():
+                    self._holder.submit_soon(Depart(self.name, place))
             self._places.discard(place)
             raise
         self._places.discard(place)
@@ -263,7 +265,8 @@ class AsyncDoubleBarrier:
     def _depart(self, place: int | None) -> None:
         """Leave the barrier without waiting for the other parties."""
         if place is not None and place in self._places:
-            self._holder.submit_soon(Depart(self.name, place))
+            with despite_lost_holds():
+                self._holder.submit_soon(Depart(self.name, place))
             self._places.discard(place)
 
     def _mine(self) -> int | None:
@@ -331,7 +334,8 @@ class AsyncCyclicBarrier:
         except (errors.Refused, errors.WaitTimeout):
             raise  # the cluster has already ended this wait, so there is nothing to undo
         except BaseException:
-            self._holder.submit_soon(give_up)
+            with despite_lost_holds():
+                self._holder.submit_soon(give_up)
             raise
 
     async def reset(self) -> None:
@@ -352,6 +356,7 @@ class AsyncCyclicBarrier:
         try:
             must_have_run(self._action())
         except BaseException:
-            self._holder.submit_soon(give_up)
+            with despite_lost_holds():
+                self._holder.submit_soon(give_up)
             raise
         await wait_for(self._holder, Acted(self.name, arrived.act), None, give_up)

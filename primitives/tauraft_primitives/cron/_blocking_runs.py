@@ -95,11 +95,14 @@ class Tick:
         The check is local and cheap, so a long-running function should call it regularly.
         """
         if self._tenure.is_lost:
-            raise errors.LockLost(
-                f"the run {self.token} of job {self.job!r} was lost, timed out or replaced; stop working, because "
-                "another run may have started",
-                token=self.token,
-            )
+            raise self._lost()
+
+    def _lost(self) -> errors.LockLost:
+        return errors.LockLost(
+            f"the run {self.token} of job {self.job!r} was lost, timed out or replaced; stop working, because "
+            "another run may have started",
+            token=self.token,
+        )
 
 
 @dataclass(slots=True)
@@ -168,7 +171,7 @@ class Runs:
                     )
                 if run.child is not None:
                     run.child.kill()
-                run.tenure.lose()
+                run.tenure.lose(handover=True)
 
     def wait(self, timeout: float) -> None:
         self._tasks.wait(timeout)
@@ -288,7 +291,7 @@ class Runs:
     def _call(self, run: _Run, function: Callable[..., Any], tick: Tick) -> None:
         self._must_have_room(run)
         run.tenure.state.add_hook(lambda: self._note_loss(run))
-        with LossGuard(run.tenure):
+        with LossGuard(run.tenure, error=tick._lost):
             Calls.in_background(_noting_thread(function, run), tick)
 
     def _note_loss(self, run: _Run) -> None:

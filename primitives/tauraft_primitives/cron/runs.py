@@ -94,11 +94,14 @@ class AsyncTick:
         The check is local and cheap, so a long-running function should call it regularly.
         """
         if self._tenure.is_lost:
-            raise errors.LockLost(
-                f"the run {self.token} of job {self.job!r} was lost, timed out or replaced; stop working, because "
-                "another run may have started",
-                token=self.token,
-            )
+            raise self._lost()
+
+    def _lost(self) -> errors.LockLost:
+        return errors.LockLost(
+            f"the run {self.token} of job {self.job!r} was lost, timed out or replaced; stop working, because "
+            "another run may have started",
+            token=self.token,
+        )
 
 
 @dataclass(slots=True)
@@ -167,7 +170,7 @@ class AsyncRuns:
                     )
                 if run.child is not None:
                     run.child.kill()
-                run.tenure.lose()
+                run.tenure.lose(handover=True)
 
     async def wait(self, timeout: float) -> None:
         await self._tasks.wait(timeout)
@@ -287,7 +290,7 @@ class AsyncRuns:
     async def _call(self, run: _Run, function: Callable[..., Any], tick: AsyncTick) -> None:
         self._must_have_room(run)
         run.tenure.state.add_hook(lambda: self._note_loss(run))
-        with AsyncLossGuard(run.tenure):
+        with AsyncLossGuard(run.tenure, error=tick._lost):
             await AsyncCalls.in_background(_noting_thread(function, run), tick)
 
     def _note_loss(self, run: _Run) -> None:

@@ -43,6 +43,7 @@ from tauraft.handle import (
     check_callback,
     check_name,
     check_patience,
+    despite_lost_holds,
     must_have_run,
 )
 from tauraft.holds.blocking import Hold, SingleHoldBlock, Entered, acquire_hold, next_attempt
@@ -117,15 +118,18 @@ class Term(Hold):
             self._cut(command, self._release)
             return
         self._must_lead()
+        self._tenure.declare_end(command)
         try:
-            self._holder.submit(command)
+            with despite_lost_holds():
+                self._holder.submit(command)
         except errors.Refused:
             raise  # the cluster refused the transfer, so nothing changed
         except BaseException:
             # The caller was interrupted or got no answer. Stop leading, and let the engine retry the transfer.
             self._end()
             for rest in (command, self._release):
-                self._holder.submit_soon(rest)
+                with despite_lost_holds():
+                    self._holder.submit_soon(rest)
             raise
         self._end()
 
@@ -134,12 +138,13 @@ class Term(Hold):
 
     def _cut(self, *asked: Command[None]) -> None:
         self._asked = asked
-        self._tenure.lose()
+        self._tenure.lose(handover=True)
 
     def _body_ended(self) -> None:
         self._body = None
         for command in self._asked:
-            self._holder.submit_soon(command)
+            with despite_lost_holds():
+                self._holder.submit_soon(command)
 
     def _must_lead(self) -> None:
         if self._tenure.is_lost or self._is_released:
@@ -249,7 +254,11 @@ class Election:
                 on_lost = self._on_lost
                 term.lost.add_callback(lambda: on_lost(term))
             if self._on_elected is not None:
-                must_have_run(self._on_elected(term))
+                try:
+                    must_have_run(self._on_elected(term))
+                except BaseException:
+                    term._end()  # the callback may have kept the term, which is about to be given back
+                    raise
             return term
 
         return acquire_hold(
@@ -322,7 +331,7 @@ class Election:
         """Transfer leadership to a specific candidate, regardless of its place in the queue.
 
         Raises ``NotHolder`` if this handle does not lead. Raises ``NoCandidate`` if the session is not a candidate, in
-        which case this handle still leads.
+        which case this handle still leads. The term's ``check`` raises until that answer has arrived.
 
         As with ``Term.resign``, the next term starts only after the current leader's block or function has
         finished.

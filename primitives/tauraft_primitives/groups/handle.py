@@ -62,6 +62,8 @@ class AsyncMembership(AsyncHold):
     If another member has taken the id in the meantime, this process logs the conflict instead of rejoining.
     """
 
+    _guards_block = False  # the block goes on with the next token
+
     def __init__(self, holder: AsyncHolder, group: str, joined: Joined, metadata: bytes, started: float) -> None:
         self.id, self.metadata = joined.id, metadata
         super().__init__(
@@ -89,6 +91,7 @@ class AsyncMembership(AsyncHold):
         holder = self._holder
         tenure = holder.tenure(ttl=None, started=started, renewal=None)
         release = LeaveGroup(self.name, self.id, joined.token)
+        tenure.declare_end(release)
         self.token, self._tenure, self._release = joined.token, tenure, release
         self._holds = IsMember(self.name, self.id, joined.token)
         tenure.return_by(self._join_again, self._has_returned)

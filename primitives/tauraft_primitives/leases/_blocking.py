@@ -21,7 +21,7 @@ from typing import Self
 
 from tauraft import errors
 from tauraft.fsm.checks import check_id, check_seconds
-from tauraft.handle import Holder, Signal, Tenure
+from tauraft.handle import Holder, Signal, Tenure, despite_lost_holds
 from tauraft_primitives.kv.messages import (
     MIN_LEASE_TTL_S,
     AdoptLease,
@@ -49,6 +49,7 @@ class Lease:
         self._holder = holder
         self._tenure = tenure
         self._is_over = False
+        tenure.declare_end(RevokeLease(self.id, self.token))
 
     @cached_property
     def lost(self) -> Signal:
@@ -85,7 +86,7 @@ class Lease:
 
     def check(self) -> None:
         """Raise ``LockLost`` if the lease has ended or may have expired. This does not contact the cluster."""
-        if self._tenure.is_lost or self._is_over:
+        if self._tenure.remaining() <= 0 or self._is_over:
             raise self._lost()
 
     def keep_alive(self) -> float:
@@ -113,7 +114,10 @@ class Lease:
         """
         check_id(session, "session")
         self._must_be_held()
-        self._holder.submit(TransferLease(self.id, self.token, session))
+        command = TransferLease(self.id, self.token, session)
+        self._tenure.declare_end(command)
+        with despite_lost_holds():
+            self._holder.submit(command)
         self._end()
 
     def revoke(self) -> None:
@@ -122,12 +126,14 @@ class Lease:
         self._end()
         command = RevokeLease(self.id, self.token)
         try:
-            self._holder.submit(command)
+            with despite_lost_holds():
+                self._holder.submit(command)
         except errors.Refused:
             raise
         except BaseException:
             # The caller was interrupted or got no answer, so let the engine retry the command in the background.
-            self._holder.submit_soon(command)
+            with despite_lost_holds():
+                self._holder.submit_soon(command)
             raise
 
     def __enter__(self) -> Self:
@@ -135,11 +141,13 @@ class Lease:
             if self._tenure.is_lost or self._is_over:
                 self._end()
                 raise self._lost()
+        self._tenure.block_begins(self._lost, delays_close=False)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._tenure.block_ended()
         if self._is_over:
             return
         try:
@@ -180,6 +188,7 @@ def _renewed(holder: Holder, renewal: RenewLease, started: float) -> float:
     except errors.NotHolder:
         return started
     except BaseException:
-        holder.submit_soon(RevokeLease(renewal.id, renewal.token))
+        with despite_lost_holds():
+            holder.submit_soon(RevokeLease(renewal.id, renewal.token))
         raise
     return sent

@@ -20,7 +20,7 @@ from typing import Self
 
 from tauraft import errors
 from tauraft.fsm.checks import check_id, check_seconds
-from tauraft.handle import AsyncHolder, AsyncSignal, Tenure
+from tauraft.handle import AsyncHolder, AsyncSignal, Tenure, despite_lost_holds
 from tauraft_primitives.kv.messages import (
     MIN_LEASE_TTL_S,
     AdoptLease,
@@ -48,6 +48,7 @@ class AsyncLease:
         self._holder = holder
         self._tenure = tenure
         self._is_over = False
+        tenure.declare_end(RevokeLease(self.id, self.token))
 
     @cached_property
     def lost(self) -> AsyncSignal:
@@ -84,7 +85,7 @@ class AsyncLease:
 
     def check(self) -> None:
         """Raise ``LockLost`` if the lease has ended or may have expired. This does not contact the cluster."""
-        if self._tenure.is_lost or self._is_over:
+        if self._tenure.remaining() <= 0 or self._is_over:
             raise self._lost()
 
     async def keep_alive(self) -> float:
@@ -112,7 +113,10 @@ class AsyncLease:
         """
         check_id(session, "session")
         self._must_be_held()
-        await self._holder.submit(TransferLease(self.id, self.token, session))
+        command = TransferLease(self.id, self.token, session)
+        self._tenure.declare_end(command)
+        with despite_lost_holds():
+            await self._holder.submit(command)
         self._end()
 
     async def revoke(self) -> None:
@@ -121,12 +125,14 @@ class AsyncLease:
         self._end()
         command = RevokeLease(self.id, self.token)
         try:
-            await self._holder.submit(command)
+            with despite_lost_holds():
+                await self._holder.submit(command)
         except errors.Refused:
             raise
         except BaseException:
             # The caller was interrupted or got no answer, so let the engine retry the command in the background.
-            self._holder.submit_soon(command)
+            with despite_lost_holds():
+                self._holder.submit_soon(command)
             raise
 
     async def __aenter__(self) -> Self:
@@ -134,11 +140,13 @@ class AsyncLease:
             if self._tenure.is_lost or self._is_over:
                 self._end()
                 raise self._lost()
+        self._tenure.block_begins(self._lost, delays_close=False)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._tenure.block_ended()
         if self._is_over:
             return
         try:
@@ -179,6 +187,7 @@ async def _renewed(holder: AsyncHolder, renewal: RenewLease, started: float) -> 
     except errors.NotHolder:
         return started
     except BaseException:
-        holder.submit_soon(RevokeLease(renewal.id, renewal.token))
+        with despite_lost_holds():
+            holder.submit_soon(RevokeLease(renewal.id, renewal.token))
         raise
     return sent

@@ -187,6 +187,8 @@ class Lock(Acquirable[Hold]):
             # each full garbage collection would visit them.
             ended = _do_nothing if self._reentrant is None else partial(_stop_sharing, self._key(here))
             hold = _hold_of(self._holder, self.name, grant.token, command.ttl, started, command.renews, ended)
+            if self._on_loss == "signal":
+                hold._guards_block = False
             if self._was_acquired:
                 self._forget_released()
             self._was_acquired = True

@@ -14,7 +14,15 @@ from datetime import timedelta
 
 from tauraft import errors
 from tauraft.fsm.checks import check_seconds, check_value
-from tauraft.handle import Calls, Holder, Returned, as_bytes, check_name, check_patience
+from tauraft.handle import (
+    Calls,
+    Holder,
+    Returned,
+    as_bytes,
+    check_name,
+    check_patience,
+    despite_lost_holds,
+)
 from tauraft.holds.blocking import Hold, SingleHoldBlock, next_attempt, wait_for
 from tauraft.types import Bytes
 from tauraft_primitives.once.messages import (
@@ -41,8 +49,10 @@ class Turn(Hold):
     def _finish(self, result: bytes, ttl: float | None) -> None:
         command = Finish(self.name, self.token, result, ttl)
         self.check()
+        self._tenure.declare_end(command)
         try:
-            self._holder.submit(command)
+            with despite_lost_holds():
+                self._holder.submit(command)
         except errors.NotHolder:
             raise self._lost() from None
         except errors.Refused:
@@ -50,7 +60,8 @@ class Turn(Hold):
         except BaseException:
             # The caller was interrupted or got no answer. The work is done, so let the engine resend its result.
             self._end()
-            self._holder.submit_soon(command)
+            with despite_lost_holds():
+                self._holder.submit_soon(command)
             raise
         self.result = result
         self._end()

@@ -13,7 +13,15 @@ from datetime import timedelta
 
 from tauraft import errors
 from tauraft.fsm.checks import check_seconds, check_value
-from tauraft.handle import AsyncCalls, AsyncHolder, AsyncReturned, as_bytes, check_name, check_patience
+from tauraft.handle import (
+    AsyncCalls,
+    AsyncHolder,
+    AsyncReturned,
+    as_bytes,
+    check_name,
+    check_patience,
+    despite_lost_holds,
+)
 from tauraft.holds import AsyncHold, AsyncSingleHoldBlock, next_attempt, wait_for
 from tauraft.types import Bytes
 from tauraft_primitives.once.messages import (
@@ -40,8 +48,10 @@ class AsyncTurn(AsyncHold):
     async def _finish(self, result: bytes, ttl: float | None) -> None:
         command = Finish(self.name, self.token, result, ttl)
         self.check()
+        self._tenure.declare_end(command)
         try:
-            await self._holder.submit(command)
+            with despite_lost_holds():
+                await self._holder.submit(command)
         except errors.NotHolder:
             raise self._lost() from None
         except errors.Refused:
@@ -49,7 +59,8 @@ class AsyncTurn(AsyncHold):
         except BaseException:
             # The caller was interrupted or got no answer. The work is done, so let the engine resend its result.
             self._end()
-            self._holder.submit_soon(command)
+            with despite_lost_holds():
+                self._holder.submit_soon(command)
             raise
         self.result = result
         self._end()

@@ -24,7 +24,7 @@ from typing import Any, Self
 
 from tauraft import errors
 from tauraft.fsm.checks import check_count
-from tauraft.handle import Holder, LossGuard, Tenure, Work, check_name, check_patience
+from tauraft.handle import Holder, LossGuard, Tenure, Work, check_name, check_patience, despite_lost_holds
 from tauraft.holds.blocking import Hold, next_attempt, wait_for
 from tauraft_primitives.partitions.messages import (
     MAX_PARTITIONS,
@@ -73,11 +73,13 @@ class Partition(Hold):
             )
         self._end()
         try:
-            self._holder.submit(self._release)
+            with despite_lost_holds():
+                self._holder.submit(self._release)
         except errors.Refused:
             raise
         except BaseException:
-            self._holder.submit_soon(self._release)
+            with despite_lost_holds():
+                self._holder.submit_soon(self._release)
             raise
 
     def __enter__(self) -> Self:
@@ -86,7 +88,7 @@ class Partition(Hold):
         if self._is_released or not self._is_kept():
             self._end()
             raise self._lost()
-        self._guard = LossGuard(self._tenure)
+        self._guard = LossGuard(self._tenure, error=self._lost)
         try:
             self._guard.__enter__()
             return self
@@ -181,7 +183,8 @@ class Partitioner:
                 # Another task or thread has already rejoined or exited the block. Remove the extra worker, because
                 # nobody would process its partitions.
                 tenure.end()
-                self._holder.submit_soon(LeaveWorkers(self.name, worker))
+                with despite_lost_holds():
+                    self._holder.submit_soon(LeaveWorkers(self.name, worker))
             else:
                 self._worker, self._tenure, self._place = worker, tenure, [worker]
             return self
@@ -202,7 +205,8 @@ class Partitioner:
             self._place.clear()
             for partition in list(self._held):
                 partition._end()
-            self._holder.submit(LeaveWorkers(self.name, self._worker))
+            with despite_lost_holds():
+                self._holder.submit(LeaveWorkers(self.name, self._worker))
             self._worker = 0
         except BaseException:
             self._leave()
@@ -256,7 +260,7 @@ class Partitioner:
                 ended=self._ended,
             )
             partition.partition = taken.partition
-            partition._tenure.lose_when(AwaitCall(name, taken.partition, taken.token))
+            partition._tenure.lose_when(AwaitCall(name, taken.partition, taken.token), handover=True)
             self._held[partition] = None
             return partition
 
@@ -279,7 +283,8 @@ class Partitioner:
 
     def _leave(self) -> None:
         if self._worker:
-            self._holder.submit_soon(LeaveWorkers(self.name, self._worker))
+            with despite_lost_holds():
+                self._holder.submit_soon(LeaveWorkers(self.name, self._worker))
             self._worker = 0
 
     def _ended(self, partition: Any) -> None:

@@ -23,7 +23,7 @@ from typing import Any, Self
 
 from tauraft import errors
 from tauraft.fsm.checks import check_count
-from tauraft.handle import AsyncHolder, AsyncLossGuard, Tenure, Work, check_name, check_patience
+from tauraft.handle import AsyncHolder, AsyncLossGuard, Tenure, Work, check_name, check_patience, despite_lost_holds
 from tauraft.holds import AsyncHold, next_attempt, wait_for
 from tauraft_primitives.partitions.messages import (
     MAX_PARTITIONS,
@@ -72,11 +72,13 @@ class AsyncPartition(AsyncHold):
             )
         self._end()
         try:
-            await self._holder.submit(self._release)
+            with despite_lost_holds():
+                await self._holder.submit(self._release)
         except errors.Refused:
             raise
         except BaseException:
-            self._holder.submit_soon(self._release)
+            with despite_lost_holds():
+                self._holder.submit_soon(self._release)
             raise
 
     async def __aenter__(self) -> Self:
@@ -85,7 +87,7 @@ class AsyncPartition(AsyncHold):
         if self._is_released or not self._is_kept():
             self._end()
             raise self._lost()
-        self._guard = AsyncLossGuard(self._tenure)
+        self._guard = AsyncLossGuard(self._tenure, error=self._lost)
         try:
             self._guard.__enter__()
             return self
@@ -180,7 +182,8 @@ class AsyncPartitioner:
                 # Another task or thread has already rejoined or exited the block. Remove the extra worker, because
                 # nobody would process its partitions.
                 tenure.end()
-                self._holder.submit_soon(LeaveWorkers(self.name, worker))
+                with despite_lost_holds():
+                    self._holder.submit_soon(LeaveWorkers(self.name, worker))
             else:
                 self._worker, self._tenure, self._place = worker, tenure, [worker]
             return self
@@ -201,7 +204,8 @@ class AsyncPartitioner:
             self._place.clear()
             for partition in list(self._held):
                 partition._end()
-            await self._holder.submit(LeaveWorkers(self.name, self._worker))
+            with despite_lost_holds():
+                await self._holder.submit(LeaveWorkers(self.name, self._worker))
             self._worker = 0
         except BaseException:
             self._leave()
@@ -255,7 +259,7 @@ class AsyncPartitioner:
                 ended=self._ended,
             )
             partition.partition = taken.partition
-            partition._tenure.lose_when(AwaitCall(name, taken.partition, taken.token))
+            partition._tenure.lose_when(AwaitCall(name, taken.partition, taken.token), handover=True)
             self._held[partition] = None
             return partition
 
@@ -278,7 +282,8 @@ class AsyncPartitioner:
 
     def _leave(self) -> None:
         if self._worker:
-            self._holder.submit_soon(LeaveWorkers(self.name, self._worker))
+            with despite_lost_holds():
+                self._holder.submit_soon(LeaveWorkers(self.name, self._worker))
             self._worker = 0
 
     def _ended(self, partition: Any) -> None:

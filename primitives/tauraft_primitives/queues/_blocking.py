@@ -46,6 +46,7 @@ from tauraft.handle import (
     check_name,
     check_patience,
     check_timeout,
+    despite_lost_holds,
     in_words,
 )
 from tauraft.holds.blocking import ELECTION_S
@@ -127,7 +128,7 @@ class Claim:
         self._visibility = visibility
         self._in_hand = queue._holder.begin_work()
         tenure.state.add_hook(self._in_hand.ended)
-        self._is_in_block = False
+        tenure.declare_end(Ack(self.token))
         self._is_over = False
         self._work: tracing.Work | None = None
 
@@ -138,7 +139,7 @@ class Claim:
 
     def check(self) -> None:
         """Raise ``StaleClaim`` if the claim has ended or may have expired. This does not contact the cluster."""
-        if self._tenure.is_lost or self._is_over:
+        if self._tenure.remaining() <= 0 or self._is_over:
             raise self._stale()
 
     def ack(self) -> None:
@@ -180,25 +181,16 @@ class Claim:
         seconds = as_seconds(seconds)
         command = Extend((self.token,), seconds)
         self.check()
-        holder = self._queue._holder
-        started = holder.now()
-        if not holder.submit(command):
-            raise self._stale()
-        self._tenure.restart(ttl=seconds, started=started)
-        self._visibility = seconds
-        if self._is_in_block:
-            self._renew()
+        self._tenure.declare_renewal(command, ttl=seconds)
+        self._queue._holder.submit(command)
         self.check()
-
-    def _renew(self) -> None:
-        self._tenure.renew_by(Extend((self.token,), self._visibility))
 
     def __enter__(self) -> Self:
         self.check()
-        self._is_in_block = True
-        self._renew()
+        self._tenure.renew_by(Extend((self.token,), self._visibility))
         self._tenure.when_applied(Ack(self.token), self._was_acked)
         self._work = tracing.Work(self._queue.name, self.id, self.headers, self.attempts)
+        self._tenure.block_begins(self._stale, delays_close=False)
         return self
 
     def _was_acked(self) -> None:
@@ -213,6 +205,7 @@ class Claim:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool | None:
+        self._tenure.block_ended()
         if self._work is not None:
             self._work.ended(error)
         if self._is_over:
@@ -264,10 +257,13 @@ class Claim:
             raise self._stale()
         self._is_over = True
         may_be_unsupported = isinstance(command, Nack) and command.snooze
-        if not may_be_unsupported:
+        if may_be_unsupported:
+            self._tenure.declare_end(command)
+        else:
             self._tenure.end()
         try:
-            holder.submit(command)
+            with despite_lost_holds():
+                holder.submit(command)
         except errors.InvalidCommand:
             # If the cluster does not support snoozing, the claim stays open for ``ack`` or ``nack``.
             self._is_over = not may_be_unsupported
@@ -277,7 +273,8 @@ class Claim:
         except BaseException:
             # The caller was interrupted or got no answer. Let the engine retry, so that the item does not have to wait
             # for its visibility timeout.
-            holder.submit_soon(command)
+            with despite_lost_holds():
+                holder.submit_soon(command)
             raise
         finally:
             if self._is_over:
@@ -667,7 +664,10 @@ class Queue:
         """
         holder = self._holder
         claims: list[Claim] = []
+        work = holder.begin_work()
         try:
+            if work.is_too_late:
+                raise errors.AlreadyClosed("this object is being closed and accepts no new work; nothing was claimed")
             if holder.now() - started > visibility * CONFIRM_AFTER:
                 started = holder.now()
                 kept = holder.submit(Extend(tuple(claimed.token for claimed in taken), visibility))
@@ -682,8 +682,11 @@ class Queue:
             for claim in claims:
                 claim._tenure.end()
             for claimed in taken:
-                holder.submit_soon(GiveBack(claimed.token))
+                with despite_lost_holds():
+                    holder.submit_soon(GiveBack(claimed.token))
             raise
+        finally:
+            work.ended()
         return claims
 
     def _declare(self) -> None:

@@ -45,6 +45,7 @@ from tauraft.handle import (
     check_name,
     check_patience,
     check_timeout,
+    despite_lost_holds,
     in_words,
 )
 from tauraft.holds import ELECTION_S
@@ -126,7 +127,7 @@ class AsyncClaim:
         self._visibility = visibility
         self._in_hand = queue._holder.begin_work()
         tenure.state.add_hook(self._in_hand.ended)
-        self._is_in_block = False
+        tenure.declare_end(Ack(self.token))
         self._is_over = False
         self._work: tracing.Work | None = None
 
@@ -137,7 +138,7 @@ class AsyncClaim:
 
     def check(self) -> None:
         """Raise ``StaleClaim`` if the claim has ended or may have expired. This does not contact the cluster."""
-        if self._tenure.is_lost or self._is_over:
+        if self._tenure.remaining() <= 0 or self._is_over:
             raise self._stale()
 
     async def ack(self) -> None:
@@ -179,25 +180,16 @@ class AsyncClaim:
         seconds = as_seconds(seconds)
         command = Extend((self.token,), seconds)
         self.check()
-        holder = self._queue._holder
-        started = holder.now()
-        if not await holder.submit(command):
-            raise self._stale()
-        self._tenure.restart(ttl=seconds, started=started)
-        self._visibility = seconds
-        if self._is_in_block:
-            self._renew()
+        self._tenure.declare_renewal(command, ttl=seconds)
+        await self._queue._holder.submit(command)
         self.check()
-
-    def _renew(self) -> None:
-        self._tenure.renew_by(Extend((self.token,), self._visibility))
 
     async def __aenter__(self) -> Self:
         self.check()
-        self._is_in_block = True
-        self._renew()
+        self._tenure.renew_by(Extend((self.token,), self._visibility))
         self._tenure.when_applied(Ack(self.token), self._was_acked)
         self._work = tracing.Work(self._queue.name, self.id, self.headers, self.attempts)
+        self._tenure.block_begins(self._stale, delays_close=False)
         return self
 
     def _was_acked(self) -> None:
@@ -212,6 +204,7 @@ class AsyncClaim:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool | None:
+        self._tenure.block_ended()
         if self._work is not None:
             self._work.ended(error)
         if self._is_over:
@@ -263,10 +256,13 @@ class AsyncClaim:
             raise self._stale()
         self._is_over = True
         may_be_unsupported = isinstance(command, Nack) and command.snooze
-        if not may_be_unsupported:
+        if may_be_unsupported:
+            self._tenure.declare_end(command)
+        else:
             self._tenure.end()
         try:
-            await holder.submit(command)
+            with despite_lost_holds():
+                await holder.submit(command)
         except errors.InvalidCommand:
             # If the cluster does not support snoozing, the claim stays open for ``ack`` or ``nack``.
             self._is_over = not may_be_unsupported
@@ -276,7 +272,8 @@ class AsyncClaim:
         except BaseException:
             # The caller was interrupted or got no answer. Let the engine retry, so that the item does not have to wait
             # for its visibility timeout.
-            holder.submit_soon(command)
+            with despite_lost_holds():
+                holder.submit_soon(command)
             raise
         finally:
             if self._is_over:
@@ -666,7 +663,10 @@ class AsyncQueue:
         """
         holder = self._holder
         claims: list[AsyncClaim] = []
+        work = holder.begin_work()
         try:
+            if work.is_too_late:
+                raise errors.AlreadyClosed("this object is being closed and accepts no new work; nothing was claimed")
             if holder.now() - started > visibility * CONFIRM_AFTER:
                 started = holder.now()
                 kept = await holder.submit(Extend(tuple(claimed.token for claimed in taken), visibility))
@@ -681,8 +681,11 @@ class AsyncQueue:
             for claim in claims:
                 claim._tenure.end()
             for claimed in taken:
-                holder.submit_soon(GiveBack(claimed.token))
+                with despite_lost_holds():
+                    holder.submit_soon(GiveBack(claimed.token))
             raise
+        finally:
+            work.ended()
         return claims
 
     async def _declare(self) -> None:

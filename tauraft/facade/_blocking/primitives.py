@@ -44,6 +44,7 @@ from tauraft.handle import (
     check_patience,
     check_timeout,
     check_ttl,
+    despite_lost_holds,
 )
 from tauraft.limits import MAX_BROWSED_ROWS, MAX_ROW_BYTES
 from tauraft.protocol.system import Barrier
@@ -181,15 +182,16 @@ class Primitives(With):
         """
         wait_timeout = check_patience(timeout)
         has_ended = False
-        self._background.drain()
-        try:
-            has_ended = self._caller.rest(wait_timeout)
-            self._before_session_ends()
-        finally:  # also if this task is cancelled
-            self._background.stop()
-            self._caller.close(
-                wait_timeout if has_ended or wait_timeout is None else min(wait_timeout, CUT_OFF_S)
-            )
+        with despite_lost_holds():
+            self._background.drain()
+            try:
+                has_ended = self._caller.rest(wait_timeout)
+                self._before_session_ends()
+            finally:  # also if this task is cancelled
+                self._background.stop()
+                self._caller.close(
+                    wait_timeout if has_ended or wait_timeout is None else min(wait_timeout, CUT_OFF_S)
+                )
         self._background.wait(CUT_OFF_S if wait_timeout is None else min(wait_timeout, CUT_OFF_S))
 
     def _before_session_ends(self) -> None:

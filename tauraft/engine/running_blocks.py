@@ -1,0 +1,65 @@
+"""Records which holds' ``with`` blocks enclose the running code, so that a lost block's calls can be refused (SAFETY 81).
+
+The record is a context variable, which a task inherits from the code that starts it. ``facade.tenure`` decides when a
+block's calls are refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Any, Final
+from weakref import ref
+
+from tauraft import errors
+
+# The references are weak, because a copy of the context can outlive a block by far.
+_enclosing: Final[ContextVar[tuple[ref[RunningBlock], ...]]] = ContextVar("tauraft_blocks", default=())
+
+
+class RunningBlock:
+    """One ``with`` block of the hold ``tenure``. It encloses the code that creates it, until any thread sets ``has_ended``.
+
+    ``error`` builds the error with which the hold's ``check()`` reports a loss.
+    """
+
+    __slots__ = ("__weakref__", "_error", "has_ended", "tenure")
+
+    def __init__(self, tenure: Any, error: Callable[[], errors.TauraftError] | None) -> None:
+        self.tenure = tenure
+        self.has_ended = False
+        self._error = error
+        _enclosing.set(tuple(map(ref, (*blocks_here(), self))))
+
+    def refusal(self) -> errors.TauraftError:
+        error = errors.LockLost("this `with` block has lost its hold") if self._error is None else self._error()
+        error.args = (f"{error}. Nothing was sent. Exit the block, and acquire it again",)
+        return error
+
+
+def blocks_here() -> Sequence[RunningBlock]:
+    """Return the blocks that enclose the calling code, outermost first."""
+    blocks = []
+    for reference in _enclosing.get():
+        block = reference()
+        if block is not None and not block.has_ended:
+            blocks.append(block)
+    return blocks
+
+
+class despite_lost_holds:  # named like a function, as contextlib's classes are
+    """A context manager whose body may call the cluster even if an enclosing ``with`` block has lost its hold.
+
+    A handle uses this to release or undo something. ``AsyncHold``, ``acquire_hold`` and ``wait_for`` already do.
+    """
+
+    __slots__ = ("_token",)
+
+    def __enter__(self) -> None:
+        self._token = _enclosing.set(()) if blocks_here() else None
+
+    def __exit__(self, *exc: object) -> None:
+        if self._token is not None:
+            with suppress(ValueError):  # the garbage collector closes an abandoned coroutine in another context
+                _enclosing.reset(self._token)

@@ -1,0 +1,184 @@
+"""Tests what a ``with`` block may still send after it has lost its hold (SAFETY 81)."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager, suppress
+
+import anyio
+import pytest
+
+from tauraft import errors
+from tauraft.commands import Ack, Put
+from tauraft.handle import despite_lost_holds
+from tauraft_plugins.fencing.fsm import HOLDERS
+from tests.async_tests import on_both_backends
+from tests.facade.concurrency import InThread
+from tests.facade.facades import awaited, blocking, end_session
+from tests.service.machine_replica import MachineHost
+
+
+@pytest.fixture
+def host():
+    return MachineHost(HOLDERS)
+
+
+@pytest.fixture
+def cluster(host):
+    with blocking(host) as cluster:
+        yield cluster
+
+
+def claim(cluster):
+    cluster.queue("q").put(b"", id="item")
+    return cluster.queue("q").claim()
+
+
+@contextmanager
+def partition(cluster):
+    with cluster.partitioner("p", 1) as worker, worker.next() as held:
+        yield held
+
+
+@contextmanager
+def several(cluster):
+    with cluster.lock_all(["w", "x"]) as holds:
+        yield holds["x"]
+
+
+def break_lock(host, cluster):
+    InThread(lambda: cluster.lock("x").break_("test")).value()
+
+
+def assert_is_refused(cluster, hold):
+    with pytest.raises((errors.LockLost, errors.StaleClaim)) as checked:
+        hold.check()
+    for send in (cluster.submit, cluster.submit_soon, cluster.transaction):
+        with pytest.raises(checked.type, match="Exit the block") as refused:
+            send(Put("k", b""))
+        assert vars(refused.value) == vars(checked.value)
+
+
+CASES = {
+    "expired lock": (lambda c: c.lock("x", ttl=1, renew=False), lambda host, cluster: None),
+    "broken lock": (lambda c: c.lock("x"), break_lock),
+    "broken hold": (lambda c: c.lock("x").acquire(), break_lock),
+    "one of several locks": (several, break_lock),
+    "permit": (lambda c: c.semaphore("s", 1), end_session),
+    "leadership": (lambda c: c.leadership("e"), end_session),
+    "lease": (lambda c: c.lease(60), end_session),
+    "claim": (claim, end_session),
+    "partition": (partition, end_session),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_lost_block_sends_nothing(host, cluster, case):
+    enter, lose = CASES[case]
+    checked = []
+    with pytest.raises((errors.LockLost, errors.StaleClaim)), enter(cluster) as hold:
+        lose(host, cluster)
+        assert hold.lost.wait(5)
+        assert_is_refused(cluster, hold)
+        checked.append(hold)
+    assert checked and cluster.kv.get("k") is None
+
+
+def test_the_outer_block_of_a_reentrant_lock_stays_lost(host, cluster):
+    lock = cluster.lock("x", reentrant="thread")
+    with lock as hold:
+        with pytest.raises(errors.LockLost), lock:
+            break_lock(host, cluster)
+        assert_is_refused(cluster, hold)
+    assert cluster.kv.get("k") is None
+
+
+@on_both_backends
+async def test_the_cleanup_and_the_tasks_of_an_async_block_are_refused(host):
+    refused = []
+
+    async def write():
+        with pytest.raises(errors.LockLost) as raised:
+            await cluster.kv.put("k", b"")
+        refused.append(raised)
+
+    async with awaited(host) as cluster:
+        with pytest.raises(errors.LockLost):
+            async with cluster.lock("x"):
+                try:
+                    end_session(host, cluster)
+                    await anyio.sleep(5)
+                finally:
+                    with anyio.CancelScope(shield=True):
+                        async with anyio.create_task_group() as tasks:
+                            tasks.start_soon(write)
+                            await write()
+        assert len(refused) == 2 and await cluster.kv.get("k") is None
+
+
+def test_a_lost_block_releases_its_other_holds(host, cluster):
+    with pytest.raises(errors.LockLost, match=r"stop the work$"), cluster.lock("x"):
+        other = cluster.lock("z").acquire()
+        with cluster.lock("y"), cluster.lease(60) as lease, partition(cluster), claim(cluster):
+            break_lock(host, cluster)
+        other.release()
+    assert not cluster.lock("y").locked() and not cluster.lock("z").locked()
+    assert lease.info() is None and cluster.queue("q").len() == 0
+    assert not cluster.partitioner("p", 1).info().workers
+
+
+def test_a_block_can_go_on_deliberately(host, cluster):
+    signalling = cluster.lock("x", on_loss="signal")
+    for key, enter in (("a", lambda: signalling), ("b", signalling.acquire)):
+        with pytest.raises(errors.LockLost), enter():
+            break_lock(host, cluster)
+            cluster.kv.put(key, b"")
+    with pytest.raises(errors.LockLost), cluster.lock("x") as hold:
+        break_lock(host, cluster)
+        with despite_lost_holds():
+            cluster.kv.put("c", b"")
+        assert_is_refused(cluster, hold)
+    assert all(cluster.kv.get(key) for key in "abc")
+
+
+def test_a_block_that_has_released_its_hold_is_not_lost(host, cluster):
+    with cluster.lock("x") as hold:
+        hold.release()
+        lost = cluster.session.lost
+        end_session(host, cluster)
+        assert lost.wait(5)
+        assert cluster.kv.put("k", b"")
+
+
+def test_a_block_can_save_its_work_during_a_handover_until_its_session_ends(host, cluster):
+    with pytest.raises(errors.LeadershipLost), cluster.leadership("e") as term:
+        InThread(term.resign).value()
+        assert term.lost.wait(5)
+        cluster.kv.put("saved", b"")
+        lost = cluster.session.lost
+        end_session(host, cluster)
+        assert lost.wait(5)
+        assert_is_refused(cluster, term)
+    assert cluster.kv.get("saved")
+
+
+def test_a_reassigned_partition_can_save_its_work(host, cluster):
+    with (
+        blocking(host) as other,
+        cluster.partitioner("p", 2) as worker,
+        worker.next() as one,
+        worker.next() as two,
+        other.partitioner("p", 2),
+    ):
+        assert two.lost.wait(5) or one.lost.is_set()
+        cluster.kv.put("saved", b"")
+    assert cluster.kv.get("saved")
+
+
+def test_an_interrupted_claim_can_still_finish_in_a_transaction(cluster):
+    with claim(cluster) as job:
+        cluster.queue("q").cancel("item", interrupt=True)
+        with suppress(errors.StaleClaim):
+            job.extend(30)
+        assert_is_refused(cluster, job)
+        cluster.transaction(Put("result", b""), Ack(job.token))
+    assert cluster.kv.get("result")
