@@ -253,17 +253,18 @@ class Server:
         token, refusal = None, ""
         try:
             if self._tasks is not None:
-                token = int(self._ask_for_task(number))
+                number, token = self._ask_for_task(number)
             else:
                 token = int(self._get(f"/?number={number}"))
         except Exception as error:
             refusal = f"{type(error).__name__}: {error}"
         return Answer(number, began_s, time.monotonic(), token, refusal)
 
-    def _ask_for_task(self, number: str) -> str:
-        """Send the task, and resend it after a timeout.
+    def _ask_for_task(self, number: str) -> tuple[str, int]:
+        """Send the task, and resend it after a timeout. Return the number of the copy that was answered, and its token.
 
-        The file system broker loses a message that is read while it is being written.
+        The file system broker loses a message that is read while it is being written. The message may also just be
+        late, so each copy has its own number, and with it its own queue item.
         """
         from celery.exceptions import TimeoutError as NotAnswered
 
@@ -276,8 +277,9 @@ class Server:
             except NotAnswered:
                 if time.monotonic() > give_up:
                     raise
+                number += "+"
             else:
-                return answer
+                return number, int(answer)
 
     def _get(self, path: str) -> str:
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=START_S)
