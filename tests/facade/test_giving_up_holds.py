@@ -8,7 +8,7 @@ from tauraft import errors
 from tauraft.commands import Ack, Put
 from tauraft_plugins.fencing.fsm import HOLDERS
 from tauraft_primitives.elections.messages import Transfer
-from tauraft_primitives.kv.messages import TransferLease
+from tauraft_primitives.kv.messages import PutIf, TransferLease
 from tauraft_primitives.locks.messages import Release
 from tauraft_primitives.once.messages import Finish
 from tauraft_primitives.queues.messages import Extend
@@ -146,7 +146,7 @@ def test_a_refusal_does_not_outweigh_an_unknown_outcome_and_the_block_still_rele
         with pytest.raises(errors.Unavailable):
             rig.delay(Release, lambda: rig.cluster.submit(release, timeout=0.05)).value()
         with pytest.raises(errors.CompareFailed):
-            rig.cluster.transaction(release, Put("k", b"", if_absent=True))
+            rig.cluster.transaction(release, PutIf("k", b"", if_absent=True))
         assert not passes(hold) and hold.remaining() <= 0
     assert not rig.cluster.lock("x").locked()
 

@@ -22,7 +22,16 @@ from weakref import WeakKeyDictionary
 
 from tauraft import errors
 from tauraft.fsm.holds import Grant
-from tauraft.handle import Acquisitions, Here, Holder, Recall, as_seconds, check_patience, never_collect
+from tauraft.handle import (
+    Acquisitions,
+    Here,
+    Holder,
+    Recall,
+    as_seconds,
+    check_patience,
+    despite_lost_holds,
+    never_collect,
+)
 from tauraft.holds.blocking import (
     Acquirable,
     Hold,
@@ -170,7 +179,8 @@ class Lock(Acquirable[Hold]):
         if token is None:
             return False
         try:
-            self._holder.submit(AwaitEnd(self.name, token), timeout=wait_timeout)
+            with despite_lost_holds():  # the caller may have broken its own lock
+                self._holder.submit(AwaitEnd(self.name, token), timeout=wait_timeout)
         except errors.WaitTimeout:
             raise errors.WaitTimeout(
                 f"the lock {self.name!r} was revoked, but its holder has not released it yet; the next waiter gets "

@@ -21,7 +21,16 @@ from weakref import WeakKeyDictionary
 
 from tauraft import errors
 from tauraft.fsm.holds import Grant
-from tauraft.handle import Acquisitions, AsyncHere, AsyncHolder, Recall, as_seconds, check_patience, never_collect
+from tauraft.handle import (
+    Acquisitions,
+    AsyncHere,
+    AsyncHolder,
+    Recall,
+    as_seconds,
+    check_patience,
+    despite_lost_holds,
+    never_collect,
+)
 from tauraft.holds import (
     AsyncAcquirable,
     AsyncHold,
@@ -169,7 +178,8 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
         if token is None:
             return False
         try:
-            await self._holder.submit(AwaitEnd(self.name, token), timeout=wait_timeout)
+            with despite_lost_holds():  # the caller may have broken its own lock
+                await self._holder.submit(AwaitEnd(self.name, token), timeout=wait_timeout)
         except errors.WaitTimeout:
             raise errors.WaitTimeout(
                 f"the lock {self.name!r} was revoked, but its holder has not released it yet; the next waiter gets "
