@@ -45,10 +45,31 @@ class EngineTenure(SignalState):
     """
 
     __slots__ = (
-        "__weakref__", "_awaited", "_awaits", "_blocks", "_caller", "_deadline_ns", "_declared", "_expected",
-        "_is_forfeited", "_life", "_renewal", "_renewals_in_flight", "_return_command", "_returned", "_session",
-        "_shortest_ttl_ns", "_ttl_change", "_ttl_ns", "has_ended", "looked_at_ns", "possible_ends", "recall",
-        "renew_at_ns", "was_given_up",
+        "__weakref__",
+        "_asked_until_ns",
+        "_awaited",
+        "_awaits",
+        "_blocks",
+        "_caller",
+        "_deadline_ns",
+        "_declared",
+        "_expected",
+        "_is_forfeited",
+        "_life",
+        "_renewal",
+        "_renewals_in_flight",
+        "_return_command",
+        "_returned",
+        "_session",
+        "_shortest_ttl_ns",
+        "_ttl_change",
+        "_ttl_ns",
+        "has_ended",
+        "looked_at_ns",
+        "possible_ends",
+        "recall",
+        "renew_at_ns",
+        "was_given_up",
     )  # fmt: skip
 
     def __init__(
@@ -77,10 +98,11 @@ class EngineTenure(SignalState):
         self.has_ended = False  # the hold was released
         self._is_forfeited = False  # the hold is lost, and the cluster will not wait for its block to end
         self._declared: tuple[bytes, ...] = ()  # this hold's payloads in ``HoldCommands``
-        # Only the engine writes the next five (SAFETY 80).
+        # Only the engine writes the next six (SAFETY 80).
         self.was_given_up = False  # a command that was sent before any loss has ended the hold
         self.possible_ends = 0  # the number of sent commands that may end the hold, or have ended it
         self._ttl_change: Command[Any] | None = None  # the command that set ``_ttl_ns``, which replaces ``_renewal``
+        self._asked_until_ns = 0  # the deadline which that command asks for
         self._renewals_in_flight = 0
         self._shortest_ttl_ns = 0  # of all renewals since the last time that none was in flight
         self._blocks: dict[RunningBlock, Work | None] = {}
@@ -123,6 +145,10 @@ class EngineTenure(SignalState):
 
     def restart(self, *, ttl: float | timedelta, started: float) -> None:
         assert self._ttl_ns is not None
+        if self._ttl_change is not None:
+            raise RuntimeError(
+                "this hold uses declare_renewal(), so declare this renewal too instead of calling restart()"
+            )
         self._ttl_ns = int(as_seconds(ttl) * 1e9)
         if not self.is_lost:
             self._deadline_ns = int(started * 1e9) + self._ttl_ns - margin_ns(self._ttl_ns)
@@ -178,6 +204,8 @@ class EngineTenure(SignalState):
         self._caller.expected[type(command)].pop(command, None)
 
     def lose(self, *, handover: bool = False) -> None:
+        if not handover:
+            self._is_forfeited = True
         # If the cluster object is closed, nothing is posted, but the hold is already lost.
         self._caller.post_if_open(self._lose, handover)
 
@@ -279,8 +307,9 @@ class EngineTenure(SignalState):
     @property
     def renewal(self) -> Command[Any]:
         """The command that renews this hold. Read it only after ``take_renewal`` has returned True."""
-        assert self._renewal is not None
-        return self._renewal if self._ttl_change is None else self._ttl_change
+        renewal = self._renewal if self._ttl_change is None else self._ttl_change
+        assert renewal is not None
+        return renewal
 
     @property
     def ttl_ns(self) -> int:
@@ -317,12 +346,13 @@ class EngineTenure(SignalState):
         # Write ``renew_at_ns`` before reading ``_renewal``. ``renew_by`` uses the opposite order, so if the two race,
         # at least one of them sees the other's write.
         self.renew_at_ns = NEVER
-        return self._renewal is not None
+        return self._renewal is not None or self._deadline_ns < self._asked_until_ns
 
     def change_ttl(self, command: Command[Any], ttl_ns: int, now_ns: int) -> None:
         """Record that ``command``, which sets the TTL to ``ttl_ns``, is about to be sent."""
         self._ttl_change, self._ttl_ns = command, ttl_ns
-        self._deadline_ns = min(self._deadline_ns, now_ns + ttl_ns - margin_ns(ttl_ns))
+        self._asked_until_ns = now_ns + ttl_ns - margin_ns(ttl_ns)
+        self._deadline_ns = min(self._deadline_ns, self._asked_until_ns)
         self.renew_at_ns = min(self.renew_at_ns, now_ns + ttl_ns // 3)
         self.renewal_begins(ttl_ns)
         self.reschedule()

@@ -106,7 +106,7 @@ class Tenure(Protocol):
         """Mark the hold as lost now, even before its deadline, so that the code that relies on it stops.
 
         Pass ``handover=True`` if the cluster keeps the hold for this process until it is released. The hold's ``with``
-        block can then still call the cluster.
+        block can then still call the cluster. After ``end()``, this method only stops the calls of a running block.
         """
 
     def lose_when(self, command: Command[Any], *, handover: bool = False) -> None:

@@ -25,8 +25,8 @@ A handle that is built from these helpers behaves as follows:
 - If the hold is lost before its block begins, the block raises ``LockLost``, and its body does not run.
 - If the session is lost during a block, ``hold.lost`` is set before anybody else is granted the hold, and the block
   raises ``LockLost``. If the body runs in an event loop, it is also cancelled, unless ``on_loss`` is ``"signal"``.
-- A block that has lost its hold can no longer call the cluster, except to release holds, unless ``on_loss`` is
-  ``"signal"``.
+- A block that has lost its hold can no longer call the cluster, except to release holds. The handle's own block
+  can if ``on_loss`` is ``"signal"``.
 - If the cluster object is closed, running blocks get 5 seconds by default to finish before the session ends.
 
 The bundled locks and semaphores show how to add these features:
@@ -370,7 +370,9 @@ class Hold:
     def verify(self) -> None:
         """Ask the cluster whether the hold is still in force, and raise ``LockLost`` if it is not."""
         self.check()
-        if not self._holder.query(self._holds):
+        with despite_lost_holds():
+            is_held = self._holder.query(self._holds)
+        if not is_held:
             raise self._lost()
 
     def reenter(self) -> bool:
@@ -574,6 +576,7 @@ class HoldBlock(With, Generic[H]):
             for hold in self._parts(self._left_here().held):
                 if not hold._is_released and hold._depth == 1:
                     hold._drop()
+                    hold._tenure.block_ended()
             raise
         finally:
             entered = self._left_here()

@@ -17,6 +17,7 @@ import trio
 from tauraft import errors
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.facade.primitives import AsyncPrimitives
+from tauraft.handle import despite_lost_holds
 from tauraft.testing import MemoryCluster
 from tauraft_plugins.fencing.fsm import Fencing
 from tauraft_plugins.kv.fsm import KeyValue
@@ -290,7 +291,8 @@ def test_a_lock_is_held_through_acquire_a_decorator_or_a_with_block(cluster: Pri
 def test_a_broken_lock_raises_lock_lost_from_verify_and_on_block_exit(cluster: Primitives) -> None:
     with pytest.raises(errors.LockLost), cluster.lock("x") as hold:
         assert cluster.lock("x").break_("stuck") is True
-        assert cluster.lock("x").break_("stuck") is False
+        with despite_lost_holds():
+            assert cluster.lock("x").break_("stuck") is False
         with pytest.raises(errors.LockLost):
             hold.verify()
 

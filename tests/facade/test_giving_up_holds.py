@@ -185,3 +185,22 @@ def test_ended_holds_leave_no_commands_behind(rig):
     with rig.cluster.lock("x"), rig.cluster.lease(60), rig.claim() as job:
         job.extend(30)
     assert vars(rig.cluster._caller.life.commands) == {"holds": {}, "renewals": {}}
+
+
+def test_an_unanswered_transfer_of_a_lease_stops_its_block_and_is_repeated(rig, monkeypatch):
+    monkeypatch.setattr(TransferLease, "waits", False, raising=False)
+    with rig.cluster.lease(60) as lease:
+        with monkeypatch.context() as impatient, pytest.raises(errors.Unavailable):
+            impatient.setattr(rig.cluster._caller, "_plain_ns", 50_000_000)
+            rig.delay(TransferLease, lambda: lease.transfer(rig.other.session.id)).value()
+        with pytest.raises(errors.LockLost):
+            rig.cluster.kv.put("k", b"")
+    assert lease.info().session == rig.other.session.id
+
+
+@pytest.mark.slow
+def test_an_extension_lasts_although_a_shorter_one_is_unanswered(rig):
+    job = rig.claim()
+    rig.delay(Extend, lambda: job.extend(3))
+    job.extend(300)
+    assert not job.lost.wait(3.5)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from unittest.mock import Mock
 
 import anyio
 import pytest
 
 from tauraft import errors
 from tauraft.commands import Ack, Put
-from tauraft.handle import despite_lost_holds
+from tauraft.handle import LossGuard, despite_lost_holds
 from tauraft_plugins.fencing.fsm import HOLDERS
 from tests.async_tests import on_both_backends
 from tests.facade.concurrency import InThread
@@ -182,3 +183,24 @@ def test_an_interrupted_claim_can_still_finish_in_a_transaction(cluster):
         assert_is_refused(cluster, job)
         cluster.transaction(Put("result", b""), Ack(job.token))
     assert cluster.kv.get("result")
+
+
+def test_a_block_is_lost_when_its_partitioner_leaves(cluster):
+    with ExitStack() as joined, joined.enter_context(cluster.partitioner("p", 1)).next() as held:
+        joined.close()
+        assert_is_refused(cluster, held)
+
+
+def test_a_block_is_lost_when_its_acknowledgement_is_refused(cluster):
+    with claim(cluster) as job:
+        cluster.queue("q").delete()
+        with pytest.raises(errors.StaleClaim):
+            job.ack()
+        assert_is_refused(cluster, job)
+
+
+def test_calls_work_again_if_the_exit_of_a_lost_block_is_interrupted(host, cluster, monkeypatch):
+    monkeypatch.setattr(LossGuard, "__exit__", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt), cluster.lock("x") as hold:
+        break_lock(host, cluster)
+    assert hold.lost.is_set() and cluster.kv.put("k", b"")

@@ -345,7 +345,8 @@ class CyclicBarrier:
 
     def abort(self) -> None:
         """Break the barrier, so that current and future waiters get ``BrokenBarrier`` until ``reset``."""
-        self._holder.submit(Abort(self.name, self._parties, self._on_loss))
+        with despite_lost_holds():
+            self._holder.submit(Abort(self.name, self._parties, self._on_loss))
 
     def info(self) -> BarrierInfo:
         """Return the number of parties, how many are waiting, and whether the barrier is broken."""

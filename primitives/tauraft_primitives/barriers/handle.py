@@ -344,7 +344,8 @@ class AsyncCyclicBarrier:
 
     async def abort(self) -> None:
         """Break the barrier, so that current and future waiters get ``BrokenBarrier`` until ``reset``."""
-        await self._holder.submit(Abort(self.name, self._parties, self._on_loss))
+        with despite_lost_holds():
+            await self._holder.submit(Abort(self.name, self._parties, self._on_loss))
 
     async def info(self) -> BarrierInfo:
         """Return the number of parties, how many are waiting, and whether the barrier is broken."""

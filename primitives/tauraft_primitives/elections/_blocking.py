@@ -127,6 +127,7 @@ class Term(Hold):
         except BaseException:
             # The caller was interrupted or got no answer. Stop leading, and let the engine retry the transfer.
             self._end()
+            self._tenure.lose()
             for rest in (command, self._release):
                 with despite_lost_holds():
                     self._holder.submit_soon(rest)

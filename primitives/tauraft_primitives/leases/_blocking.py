@@ -81,7 +81,7 @@ class Lease:
         return self._holder.query(DescribeLease(self.id))
 
     def remaining(self) -> float:
-        """Return the seconds left until this process must treat the lease as lost. At 0 or less, it is lost."""
+        """Return the seconds left until this process must treat the lease as lost. At 0 or less, ``check`` raises."""
         return self._tenure.remaining()
 
     def check(self) -> None:
@@ -99,6 +99,7 @@ class Lease:
         try:
             self._holder.submit(RenewLease(self.id, self.token))
         except errors.NotHolder:
+            self._tenure.lose()
             raise self._lost() from None
         self._tenure.restart(ttl=self.ttl, started=started)
         self.check()
@@ -117,7 +118,15 @@ class Lease:
         command = TransferLease(self.id, self.token, session)
         self._tenure.declare_end(command)
         with despite_lost_holds():
-            self._holder.submit(command)
+            try:
+                self._holder.submit(command)
+            except BaseException as error:
+                if getattr(error, "outcome", None) != "not-applied":
+                    # The caller was interrupted or got no answer. Give up the lease, and let the engine retry.
+                    self._end()
+                    self._tenure.lose()
+                    self._holder.submit_soon(command)
+                raise
         self._end()
 
     def revoke(self) -> None:

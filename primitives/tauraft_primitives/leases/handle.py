@@ -80,7 +80,7 @@ class AsyncLease:
         return await self._holder.query(DescribeLease(self.id))
 
     def remaining(self) -> float:
-        """Return the seconds left until this process must treat the lease as lost. At 0 or less, it is lost."""
+        """Return the seconds left until this process must treat the lease as lost. At 0 or less, ``check`` raises."""
         return self._tenure.remaining()
 
     def check(self) -> None:
@@ -98,6 +98,7 @@ class AsyncLease:
         try:
             await self._holder.submit(RenewLease(self.id, self.token))
         except errors.NotHolder:
+            self._tenure.lose()
             raise self._lost() from None
         self._tenure.restart(ttl=self.ttl, started=started)
         self.check()
@@ -116,7 +117,15 @@ class AsyncLease:
         command = TransferLease(self.id, self.token, session)
         self._tenure.declare_end(command)
         with despite_lost_holds():
-            await self._holder.submit(command)
+            try:
+                await self._holder.submit(command)
+            except BaseException as error:
+                if getattr(error, "outcome", None) != "not-applied":
+                    # The caller was interrupted or got no answer. Give up the lease, and let the engine retry.
+                    self._end()
+                    self._tenure.lose()
+                    self._holder.submit_soon(command)
+                raise
         self._end()
 
     async def revoke(self) -> None:

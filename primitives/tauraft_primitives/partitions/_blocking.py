@@ -106,6 +106,7 @@ class Partition(Hold):
         except BaseException:  # interrupted while leaving
             if not self._is_released:
                 self._drop()
+                self._tenure.block_ended()
             raise
 
     def _leave(
@@ -205,6 +206,7 @@ class Partitioner:
             self._place.clear()
             for partition in list(self._held):
                 partition._end()
+                partition._tenure.lose()  # its block may still be running
             with despite_lost_holds():
                 self._holder.submit(LeaveWorkers(self.name, self._worker))
             self._worker = 0

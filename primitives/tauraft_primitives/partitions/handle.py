@@ -105,6 +105,7 @@ class AsyncPartition(AsyncHold):
         except BaseException:  # interrupted while leaving
             if not self._is_released:
                 self._drop()
+                self._tenure.block_ended()
             raise
 
     async def _leave(
@@ -204,6 +205,7 @@ class AsyncPartitioner:
             self._place.clear()
             for partition in list(self._held):
                 partition._end()
+                partition._tenure.lose()  # its block may still be running
             with despite_lost_holds():
                 await self._holder.submit(LeaveWorkers(self.name, self._worker))
             self._worker = 0

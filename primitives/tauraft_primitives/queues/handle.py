@@ -267,6 +267,9 @@ class AsyncClaim:
             # If the cluster does not support snoozing, the claim stays open for ``ack`` or ``nack``.
             self._is_over = not may_be_unsupported
             raise
+        except errors.StaleClaim:
+            self._tenure.lose()
+            raise
         except errors.Refused:
             raise
         except BaseException:
