@@ -4,6 +4,7 @@ It writes these files to ``tests/released/COMMIT``:
 
 - ``programs.tar.gz`` has the release's documentation and examples, and the tests that run them.
 - ``surface.txt`` lists the release's public interface (see ``tools/surface.py``).
+- ``messages.txt`` lists the messages and fields that it can decode (see ``tests/released/messages.py``).
 - ``openapi.json.gz`` is the OpenAPI description of its JSON API, if it has one.
 - ``entries.gz`` has a log, and the meaning of its entries (see ``tests/released/entries.py``).
 
@@ -52,7 +53,7 @@ json.dump(describe(endpoints_of((), sys.exit)), sys.stdout)
 
 
 def keep(commit: str) -> Path:
-    """Write the files and return their folder. For a release that is already recorded, the log is left as it is."""
+    """Write the files and return their folder. A release that is already recorded keeps its log and messages."""
     short = _git("rev-parse", "--short=7", f"{commit}^{{commit}}").decode().strip()
     place = RELEASED / short
     is_new = not (place / "surface.txt").exists()
@@ -77,6 +78,8 @@ def keep(commit: str) -> Path:
             description = subprocess.check_output([sys.executable, "-P", "-c", DESCRIBE], env=path, cwd=tree)
             (place / "openapi.json.gz").write_bytes(gzip.compress(description, mtime=0))
         if is_new:
+            messages = subprocess.check_output([sys.executable, "-P", RELEASED / "messages.py"], env=path, cwd=tree)
+            (place / "messages.txt").write_bytes(messages)
             record = [sys.executable, "-P", RELEASED / "entries.py", place / "entries.gz"]
             subprocess.run(record, env=path, cwd=tree, check=True)
     (place / "surface.txt").write_bytes(surface.stdout)

@@ -131,9 +131,11 @@ class Message(Generic[R_co]):
     # True if the command only waits for news about what its session holds, and is never granted anything. A session
     # that waits only for such commands still counts as idle (docs/internals/idle.md).
     only_listens: ClassVar[bool] = False
-    # These two are private, because the messages of existing plugins may have fields with the options' names.
+    # These three are private, because the messages of existing plugins may have fields with the options' names.
     _touches: ClassVar[Callable[[Any], Iterable[Touched]] | None] = None
     _only_reads: ClassVar[bool] = False
+    # The option ``level``, for tauraft's own messages: the lowest cluster level whose log may contain the message.
+    _cluster_level: ClassVar[int] = 1
 
     def __init_subclass__(
         cls,
@@ -147,6 +149,7 @@ class Message(Generic[R_co]):
         only_listens: bool = False,
         touches: Touches | None = None,
         only_reads: bool = False,
+        level: int = 1,
     ) -> None:
         super().__init_subclass__()
         # dataclass(slots=True) creates the class twice, the second time without these keywords.
@@ -154,7 +157,7 @@ class Message(Generic[R_co]):
             note_module(fsm, cls.__module__)
             cls.fsm, cls.tag = fsm, tag or cls.__name__
             cls.by_timer, cls.by_operator, cls.declares = by_timer, by_operator, declares
-            cls.takes_work, cls.only_listens = takes_work, only_listens
+            cls.takes_work, cls.only_listens, cls._cluster_level = takes_work, only_listens, level
             cls._touches, cls._only_reads = None if touches is None else reader_of(cls, touches), only_reads
         elif touches is not None or only_reads:
             raise TypeError(f"{cls.__name__} has touches= or only_reads=, which need fsm= in the same class statement")

@@ -45,7 +45,6 @@ LIMITS_UPDATES: Final = 4  # small updates may use only a quarter of the quota's
 HOLDS_OFF: Final = 4  # a restored cluster defers the commands that take holds (``hold_off``)
 NOTES_ABSENCES: Final = 4  # the command ``NoteAbsence``
 MIGRATES: Final = 4  # an upgrade converts rows in portions, and is refused if it would lose work in flight
-REVOKES_SESSIONS: Final = 4  # the command ``RevokeSession``
 SHARES_BY_NAME: Final = 4  # detached sessions, request ids and their answers are limited for each caller's name
 SHOWS_SESSION_LABELS: Final = 4  # a gateway's caller is shown under its session's label (``session_labels``)
 KEEPS_PLACES: Final = 4  # a detached session keeps its place in line from one wait to the next (``places``)

@@ -138,13 +138,8 @@ class Registry:
         }
 
     def message_levels(self) -> dict[tuple[str, str], int]:
-        """Return the cluster level at which a bundled plugin gained a message, by (FSM name, message tag)."""
-        return {
-            (fsm.fsm_name, tag): level
-            for fsm in self._fsms.values()
-            for tag, level in _additions(fsm).items()
-            if tag in fsm.tags
-        }
+        """Return the level of each message that declares a cluster level, by (FSM name, message tag)."""
+        return {name: kind._cluster_level for name, kind in self._messages.items() if _is_added(kind)}
 
     def check_parts(self, message: Message[Any]) -> Iterator[tuple[bytes, Message[Any]]]:
         """Yield (encoded bytes, decoded message) for each message nested in ``message``, such as a transaction's parts.
@@ -370,8 +365,13 @@ def _check_constructor(fsm: type[FSM]) -> None:
         )
 
 
-def _additions(fsm: type[FSM]) -> Mapping[str, int]:
-    """Return the tables and message tags that a bundled plugin gained at a cluster level, each with that level."""
+def _is_added(kind: type[Message[Any]]) -> bool:
+    """Return whether tauraft gained this message at a cluster level. Other plugins have versions instead."""
+    return kind._cluster_level > levels.OLDEST and kind.fsm.startswith("tauraft.")
+
+
+def _added_tables(fsm: type[FSM]) -> Mapping[str, int]:
+    """Return the tables that a bundled plugin gained at a cluster level, each with that level."""
     return getattr(fsm, "added_at_level", {}) if fsm.fsm_name.startswith("tauraft.") else {}
 
 
@@ -391,7 +391,7 @@ def _digest_of(story: list[object]) -> bytes:
 
 def _declarations(fsm: type[FSM]) -> tuple[list[object], dict[str, str]]:
     """Return the lines that make up the digest of an FSM, and a name for each line that an author may have added."""
-    added = _additions(fsm)
+    added = _added_tables(fsm)
     story: list[object] = [DIGEST_FORM, fsm.fsm_name, fsm.version]
     tables = {
         f"{name}: {shape(key)} -> {shape(row)}": f"the table {name}"
@@ -408,7 +408,7 @@ def _declarations(fsm: type[FSM]) -> tuple[list[object], dict[str, str]]:
         if issubclass(kind, Command)
         else (f"{kind.tag} -> ", f"the query {kind.tag}")
         for kind in fsm.messages()
-        if kind.tag not in added
+        if not _is_added(kind)
     )
     story += [*tables, *(line for line, _ in messages), f"teardown {fsm.teardown}"]
     if issubclass(fsm, IssuesTokens) and not fsm.fsm_name.startswith("tauraft."):

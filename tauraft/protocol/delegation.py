@@ -30,7 +30,7 @@ _REVOKES_TOKENS: Final = {"tauraft_level": 4}
 
 
 @dataclass(frozen=True, slots=True)
-class RunFor(Command[bytes], fsm=SYSTEM, touches=(), only_reads=True):
+class RunFor(Command[bytes], fsm=SYSTEM, level=3, touches=(), only_reads=True):
     """Runs a command that a gateway, such as the HTTP server, has received from one of its callers.
 
     ``commands`` holds exactly one encoded command, whose encoded answer is returned unchanged. ``session`` and
@@ -49,7 +49,7 @@ class RunFor(Command[bytes], fsm=SYSTEM, touches=(), only_reads=True):
 
 
 @dataclass(frozen=True, slots=True)
-class OpenFor(Command[int], fsm=SYSTEM, touches=()):
+class OpenFor(Command[int], fsm=SYSTEM, level=3, touches=()):
     """Opens a session for a gateway's caller, and returns its id. Repeating the command renews the session.
 
     ``secret_hash`` is normally the hash of the session's secret.
@@ -68,7 +68,7 @@ class OpenFor(Command[int], fsm=SYSTEM, touches=()):
 
 
 @dataclass(frozen=True, slots=True)
-class KeepAliveFor(Command[int], fsm=SYSTEM, touches=()):
+class KeepAliveFor(Command[int], fsm=SYSTEM, level=3, touches=()):
     """Renews a detached session, and returns its ttl in nanoseconds."""
 
     peer_id: str
@@ -79,7 +79,7 @@ class KeepAliveFor(Command[int], fsm=SYSTEM, touches=()):
 
 
 @dataclass(frozen=True, slots=True)
-class CloseFor(Command[None], fsm=SYSTEM, touches=()):
+class CloseFor(Command[None], fsm=SYSTEM, level=3, touches=()):
     """Ends a detached session."""
 
     peer_id: str
@@ -90,7 +90,7 @@ class CloseFor(Command[None], fsm=SYSTEM, touches=()):
 
 
 @dataclass(frozen=True, slots=True)
-class AskFor(Query[bytes], fsm=SYSTEM, touches=()):
+class AskFor(Query[bytes], fsm=SYSTEM, level=3, touches=()):
     """Runs a query on behalf of a gateway's caller, and returns the encoded answer unchanged.
 
     ``queries`` holds exactly one encoded query. It is a tuple because the fields in ``encoded_parts`` must be
@@ -105,7 +105,7 @@ class AskFor(Query[bytes], fsm=SYSTEM, touches=()):
 
 
 @dataclass(frozen=True, slots=True)
-class AuthorizeFor(Query[None], fsm=SYSTEM):
+class AuthorizeFor(Query[None], fsm=SYSTEM, level=3):
     """Checks that a gateway's caller may perform ``action``.
 
     The query changes nothing. It fails with ``Refused`` if the caller lacks permission.
@@ -121,7 +121,7 @@ class AuthorizeFor(Query[None], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
-class CheckToken(Query[bool], fsm=SYSTEM):
+class CheckToken(Query[bool], fsm=SYSTEM, level=4):
     """Fails with ``Refused`` if the caller's API token is revoked, or if the caller may no longer send commands.
 
     The answer says whether the cluster's level allows revocations, and therefore the ``token_id`` of other messages.
@@ -133,7 +133,7 @@ class CheckToken(Query[bool], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
-class Attempt(Command[None], fsm=SYSTEM):
+class Attempt(Command[None], fsm=SYSTEM, level=3):
     """A record of how to cancel a ``RunFor`` command. It is stored in the gateway's session, and is never sent.
 
     ``session`` is the caller's own session, and ``sequence`` is the number of the caller's command in that session.
@@ -151,7 +151,7 @@ class Attempt(Command[None], fsm=SYSTEM):
     granted: bytes
     revision: int
     request: bytes
-    line: bytes = b""
+    line: bytes = field(default=b"", metadata={"tauraft_level": 4})
 
 
 DelegatedCommand = RunFor | OpenFor | KeepAliveFor | CloseFor

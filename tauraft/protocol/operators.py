@@ -43,7 +43,7 @@ class SessionsPage:
 
 
 @dataclass(frozen=True, slots=True)
-class ListSessions(Query[SessionsPage], fsm=SYSTEM, by_operator=True):
+class ListSessions(Query[SessionsPage], fsm=SYSTEM, level=4, by_operator=True):
     """Returns up to ``limit`` sessions whose ids are greater than ``after``, oldest first."""
 
     after: int
@@ -51,7 +51,7 @@ class ListSessions(Query[SessionsPage], fsm=SYSTEM, by_operator=True):
 
 
 @dataclass(frozen=True, slots=True)
-class RevokeSession(Command[SessionInfo | None], fsm=SYSTEM, by_operator=True):
+class RevokeSession(Command[SessionInfo | None], fsm=SYSTEM, level=4, by_operator=True):
     """Revokes a session, which then ends at its current deadline. The answer is None if the session does not exist.
 
     The command is idempotent. It requires cluster level 4, and cannot be part of a transaction.

@@ -7,6 +7,7 @@ recognizes its own proposal by the content.
 
 from __future__ import annotations
 
+from dataclasses import field
 from typing import ClassVar, Final
 
 from tauraft.addresses import Contacts
@@ -47,7 +48,7 @@ class KeepAlive(Command[None], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
-class Rest(Command[None], fsm=SYSTEM):
+class Rest(Command[None], fsm=SYSTEM, level=3):
     """Renews idle sessions, and lets the member ``peer_id`` answer their later keepalives without writing to the log.
 
     Only tauraft 0.4.0 proposes this command, for sessions that hold no locks or other resources. Each session is given
@@ -61,7 +62,7 @@ class Rest(Command[None], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
-class EndRest(Command[None], fsm=SYSTEM):
+class EndRest(Command[None], fsm=SYSTEM, level=3):
     """Makes the listed idle sessions expire normally again, one TTL after their last keepalive.
 
     After a ``Rest`` command, a member answers a session's keepalives without writing to the log. ``EndRest`` ends that
@@ -104,14 +105,14 @@ class Withdraw(Command[None], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
-class Deferred(Command[None], fsm=SYSTEM):
+class Deferred(Command[None], fsm=SYSTEM, level=4):
     """Wraps the encoded ``command`` in its session's ticket until a hold-off ends (``machine.hold_off``). It never runs."""
 
     command: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class RunDeferred(Command[None], fsm=SYSTEM):
+class RunDeferred(Command[None], fsm=SYSTEM, level=4):
     """Runs a command that was deferred during a hold-off. Only a timer sends it, from cluster level 4 on."""
 
     session: int
@@ -147,10 +148,10 @@ class Activate(Command[None], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
-class Describe(Command[None], fsm=SYSTEM):
+class Describe(Command[None], fsm=SYSTEM, level=3):
     """Stores the schema of a plugin's active version, or adds new fields and enum members to the stored schema.
 
-    This requires cluster level 3. See ``machine.plugin_schemas``.
+    See ``machine.plugin_schemas``.
     """
 
     fsm_name: str
@@ -182,8 +183,8 @@ class Resume(Command[None], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
-class Retire(Command[None], fsm=SYSTEM):
-    """Removes the plugin ``fsm_name`` with its rows, timers and waiting commands. Needs cluster level 2."""
+class Retire(Command[None], fsm=SYSTEM, level=2):
+    """Removes the plugin ``fsm_name`` with its rows, timers and waiting commands."""
 
     fsm_name: str
 
@@ -223,7 +224,7 @@ class Keep(Command[None], fsm=SYSTEM):
     number: int
     cluster_id: bytes
     floor: int
-    raises_ids: bool = False
+    raises_ids: bool = field(default=False, metadata={"tauraft_level": 3})
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,12 +258,12 @@ class Announce(Command[None], fsm=SYSTEM):
     disk: str  # the device under its data directory: a failure domain (SAFETY 8)
     supported: tuple[tuple[str, int, bytes], ...]  # FSM name, version, and digest of the FSM's declarations
     fields: bytes | None = None  # the message fields that it can decode (``Registry.fields``), or None if not reported
-    label: str = ""  # the label that the program set; needs level 2
+    label: str = field(default="", metadata={"tauraft_level": 2})  # the label that the program set
 
 
 @dataclass(frozen=True, slots=True)
-class ForgetMember(Command[None], fsm=SYSTEM):
-    """Deletes the stored addresses, plugin versions and memory size of a former member. Requires cluster level 3.
+class ForgetMember(Command[None], fsm=SYSTEM, level=3):
+    """Deletes the stored addresses, plugin versions and memory size of a former member.
 
     If that peer joins again, it notices that its rows are missing, and sends ``Announce`` and ``ReportMemory`` again.
     """
@@ -271,8 +272,8 @@ class ForgetMember(Command[None], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
-class NoteAbsence(Command[None], fsm=SYSTEM):
-    """Records that a member is dead from now on or, if ``is_over``, that it has returned. Requires cluster level 4."""
+class NoteAbsence(Command[None], fsm=SYSTEM, level=4):
+    """Records that a member is dead from now on or, if ``is_over``, that it has returned."""
 
     peer_id: str
     incarnation: int
@@ -303,32 +304,28 @@ class UseToken(Command[None], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
-class SetQuota(Command[None], fsm=SYSTEM):
-    """Sets the size limit of the state at an operator's request. 0 means no limit.
-
-    Requires cluster level 3 (the feature level that all members support; see ``machine.levels``).
-    """
+class SetQuota(Command[None], fsm=SYSTEM, level=3):
+    """Sets the size limit of the state at an operator's request. 0 means no limit."""
 
     size_bytes: int
     is_automatic: bool  # if true, the leader adapts the quota to the members' memory
 
 
 @dataclass(frozen=True, slots=True)
-class AdaptQuota(Command[None], fsm=SYSTEM):
+class AdaptQuota(Command[None], fsm=SYSTEM, level=3):
     """Adapts the quota (the size limit of the state) to the members' memory.
 
     It also recomputes how far the state may exceed the quota so that locks keep working.
 
-    The leader proposes this command automatically. It never overrides a quota that an operator has set. It requires
-    cluster level 3.
+    The leader proposes this command automatically. It never overrides a quota that an operator has set.
     """
 
     size_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
-class EvictHistory(Command[None], fsm=SYSTEM):
-    """Evicts one batch of a plugin's oldest history, until its rows take ``target_bytes``. Requires cluster level 4."""
+class EvictHistory(Command[None], fsm=SYSTEM, level=4):
+    """Evicts one batch of a plugin's oldest history, until its rows take ``target_bytes``."""
 
     fsm_name: str
     target_bytes: int
@@ -336,8 +333,8 @@ class EvictHistory(Command[None], fsm=SYSTEM):
 
 
 @dataclass(frozen=True, slots=True)
-class ReportMemory(Command[None], fsm=SYSTEM):
-    """Records a member's memory limit and how many namespaces share it. Requires cluster level 3."""
+class ReportMemory(Command[None], fsm=SYSTEM, level=3):
+    """Records a member's memory limit and how many namespaces share it."""
 
     peer_id: str
     limit_bytes: int
@@ -386,5 +383,4 @@ UNATTENDED = (
     EvictHistory,
     ReportMemory,
 )
-SINCE_LEVEL_4 = (ListSessions, RevokeSession, EvictHistory, Deferred, RunDeferred)  # older members cannot decode these
 MESSAGES = (*UNATTENDED, ListSessions, RevokeSession, Barrier, Transaction, Deferred, RunDeferred)

@@ -24,6 +24,7 @@ def repository(tmp_path: Path) -> Path:
         "pyproject.toml": '[project]\nname = "tiny"\nentry-points = {}\n',
         "tools/release.py": (ROOT / "tools/release.py").read_text(encoding="utf-8"),
         "tools/surface.py": "print('name tiny')",
+        "tests/released/messages.py": "",
         "tests/released/entries.py": "import sys; open(sys.argv[1], 'w').close()",
     }
     for name, text in files.items():
@@ -56,7 +57,8 @@ def test_a_commit_that_passes_the_soak_is_recorded_although_a_later_one_fails(re
     done = record(repository, release)
     assert done.returncode == 0, done.stderr
     assert f"soaked {release}" in done.stdout
-    assert set(os.listdir(repository / "tests/released" / release)) == {"entries.gz", "programs.tar.gz", "surface.txt"}
+    recorded = set(os.listdir(repository / "tests/released" / release))
+    assert recorded == {"entries.gz", "messages.txt", "programs.tar.gz", "surface.txt"}
 
 
 @pytest.mark.parametrize(
@@ -72,7 +74,7 @@ def test_nothing_is_written_for_a_commit_that_does_not_pass_the_soak(
     done = record(repository, release, **variables)
     assert done.returncode == 1
     assert "a release must pass `make soak`" in done.stderr
-    assert os.listdir(repository / "tests/released") == ["entries.py"]
+    assert set(os.listdir(repository / "tests/released")) == {"entries.py", "messages.py"}
 
 
 def test_a_recorded_release_is_recorded_again_without_a_soak(repository: Path) -> None:

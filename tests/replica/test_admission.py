@@ -8,7 +8,7 @@ from tauraft.core.messages import EntryKind, Heartbeat
 from tauraft.errors import InvalidCommand
 from tauraft.fsm.payloads import encode_message
 from tauraft.machine.batch import Item, pack_item
-from tauraft.protocol.system import Barrier, KeepAlive, Transaction
+from tauraft.protocol.system import Barrier, KeepAlive, NoteAbsence, Retire, SetQuota, Transaction
 from tauraft.replica import wire
 from tauraft_primitives.kv.messages import Put
 from tauraft_primitives.queues.messages import Enqueue
@@ -50,6 +50,19 @@ def test_a_field_of_a_later_level_stays_out_of_the_log_so_that_a_rollback_remain
     leader.admission.admit(Item(5, 1, 0, 0, encode_message(Enqueue("q", b""))))
     with pytest.raises(InvalidCommand, match="uses the field more"):
         leader.admission.admit(Item(5, 2, 0, 0, encode_message(Enqueue("q", b"", more=(b"",)))))
+
+
+def test_a_message_of_a_later_level_stays_out_of_the_log_however_it_is_sent() -> None:
+    cluster = Cluster("abc")
+    cluster.nodes["c"].max_level = 2
+    leader = cluster.start().elect("a")
+    cluster.tick(5)
+    leader.admission.admit(Item(0, 0, 0, 0, encode_message(Retire("acme.counter"))))
+    for message, level in ((SetQuota(0, False), 3), (NoteAbsence("b", 1, False), 4)):
+        payload = encode_message(message)
+        for session, sent in ((0, payload), (5, payload), (5, encode_message(Transaction((payload,))))):
+            with pytest.raises(InvalidCommand, match=f"{message.tag} needs cluster level {level}"):
+                leader.admission.admit(Item(session, 1, 0, 0, sent))
 
 
 def test_a_reelected_leader_continues_from_the_last_timestamp_in_its_log() -> None:

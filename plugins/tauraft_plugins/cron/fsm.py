@@ -32,28 +32,12 @@ from tauraft.fsm.holds import IssuesTokens
 from tauraft.types import Sample
 from tauraft_plugins.cron.reports import Reports
 from tauraft_plugins.cron.serving import Serving
-from tauraft_primitives.cron.messages import (
-    CRON,
-    AwaitCancel,
-    AwaitFailure,
-    Begin,
-    Cancel,
-    FindJobs,
-    Put,
-    Reported,
-    StillWaits,
-    Stopped,
-    Subscribe,
-    Supervise,
-)
+from tauraft_primitives.cron.messages import CRON
 
 _TABLES_OF_LEVEL_4: Final = (
     "schedules", "functions", "zones", "backlog", "backlog_of", "load", "retiring", "outputs", "health", "failing",
     "cancelled", "cancel_listeners", "watched", "subscribers", "subscriptions", "failure_listeners", "notices",
     "unreported", "origins",
-)  # fmt: skip
-_MESSAGES_OF_LEVEL_4: Final = (
-    Put, Begin, Supervise, Cancel, AwaitCancel, Stopped, Subscribe, AwaitFailure, Reported, StillWaits, FindJobs
 )  # fmt: skip
 
 
@@ -62,10 +46,8 @@ class Cron(IssuesTokens, KeepsHistory, Serving, Reports, FSM, name=CRON, version
     sql_views: ClassVar[Mapping[str, str]] = {
         "cron_ticks": "SELECT key_0 AS job, key_1 AS scheduled_at, state FROM tauraft_cron_ticks"
     }
-    # The digest leaves these out, and the messages are refused below their level (docs/internals/releases.md).
-    added_at_level: ClassVar[Mapping[str, int]] = dict.fromkeys(
-        (*_TABLES_OF_LEVEL_4, *(kind.tag for kind in _MESSAGES_OF_LEVEL_4)), 4
-    )
+    # The digest leaves these tables out (docs/internals/releases.md).
+    added_at_level: ClassVar[Mapping[str, int]] = dict.fromkeys(_TABLES_OF_LEVEL_4, 4)
 
     def is_held(self, token: int) -> bool:
         """Return whether this fencing token belongs to a current run that was not cancelled."""

@@ -63,7 +63,6 @@ class Elections(IssuesTokens, FSM, name=ELECTIONS, version=1):
     sql_views: ClassVar[Mapping[str, str]] = {
         "elections": "SELECT key AS name, token, session, value FROM tauraft_elections_terms"
     }
-    added_at_level: ClassVar[Mapping[str, int]] = {EndDelay.tag: 4}
     terms: Table[str, TermRow]
     candidates: Table[tuple[str, int, int], Candidate]  # (name, -priority, revision)
     # (name, session, -priority, revision): finds the candidate to which leadership is transferred

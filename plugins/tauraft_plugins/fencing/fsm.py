@@ -6,8 +6,7 @@ This state machine has no state. ``context.is_held`` asks every state machine th
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import ClassVar
+from collections.abc import Iterator
 
 from tauraft.errors import NotHolder
 from tauraft.fsm import FSM, Context, QueryContext, answers, applies
@@ -41,8 +40,6 @@ HOLDERS: tuple[type[FSM], ...] = (
 
 
 class Fencing(FSM, name=FENCING, version=1, reads=HOLDERS):
-    added_at_level: ClassVar[Mapping[str, int]] = {HeldNames.tag: 4}  # the digest leaves this out
-
     @applies(CheckHold, uses_reserve=True)
     def check_hold(self, command: CheckHold, context: Context) -> None:
         if not context.is_held(command.token):

@@ -47,7 +47,6 @@ from tauraft_primitives.queues.messages import (
     ITEMS_BY_ID,
     MAX_PRIORITY,
     QUEUES,
-    SETTLES_IN_BATCHES,
     Ack,
     AckedBy,
     AckMany,
@@ -119,9 +118,6 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         "WHERE state IN ('ready', 'delayed', 'claimed', 'dead')"
     }
     # The digest leaves these out, and the command is refused below its level (docs/internals/releases.md).
-    added_at_level: ClassVar[Mapping[str, int]] = dict.fromkeys(
-        (AckMany.tag, ClaimedFrom.tag, ListQueues.tag, TimeLeft.tag), SETTLES_IN_BATCHES
-    )
     items: Table[Key, ItemRow]
     contents: Table[Key, Content]
     queues: Table[str, QueueRow]

@@ -421,7 +421,7 @@ class Declare(Checked, Command[JobInfo], fsm=CRON, declares=True, touches=_job_a
 
 
 @dataclass(frozen=True, slots=True)
-class Put(Checked, Command[JobInfo], fsm=CRON, touches=_job_and_function):
+class Put(Checked, Command[JobInfo], fsm=CRON, level=4, touches=_job_and_function):
     """Create or update a job as ``Declare`` does, for a job that no program declares again at its start.
 
     Such a job is data: it counts towards the quota, and its cluster never merges into another one.
@@ -501,7 +501,7 @@ class Begun:
 
 
 @dataclass(frozen=True, slots=True)
-class Begin(Command[Begun | None], fsm=CRON):
+class Begin(Command[Begun | None], fsm=CRON, level=4):
     """Report that a run is starting, as ``Start`` does, and return what it has to call.
 
     Returns None if the job has changed so that the run was taken back. The runner must then not call the function.
@@ -511,7 +511,7 @@ class Begin(Command[Begun | None], fsm=CRON):
 
 
 @dataclass(frozen=True, slots=True)
-class Supervise(Checked, Command[None], fsm=CRON):
+class Supervise(Checked, Command[None], fsm=CRON, level=4):
     """Report that a run is about to start a child process, which takes time to stop.
 
     The run's timeout becomes ``limit_s`` from now, and a cancellation ends the run only with its ``Finish``.
@@ -548,7 +548,7 @@ class AwaitStop(Command[None], fsm=CRON):
 
 
 @dataclass(frozen=True, slots=True)
-class Cancel(Checked, Command[int], fsm=CRON, touches="job"):
+class Cancel(Checked, Command[int], fsm=CRON, level=4, touches="job"):
     """Cancel a job's unfinished ticks, or only the one scheduled at ``at_us``, and return how many there were."""
 
     job: Job
@@ -556,7 +556,7 @@ class Cancel(Checked, Command[int], fsm=CRON, touches="job"):
 
 
 @dataclass(frozen=True, slots=True)
-class AwaitCancel(Command[tuple[int, ...]], fsm=CRON, declares=True):
+class AwaitCancel(Command[tuple[int, ...]], fsm=CRON, level=4, declares=True):
     """Return the tokens of this session's cancelled runs, as soon as one of them is not in ``known``."""
 
     waits: ClassVar[bool] = True
@@ -564,14 +564,14 @@ class AwaitCancel(Command[tuple[int, ...]], fsm=CRON, declares=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Stopped(Command[None], fsm=CRON):
+class Stopped(Command[None], fsm=CRON, level=4):
     """Report that a cancelled run was told to stop. This ends the run, unless it has a child process."""
 
     token: int
 
 
 @dataclass(frozen=True, slots=True)
-class Subscribe(Command[None], fsm=CRON, declares=True, touches="functions"):
+class Subscribe(Command[None], fsm=CRON, level=4, declares=True, touches="functions"):
     """Add to the functions for which this session's process has an ``on_failure`` callback."""
 
     functions: tuple[str, ...]
@@ -592,7 +592,7 @@ class Failure:
 
 
 @dataclass(frozen=True, slots=True)
-class AwaitFailure(Command[Failure], fsm=CRON, declares=True, takes_work=True):
+class AwaitFailure(Command[Failure], fsm=CRON, level=4, declares=True, takes_work=True):
     """Wait for a bad outcome of one of the subscribed functions.
 
     The session gets no further outcome of that function until it sends ``Reported``. If the session ends first, another
@@ -603,7 +603,7 @@ class AwaitFailure(Command[Failure], fsm=CRON, declares=True, takes_work=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Reported(Command[None], fsm=CRON):
+class Reported(Command[None], fsm=CRON, level=4):
     """Report that the callback has been called with the ``Failure`` that has this id."""
 
     id: int
@@ -656,7 +656,7 @@ class ListJobs(Checked, Query[tuple[JobInfo, ...]], fsm=CRON):
 
 
 @dataclass(frozen=True, slots=True)
-class FindJobs(Checked, Query[tuple[Described, ...]], fsm=CRON, touches=lambda find: [Prefix(find.prefix)]):
+class FindJobs(Checked, Query[tuple[Described, ...]], fsm=CRON, level=4, touches=lambda find: [Prefix(find.prefix)]):
     """Return up to ``limit`` jobs of any kind whose names begin with ``prefix`` and sort after ``after``, in order."""
 
     prefix: NameOrEmpty = ""
@@ -711,7 +711,7 @@ class Overdue(Command[None], fsm=CRON, by_timer=True):
 
 
 @dataclass(frozen=True, slots=True)
-class StillWaits(Command[None], fsm=CRON, by_timer=True):
+class StillWaits(Command[None], fsm=CRON, level=4, by_timer=True):
     """Report a tick for which there is still no process. Sent by a timer."""
 
     job: str

@@ -12,7 +12,7 @@ FENCING: Final = "tauraft.fencing"
 
 
 @dataclass(frozen=True, slots=True)
-class HeldNames(Query[tuple[str, ...]], fsm=FENCING):
+class HeldNames(Query[tuple[str, ...]], fsm=FENCING, level=4):
     """Return the names of the locks, elections and the like that these tokens hold, as the answer to a ``Lookup``."""
 
     tokens: tuple[int, ...]

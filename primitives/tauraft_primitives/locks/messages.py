@@ -217,7 +217,7 @@ class ListLocks(Query[tuple[LockInfo, ...]], fsm=LOCKS, touches=lambda listing: 
     after: str = ""
     limit: int = 100
     with_delays: bool = dataclasses.field(default=False, metadata=_LEVEL_4)  # also list the delayed locks
-    prefix: str = ""
+    prefix: str = dataclasses.field(default="", metadata=_LEVEL_4)
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,7 +43,6 @@ MAX_GROUPS: Final = 100
 MIN_VISIBILITY_S: Final = 0.2
 ITEMS_BY_ID: Final = 3  # the cluster level from which one item can be read, cancelled, rescheduled or snoozed
 _BY_ID: Final = {"tauraft_level": ITEMS_BY_ID}
-SETTLES_IN_BATCHES: Final = 4  # the cluster level that ``AckMany`` and the ``backoff`` of ``Nack`` need
 FIRST_DELAY_S: Final = 1.0
 LONGEST_DELAY_S: Final = 600.0
 # The last entry in the history of a cancelled item. A note from a worker always gets a prefix such as "nack: ", so it
@@ -238,7 +237,7 @@ class TakeItems(Checked, Command[tuple[Claimed, ...]], fsm=QUEUES, takes_work=Tr
 
 
 @dataclass(frozen=True, slots=True)
-class ClaimedFrom(Query[tuple[str, ...]], fsm=QUEUES):
+class ClaimedFrom(Query[tuple[str, ...]], fsm=QUEUES, level=4):
     """Return the queues of the claims with these tokens, as the answer to a ``Lookup``."""
 
     tokens: tuple[int, ...]
@@ -259,7 +258,7 @@ class Ack(Command[None], fsm=QUEUES, touches=_claimed):
 
 
 @dataclass(frozen=True, slots=True)
-class AckMany(Checked, Command[tuple[int, ...]], fsm=QUEUES, touches="queue"):
+class AckMany(Checked, Command[tuple[int, ...]], fsm=QUEUES, level=4, touches="queue"):
     """Acknowledge the current claims of ``queue`` among ``tokens``, and return the other tokens."""
 
     queue: Name
@@ -289,7 +288,7 @@ class Nack(Checked, Command[None], fsm=QUEUES, touches=_claimed):
     delay: Seconds = 0.0
     reason: Reason | None = None
     snooze: bool = field(default=False, metadata=_BY_ID)
-    backoff: bool = field(default=False, metadata={"tauraft_level": SETTLES_IN_BATCHES})
+    backoff: bool = field(default=False, metadata={"tauraft_level": 4})
 
     def __post_init__(self) -> None:
         Checked.__post_init__(self)
@@ -476,7 +475,7 @@ class AckedBy(Checked, Query[int | None], fsm=QUEUES, touches="queue"):
 
 
 @dataclass(frozen=True, slots=True)
-class TimeLeft(Checked, Query[tuple[float, ...]], fsm=QUEUES, touches="queue"):
+class TimeLeft(Checked, Query[tuple[float, ...]], fsm=QUEUES, level=4, touches="queue"):
     """Return for how many more seconds each of these claims lasts at least, or 0 if it is no claim of ``queue``."""
 
     queue: Name
@@ -498,7 +497,9 @@ class ListedQueue:
 
 
 @dataclass(frozen=True, slots=True)
-class ListQueues(Checked, Query[tuple[ListedQueue, ...]], fsm=QUEUES, touches=lambda one: [Prefix(one.prefix)]):
+class ListQueues(
+    Checked, Query[tuple[ListedQueue, ...]], fsm=QUEUES, level=4, touches=lambda one: [Prefix(one.prefix)]
+):
     """Return up to ``limit`` queues that have items or settings, sorted by name and starting after ``after``."""
 
     prefix: str = ""
@@ -528,7 +529,7 @@ class Dead(Checked, Query[DeadItems], fsm=QUEUES, touches="queue"):
     queue: Name
     limit: Count
     after: int = 0
-    id_prefix: str = ""
+    id_prefix: str = field(default="", metadata={"tauraft_level": 4})
 
 
 @dataclass(frozen=True, slots=True)

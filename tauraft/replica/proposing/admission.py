@@ -12,9 +12,8 @@ from tauraft.fsm.legacy import BELOW_LEVEL_3, at_level
 from tauraft.keys import Rank
 from tauraft.limits import MAX_COMMAND_BYTES
 from tauraft.machine import Item, Machine, decode_fields, levels
-from tauraft.names import SYSTEM
 from tauraft.protocol import delegation
-from tauraft.protocol.system import SINCE_LEVEL_4, UNATTENDED
+from tauraft.protocol.system import UNATTENDED
 from tauraft.replica.authority import Authority, refusal, refused_to
 
 LARGE_BYTES: Final = 64 << 10
@@ -49,17 +48,13 @@ class Admission:
             raise InvalidCommand(
                 f"the command {message.fsm}/{message.tag} needs a session, but was sent without one; nothing changed"
             )
-        self._check_fields(item.payload)
+        self._check_readable(item.payload)
         if message.by_operator:
             self._must_be_operators(item, message, message)
-        if message.fsm == SYSTEM:
-            self._check_level(message)
         for part, decoded in self._registry.check_parts(message) if message.encoded_parts else ():
-            self._check_fields(part)
+            self._check_readable(part)
             if decoded.by_operator:
                 self._must_be_operators(item, message, decoded)
-            if decoded.fsm == SYSTEM:
-                self._check_level(decoded)
         # Do not keep the decoded form of a large message, which would double its memory use. It is decoded again when
         # it is applied.
         is_kept = not item.session or len(item.payload) <= LARGE_BYTES
@@ -102,21 +97,7 @@ class Admission:
         if refused is not None:
             raise refused
 
-    def _check_level(self, message: Message[Any]) -> None:
-        if self._machine.level < levels.DELEGATES and isinstance(message, delegation.MESSAGES):
-            raise InvalidCommand(
-                "commands that a member runs on behalf of a caller, as the HTTP API does, need cluster level "
-                f"{levels.DELEGATES}, but this cluster is at level {self._machine.level}; nothing changed. Upgrade "
-                "all members first"
-            )
-        # Such a command would stop the members that cannot decode it, even if it has no effect in a client's session.
-        if self._machine.level < levels.HOLDS_OFF and isinstance(message, SINCE_LEVEL_4):
-            raise InvalidCommand(
-                f"the command {message.fsm}/{message.tag} needs cluster level {levels.HOLDS_OFF}, but this cluster is at "
-                f"level {self._machine.level}; nothing changed. Upgrade all members first"
-            )
-
-    def _check_fields(self, payload: bytes) -> None:
+    def _check_readable(self, payload: bytes) -> None:
         """Reject a command if some member's older tauraft version cannot read it, or one of the fields that it uses.
 
         This includes the version to which a member may still be rolled back. See docs/internals/releases.md.
