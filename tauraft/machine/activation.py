@@ -3,7 +3,7 @@
 From cluster level 4 on, an upgrade takes as many log entries as it needs. A timer drives it, so it continues by itself
 after a restart or an election. Its progress is one row in ``System.migrations``, and it has three steps:
 
-1. The plugin is paused (``pause``), and the tables of its next version are built in portions (``successor``).
+1. The plugin is paused (``postponed``), and the tables of its next version are built in portions (``successor``).
 2. One entry runs the ``upgrade`` method, and switches to the new version. If anything has failed up to here, the staged
    tables are dropped instead, and the old version stays as it was.
 3. The plugin catches up on its postponed work, and then the pause ends.
@@ -22,11 +22,12 @@ from tauraft.fsm import FSM, Table
 from tauraft.fsm.attributes import all_tables, attach_indexes
 from tauraft.fsm.wording import worded
 from tauraft.machine import levels, pending_work
+from tauraft.machine.answers import Answers
 from tauraft.machine.context import AnswerContext
-from tauraft.machine.pause import PauseRunner
+from tauraft.machine.notifications import Notifications
 from tauraft.machine.pending_work import NotYet
-from tauraft.machine.registry import Registry
-from tauraft.machine.runner import Raised
+from tauraft.machine.runner import Raised, Runner
+from tauraft.machine.scheduler import Scheduler
 from tauraft.machine.successor import Successor
 from tauraft.machine.tables import ActiveVersion, Migration, Trial
 from tauraft.machine.upgrades import UpgradeWork, convert_rows, share_tables
@@ -44,64 +45,70 @@ NOT_MIGRATED: Final = "a row could not be migrated"
 IN_FLIGHT: Final = "work that is in flight would be lost"
 
 
-class ActivationRunner(PauseRunner):
-    """The part of ``Machine`` that activates and migrates versions of plugins."""
+class Activation:
+    """Activates and migrates versions of plugins."""
 
-    def __init__(self, registry: Registry) -> None:
-        super().__init__(registry)
+    def __init__(self, runner: Runner, answers: Answers, notifications: Notifications, scheduler: Scheduler) -> None:
+        self._runner = runner
+        self._answers = answers
+        self._notifications = notifications
+        self._scheduler = scheduler
+        self._registry = runner.registry
+        self._tables = runner.tables
+        self._sessions = runner.sessions
+        self._system = runner.system
+        self._timers = runner.timers
         self.is_trial = False  # whether this machine is a scratch copy, whose results are never replayed
         self.min_portions = 1  # ``check_fsm`` raises this on all its replicas, to interrupt small migrations too
         self.upgrade_work: dict[tuple[str, int], UpgradeWork] = {}  # by plugin and version; not replicated
         # Called with the tables that an upgrade has dropped, so that their rows can be freed gradually.
         self.on_dropped: Callable[[list[Table[Any, Any]]], object] = lambda tables: None
         # The plugins that this entry upgraded or retired, whose older rows no longer fit their tables.
-        self._reshaped: list[str] = []
+        self.reshaped: list[str] = []
 
-    def _rebase_quota(self) -> None:
-        """Let locks use the quota's reserve even if an upgrade has grown the state beyond it."""
-        raise NotImplementedError
-
-    def _activate_plugin(self, command: Activate) -> None:
+    def activate(self, command: Activate) -> None:
+        runner = self._runner
         name = command.fsm_name
-        active, trial = self.system.manifest.get(name), self.system.trials.get(name)
+        active, trial = self._system.manifest.get(name), self._system.trials.get(name)
         if active is not None and active.version >= command.version:
             return
-        if name not in self._fsms or self.level < levels.MIGRATES:
+        if name not in runner.fsms or runner.level < levels.MIGRATES:
             self._switch(command)
             return
-        if self.paused or (
+        if runner.paused or (
             trial and trial.failure and (trial.version, trial.digest) == (command.version, command.digest)
         ):
             return  # a duplicate proposal, or one that the leader repeats after the current migration
         error = self.stage(name, command.version)
         if error is not None:
-            self.revision += 1
-            self._note_failed(command, _failure(error, RAISED))
+            runner.revision += 1
+            self.note_failed(command, _failure(error, RAISED))
             return
-        assert self.successor is not None
-        self.paused = name
+        assert runner.successor is not None
+        runner.paused = name
         self._note_progress(
-            name, Migration(command.version, command.digest, command.package, self.successor.total_rows)
+            name, Migration(command.version, command.digest, command.package, runner.successor.total_rows)
         )
-        self._continue_migration()
+        self.continue_migration()
 
-    def _continue_migration(self) -> None:
+    def continue_migration(self) -> None:
         """Run the next portion of the migration. Call this when its timer has fired, after all other due timers."""
-        name = self.paused
-        row = self.system.migrations[name]
+        runner = self._runner
+        name = runner.paused
+        row = self._system.migrations[name]
         if row.postponed is None:
             row = self._convert(name, row)
         if row.postponed is not None:
             # Work that has arrived since the last portion does not count, so that the queues do become empty.
-            self._catch_up(name, CATCH_UP_STEPS + max(0, self.system.postponed - row.postponed))
-            row = replace(row, postponed=self.system.postponed)
+            self._scheduler.catch_up(name, CATCH_UP_STEPS + max(0, self._system.postponed - row.postponed))
+            row = replace(row, postponed=self._system.postponed)
         if row.postponed == 0:
-            self.paused = ""
-            self._in_own_scope(partial(self.system.migrations.pop, name))
+            runner.paused = ""
+            runner.in_own_scope(partial(self._system.migrations.pop, name))
             return
         self._note_progress(name, row)
-        at_ns, payload = self.now_ns + BETWEEN_PORTIONS_NS, self.registry.encode(Tick())
-        self._in_own_scope(partial(self.timers.schedule, *TIMER, at_ns, payload, False))
+        at_ns, payload = runner.now_ns + BETWEEN_PORTIONS_NS, self._registry.encode(Tick())
+        runner.in_own_scope(partial(self._timers.schedule, *TIMER, at_ns, payload, False))
 
     def _convert(self, name: str, row: Migration) -> Migration:
         """Convert one portion of rows, switch to the new version after the last, and return the new progress."""
@@ -109,106 +116,109 @@ class ActivationRunner(PauseRunner):
         done = self.migrate_portion(row.done)
         if isinstance(done, BaseException):
             self._drop_successor()
-            self.revision += 1
-            self._note_failed(command, NOT_MIGRATED)
+            self._runner.revision += 1
+            self.note_failed(command, NOT_MIGRATED)
         elif done < row.total:
             return replace(row, done=done)
         else:
             self._switch(command)
-        return replace(row, postponed=self.system.postponed)
+        return replace(row, postponed=self._system.postponed)
 
     def _note_progress(self, name: str, row: Migration) -> None:
-        self._in_own_scope(partial(self.system.migrations.__setitem__, name, row))
+        self._runner.in_own_scope(partial(self._system.migrations.__setitem__, name, row))
 
     def abandon_migration(self, name: str) -> None:
         """Stop converting the rows of the plugin ``name``, if that is under way. The postponed work still runs."""
-        row = self.system.migrations.get(name)
+        row = self._system.migrations.get(name)
         if row is not None and row.postponed is None:
             self._drop_successor()
-            self._note_progress(name, replace(row, postponed=self.system.postponed))
+            self._note_progress(name, replace(row, postponed=self._system.postponed))
 
     def _drop_successor(self) -> None:
-        successor, self.successor = self.successor, None
+        successor, self._runner.successor = self._runner.successor, None
         if successor is not None:
             dropped = set(map(id, successor.staged))
-            self.tables.consist_of([table for table in self.tables if id(table) not in dropped])
+            self._tables.consist_of([table for table in self._tables if id(table) not in dropped])
             self.on_dropped(successor.staged)
 
     def _switch(self, command: Activate) -> None:
         """Activate the version in this entry, or record why that failed."""
+        runner = self._runner
         name = command.fsm_name
-        active, old = self.system.manifest.get(name), self._fsms.get(name)
-        self.revision += 1
-        first = self.revision
+        active, old = self._system.manifest.get(name), runner.fsms.get(name)
+        runner.revision += 1
+        first = runner.revision
         error = self.upgrade(name, command.version)
         if error is not None:
             # The exception's class may differ between Python versions and between releases of the plugin.
-            is_named = self.level < levels.IGNORES_ERROR_TEXTS
-            self._note_failed(command, type(error).__name__ if is_named else _failure(error, RAISED))
+            is_named = runner.level < levels.IGNORES_ERROR_TEXTS
+            self.note_failed(command, type(error).__name__ if is_named else _failure(error, RAISED))
             return
-        self.tables.writer = SYSTEM
-        self.system.manifest[name] = ActiveVersion(command.version, command.digest, command.package)
-        self.system.trials.pop(name, None)
-        self.system.retired.pop(name, None)
-        self.system.schemas.pop(name, None)
-        self._finish_scope(first)
+        self._tables.writer = SYSTEM
+        self._system.manifest[name] = ActiveVersion(command.version, command.digest, command.package)
+        self._system.trials.pop(name, None)
+        self._system.retired.pop(name, None)
+        self._system.schemas.pop(name, None)
+        runner.finish_scope(first)
         if old is not None:
-            self._reshaped.append(name)
-            self._rebase_quota()
+            self.reshaped.append(name)
+            runner.rebase_quota()
             why = worded(
                 "the plugin was upgraded to version {version}, which does not have this command",
                 version=command.version,
             )
-            self._end_waits(name, self._fsms[name].tags, why)
+            self._answers.end_waits(name, runner.fsms[name].tags, why)
             if active is not None and active.suspended:
-                paused, self.paused = self.paused, ""  # these notifications are older than the postponed ones
-                self._tell_missed(self._fsms[name])
-                self.paused = paused
-            kept = set(map(id, self.tables))
+                paused, runner.paused = runner.paused, ""  # these notifications are older than the postponed ones
+                self._notifications.tell_missed(runner.fsms[name])
+                runner.paused = paused
+            kept = set(map(id, self._tables))
             self.on_dropped([table for table in all_tables(old) if id(table) not in kept])
-        self._deliver_effects()
+        self._answers.deliver_effects()
 
-    def _note_failed(self, command: Activate, error: str) -> None:
+    def note_failed(self, command: Activate, error: str) -> None:
         """Record that activating this version failed, so that the leader does not propose it again.
 
         The failure is cleared only by a new ``TryVersion`` command, which makes the members test the upgrade again on a
         copy of the plugin's rows (docs/internals/upgrades.md).
         """
-        trial = self.system.trials.get(command.fsm_name)
+        trial = self._system.trials.get(command.fsm_name)
         if trial is None or (trial.version, trial.digest) != (command.version, command.digest):
-            trial = Trial(command.version, command.digest, self.revision)
+            trial = Trial(command.version, command.digest, self._runner.revision)
         failed = replace(trial, failure=error)
-        self._in_own_scope(lambda: self.system.trials.__setitem__(command.fsm_name, failed))
+        self._runner.in_own_scope(lambda: self._system.trials.__setitem__(command.fsm_name, failed))
 
     # The steps that run the plugin's code. A trial takes the same steps on its copy. To see what a version that it skips
     # would have done, it passes that version's class instead of a number.
 
     def stage(self, name: str, version: int | type[FSM]) -> BaseException | None:
         """Add the empty tables of ``version`` beside those of the active version, or return why it cannot follow."""
+        runner = self._runner
 
         def run() -> Successor:
-            successor = Successor(self._make(name, version), self._fsms[name])
+            successor = Successor(self._make(name, version), runner.fsms[name])
             # If the version has an ``upgrade`` method, that may still replace the timers.
             if isinstance(version, int) and type(successor.new).upgrade is FSM.upgrade:
-                pending_work.check_commands(successor.new, successor.old, self.system, self.sessions, self.registry)
+                pending_work.check_commands(successor.new, successor.old, self._system, self._sessions, self._registry)
             return successor
 
-        result = self._attempt(self.monitor.call, name, "upgrade", run)
+        result = runner.attempt(runner.monitor.call, name, "upgrade", run)
         if isinstance(result, Raised):
             return result.release()
-        self.tables.commit()
-        self.successor = result
+        self._tables.commit()
+        runner.successor = result
         for table in result.staged:
-            self.tables.add(table)
+            self._tables.add(table)
         return None
 
     def migrate_portion(self, done: int) -> int | BaseException:
         """Convert the rows that follow the first ``done``. Return how many are done now, or the plugin's exception."""
-        successor, tables = self.successor, self.tables
+        runner = self._runner
+        successor, tables = runner.successor, self._tables
         assert successor is not None
         name = tables.writer = successor.old.fsm_name
-        context = AnswerContext(self, name, self.now_ns, self.wall_ns)
-        result = self._attempt(self.monitor.call, name, "migrates", self._as_successor, successor, done, context)
+        context = AnswerContext(runner, name, runner.now_ns, runner.wall_ns)
+        result = runner.attempt(runner.monitor.call, name, "migrates", self._as_successor, successor, done, context)
         if isinstance(result, Raised):
             return self._reported(result)
         tables.commit()
@@ -218,38 +228,40 @@ class ActivationRunner(PauseRunner):
 
     def _as_successor(self, successor: Successor, done: int, context: AnswerContext) -> int:
         """Run a portion with the access that the new version will have to other plugins, and to its old tables."""
+        runner = self._runner
         name = successor.old.fsm_name
-        self._fsms[name], self._leaving = successor.new, successor.old
+        runner.fsms[name], runner.leaving = successor.new, successor.old
         try:
-            return successor.run_portion(done, self.tables, context, self.min_portions)
+            return successor.run_portion(done, self._tables, context, self.min_portions)
         finally:
-            self._fsms[name], self._leaving = successor.old, None
+            runner.fsms[name], runner.leaving = successor.old, None
 
     def upgrade(self, name: str, version: int | type[FSM]) -> BaseException | None:
         """Switch a plugin to ``version``, with the tables that were staged for it, if any.
 
-        On success the transaction on the tables stays open, and the caller must commit it with ``_finish_scope``. If
+        On success the transaction on the tables stays open, and the caller must commit it with ``finish_scope``. If
         the plugin's code raises, roll everything back and return the exception.
         """
-        successor = self.successor if self.successor and self.successor.old.fsm_name == name else None
-        tables, fsms = [table for table in self.tables if not (successor and table.is_staged)], self._fsms
+        runner = self._runner
+        successor = runner.successor if runner.successor and runner.successor.old.fsm_name == name else None
+        tables, fsms = [table for table in self._tables if not (successor and table.is_staged)], runner.fsms
         if successor is not None:
-            self.successor = None
+            runner.successor = None
             successor.unstage()
 
         def run() -> None:
-            self.tables.consist_of(tables)  # reset, in case this is the retry after a RecursionError
-            self._fsms = dict(fsms)
-            self.monitor.call(name, "upgrade", self._take_over, name, version, successor)
+            self._tables.consist_of(tables)  # reset, in case this is the retry after a RecursionError
+            runner.fsms = dict(fsms)
+            runner.monitor.call(name, "upgrade", self._take_over, name, version, successor)
 
-        result = self._attempt(run)
-        self._leaving = None
-        self._handlers.clear()
+        result = runner.attempt(run)
+        runner.leaving = None
+        runner.handlers.clear()
         if not isinstance(result, Raised):
-            self.tables.size_bound += sum(table.size_bytes for table in successor.staged) if successor else 0
+            self._tables.size_bound += sum(table.size_bytes for table in successor.staged) if successor else 0
             return None
-        self.tables.consist_of(tables)
-        self._fsms = fsms
+        self._tables.consist_of(tables)
+        runner.fsms = fsms
         if successor is not None:
             attach_indexes(successor.old)
             self.on_dropped(successor.staged)
@@ -258,45 +270,49 @@ class ActivationRunner(PauseRunner):
     @contextmanager
     def undoing_upgrades(self) -> Iterator[None]:
         """Undo the calls of ``upgrade`` in this block when it ends. Only a trial may use this."""
-        tables, fsms, mark = list(self.tables), self._fsms, self._begin()
+        runner = self._runner
+        tables, fsms, mark = list(self._tables), runner.fsms, runner.begin()
         yield
-        self._undo(mark)
-        self.tables.consist_of(tables)
-        self._fsms, self.successor = fsms, None
+        runner.undo(mark)
+        self._tables.consist_of(tables)
+        runner.fsms, runner.successor = fsms, None
         for fsm in fsms.values():
             attach_indexes(fsm)
 
     def _take_over(self, name: str, version: int | type[FSM], successor: Successor | None) -> None:
-        old, conversions = self._fsms.get(name), []
+        runner = self._runner
+        old, conversions = runner.fsms.get(name), []
         if successor is not None:
             fresh = successor.new
         else:
             fresh = self._make(name, version)
-            conversions = [] if old is None else share_tables(fresh, old, self.level)
-        self.tables.consist_of([*(table for table in self.tables if table.owner != name), *all_tables(fresh)])
-        self._fsms[name] = fresh
+            conversions = [] if old is None else share_tables(fresh, old, runner.level)
+        self._tables.consist_of([*(table for table in self._tables if table.owner != name), *all_tables(fresh)])
+        runner.fsms[name] = fresh
         if old is None:
             return
-        self.tables.writer = name
-        self._context.enter(name, None, 0, self.revision, None)
+        self._tables.writer = name
+        runner.context.enter(name, None, 0, runner.revision, None)
         convert_rows(conversions)
-        self._leaving = old
+        runner.leaving = old
         work = self.upgrade_work[name, fresh.version] = UpgradeWork()
-        work.measure(partial(fresh.upgrade, old.version, self._context), fresh, old, self.tables)
-        if isinstance(version, int) and (self.level >= levels.MIGRATES or self.is_trial):
-            pending_work.check_commands(fresh, old, self.system, self.sessions, self.registry)
-            answered = [(ticket.session, ticket.sequence) for ticket, *_ in self._effects]
+        work.measure(partial(fresh.upgrade, old.version, runner.context), fresh, old, self._tables)
+        if isinstance(version, int) and (runner.level >= levels.MIGRATES or self.is_trial):
+            pending_work.check_commands(fresh, old, self._system, self._sessions, self._registry)
+            answered = [(ticket.session, ticket.sequence) for ticket, *_ in runner.effects]
             pending_work.check_tickets(
-                fresh, old, self.sessions, answered, None if self.is_trial else MAX_SEARCHED_ROWS
+                fresh, old, self._sessions, answered, None if self.is_trial else MAX_SEARCHED_ROWS
             )
 
     def _make(self, name: str, version: int | type[FSM]) -> FSM:
-        return self.registry.make(name, version) if isinstance(version, int) else version()
+        return self._registry.make(name, version) if isinstance(version, int) else version()
 
     def _reported(self, raised: Raised) -> BaseException:
         error = raised.release()
         if issubclass(type(error), (Refused, TooLarge)):
-            self.on_plugin_error(error)  # ``_attempt`` leaves these to a command's caller, but here there is none
+            self._runner.on_plugin_error(
+                error
+            )  # ``attempt`` leaves these to a command's caller, but here there is none
         return error
 
 

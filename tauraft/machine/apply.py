@@ -20,17 +20,13 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 from operator import attrgetter
-from typing import Any
+from typing import Any, ClassVar
 
 import msgpack
 
 from tauraft import errors
 from tauraft.core import Entry, EntryKind, Membership, SnapshotMeta
-from tauraft.errors import (
-    InvalidCommand,
-    PluginMissing,
-    TooManyOutstanding,
-)
+from tauraft.errors import InvalidCommand, PluginMissing, TooManyOutstanding
 from tauraft.fsm import FSM, Message
 from tauraft.fsm.attributes import own_tables, use_table
 from tauraft.fsm.codec import CodecError
@@ -39,32 +35,32 @@ from tauraft.fsm.payloads import encode_answer
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_OUTSTANDING, MAX_PART_DEPTH, MAX_SESSION_BYTES
 from tauraft.machine import levels
-from tauraft.machine.activation import TIMER as MIGRATION_TIMER
+from tauraft.machine.activation import TIMER as MIGRATION_TIMER, Activation
+from tauraft.machine.answers import Answers, session_lost
 from tauraft.machine.batch import Batch, decode_batch
 from tauraft.machine.change_log import RevisionChanges
 from tauraft.machine.delegation_runner import DelegationRunner
 from tauraft.machine.divergence import Parts, digest_of, pack_parts
 from tauraft.machine.eviction import MAX_EVICTED, Wanted, largest_first
+from tauraft.machine.handler_monitor import HandlerMonitor
+from tauraft.machine.hold_off import HoldOff
 from tauraft.machine.image import MachineView, PreparedState, read_image
+from tauraft.machine.notifications import Notifications
 from tauraft.machine.plugin_schemas import after_describing
+from tauraft.machine.postponed import PostponedWork
 from tauraft.machine.registry import Registry
 from tauraft.machine.request_ledger import RequestLedger
-from tauraft.machine.runner import NO_QUOTA
-from tauraft.machine.session_runner import session_lost
-from tauraft.machine.sessions import (
-    OpenTicket,
-    Outcome,
-    SessionEvent,
-    StoredAnswer,
-    payload_hash,
-)
+from tauraft.machine.runner import NO_QUOTA, Runner
+from tauraft.machine.scheduler import Scheduler
+from tauraft.machine.session_runner import SessionRunner
+from tauraft.machine.sessions import OpenTicket, Outcome, SessionEvent, StoredAnswer, payload_hash
+from tauraft.machine.successor import Successor
 from tauraft.machine.tables import (
     ActiveVersion,
     Decision,
     Ending,
     MemoryRow,
     Migration,
-    QuotaRow,
     ReplicaRow,
     StoredSchema,
     Trial,
@@ -73,6 +69,7 @@ from tauraft.machine.tables import (
 from tauraft.machine.timers import MAX_FIRED_PER_ENTRY, TIMER_TABLES
 from tauraft.machine.tokens import Tokens
 from tauraft.machine.unknown import AWAITED, Unknown
+from tauraft.machine.withdrawals import Withdrawals
 from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind, delegation
 from tauraft.protocol.operators import RevokeSession
@@ -113,11 +110,59 @@ _ACTIVATES = Activate.tag.encode()  # every ``Activate`` payload contains these 
 _DESCRIBES = Describe.tag.encode()
 
 
-class Machine(DelegationRunner):
-    """Holds the replicated state of one namespace, and applies committed log entries to it."""
+def _of_runner(name: str) -> Any:
+    """Return a property for an attribute of the machine's ``Runner``. Reading it calls no Python function."""
+    return property(attrgetter(f"_runner.{name}"), lambda machine, value: setattr(machine._runner, name, value))
+
+
+class Machine:
+    """Holds the replicated state of one namespace, and applies committed log entries to it.
+
+    It passes each command to one of its parts, which docs/internals/architecture.md lists. A part uses only parts that
+    were created before it, and never the machine itself.
+    """
+
+    # ``RecoveryMachine`` replaces these parts.
+    _runner_class: ClassVar[type[Runner]] = Runner
+    _notifications_class: ClassVar[type[Notifications]] = Notifications
+    _scheduler_class: ClassVar[type[Scheduler]] = Scheduler
+
+    revision: int = _of_runner("revision")
+    now_ns: int = _of_runner("now_ns")
+    wall_ns: int = _of_runner("wall_ns")
+    level: int = _of_runner("level")
+    user_commands: int = _of_runner("user_commands")
+    quota_refusals: int = _of_runner("quota_refusals")
+    time_reads: int = _of_runner("time_reads")
+    evicted_records: int = _of_runner("evicted_records")
+    is_discarded: bool = _of_runner("is_discarded")
+    paused: str = _of_runner("paused")
+    successor: Successor | None = _of_runner("successor")
+    log_lines: list[tuple[str, int, str]] = _of_runner("log_lines")
+    monitor: HandlerMonitor = _of_runner("monitor")
+    on_plugin_error: Callable[[BaseException], object] = _of_runner("on_plugin_error")
+    _fsms: dict[str, FSM] = _of_runner("fsms")
 
     def __init__(self, registry: Registry) -> None:
-        super().__init__(registry)
+        runner = self._runner = self._runner_class(registry)
+        answers = self._answers = Answers(runner)
+        postponed = self._postponed = PostponedWork(runner)
+        hold_off = self._hold_off = HoldOff(runner, postponed)
+        notifications = self._notifications = self._notifications_class(runner, answers, postponed)
+        withdrawals = self._withdrawals = Withdrawals(runner, answers, notifications, postponed)
+        self._session_runner = SessionRunner(runner, answers, notifications, withdrawals)
+        self._scheduler = self._scheduler_class(runner, answers, notifications, withdrawals, hold_off, postponed)
+        self._delegation = DelegationRunner(runner, answers, self._session_runner, hold_off, self._scheduler)
+        self.activation = Activation(runner, answers, notifications, self._scheduler)
+        # These objects are never replaced, not even when a snapshot is loaded.
+        self.registry, self.tables, self.system, self.timers = registry, runner.tables, runner.system, runner.timers
+        self.sessions, self.change_log, self.checkpoints = runner.sessions, runner.change_log, answers.checkpoints
+        # The methods of the parts that other packages call.
+        self.answer, self.now_of_reads_ns = runner.answer, runner.now_of_reads_ns
+        self.measurements, self.must_have_rows = runner.measurements, runner.must_have_rows
+        self.stored, self.has_grants = answers.stored, answers.has_grants
+        self.hold_off, self.needed_hold_off_ns = hold_off.begin, hold_off.needed_ns
+        self.applied_index = 0
         self.membership = Membership()
         self.applied_term = 0
         self._tokens = Tokens(self.system)
@@ -140,6 +185,14 @@ class Machine(DelegationRunner):
 
     # Properties and methods for the replica.
 
+    @property
+    def requests(self) -> RequestLedger:
+        return self._answers.requests
+
+    @property
+    def hold_off_ends_ns(self) -> int | None:
+        return self._hold_off.ends_ns
+
     def next_deadline_ns(self) -> int | None:
         return self.timers.next_deadline_ns()
 
@@ -152,7 +205,7 @@ class Machine(DelegationRunner):
     @property
     def has_data(self) -> bool:
         """Whether any user command has ever written to this cluster, or revoked an API token. Once true, it stays true."""
-        return self.user_commands > 0
+        return self._runner.user_commands > 0
 
     @property
     def is_pristine(self) -> bool:
@@ -210,14 +263,19 @@ class Machine(DelegationRunner):
         If the entry needs a plugin that this process lacks, ``PluginMissing`` is raised before any part of the entry
         takes effect. The replica must then stop applying entries (SAFETY 27).
         """
-        if self.level < levels.IGNORES_IDENTITY and not BELOW_LEVEL_4.get():
-            with at_level(self.level):
+        runner = self._runner
+        if runner.level < levels.IGNORES_IDENTITY and not BELOW_LEVEL_4.get():
+            with at_level(runner.level):
                 return self.apply(entry, decoded)
         if self.system.endings.rows:
-            self._outcomes, self._events, self._changes, self.log_lines = [], [], [], []
+            self._answers.outcomes, self._session_runner.events, runner.changes, runner.log_lines = [], [], [], []
             self.skip(entry.index, entry.term)
             return (), ()
-        if self.paused and self.successor is None and (row := self.system.migrations[self.paused]).postponed is None:
+        if (
+            runner.paused
+            and runner.successor is None
+            and (row := self.system.migrations[runner.paused]).postponed is None
+        ):
             self._must_resume_migration(row)
         batch = self.batch_of(entry)
         for item in batch.items:
@@ -225,22 +283,22 @@ class Machine(DelegationRunner):
                 self._must_have_plugins(batch, entry.index)
                 break
         messages = [self._read(item[4]) for item in batch.items] if decoded is None else decoded
-        if batch.now_ns > self.now_ns:
-            self.now_ns = batch.now_ns
-        if batch.wall_ns > self.wall_ns:
-            self.wall_ns = batch.wall_ns
-        context = self._context
-        context.index, context.now_ns, context.wall_ns = entry.index, self.now_ns, self.wall_ns
+        if batch.now_ns > runner.now_ns:
+            runner.now_ns = batch.now_ns
+        if batch.wall_ns > runner.wall_ns:
+            runner.wall_ns = batch.wall_ns
+        context = runner.context
+        context.index, context.now_ns, context.wall_ns = entry.index, runner.now_ns, runner.wall_ns
         context.proposer = batch.proposer
-        self._outcomes, self._events, self._changes = [], [], []
-        self.log_lines.clear()
+        self._answers.outcomes, self._session_runner.events, runner.changes = [], [], []
+        runner.log_lines.clear()
         self.tables.writer = SYSTEM
-        if self.timers.is_any_due(self.now_ns, self.wall_ns):
+        if self.timers.is_any_due(runner.now_ns, runner.wall_ns):
             self._fire_timers()
-            if self.paused and MIGRATION_TIMER not in self.system.timer_places.rows:
-                self._continue_migration()
-        if self.requests.records:
-            self.requests.remove_expired(self.now_ns)
+            if runner.paused and MIGRATION_TIMER not in self.system.timer_places.rows:
+                self.activation.continue_migration()
+        if self._answers.requests.records:
+            self._answers.requests.remove_expired(runner.now_ns)
         for place, (session, sequence, acked_below, wait_ns, payload, *kept) in enumerate(batch.items):
             message = messages[place]
             if session:
@@ -251,37 +309,37 @@ class Machine(DelegationRunner):
                     break
         self.applied_index, self.applied_term = entry.index, entry.term
         self.applied_bytes += len(entry.data)
-        self._read_parts.clear()
+        runner.read_parts.clear()
         change_log = self.change_log
-        change_log.revision, change_log.now_ns = self.revision, self.now_ns
-        if self._reshaped:
-            change_log.record_reshaping(self._changes, self._reshaped)
-            self._reshaped = []
-        elif self._changes:
-            change_log.record(self._changes)
-        changed_rows = sum(map(len, map(_changes_of, self._changes)))
+        change_log.revision, change_log.now_ns = runner.revision, runner.now_ns
+        if self.activation.reshaped:
+            change_log.record_reshaping(runner.changes, self.activation.reshaped)
+            self.activation.reshaped = []
+        elif runner.changes:
+            change_log.record(runner.changes)
+        changed_rows = sum(map(len, map(_changes_of, runner.changes)))
         tables = self.tables
         changed_rows += tables.hidden_rows
         self.changed_rows += changed_rows + tables.rewritten_rows
-        if self.level < levels.IGNORES_IDENTITY:
+        if runner.level < levels.IGNORES_IDENTITY:
             self.checkpoints.count_by_identity(tables.rewritten_rows, tables.copied_rows)
         tables.rewritten_rows = tables.copied_rows = tables.hidden_rows = 0
-        if self.checkpoints.is_due(self.now_ns, changed_rows):
+        if self.checkpoints.is_due(runner.now_ns, changed_rows):
             self.checkpoints.add(entry.index, self.digests())
         if entry.index == self.watched_index:
             self.on_watched_index()
-        if self._changes:
+        if runner.changes:
             for listener in self.on_changes:
-                listener(self._changes)
-        return self._outcomes, self._events
+                listener(runner.changes)
+        return self._answers.outcomes, self._session_runner.events
 
     @property
     def only_renewed(self) -> bool:
         """Whether the last applied entry only renewed sessions, so that it changed only their deadlines and timers."""
         return (
-            not self._outcomes
-            and all(event.kind == "renewed" for event in self._events)
-            and all(table in TIMER_TABLES for frame in self._changes for table, *_ in frame.changes)
+            not self._answers.outcomes
+            and all(event.kind == "renewed" for event in self._session_runner.events)
+            and all(table in TIMER_TABLES for frame in self._runner.changes for table, *_ in frame.changes)
         )
 
     def digests(self) -> Parts:
@@ -289,8 +347,9 @@ class Machine(DelegationRunner):
 
         There is one digest for each plugin's rows and answers, and one for the system's own state.
         """
+        runner = self._runner
         sums = self.row_digests()
-        counted = [self.revision, self.now_ns, self.wall_ns, self.timers.order, self.user_commands]
+        counted = [runner.revision, runner.now_ns, runner.wall_ns, self.timers.order, runner.user_commands]
         answers = self.checkpoints.answers
         return {
             name: blake2b(
@@ -316,10 +375,11 @@ class Machine(DelegationRunner):
         self, session_id: int, sequence: int, acked_below: int, kept: Sequence[int], wait_ns: int, payload: bytes,
         message: Message[Any] | None,
     ) -> None:  # fmt: skip
+        runner = self._runner
         session = self.sessions.to_change(session_id)
-        if session is None or session.expires_ns <= self.now_ns or session.is_revoked:
+        if session is None or session.expires_ns <= runner.now_ns or session.is_revoked:
             lost = errors.encode(session_lost())
-            self._outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, lost))
+            self._answers.outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, lost))
             return
         if session.rest is not None:
             # A resting session has an extended deadline, but this command may acquire something, such as a lock. Go
@@ -327,7 +387,7 @@ class Machine(DelegationRunner):
             # A full TTL must remain: a replica may have just answered a keepalive without logging it, and the client
             # then relies on its session for another TTL. For the same reason, every later command resets the deadline
             # too, until one of the session's keepalives is logged again.
-            self._expire_in(session, session.ttl_ns)
+            self._session_runner.expire_in(session, session.ttl_ns)
         session.acknowledge(acked_below, kept)
         if sequence in session.acknowledged:
             return  # acknowledged or given up by its client, so it must not run (SAFETY 5)
@@ -341,9 +401,9 @@ class Machine(DelegationRunner):
                         sequence=sequence,
                     )
                 )
-                self._outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, errors.encode(refused)))
+                self._answers.outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, errors.encode(refused)))
             elif isinstance(known, StoredAnswer):
-                self._outcomes.append(Outcome(session_id, sequence, known.kind, known.data))
+                self._answers.outcomes.append(Outcome(session_id, sequence, known.kind, known.data))
             return
         outstanding = len(session.answers) + len(session.tickets)
         if outstanding >= 2 * MAX_OUTSTANDING:
@@ -351,7 +411,7 @@ class Machine(DelegationRunner):
             # client that keeps sending gets no answer at all. Its session is not ended, because that would give its
             # locks to others while the client still relies on them.
             return
-        if outstanding >= MAX_OUTSTANDING or self._counted_bytes(session) >= MAX_SESSION_BYTES:
+        if outstanding >= MAX_OUTSTANDING or self._answers.counted_bytes(session) >= MAX_SESSION_BYTES:
             too_many = TooManyOutstanding(
                 worded(
                     "this session has reached its limit of {commands} unfinished commands or {mib} MiB of "
@@ -360,36 +420,43 @@ class Machine(DelegationRunner):
                     mib=MAX_SESSION_BYTES >> 20,
                 )
             )
-            self._store(session, sequence, AnswerKind.ERROR, errors.encode(too_many), hash_, None)
+            self._answers.store(session, sequence, AnswerKind.ERROR, errors.encode(too_many), hash_, None)
             return
-        inactive = self._why_inactive(payload, message)
+        inactive = runner.why_inactive(payload, message)
         if inactive is not None:
-            self._store(session, sequence, AnswerKind.ERROR, errors.encode(inactive), hash_, None)
+            self._answers.store(session, sequence, AnswerKind.ERROR, errors.encode(inactive), hash_, None)
             return
         if message is None:
             try:
                 message = self.registry.decode(payload)
             except InvalidCommand as unknown:
-                self._store(session, sequence, AnswerKind.ERROR, errors.encode(unknown), hash_, None)
+                self._answers.store(session, sequence, AnswerKind.ERROR, errors.encode(unknown), hash_, None)
                 return
         if message.fsm == SYSTEM and isinstance(message, delegation.DelegatedCommand):
-            self._run_delegated(session, sequence, hash_, message)
+            self._delegation.run(session, sequence, hash_, message)
             return
         if type(message) is RevokeSession:
-            self._store(session, sequence, AnswerKind.VALUE, encode_answer(message, self._revoke(message)), hash_, None)
+            self._answers.store(
+                session,
+                sequence,
+                AnswerKind.VALUE,
+                encode_answer(message, self._session_runner.revoke(message)),
+                hash_,
+                None,
+            )
             return
-        kind, data, undo = self._execute_or_defer(message, payload, session_id, sequence)
+        kind, data, undo = self._scheduler.execute_or_defer(message, payload, session_id, sequence)
         if kind is None:
             # Store the revision of the ticket, not the machine's current revision, which the handler may have advanced
             # since.
-            session.wait(sequence, OpenTicket(data or payload, hash_, self._context.revision))
-            self._limit_wait(session_id, sequence, wait_ns)
+            session.wait(sequence, OpenTicket(data or payload, hash_, runner.context.revision))
+            self._scheduler.limit_wait(session_id, sequence, wait_ns)
         else:
-            self._store(
-                session, sequence, kind, data, hash_, payload if undo else None, message.fsm, self._context.revision
+            self._answers.store(
+                session, sequence, kind, data, hash_, payload if undo else None, message.fsm, runner.context.revision
             )
-        if self._effects:
-            self._deliver_effects()
+        if runner.effects:
+            self._answers.deliver_effects()
 
     def _read(self, payload: bytes, depth: int = 0) -> Message[Any] | None:
         """Decode a command from the log. Return None if it is invalid, in which case every replica refuses it.
@@ -418,64 +485,59 @@ class Machine(DelegationRunner):
             for field in message.encoded_parts:
                 for part in getattr(message, field):
                     if (read := self._read(part, depth + 1)) is not None:
-                        self._read_parts[part] = read
+                        self._runner.read_parts[part] = read
         return message
 
     def _is_of_active_plugin(self, payload: bytes) -> bool:
         try:
-            return self._why_inactive(payload) is None
+            return self._runner.why_inactive(payload) is None
         except (ValueError, TypeError, msgpack.UnpackException):
             return False  # not a message
 
     # Timers.
 
     def _fire_timers(self) -> None:
+        runner = self._runner
         for _ in range(MAX_FIRED_PER_ENTRY):
             self.tables.begin()
             self.tables.writer = SYSTEM
-            found = self.timers.take_due(self.now_ns, self.wall_ns)
+            found = self.timers.take_due(runner.now_ns, runner.wall_ns)
             self.tables.commit()
             if found is None:
                 return
             timer = found[1]
-            message = self._kept(timer.payload)
-            if message is not None and message.fsm == SYSTEM and self._why_suspended(timer.fsm) is None:
+            message = runner.decode_stored(timer.payload)
+            if message is not None and message.fsm == SYSTEM and runner.why_suspended(timer.fsm) is None:
                 self._run_of_system(message)
             else:
-                self._run_timer(timer, message)
+                self._scheduler.run_timer(timer, message)
 
     # Commands of the system.
 
     def _run_of_system(self, message: Message[Any]) -> None:
+        runner = self._runner
         match message:
             case Open():
-                self._open(message)
+                self._session_runner.open(message)
             case KeepAlive():
                 for session_id, serial in message.sessions:
-                    self._keep_alive(session_id, serial)
+                    self._session_runner.keep_alive(session_id, serial)
             case Rest():
-                self._rest(message)
+                self._session_runner.rest(message)
             case EndRest():
-                self._end_rest(message)
+                self._session_runner.end_rest(message)
             case Close():
-                self._end(message.session)
+                self._session_runner.end(message.session)
             case ExpireSession():
-                session = self.sessions.get(message.session)
-                if session is not None and session.expires_ns <= self.now_ns:
-                    self._end(session.id)
-                elif session is not None and session.is_revoked:
-                    self.sessions.to_change(session.id)
-                    self._end_waits_of_revoked(session)
-                elif session is not None:
-                    self._watch_expiry(session)
+                self._session_runner.check_expiry(message.session)
             case Withdraw():
-                self._withdraw(message)
+                self._withdrawals.withdraw(message)
             case RunDeferred():
-                self._run_deferred(message)
+                self._scheduler.run_deferred(message)
             case Activate() if message.fsm_name == SYSTEM:
                 self._raise_level(message.version)
             case Activate():
-                self._activate_plugin(message)
+                self.activation.activate(message)
             case Describe():
                 self._describe(message)
             case Suspend():
@@ -494,29 +556,31 @@ class Machine(DelegationRunner):
                 self._dissolve(message)
             case Announce():
                 row = ReplicaRow.of(message)
-                self.revision += 1
-                self._in_own_scope(lambda: self._note_announced(message.peer_id, row))
-                self._events.append(SessionEvent("announced", 0))
+                runner.revision += 1
+                runner.in_own_scope(lambda: self._note_announced(message.peer_id, row))
+                self._session_runner.events.append(SessionEvent("announced", 0))
             case ForgetMember():
-                self._in_own_scope(lambda: self.system.forget_member(message.peer_id))
+                runner.in_own_scope(lambda: self.system.forget_member(message.peer_id))
             case NoteAbsence():
-                self._in_own_scope(lambda: self.system.note_absence(message, self.now_ns))
+                runner.in_own_scope(lambda: self.system.note_absence(message, runner.now_ns))
             case UseToken():
-                self.revision += 1
-                if message.expires_s == KEPT_FOR_GOOD_S and self.level >= levels.REVOKES_TOKENS:
-                    self.user_commands += 1  # the revocation of an API token is data (SAFETY 9)
-                self._in_own_scope(lambda: self._tokens.note(message, self.wall_ns // 1_000_000_000))
+                runner.revision += 1
+                if message.expires_s == KEPT_FOR_GOOD_S and runner.level >= levels.REVOKES_TOKENS:
+                    runner.user_commands += 1  # the revocation of an API token is data (SAFETY 9)
+                runner.in_own_scope(lambda: self._tokens.note(message, runner.wall_ns // 1_000_000_000))
             case SetQuota():
-                self._set_quota(message.size_bytes, message.is_automatic)
+                runner.set_quota(message.size_bytes, message.is_automatic)
             case AdaptQuota():
                 quota = self.system.quota
                 is_automatic = quota is None or quota.is_automatic
-                self._set_quota(message.size_bytes if quota is None or is_automatic else quota.size_bytes, is_automatic)
+                runner.set_quota(
+                    message.size_bytes if quota is None or is_automatic else quota.size_bytes, is_automatic
+                )
             case EvictHistory():
                 self._evict_history(message)
             case ReportMemory():
                 memory = MemoryRow(message.limit_bytes, max(1, message.namespaces))
-                self._in_own_scope(lambda: self.system.memory.__setitem__(message.peer_id, memory))
+                runner.in_own_scope(lambda: self.system.memory.__setitem__(message.peer_id, memory))
             case Tick():
                 pass
             case SetWall():
@@ -529,25 +593,11 @@ class Machine(DelegationRunner):
         if self.system.retired:
             self.system.forget_retired()
 
-    def _set_quota(self, size_bytes: int, is_automatic: bool) -> None:
-        """Store the quota.
-
-        Locks may use some extra space, the *reserve*, on top of the quota. If the state is already larger than the new
-        quota, the reserve is added to the state's current size instead.
-        """
-        row = QuotaRow(size_bytes, is_automatic, size_bytes and max(size_bytes, self.tables.size_bytes()))
-        self._in_own_scope(lambda: self.system.quotas.__setitem__(0, row))
-        self._quota_bytes = size_bytes or NO_QUOTA
-
-    def _rebase_quota(self) -> None:
-        if (quota := self.system.quota) is not None:
-            self._set_quota(quota.size_bytes, quota.is_automatic)
-
     def plan_evictions(self, size_bytes: int, spared: int) -> list[EvictHistory]:
         """Return the commands that evict the next batch of history, up to ``size_bytes``. Call this between entries."""
         planned = []
         for name, used_bytes in largest_first(self.tables, self._fsms.values()).items():
-            chosen = self._evictable(name, Wanted(size_bytes, MAX_EVICTED, spared))
+            chosen = self._runner.evictable(name, Wanted(size_bytes, MAX_EVICTED, spared))
             if chosen.records:
                 planned.append(EvictHistory(name, used_bytes - chosen.size_bytes, spared))
             size_bytes -= chosen.size_bytes
@@ -556,24 +606,26 @@ class Machine(DelegationRunner):
         return planned
 
     def _evict_history(self, command: EvictHistory) -> None:
-        self.revision += 1
-        excess_bytes = largest_first(self.tables, self._fsms.values()).get(command.fsm_name, 0) - command.target_bytes
+        runner = self._runner
+        runner.revision += 1
+        excess_bytes = largest_first(self.tables, runner.fsms.values()).get(command.fsm_name, 0) - command.target_bytes
         if excess_bytes > 0:
-            chosen = self._evictable(command.fsm_name, Wanted(excess_bytes, MAX_EVICTED, command.spared))
-            self._in_own_scope(lambda: self._evict(chosen))
+            chosen = runner.evictable(command.fsm_name, Wanted(excess_bytes, MAX_EVICTED, command.spared))
+            runner.in_own_scope(lambda: runner.evict(chosen))
 
     def _keep(self, command: Keep) -> None:
+        runner = self._runner
         decision, known = Decision(command.number, command.cluster_id), self.system.decisions.get(0)
         if known is not None and (decision.number, decision.cluster_id) <= (known.number, known.cluster_id):
             return
-        self.revision = max(self.revision + 1, command.floor)
+        runner.revision = max(runner.revision + 1, command.floor)
 
         def keep() -> None:
             self.system.decisions[0] = decision
             if command.raises_ids:
-                self.system.raise_id_floor(self.revision)
+                self.system.raise_id_floor(runner.revision)
 
-        self._in_own_scope(keep)
+        runner.in_own_scope(keep)
 
     def _dissolve(self, command: Dissolve) -> None:
         if command.decision:
@@ -581,9 +633,9 @@ class Machine(DelegationRunner):
         else:
             is_right = self.is_pristine
         if is_right:
-            self.revision += 1
+            self._runner.revision += 1
             ending = Ending(command.into, command.contacts, self.has_data)
-            self._in_own_scope(lambda: self.system.endings.__setitem__(0, ending))
+            self._runner.in_own_scope(lambda: self.system.endings.__setitem__(0, ending))
 
     def begin_anew(self, floor: int, *, raises_ids: bool) -> None:
         """Prepare a restored state to start a new cluster, whose revisions continue at ``floor``.
@@ -594,37 +646,39 @@ class Machine(DelegationRunner):
         - Each installed plugin's digest (the hash of its declarations) is recomputed, because the restored state may
           come from the first tauraft version, which used another format.
         """
-        self.revision = floor
-        self.abandon_migration(self.paused)
+        runner = self._runner
+        runner.revision = floor
+        self.activation.abandon_migration(runner.paused)
 
         def begin() -> None:
             if raises_ids:
                 self.system.raise_id_floor(floor)
-            if self.paused:
-                self.system.trials.pop(self.paused, None)
+            if runner.paused:
+                self.system.trials.pop(runner.paused, None)
             self.system.endings.pop(0, None)
             self.system.decisions.pop(0, None)
-            for name, fsm in self._fsms.items():
+            for name, fsm in runner.fsms.items():
                 active = self.system.manifest[name]
                 if isinstance(fsm, Unknown):
                     self.system.manifest[name] = replace(active, suspended=AWAITED)
                 else:  # the first tauraft version stored digests in a different form
                     self.system.manifest[name] = replace(active, digest=self.registry.digest_of(name, fsm.version))
 
-        self._in_own_scope(begin)
+        runner.in_own_scope(begin)
 
     def _set_wall(self, wall_ns: int) -> None:
-        if wall_ns >= self.wall_ns:
+        runner = self._runner
+        if wall_ns >= runner.wall_ns:
             return  # a duplicate proposal; the first one has already set the clock
-        self.revision += 1
-        step = WallStep(self.now_ns, self.wall_ns, wall_ns, self._context.proposer)
-        self.wall_ns = self._context.wall_ns = wall_ns
+        runner.revision += 1
+        step = WallStep(runner.now_ns, runner.wall_ns, wall_ns, runner.context.proposer)
+        runner.wall_ns = runner.context.wall_ns = wall_ns
 
         def note() -> None:
-            self.system.note_wall_step(self.revision, step)
+            self.system.note_wall_step(runner.revision, step)
             self.timers.wall_was_set_back(wall_ns)
 
-        self._in_own_scope(note)
+        runner.in_own_scope(note)
 
     # The manifest.
 
@@ -647,8 +701,8 @@ class Machine(DelegationRunner):
 
     def _must_resume_migration(self, row: Migration) -> None:
         """Raise ``PluginMissing``, because the state was loaded without the classes of the migration that it is in."""
-        for version in (self.system.manifest[self.paused], row):
-            self.registry.must_run(self.paused, version.version, version.digest, version.package)
+        for version in (self.system.manifest[self._runner.paused], row):
+            self.registry.must_run(self._runner.paused, version.version, version.digest, version.package)
 
     def _schema_after(self, activation: Activate, batch: Batch, index: int) -> bytes | None:
         """Return the schema that the log stores soon after ``activation``, which is in the entry ``index``, or None."""
@@ -666,19 +720,20 @@ class Machine(DelegationRunner):
         if active is not None and active.version == command.version:
             row = after_describing(schemas.get(name), command)
             if row is not None and row != schemas.get(name):
-                self._in_own_scope(lambda: schemas.__setitem__(name, row))
+                self._runner.in_own_scope(lambda: schemas.__setitem__(name, row))
 
     def _raise_level(self, level: int) -> None:
-        if level <= self.level:
+        runner = self._runner
+        if level <= runner.level:
             return  # a duplicate proposal
-        self.revision += 1
+        runner.revision += 1
         row = ActiveVersion(level, levels.DIGEST, "tauraft")
-        self._in_own_scope(lambda: self.system.manifest.__setitem__(SYSTEM, row))
-        self.level = level
+        runner.in_own_scope(lambda: self.system.manifest.__setitem__(SYSTEM, row))
+        runner.level = level
         BELOW_LEVEL_4.set(level < levels.IGNORES_IDENTITY)  # for the rest of this entry
         if level >= levels.KEEPS_SCHEMAS:
             BELOW_LEVEL_3.set(False)  # for the rest of this entry; ``apply`` restores it
-            for fsm in self._fsms.values():
+            for fsm in runner.fsms.values():
                 for name, table in own_tables(fsm).items():
                     # Undo any replacement of a table, which handlers could do below level 3.
                     use_table(fsm, name, table)
@@ -687,34 +742,37 @@ class Machine(DelegationRunner):
         active = self.system.manifest.get(command.fsm_name)
         if active is None or active.version != command.version or active.suspended:
             return
-        self.revision += 1
+        self._runner.revision += 1
         suspended = replace(active, suspended=command.why)
-        self._in_own_scope(lambda: self.system.manifest.__setitem__(command.fsm_name, suspended))
+        self._runner.in_own_scope(lambda: self.system.manifest.__setitem__(command.fsm_name, suspended))
         row = self.system.migrations.get(command.fsm_name)
         if row is not None and row.postponed is None:  # the migration itself may be what differs between the replicas
-            self.abandon_migration(command.fsm_name)
-            self._note_failed(Activate(command.fsm_name, row.version, row.digest), "the plugin was suspended meanwhile")
+            self.activation.abandon_migration(command.fsm_name)
+            self.activation.note_failed(
+                Activate(command.fsm_name, row.version, row.digest), "the plugin was suspended meanwhile"
+            )
 
     def _retire(self, command: Retire) -> None:
+        runner = self._runner
         name = command.fsm_name
-        fsm = self._fsms.get(name)
+        fsm = runner.fsms.get(name)
         if fsm is None:
             return
-        self.revision += 1
-        self.abandon_migration(name)
-        self._fsms = {other: active for other, active in self._fsms.items() if other != name}
-        self._handlers.clear()
+        runner.revision += 1
+        self.activation.abandon_migration(name)
+        runner.fsms = {other: active for other, active in runner.fsms.items() if other != name}
+        runner.handlers.clear()
         self.tables.consist_of([table for table in self.tables if table.owner != name])
         self.forget_plugin(name)
-        self._in_own_scope(lambda: self.system.retired.__setitem__(name, fsm.version))
-        self._reshaped.append(name)
-        self._end_waits(name, (), "the plugin was retired")
-        self._deliver_effects()
+        runner.in_own_scope(lambda: self.system.retired.__setitem__(name, fsm.version))
+        self.activation.reshaped.append(name)
+        self._answers.end_waits(name, (), "the plugin was retired")
+        self._answers.deliver_effects()
 
     def forget_plugin(self, name: str) -> None:
         """Delete a plugin's system records: its version, trial, schema, timers and queued handler calls."""
         system = self.system
-        self.abandon_migration(name)
+        self.activation.abandon_migration(name)
 
         def forget() -> None:
             system.manifest.pop(name, None)
@@ -722,44 +780,46 @@ class Machine(DelegationRunner):
             system.schemas.pop(name, None)
             for place in [place for place, call in system.missed_calls.items() if call.fsm == name]:
                 del system.missed_calls[place]
-            if name == self.paused:
-                system.postponed_calls.clear()
+            if name == self._runner.paused:
+                self._postponed.forget_calls()
             for (_, key), _ in list(system.timer_places.under(name)):
                 self.timers.cancel(name, key)
 
-        self._in_own_scope(forget)
+        self._runner.in_own_scope(forget)
 
     def _resume(self, command: Resume) -> None:
+        runner = self._runner
         active = self.system.manifest.get(command.fsm_name)
         if command.fsm_name in self.system.retired:
-            self.revision += 1
-            self._in_own_scope(lambda: self.system.retired.pop(command.fsm_name))
+            runner.revision += 1
+            runner.in_own_scope(lambda: self.system.retired.pop(command.fsm_name))
         if active is None or not active.suspended:
             return
-        self.revision += 1
+        runner.revision += 1
         running = replace(active, suspended="")
-        self._in_own_scope(lambda: self.system.manifest.__setitem__(command.fsm_name, running))
-        self._tell_missed(self._fsms[command.fsm_name])
+        runner.in_own_scope(lambda: self.system.manifest.__setitem__(command.fsm_name, running))
+        self._notifications.tell_missed(runner.fsms[command.fsm_name])
 
     def _begin_trial(self, command: TryVersion) -> None:
+        runner = self._runner
         active = self.system.manifest.get(command.fsm_name)
         if active is None:  # the plugin has no rows to migrate, so the leader activates it without a trial
-            self._in_own_scope(lambda: self.system.trials.pop(command.fsm_name, None))
+            runner.in_own_scope(lambda: self.system.trials.pop(command.fsm_name, None))
             return
-        if active.version >= command.version or command.fsm_name == self.paused:
+        if active.version >= command.version or command.fsm_name == runner.paused:
             return
-        self.revision += 1
-        trial = Trial(command.version, command.digest, self.revision)
-        self._in_own_scope(lambda: self.system.trials.__setitem__(command.fsm_name, trial))
+        runner.revision += 1
+        trial = Trial(command.version, command.digest, runner.revision)
+        runner.in_own_scope(lambda: self.system.trials.__setitem__(command.fsm_name, trial))
         self.on_trial(command)
 
     def _note_tried(self, command: VersionTried) -> None:
         trial = self.system.trials.get(command.fsm_name)
         if trial is None or trial.number != command.number:
             return  # a newer trial has begun
-        self.revision += 1
+        self._runner.revision += 1
         told = trial.with_result(command)
-        self._in_own_scope(lambda: self.system.trials.__setitem__(command.fsm_name, told))
+        self._runner.in_own_scope(lambda: self.system.trials.__setitem__(command.fsm_name, told))
 
     def run_as(self, other: Machine, names: Iterable[str]) -> None:
         """Prepare this new machine as a scratch copy of ``other``, on which a plugin's upgrade can be tested safely.
@@ -767,12 +827,14 @@ class Machine(DelegationRunner):
         This copies the revision and the clocks. It also creates the plugins listed in ``names``, in the versions that
         ``other`` runs. Their tables start empty, and the caller copies the rows in.
         """
-        self.revision, self.now_ns, self.wall_ns, self.level = other.revision, other.now_ns, other.wall_ns, other.level
-        self.timers.order, self.is_trial = other.timers.order, True
+        runner = self._runner
+        runner.revision, runner.level = other.revision, other.level
+        runner.now_ns, runner.wall_ns = other.now_ns, other.wall_ns
+        self.timers.order, self.activation.is_trial = other.timers.order, True
         for name in names:
             fsm = self.registry.make(name, other._fsms[name].version)
-            self._fsms[name] = fsm
-            self._add_tables(fsm)
+            runner.fsms[name] = fsm
+            runner.add_tables(fsm)
 
     # Snapshots.
 
@@ -791,16 +853,17 @@ class Machine(DelegationRunner):
         are kept, because they hold the other members' addresses. Return the old rows, which the caller should free in a
         worker thread.
         """
+        runner = self._runner
         dropped = [table for table in self.tables if table.owner != SYSTEM or table.name in TIMER_TABLES]
         before = [table.clear_unrecorded() for table in dropped]
         self.tables.consist_of(self.system.tables())
-        self._fsms, self.successor = {}, None
-        self._handlers.clear()
-        self.requests = RequestLedger()
-        self.is_discarded = True
+        runner.fsms, runner.successor = {}, None
+        runner.handlers.clear()
+        self._answers.requests = RequestLedger()
+        runner.is_discarded = True
         self.generation += 1
-        self.checkpoints.restart(self.now_ns)
-        self.change_log.restart(self.revision, self.now_ns)
+        self.checkpoints.restart(runner.now_ns)
+        self.change_log.restart(runner.revision, runner.now_ns)
         return before
 
     def adopt(self, state: PreparedState) -> list[Any]:
@@ -808,16 +871,17 @@ class Machine(DelegationRunner):
 
         Return the old rows, which the caller should free in a worker thread.
         """
+        runner = self._runner
         before = self.tables.adopt([*self.system.tables(), *state.tables], state.loaded)
-        self._fsms, self.successor, self.is_discarded = state.fsms, state.successor, False
-        self.paused = next(iter(self.system.migrations), "")
-        self._handlers.clear()
+        runner.fsms, runner.successor, runner.is_discarded = state.fsms, state.successor, False
+        runner.paused = next(iter(self.system.migrations), "")
+        runner.handlers.clear()
         self.sessions.replace(state.sessions)
-        self.requests = state.requests or RequestLedger()
-        self.revision, self.now_ns, self.wall_ns = state.revision, state.now_ns, state.wall_ns
-        self.user_commands, self.timers.order = state.user_commands, state.order
-        self.level = self.system.level
-        self._quota_bytes = NO_QUOTA if self.system.quota is None else self.system.quota.size_bytes or NO_QUOTA
+        self._answers.requests = state.requests or RequestLedger()
+        runner.revision, runner.now_ns, runner.wall_ns = state.revision, state.now_ns, state.wall_ns
+        runner.user_commands, self.timers.order = state.user_commands, state.order
+        runner.level = self.system.level
+        runner.quota_bytes = NO_QUOTA if self.system.quota is None else self.system.quota.size_bytes or NO_QUOTA
         self.checkpoints.restart(state.now_ns)
         meta = state.meta
         self.applied_index, self.applied_term, self.membership = meta.index, meta.term, meta.membership

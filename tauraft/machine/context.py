@@ -84,7 +84,8 @@ class CommandContext:
             return Ticket(self.session, self.sequence, self.revision)
         if not isinstance(line, str):
             raise TypeError(f"line must be a str, got {type(line).__name__}")
-        return Ticket(self.session, self.sequence, self._machine.place_in_line(self.session, kind, line, self.revision))
+        place = self._machine.lines.offer(self.session, kind, line, self.revision, self._machine.now_ns)
+        return Ticket(self.session, self.sequence, place)
 
     def answer(self, ticket: Ticket[R], value: R | Refused) -> None:
         # Encode the answer while the handler runs, so that a value of the wrong type fails and rolls back this command.

@@ -2,7 +2,7 @@
 
 An HTTP caller waits for a lock in several requests, and each of them is withdrawn when it times out. A *place* is the
 revision by which the plugin had ordered such a request. It is only a number in the session: the plugin knows nothing of
-it, and cannot grant anything to it (SAFETY 69). ``delegation_runner`` decides when a place is kept and taken.
+it, and cannot grant anything to it (SAFETY 69). ``lines`` decides when a place is kept and taken.
 """
 
 from __future__ import annotations

@@ -17,13 +17,73 @@ from tauraft.fsm.codec import names_of
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import decode_batch
 from tauraft.machine.image import PreparedState
+from tauraft.machine.notifications import Notifications
 from tauraft.machine.registry import Registry
-from tauraft.machine.runner import Result
+from tauraft.machine.runner import Result, Runner
+from tauraft.machine.scheduler import Scheduler
 from tauraft.machine.stand_ins import LenientRegistry
 from tauraft.machine.tables import MissedCall, TimerRow
 from tauraft.machine.unknown import Unknown
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import Close, KeepAlive, Open, Rest, Resume, Retire, Transaction
+
+
+class _Runner(Runner):
+    """Fails the commands of the plugins that are left out."""
+
+    without: frozenset[str]
+    skipped: frozenset[tuple[int, str]]
+
+    def _call(self, message: Message[Any], session_id: int | None, sequence: int) -> tuple[Any, bool]:
+        if message.fsm in self.without:  # a failure also undoes the transaction that contains this command
+            raise InvalidCommand(f"{message.fsm} is left out; nothing changed")
+        return super()._call(message, session_id, sequence)
+
+    def execute(
+        self, message: Message[Any], session_id: int | None, sequence: int, run: Callable[..., Result] | None = None
+    ) -> Result:
+        result = super().execute(message, session_id, sequence, run)
+        if result[0] is AnswerKind.ERROR and isinstance(message, Transaction):
+            # A failed transaction uses one revision. If the recovery made it fail, it has probably succeeded before.
+            parts = [part for part in map(self.decode_stored, message.commands) if part is not None]
+            index = self.context.index
+            if any(part.fsm in self.without or (index, part.fsm) in self.skipped for part in parts):
+                self.revision += max(0, sum(not isinstance(part, Query) for part in parts) - 1)
+        return result
+
+
+class _Scheduler(Scheduler):
+    """Keeps the timers of an awaited plugin until the new cluster resumes it."""
+
+    def run_timer(self, timer: TimerRow, message: Message[Any] | None) -> None:
+        if _is_awaited(self._runner, timer.fsm):
+            self._runner.revision += 1
+            self._postponed.park(timer)
+        else:
+            super().run_timer(timer, message)
+
+
+class _Notifications(Notifications):
+    """Keeps the notifications for an awaited plugin until the new cluster resumes it."""
+
+    def tell_ended(self, fsm: FSM, session_id: int) -> bool:
+        if not _is_awaited(self._runner, fsm.fsm_name):
+            return super().tell_ended(fsm, session_id)
+        self.note_missed(MissedCall(fsm.fsm_name, session_id))
+        return False
+
+    def tell_withdrawn(
+        self, session_id: int, sequence: int, payload: bytes, revision: int, *, has_ended: bool = False
+    ) -> None:
+        if _is_awaited(self._runner, owner := names_of(payload)[0]):
+            self.note_missed(MissedCall(owner, session_id, sequence, payload, revision))
+        else:
+            super().tell_withdrawn(session_id, sequence, payload, revision, has_ended=has_ended)
+
+
+def _is_awaited(runner: Runner, name: str) -> bool:
+    """Return whether a plugin's code is missing, although the plugin is neither left out nor suspended."""
+    return type(runner.fsms.get(name)) is Unknown and runner.why_suspended(name) is None
 
 
 class RecoveryMachine(Machine):
@@ -32,11 +92,15 @@ class RecoveryMachine(Machine):
     ``skipped`` has the pairs of a log index and a plugin whose handlers the caller prevents from running.
     """
 
+    _runner_class, _notifications_class, _scheduler_class = _Runner, _Notifications, _Scheduler
+    _runner: _Runner
+
     def __init__(
         self, registry: Registry, without: Collection[str] = (), skipped: Collection[tuple[int, str]] = ()
     ) -> None:
         super().__init__(LenientRegistry(registry, without, runs_edited=False) if without else registry)
         self.without, self.skipped = frozenset(without), frozenset(skipped)
+        self._runner.without, self._runner.skipped = self.without, self.skipped
         self.session_ids: Mapping[bytes, int] = {}  # see ``certain_session_ids``
 
     @property
@@ -53,60 +117,19 @@ class RecoveryMachine(Machine):
     def adopt(self, state: PreparedState) -> list[Any]:
         before = super().adopt(state)
         if self.paused in self.without:
-            self.abandon_migration(self.paused)  # a stand-in cannot continue it
+            self.activation.abandon_migration(self.paused)  # a stand-in cannot continue it
         return before
 
-    def _open(self, command: Open) -> None:
-        session_id, before = self.session_ids.get(command.nonce), self.revision
-        is_new = self.sessions.opened_by(command.nonce) is None
+    def _run_of_system(self, message: Message[Any]) -> None:
+        if not isinstance(message, Open):
+            super()._run_of_system(message)
+            return
+        session_id, before = self.session_ids.get(message.nonce), self.revision
+        is_new = self.sessions.opened_by(message.nonce) is None
         if is_new and session_id is not None and self.sessions.get(session_id) is None:
             self.revision = session_id - 1
-        super()._open(command)
+        super()._run_of_system(message)
         self.revision = max(self.revision, before)  # a repeated revision could overwrite a row that has it as its key
-
-    def _call(self, message: Message[Any], session_id: int | None, sequence: int) -> tuple[Any, bool]:
-        if message.fsm in self.without:  # a failure also undoes the transaction that contains this command
-            raise InvalidCommand(f"{message.fsm} is left out; nothing changed")
-        return super()._call(message, session_id, sequence)
-
-    def _execute(
-        self, message: Message[Any], session_id: int | None, sequence: int, run: Callable[..., Result] | None = None
-    ) -> Result:
-        result = super()._execute(message, session_id, sequence, run)
-        if result[0] is AnswerKind.ERROR and isinstance(message, Transaction):
-            # A failed transaction uses one revision. If the recovery made it fail, it has probably succeeded before.
-            parts = [part for part in map(self._kept, message.commands) if part is not None]
-            index = self.applied_index + 1
-            if any(part.fsm in self.without or (index, part.fsm) in self.skipped for part in parts):
-                self.revision += max(0, sum(not isinstance(part, Query) for part in parts) - 1)
-        return result
-
-    # A plugin whose code is missing, and which is not left out, gets these calls when the new cluster resumes it.
-
-    def _run_timer(self, timer: TimerRow, message: Message[Any] | None) -> None:
-        if self._is_awaited(timer.fsm):
-            self.revision += 1
-            self._park(timer)
-        else:
-            super()._run_timer(timer, message)
-
-    def _tell_ended(self, fsm: FSM, session_id: int) -> bool:
-        if not self._is_awaited(fsm.fsm_name):
-            return super()._tell_ended(fsm, session_id)
-        self._note_missed(MissedCall(fsm.fsm_name, session_id))
-        return False
-
-    def _undo_grant(
-        self, session_id: int, sequence: int, payload: bytes | None, revision: int, *, has_ended: bool = False
-    ) -> None:
-        assert payload is not None
-        if self._is_awaited(owner := names_of(payload)[0]):
-            self._note_missed(MissedCall(owner, session_id, sequence, payload, revision))
-        else:
-            super()._undo_grant(session_id, sequence, payload, revision, has_ended=has_ended)
-
-    def _is_awaited(self, name: str) -> bool:
-        return type(self._fsms.get(name)) is Unknown and self._why_suspended(name) is None
 
 
 def certain_session_ids(entries: Iterable[Entry], machine: Machine) -> dict[bytes, int]:

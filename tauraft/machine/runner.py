@@ -3,7 +3,7 @@
 Each command runs in a *scope*: a transaction on the tables, which is committed or rolled back as a whole.
 
 ``Runner`` runs one command, query or transaction part, and tracks the active version of each plugin.
-``Machine`` (apply.py) builds on it: it decides what runs in which order, and stores the answers in the sessions.
+The other parts of ``Machine`` decide what runs in which order, and store the answers in the sessions.
 
 If a plugin's code raises any exception, even ``SystemExit``, its changes are rolled back identically on every replica.
 The one exception that is not caught is ``MemoryError``. It stops this replica, because other replicas may have enough
@@ -13,7 +13,7 @@ memory and get a different result.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
 from itertools import islice
 from typing import Any, Final, TypeAlias, TypeVar, cast
@@ -34,10 +34,11 @@ from tauraft.machine.change_log import ChangeLog, RevisionChanges
 from tauraft.machine.context import AnswerContext, CommandContext
 from tauraft.machine.decimals import standard_decimals
 from tauraft.machine.handler_monitor import HandlerMonitor, blame
+from tauraft.machine.lines import Lines
 from tauraft.machine.registry import Registry
 from tauraft.machine.sessions import Sessions
 from tauraft.machine.successor import Successor
-from tauraft.machine.tables import System
+from tauraft.machine.tables import QuotaRow, System
 from tauraft.machine.timers import Timers
 from tauraft.machine.whole_stack import follows_recursion_error, run_with_whole_stack
 from tauraft.names import SYSTEM
@@ -68,9 +69,9 @@ class Runner:
         self.tables = TableSet()
         self.sessions = Sessions()
         self.system = System()
-        self._add_tables(self.system)
+        self.add_tables(self.system)
         self.timers = Timers(self.system)
-        self.applied_index = 0
+        self.lines = Lines(self.sessions, self.system)
         self.revision = 0
         self.now_ns = 0
         self.wall_ns = 0
@@ -78,14 +79,14 @@ class Runner:
         # The number of plugin commands executed, excluding declarations. 0 means that nothing was written (SAFETY 9).
         self.user_commands = 0
         self.is_discarded = False  # the rows were dropped to free memory for loading a snapshot
-        self._fsms: dict[str, FSM] = {}
-        self._context = CommandContext(self)
-        self._effects: list[tuple[Ticket[Any], Message[Any], AnswerKind, bytes]] = []  # answers to commands that wait
-        self._changes: list[RevisionChanges] = []
+        self.fsms: dict[str, FSM] = {}
+        self.context = CommandContext(self)
+        self.effects: list[tuple[Ticket[Any], Message[Any], AnswerKind, bytes]] = []  # answers to commands that wait
+        self.changes: list[RevisionChanges] = []
         # What handlers passed to ``context.log`` during the last entry, as (plugin, severity, message).
         self.log_lines: list[tuple[str, int, str]] = []
-        self._handlers: dict[type[Message[Any]], tuple[FSM, Callable[..., Any], bool, bool]] = {}
-        self._quota_bytes = NO_QUOTA  # a cached copy of the size in ``system.quota``, because every command checks it
+        self.handlers: dict[type[Message[Any]], tuple[FSM, Callable[..., Any], bool, bool]] = {}
+        self.quota_bytes = NO_QUOTA  # a cached copy of the size in ``system.quota``, because every command checks it
         self._uses_reserve = False  # whether the running command and all its parts may use the quota's reserve
         self.quota_refusals = 0  # counted by this process, for the metrics
         self.time_reads = 0  # how often query handlers have read the time in this process (SAFETY 52)
@@ -93,10 +94,10 @@ class Runner:
         self.change_log = ChangeLog(self.tables)
         self._parts = self._depth = self._part_bytes = 0
         # The nested commands of the current entry that are already decoded.
-        self._read_parts: dict[bytes, Message[Any]] = {}
+        self.read_parts: dict[bytes, Message[Any]] = {}
         self._has_whole_stack = False
         self.monitor = HandlerMonitor()
-        self._leaving: FSM | None = None  # during an upgrade, the plugin's old version
+        self.leaving: FSM | None = None  # during an upgrade, the plugin's old version
         self.paused = ""  # the plugin in ``system.migrations``, whose handlers must not run (SAFETY 64)
         self.successor: Successor | None = None  # the next version of the paused plugin, while its rows are converted
         # Whether the running command has needed the paused plugin, or None if no command is running.
@@ -115,7 +116,7 @@ class Runner:
 
     def answer(self, query: Query[Any], now_ns: int = 0) -> Any:
         """Run a query. ``now_ns`` comes from ``now_of_reads_ns``, and defaults to the time of the last entry."""
-        fsm = self._fsms.get(query.fsm)
+        fsm = self.fsms.get(query.fsm)
         handler = None if fsm is None else fsm.query_handler(type(query))
         if fsm is None or handler is None:
             self.must_have_rows()
@@ -128,7 +129,7 @@ class Runner:
                     query_tag=query.tag,
                 )
             )
-        suspended = self._why_suspended(query.fsm)
+        suspended = self.why_suspended(query.fsm)
         if suspended is not None:
             raise suspended
         if self.paused and self._must_wait_for(query.fsm):
@@ -157,8 +158,8 @@ class Runner:
 
     def measurements(self, now_ns: int) -> Iterator[Sample]:
         """Yield the samples of the active plugins. A plugin whose code fails is logged and contributes none."""
-        for name, fsm in self._fsms.items():
-            if self._why_suspended(name) is not None:
+        for name, fsm in self.fsms.items():
+            if self.why_suspended(name) is not None:
                 continue
             try:
                 found = self.monitor.call(name, "measurements", _measure, fsm, self._reading(name, now_ns))
@@ -171,10 +172,10 @@ class Runner:
                 yield Sample("tauraft_measurements_left_out", "gauge", 1.0, (("plugin", name),))
 
     def read_for(self, reader: str, fsm: type[F]) -> F:
-        leaving = self._leaving
+        leaving = self.leaving
         if type(leaving) is fsm:
             return leaving
-        if fsm not in type(self._fsms[reader]).reads:
+        if fsm not in type(self.fsms[reader]).reads:
             raise TypeError(
                 worded(
                     "the state machine {reader} may not read {fsm}; add {fsm} to reads= in the class definition of "
@@ -183,7 +184,7 @@ class Runner:
                     fsm=fsm.__name__,
                 )
             )
-        found = self._fsms.get(fsm.fsm_name)
+        found = self.fsms.get(fsm.fsm_name)
         if not isinstance(found, fsm):
             why = (
                 "is not active on this cluster"
@@ -214,9 +215,9 @@ class Runner:
         """Postpone the running command, even if a handler catches the error that this returns."""
         if self._is_postponed is not None:
             self._is_postponed = True
-        return self._why_paused()
+        return self.why_paused()
 
-    def _why_paused(self) -> PluginSuspended:
+    def why_paused(self) -> PluginSuspended:
         return PluginSuspended(
             f"{self.paused} is being upgraded; nothing changed. Try again", plugin=self.paused, retry_after=1.0
         )
@@ -224,15 +225,15 @@ class Runner:
     def is_held(self, token: int) -> bool:
         """Return whether any active plugin reports this fencing token as held. Call this only while a command runs."""
         must_wait = False  # decided at the end, because the order of the plugins differs between replicas
-        for name, fsm in self._fsms.items():
+        for name, fsm in self.fsms.items():
             if not isinstance(fsm, IssuesTokens):
                 continue
             if self.level < levels.FENCES_ANY_PLUGIN:
                 if not name.startswith("tauraft."):
                     continue
-            elif self._why_suspended(name) is not None:
+            elif self.why_suspended(name) is not None:
                 continue  # a suspended plugin's rows may differ between replicas, so they must not affect this write
-            answer = self._attempt(self.monitor.call, name, "is_held", _vouches, fsm, token)
+            answer = self.attempt(self.monitor.call, name, "is_held", _vouches, fsm, token)
             if isinstance(answer, Raised):
                 answer.release()
                 continue  # a bug in one plugin must not break the fencing of the others
@@ -245,11 +246,25 @@ class Runner:
             raise self._postpone()
         return False
 
-    def place_in_line(self, session_id: int, kind: type[Message[Any]], name: str, revision: int) -> int:
-        """Return the revision for the ticket of the command that runs at ``revision``. See ``DelegationRunner``."""
-        raise NotImplementedError
+    def would_release(self, fsms: Iterable[FSM], session_id: int) -> bool:
+        """Run these plugins' ``@session_ended`` handlers, roll them back, and return whether they changed anything."""
+        mark, before = self.begin(), (len(self.tables.journal), len(self.effects))
+        try:
+            for fsm in fsms:
+                name = fsm.fsm_name
+                if self.why_suspended(name) is not None:
+                    return True
+                self.tables.writer = name
+                self.context.enter(name, None, 0, self.revision, None)
+                for handler in fsm.session_ended_handlers():
+                    has_more = self.monitor.call(name, "session_ended", handler, fsm, session_id, self.context)
+                    if has_more is True or (len(self.tables.journal), len(self.effects)) != before:
+                        return True
+        finally:
+            self.undo(mark)
+        return False
 
-    def _why_suspended(self, fsm: str) -> PluginSuspended | None:
+    def why_suspended(self, fsm: str) -> PluginSuspended | None:
         row = self.system.manifest.rows.get(fsm)
         if row is None or not row.suspended:
             return None
@@ -257,7 +272,7 @@ class Runner:
             f"{fsm} is suspended until a new version of it is active ({row.suspended}); nothing changed", plugin=fsm
         )
 
-    def _why_inactive(
+    def why_inactive(
         self, payload: bytes, message: Message[Any] | None = None
     ) -> InvalidCommand | PluginSuspended | None:
         """Return the error for a message whose plugin is inactive or suspended, or None if the message can run.
@@ -267,7 +282,7 @@ class Runner:
         fsm, tag = names_of(payload) if message is None else (message.fsm, message.tag)
         if fsm == SYSTEM:
             return None
-        active = self._fsms.get(fsm)
+        active = self.fsms.get(fsm)
         if active is None:
             return InvalidCommand(f"{fsm}/{tag}: no such plugin is active on this cluster; nothing changed")
         if tag not in active.tags:
@@ -280,39 +295,39 @@ class Runner:
                 )
             )
         row = self.system.manifest.rows.get(fsm)
-        return None if row is None or not row.suspended else self._why_suspended(fsm)
+        return None if row is None or not row.suspended else self.why_suspended(fsm)
 
-    def _kept(self, payload: bytes) -> Message[Any] | None:
+    def decode_stored(self, payload: bytes) -> Message[Any] | None:
         """Decode a message that was stored for later, such as a timer's command or a command that waits for a lock.
 
         Return None if the message's plugin is inactive or suspended, or if its active version cannot decode the bytes.
         """
-        if self._why_inactive(payload) is not None:
+        if self.why_inactive(payload) is not None:
             return None
         try:
             return self.registry.decode(payload)
         except InvalidCommand as error:
             if self.monitor.running and self.level >= levels.IGNORES_THREAD_STATE and follows_recursion_error(error):
-                raise  # the running handler has used up the stack, so ``_attempt`` must run it again
+                raise  # the running handler has used up the stack, so ``attempt`` must run it again
             return None
 
     # Commands.
 
-    def _execute(
+    def execute(
         self, message: Message[Any], session_id: int | None, sequence: int, run: Callable[..., Result] | None = None
     ) -> Result:
         """Run one command atomically: keep its changes if it succeeds, and roll them back if its handler raises.
 
         A session's command is also rolled back if it exceeds the quota. A timer's command is exempt from the quota,
-        because no caller could retry it. If ``run`` is passed, it is called instead of ``_run_command``.
+        because no caller could retry it. If ``run`` is passed, it is called instead of ``run_command``.
 
         A command that needs the paused plugin is rolled back too, and its result is ``POSTPONED``.
         """
         first, commands = self.revision + 1, self.user_commands
-        effects, order, lines = len(self._effects), self.timers.order, len(self.log_lines)
+        effects, order, lines = len(self.effects), self.timers.order, len(self.log_lines)
         self._is_postponed = False
         try:
-            result = self._attempt(run or self._run_command, message, session_id, sequence)
+            result = self.attempt(run or self.run_command, message, session_id, sequence)
         except MemoryError as error:
             blame(error, (message.fsm, message.tag))  # the error may also come from encoding the handler's result
             raise
@@ -321,10 +336,10 @@ class Runner:
             if isinstance(result, Raised):
                 result.release()
             else:
-                self._undo((len(self.tables.marks) - 1, effects, first - 1, order, commands, lines))
-            self.revision = self._context.revision = first
+                self.undo((len(self.tables.marks) - 1, effects, first - 1, order, commands, lines))
+            self.revision = self.context.revision = first
             return POSTPONED
-        if self.tables.size_bound > self._quota_bytes and session_id is not None and not isinstance(result, Raised):
+        if self.tables.size_bound > self.quota_bytes and session_id is not None and not isinstance(result, Raised):
             result = (
                 self._check_quota((len(self.tables.marks) - 1, effects, first - 1, order, commands, lines)) or result
             )
@@ -333,74 +348,89 @@ class Runner:
             # got.
             self.revision, self.user_commands = first, commands + (not message.declares)
             return AnswerKind.ERROR, _failure(message, result.release(), self.level), False
-        self._finish_scope(first, session_id)
+        self.finish_scope(first, session_id)
         return result
+
+    def set_quota(self, size_bytes: int, is_automatic: bool) -> None:
+        """Store the quota.
+
+        Locks may use some extra space, the *reserve*, on top of the quota. If the state is already larger than the new
+        quota, the reserve is added to the state's current size instead.
+        """
+        row = QuotaRow(size_bytes, is_automatic, size_bytes and max(size_bytes, self.tables.size_bytes()))
+        self.in_own_scope(lambda: self.system.quotas.__setitem__(0, row))
+        self.quota_bytes = size_bytes or NO_QUOTA
+
+    def rebase_quota(self) -> None:
+        """Let locks use the quota's reserve even if an upgrade has grown the state beyond it."""
+        if (quota := self.system.quota) is not None:
+            self.set_quota(quota.size_bytes, quota.is_automatic)
 
     def _check_quota(self, mark: _Mark) -> Raised | None:
         """Check the current command against the quota, and return None if it fits, if need be by evicting history.
 
         Otherwise roll back to ``mark``, the savepoint from before the command, and return the ``QuotaExceeded`` error.
         """
-        row, has_answered = self.system.quotas[0], len(self._effects) > mark[1]
+        row, has_answered = self.system.quotas[0], len(self.effects) > mark[1]
         lacking = quota.shortfall(
             row, self.tables, self.level, uses_reserve=self._uses_reserve, has_answered=has_answered
         )
         if lacking is None or self._make_room(lacking.size_bytes):
             return None
-        self._undo(mark)
+        self.undo(mark)
         self.quota_refusals += 1
         return Raised(lacking.error)
 
     def _make_room(self, size_bytes: int) -> bool:
         """Evict ``size_bytes`` of history and return True, or evict nothing if there is too little (SAFETY 54)."""
         written, chosen = eviction.written_rows(self.tables), []
-        for name in eviction.largest_first(self.tables, self._fsms.values()):
-            chosen.append(self._evictable(name, eviction.Wanted(size_bytes, written=written)))
+        for name in eviction.largest_first(self.tables, self.fsms.values()):
+            chosen.append(self.evictable(name, eviction.Wanted(size_bytes, written=written)))
             size_bytes -= chosen[-1].size_bytes
             if size_bytes <= 0:
                 for one in chosen:
-                    self._evict(one)
+                    self.evict(one)
                 return True
         return False
 
-    def _evictable(self, name: str, wanted: eviction.Wanted) -> eviction.Eviction:
+    def evictable(self, name: str, wanted: eviction.Wanted) -> eviction.Eviction:
         """Choose records of a plugin's history, without changing anything. A plugin whose code fails offers none."""
-        fsm = self._fsms.get(name)
-        if self.level < levels.EVICTS_HISTORY or not isinstance(fsm, KeepsHistory) or self._why_suspended(name):
+        fsm = self.fsms.get(name)
+        if self.level < levels.EVICTS_HISTORY or not isinstance(fsm, KeepsHistory) or self.why_suspended(name):
             return eviction.Eviction()
         if name == self.paused:
             return eviction.Eviction()  # a migration reads its rows by position
         context = AnswerContext(self, name, self.now_ns, self.wall_ns)
         writer, self.tables.writer = self.tables.writer, SYSTEM  # so that the plugin cannot write
-        found = self._attempt(self.monitor.call, name, "evictable", eviction.choose, fsm, context, wanted)
+        found = self.attempt(self.monitor.call, name, "evictable", eviction.choose, fsm, context, wanted)
         self.tables.writer = writer
         if isinstance(found, Raised):
             error = found.release()
             if issubclass(type(error), (Refused, TooLarge)):
-                self.on_plugin_error(error)  # ``_attempt`` leaves these to a command's caller, but here there is none
+                self.on_plugin_error(error)  # ``attempt`` leaves these to a command's caller, but here there is none
             return eviction.Eviction()
         self.tables.rollback()
         return found
 
-    def _evict(self, chosen: eviction.Eviction) -> None:
+    def evict(self, chosen: eviction.Eviction) -> None:
         with standard_decimals() if "decimal" in sys.modules else nullcontext():  # for the functions of indexes
             eviction.delete(self.tables, chosen)
         self.evicted_records += chosen.records
 
-    def _run_command(self, message: Message[Any], session_id: int | None, sequence: int) -> Result:
+    def run_command(self, message: Message[Any], session_id: int | None, sequence: int) -> Result:
         self._parts = self._depth = self._part_bytes = 0
         self._uses_reserve = True
         if type(message) is Transaction:
             parts = tuple(self.run_part(part, session_id, sequence) for part in message.commands)
             return AnswerKind.VALUE, check_answer(_BYTES_TUPLE.encode(parts)), False
-        effects = len(self._effects)
+        effects = len(self.effects)
         value, may_withdraw = self._call(message, session_id, sequence)
         if isinstance(value, Ticket):
             own = self._own_answer(value, session_id, sequence, effects)
             return (None, b"", True) if own is None else (*own, may_withdraw)
         return AnswerKind.VALUE, encode_answer(message, value), may_withdraw
 
-    def _attempt(self, run: Callable[..., R], *arguments: Any) -> R | Raised:
+    def attempt(self, run: Callable[..., R], *arguments: Any) -> R | Raised:
         """Run a plugin's code in a new transaction on the tables, and return its result.
 
         On success the transaction stays open, and the caller must commit it or roll it back. If the code raises, the
@@ -409,7 +439,7 @@ class Runner:
 
         SAFETY 53 says how the code is shielded from the thread's ``decimal`` settings and from its caller's depth.
         """
-        mark = self._begin()
+        mark = self.begin()
         try:
             # Until ``decimal`` is imported, nobody can have changed its settings.
             if "decimal" in sys.modules and self.level >= levels.IGNORES_THREAD_STATE:
@@ -419,7 +449,7 @@ class Runner:
         except MemoryError:
             raise
         except BaseException as error:
-            self._undo(mark)
+            self.undo(mark)
             raised = Raised(error)
         has_overflowed = isinstance(raised.error, RecursionError) or (
             self.level >= levels.IGNORES_THREAD_STATE and follows_recursion_error(raised.error)
@@ -428,25 +458,25 @@ class Runner:
             raised.release()
             self._has_whole_stack = True
             try:
-                return run_with_whole_stack(lambda: self._attempt(run, *arguments))
+                return run_with_whole_stack(lambda: self.attempt(run, *arguments))
             finally:
                 self._has_whole_stack = False
         if not issubclass(type(raised.error), (Refused, TooLarge)) and not self._is_postponed:
             self.on_plugin_error(raised.error)
         return raised
 
-    def _begin(self) -> _Mark:
-        mark = len(self.tables.marks), len(self._effects), self.revision, self.timers.order, self.user_commands
+    def begin(self) -> _Mark:
+        mark = len(self.tables.marks), len(self.effects), self.revision, self.timers.order, self.user_commands
         self.tables.begin()
         return *mark, len(self.log_lines)
 
-    def _undo(self, mark: _Mark) -> None:
-        """Roll back everything that was done since ``_begin`` returned ``mark``."""
+    def undo(self, mark: _Mark) -> None:
+        """Roll back everything that was done since ``begin`` returned ``mark``."""
         scopes, effects, self.revision, self.timers.order, self.user_commands, lines = mark
         # Inner scopes are still open if a RecursionError interrupted their rollback.
         while len(self.tables.marks) > scopes:
             self.tables.rollback()
-        del self._effects[effects:]
+        del self.effects[effects:]
         del self.log_lines[lines:]
 
     def _own_answer(
@@ -461,10 +491,10 @@ class Runner:
             raise TypeError(
                 "a handler returned another caller's ticket; return the Ticket from this call's own context.wait()"
             )
-        for place in range(started_with, len(self._effects)):
-            answered, _, kind, data = self._effects[place]
+        for place in range(started_with, len(self.effects)):
+            answered, _, kind, data = self.effects[place]
             if answered.session == session_id and answered.sequence == sequence:
-                del self._effects[place]
+                del self.effects[place]
                 return kind, data
         return None
 
@@ -482,10 +512,10 @@ class Runner:
                     max_part_depth=MAX_PART_DEPTH,
                 )
             )
-        message = self._decode_part(payload)
+        message = self.decode_part(payload)
         if isinstance(message, Query):
             return self._counted(encode_answer(message, self.answer(message)))
-        if self._withdraw_handler(message) is not None:
+        if self.withdraw_handler(message) is not None:
             # Refuse the command even if it could be granted at once. Inside a transaction, a grant cannot be withdrawn,
             # so nothing would release it if the caller never got the answer.
             raise InvalidCommand(
@@ -496,7 +526,7 @@ class Runner:
             )
         self._parts += 1
         self._depth += 1
-        mark = self._begin()
+        mark = self.begin()
         try:
             value, _ = self._call(message, session_id, sequence)
             if isinstance(value, Ticket):
@@ -508,7 +538,7 @@ class Runner:
                 )
             answer = self._counted(encode_answer(message, value))
         except BaseException as failure:
-            self._undo(mark)
+            self.undo(mark)
             if isinstance(failure, MemoryError):
                 blame(failure, (message.fsm, message.tag))
             raise
@@ -517,11 +547,11 @@ class Runner:
         self.tables.commit()
         return answer
 
-    def _decode_part(self, payload: bytes) -> Message[Any]:
+    def decode_part(self, payload: bytes) -> Message[Any]:
         """Return a message that is nested in a command, or raise the error that keeps it from running."""
         # Use the cached message only once, because a handler may modify its lists.
-        message = self._read_parts.pop(payload, None)
-        inactive = self._why_inactive(payload, message)
+        message = self.read_parts.pop(payload, None)
+        inactive = self.why_inactive(payload, message)
         if inactive is not None:
             raise inactive
         return self.registry.decode(payload) if message is None else message
@@ -550,9 +580,9 @@ class Runner:
             return self.revision, False
         if self.paused and (message.fsm == self.paused or message.fsm in self.system.overdue.rows):
             raise self._postpone()
-        found = self._handlers.get(type(message))
+        found = self.handlers.get(type(message))
         if found is None:
-            fsm = self._fsms.get(message.fsm)
+            fsm = self.fsms.get(message.fsm)
             handler = None if fsm is None else fsm.command_handler(type(message))
             if fsm is None or handler is None:
                 raise InvalidCommand(
@@ -564,38 +594,38 @@ class Runner:
                 )
             may_withdraw = fsm.withdraw_handler(type(message)) is not None
             uses_reserve = type(message) in reserve_commands(type(fsm))
-            found = self._handlers[type(message)] = (fsm, handler, may_withdraw, uses_reserve)
+            found = self.handlers[type(message)] = (fsm, handler, may_withdraw, uses_reserve)
         fsm, handler, may_withdraw, uses_reserve = found
         self._uses_reserve &= uses_reserve
-        self._context.enter(message.fsm, session_id, sequence, self.revision, message)
+        self.context.enter(message.fsm, session_id, sequence, self.revision, message)
         self.user_commands += not message.declares
         self.tables.writer = message.fsm
-        return self.monitor.call(message.fsm, message.tag, handler, fsm, message, self._context), may_withdraw
+        return self.monitor.call(message.fsm, message.tag, handler, fsm, message, self.context), may_withdraw
 
-    def _withdraw_handler(self, message: Message[Any]) -> Callable[..., None] | None:
-        fsm = self._fsms.get(message.fsm)
+    def withdraw_handler(self, message: Message[Any]) -> Callable[..., None] | None:
+        fsm = self.fsms.get(message.fsm)
         return None if fsm is None else fsm.withdraw_handler(type(message))
 
     def answer_ticket(self, ticket: Ticket[Any], value: Any) -> None:
         """Queue a handler's answer to a waiting command. Raises ``TypeError`` if ``value`` has the wrong type for that
         command.
         """
-        context = self._context
+        context = self.context
         if (ticket.session, ticket.sequence) == (context.session, context.sequence):
             message = context.message
         else:
             session = self.sessions.get(ticket.session)
             opened = None if session is None else session.tickets.get(ticket.sequence)
-            message = None if opened is None else self._kept(opened.payload)
+            message = None if opened is None else self.decode_stored(opened.payload)
         if message is None:
             return  # the command was withdrawn or its session ended; the plugin has already been notified
         if isinstance(value, Refused):
             refusal = stored_errors.encode(value, self.level)
-            self._effects.append((ticket, message, AnswerKind.ERROR, refusal))
+            self.effects.append((ticket, message, AnswerKind.ERROR, refusal))
         else:
-            self._effects.append((ticket, message, AnswerKind.VALUE, encode_answer(message, value)))
+            self.effects.append((ticket, message, AnswerKind.VALUE, encode_answer(message, value)))
 
-    def _finish_scope(self, first: int = 0, session: int | None = None) -> None:
+    def finish_scope(self, first: int = 0, session: int | None = None) -> None:
         """Commit the current transaction, and record its changes for the change log.
 
         The changes are recorded under the revisions from ``first`` to the current one, because a command may use
@@ -604,17 +634,17 @@ class Runner:
         changes = self.tables.commit()
         if changes:
             revision = self.revision
-            self._changes.append(
+            self.changes.append(
                 RevisionChanges(revision, self.now_ns, self.wall_ns, changes, session, first or revision)
             )
 
-    def _in_own_scope(self, act: Callable[[], object]) -> None:
+    def in_own_scope(self, act: Callable[[], object]) -> None:
         self.tables.begin()
         self.tables.writer = SYSTEM
         act()
-        self._finish_scope()
+        self.finish_scope()
 
-    def _add_tables(self, fsm: FSM) -> None:
+    def add_tables(self, fsm: FSM) -> None:
         for table in all_tables(fsm):
             self.tables.add(table)
 

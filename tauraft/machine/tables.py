@@ -255,7 +255,7 @@ class System(FSM, name=SYSTEM, version=1):
     quotas: Table[int, QuotaRow]
     memory: Table[str, MemoryRow]  # by peer id; empty below level 3
     absences: Table[str, Absence]  # by peer id; empty below level 4
-    # The paused plugin, of which there is at most one, and its queues (``machine.pause``). All are empty below level 4.
+    # The paused plugin, of which there is at most one, and its queues (``postponed``). All are empty below level 4.
     migrations: Table[str, Migration]
     postponed_calls: Table[int, PostponedCall]
     postponed_timers: Table[int, None]  # by the ``order`` of a timer whose deadline was moved to the end of time

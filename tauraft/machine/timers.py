@@ -142,6 +142,10 @@ class Timers:
         return False
 
 
+def wait_timer_key(session: int, sequence: int) -> str:
+    return f"patience/{session}/{sequence}"
+
+
 def _held_back(table: Table[tuple[int, int], TimerRow], clock_ns: int, at_once: int) -> int:
     if len(table.rows) <= at_once:
         return clock_ns

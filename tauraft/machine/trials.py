@@ -89,7 +89,7 @@ class Trials:
         self._has_begun = trio.Event()
         self._results: dict[str, VersionTried] = {}  # for the newest trial of each plugin
         self._dropped: list[Table[Any, Any]] = []
-        machine.on_trial, machine.on_dropped = self._begin, self._free_later
+        machine.on_trial, machine.activation.on_dropped = self._begin, self._free_later
 
     def result(self, fsm_name: str, number: int) -> VersionTried | None:
         """Return this replica's result from a dry run of a plugin upgrade, or None if it has no result yet.
@@ -211,7 +211,7 @@ class _Copy:
         # therefore get another digest.
         self._commands = (pack_bytes([self.name, 0, 0])[:-2],) if machine.level >= levels.MIGRATES else ()
         self._tables = list(self._machine.tables)
-        self._machine.on_dropped = self._tables.extend
+        self._machine.activation.on_dropped = self._tables.extend
 
     def add(self, rows: Sequence[tuple[str, Any, Any]]) -> None:
         tables = self._machine.tables
@@ -256,10 +256,10 @@ class _Copy:
         if machine.level >= levels.MIGRATES and (error := (yield from self._migrate(self.version))) is not None:
             return error
         with at_level(machine.level):
-            if (error := machine.upgrade(name, self.version)) is not None:
+            if (error := machine.activation.upgrade(name, self.version)) is not None:
                 return error
         machine.tables.commit()
-        work = machine.upgrade_work[name, self.version]
+        work = machine.activation.upgrade_work[name, self.version]
         if why_not := why_not_skip(new, type(old), filled, work, skipped):
             return TypeError(why_not)
         self.warning = work.warning(name, self.version) if work.stalls else ""
@@ -267,12 +267,12 @@ class _Copy:
 
     def _migrate(self, version: int | type[FSM]) -> Generator[None, None, BaseException | None]:
         machine = self._machine
-        if (error := machine.stage(self.name, version)) is not None:
+        if (error := machine.activation.stage(self.name, version)) is not None:
             return error
         assert machine.successor is not None
         done, total, portions = 0, machine.successor.total_rows, 0
         while done < total:
-            result = machine.migrate_portion(done)
+            result = machine.activation.migrate_portion(done)
             if isinstance(result, BaseException):
                 return result
             done, portions = result, portions + 1
@@ -283,10 +283,10 @@ class _Copy:
     def _try_skipped(self, versions: list[type[FSM]]) -> Generator[None, None, list[Skipped]]:
         """Upgrade through ``versions`` until one fails, note what each of them does, and undo it all."""
         machine, found, error = self._machine, [], None
-        with machine.undoing_upgrades():
+        with machine.activation.undoing_upgrades():
             for fsm in versions:
-                error = error or (yield from self._migrate(fsm)) or machine.upgrade(self.name, fsm)
-                work = machine.upgrade_work.get((self.name, fsm.version), UpgradeWork())
+                error = error or (yield from self._migrate(fsm)) or machine.activation.upgrade(self.name, fsm)
+                work = machine.activation.upgrade_work.get((self.name, fsm.version), UpgradeWork())
                 found.append(Skipped(fsm, work, "" if error is None else _said(error)))
         return found
 

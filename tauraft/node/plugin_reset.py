@@ -180,7 +180,7 @@ class PluginReset:
                 if meta is None:
                     raise SnapshotCorrupt(f"the newest snapshot in {directory} has changed while it was read")
             if machine.successor is None and machine.paused in names:
-                machine.abandon_migration(machine.paused)  # a stand-in cannot continue it
+                machine.activation.abandon_migration(machine.paused)  # a stand-in cannot continue it
             is_checked = await _replay(machine, lenient, _entries_after(log, newest), saved)
             machine.membership = membership
             return machine, is_checked

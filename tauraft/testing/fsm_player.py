@@ -130,7 +130,7 @@ class Replica:
 
     def __init__(self, registry: Registry) -> None:
         self.machine = Machine(registry)
-        self.machine.min_portions = MIN_PORTIONS
+        self.machine.activation.min_portions = MIN_PORTIONS
         self.inputs: list[Input] = []
         self.results: list[str] = []
         self._has_read_past = False

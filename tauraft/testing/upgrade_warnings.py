@@ -15,7 +15,9 @@ from tauraft.testing import _WARNING_PREFIX
 
 def upgrade_warnings(machine: Machine) -> set[str]:
     """Return a warning for each ``upgrade`` method that has iterated over a table on ``machine``."""
-    return {work.warning(name, version) for (name, version), work in machine.upgrade_work.items() if work.read}
+    return {
+        work.warning(name, version) for (name, version), work in machine.activation.upgrade_work.items() if work.read
+    }
 
 
 def print_warnings(warnings: Iterable[str]) -> None:

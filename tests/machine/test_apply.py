@@ -489,7 +489,7 @@ def test_the_applied_index_advances_only_after_the_whole_entry(desk: Harness) ->
         seen.append((machine.applied_index, context.index))
         return context.revision
 
-    handlers = machine._handlers
+    handlers = machine._runner.handlers
     alice.run(Note("first"))
     fsm, _, *rest = handlers[Note]
     handlers[Note] = (fsm, lambda on, command, context: look(command, context), *rest)

@@ -14,7 +14,7 @@ from tauraft import errors
 from tauraft.fsm import FSM, Command, Context, Table, Ticket, applies
 from tauraft.fsm.payloads import encode_message
 from tauraft.limits import MAX_ERROR_BYTES
-from tauraft.machine import apply, request_ledger, session_runner, stored_errors
+from tauraft.machine import answers, apply, request_ledger, stored_errors
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import Activate, Transaction
 from tauraft_plugins.kv.fsm import KeyValue
@@ -158,7 +158,7 @@ def test_the_class_of_the_exception_that_fails_an_upgrade_is_not_stored() -> Non
 def test_a_session_reaches_its_limit_at_the_same_command_with_any_wording(
     monkeypatch: pytest.MonkeyPatch, is_delegated: bool, is_restarted: bool
 ) -> None:
-    for module in (apply, session_runner):
+    for module in (apply, answers):
         monkeypatch.setattr(module, "MAX_SESSION_BYTES", 10_000)
     found = []
     for text in (*WORDINGS, *UNUSUAL_WORDINGS):

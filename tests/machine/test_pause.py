@@ -255,7 +255,7 @@ class Endless(First, version=2):
 
 
 def test_a_session_ended_handler_that_always_returns_true_does_not_pause_its_plugin_for_ever(monkeypatch):
-    monkeypatch.setattr("tauraft.machine.pause.MAX_PORTIONS", 20)
+    monkeypatch.setattr("tauraft.machine.notifications.MAX_PORTIONS", 20)
     replica = started(Endless)
     leaver, client = replica.open(), replica.open()
     activate(replica, Endless)

@@ -114,7 +114,7 @@ def test_every_kind_of_handler_is_timed() -> None:
         replica.query(Search())
     replica.measured("acme_rows")
     replica.registry.add(NextIndex)
-    assert replica.machine.upgrade(NAME, 2) is None
+    assert replica.machine.activation.upgrade(NAME, 2) is None
     names = ["Rebuild", "withdraws", "session_ended", "Search", "measurements", "upgrade"]
     assert list(replica.machine.monitor.slow) == [(NAME, name) for name in names]
 

@@ -189,11 +189,11 @@ def test_a_timer_takes_the_first_free_slot_at_or_after_its_deadline() -> None:
     assert [place_of(str(number)) for number in (0, AT_ONCE - 1, AT_ONCE, 4 * AT_ONCE - 1)] == [0, 0, 1, 3]
 
     def schedule(key: str) -> int:
-        replica.machine._in_own_scope(lambda: timers.schedule("acme.bells", key, at_ns, b"", False))
+        replica.machine._runner.in_own_scope(lambda: timers.schedule("acme.bells", key, at_ns, b"", False))
         return place_of(key)
 
     assert schedule("late") == 4
-    replica.machine._in_own_scope(lambda: timers.cancel("acme.bells", "0"))
+    replica.machine._runner.in_own_scope(lambda: timers.cancel("acme.bells", "0"))
     assert schedule("later") == 0
 
 

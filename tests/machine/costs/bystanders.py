@@ -55,7 +55,7 @@ class World(Meter):
         # Scheduling takes a shortcut while a clock has few timers, so every world has enough to do without it.
         for is_wall, number in product((False, True), range(AT_ONCE)):
             timer = SYSTEM, f"{is_wall}/{number}", END, encode_message(Tick()), is_wall
-            self.machine._in_own_scope(partial(self.machine.timers.schedule, *timer))
+            self.machine._runner.in_own_scope(partial(self.machine.timers.schedule, *timer))
         for number in range(count):
             name, holder, waiter = f"{'az'[number % 2]}{number:03}", self.open(), self.open()
             for add in (self._add_data, self._add_holds, self._add_meetings, self._add_queues, self._add_jobs):

@@ -17,7 +17,14 @@ from tauraft.errors import Refused, StaleToken
 from tauraft.facade.caller_core import CallerCore
 from tauraft.facade.tenure import EngineTenure
 from tauraft.machine import Machine, levels
+from tauraft.machine.activation import Activation
+from tauraft.machine.delegation_runner import DelegationRunner
+from tauraft.machine.lines import Lines
+from tauraft.machine.notifications import Notifications
 from tauraft.machine.request_ledger import RequestLedger, most_ids
+from tauraft.machine.runner import Runner
+from tauraft.machine.scheduler import Scheduler
+from tauraft.machine.session_runner import SessionRunner
 from tauraft.machine.tables import System
 from tauraft.node import new_cluster
 from tauraft.node.backups.restorer import Restorer
@@ -60,9 +67,9 @@ def _revision(machine: Machine) -> int:
 
 
 def _is_upgrade_of_tally(call: Call) -> bool:
-    """During a successful ``Machine.upgrade``, the manifest still has the version that was active before."""
-    machine, name, _ = call.arguments
-    return name == tally.NAME and call.result is None and name in machine.system.manifest
+    """During a successful ``Activation.upgrade``, the manifest still has the version that was active before."""
+    activation, name, _ = call.arguments
+    return name == tally.NAME and call.result is None and name in activation._system.manifest
 
 
 def _changes_function(call: Call) -> bool:
@@ -77,12 +84,12 @@ def _has_live_tick(call: Call) -> bool:
 
 def _is_after_hold_off(call: Call) -> bool:
     """The commands that a migration has postponed are run by the same method."""
-    return not call.arguments[0].system.migrations
+    return not call.arguments[0]._system.migrations
 
 
 def _has_revoked_token(call: Call) -> bool:
-    machine, *_, command = call.arguments
-    return command.token_id in machine.system.tokens.rows
+    delegation, *_, command = call.arguments
+    return command.token_id in delegation._system.tokens.rows
 
 
 def _is_refused_for_its_name(call: Call) -> bool:
@@ -95,8 +102,8 @@ def _is_migrating(call: Call) -> bool:
     return call.arguments[0]._machine.successor is not None
 
 
-def _postponed(what: str, function: str, when: Callable[[Call], object] = lambda call: True) -> Mechanism:
-    return Mechanism(f"{what} postponed by a migration", Machine, function, when, lambda one: one.system.postponed)
+def _postponed(what: str, owner: type, function: str, when: Callable[[Call], object] = lambda call: True) -> Mechanism:
+    return Mechanism(f"{what} postponed by a migration", owner, function, when, lambda one: one._system.postponed)
 
 
 def _is_of_removed_member(call: Call) -> bool:
@@ -147,7 +154,7 @@ MECHANISMS: Final = (
     Mechanism("backup served", Backups, "read"),
     Mechanism("cluster restored from a backup", new_cluster, "write_first_state"),
     Mechanism("running survivor recovered", new_cluster, "apply_whole_log"),
-    Mechanism("command deferred until a hold-off ended", Machine, "_run_deferred", _is_after_hold_off),
+    Mechanism("command deferred until a hold-off ended", Scheduler, "run_deferred", _is_after_hold_off),
     Mechanism("automatic backup written", BackupWriter, "_back_up"),
     Mechanism("automatic backup failed", BackupWriter, "_fail", lambda call: call.arguments[1] == "backup"),
     Mechanism("final backup of a removed member", BackupWriter, "finish", _is_of_removed_member),
@@ -174,33 +181,37 @@ MECHANISMS: Final = (
     Mechanism("lock with its own TTL renewed", EngineTenure, "was_renewed"),
     Mechanism("session lost by a program", CallerCore, "_session_was_lost"),
     Mechanism("write with a stale token refused", StaleToken, "__init__"),
-    Mechanism("command of a revoked API token refused", Machine, "_run_delegated", _has_revoked_token),
-    Mechanism("detached session opened", Machine, "_open_detached"),
-    Mechanism("session revoked by an operator", Machine, "_revoke", _returned),
+    Mechanism("command of a revoked API token refused", DelegationRunner, "run", _has_revoked_token),
+    Mechanism("detached session opened", DelegationRunner, "_open_detached"),
+    Mechanism("session revoked by an operator", SessionRunner, "revoke", _returned),
     Mechanism("lock delay ended by an operator", Locks, "_break_delay"),
     Mechanism("request id refused for its token name", RequestLedger, "has_capacity", _is_refused_for_its_name),
-    Mechanism("delegated request run", Machine, "_run_for"),
-    Mechanism("retry answered by its request id", Machine, "_stored_answer", _returned),
-    Mechanism("place in line resumed", Machine, "place_in_line", lambda call: call.result != call.arguments[4]),
-    Mechanism("quota checked", Machine, "_check_quota"),
-    Mechanism("command refused by the quota", Machine, "_check_quota", _returned),
-    Mechanism("history evicted for a command", Machine, "_make_room", _returned),
+    Mechanism("delegated request run", DelegationRunner, "_run_for"),
+    Mechanism("retry answered by its request id", DelegationRunner, "_stored_answer", _returned),
+    Mechanism("place in line resumed", Lines, "offer", lambda call: call.result != call.arguments[4]),
+    Mechanism("quota checked", Runner, "_check_quota"),
+    Mechanism("command refused by the quota", Runner, "_check_quota", _returned),
+    Mechanism("history evicted for a command", Runner, "_make_room", _returned),
     Mechanism("history evicted ahead of time", Machine, "_evict_history", changes=lambda one: one.evicted_records),
     Mechanism("read waited for a recent timestamp", LaggingReads, "add"),
-    Mechanism("plugin upgraded", Machine, "upgrade", _is_upgrade_of_tally),
-    Mechanism("migration continued in a later entry", Machine, "_convert", lambda call: call.arguments[2].done),
+    Mechanism("plugin upgraded", Activation, "upgrade", _is_upgrade_of_tally),
+    Mechanism("migration continued in a later entry", Activation, "_convert", lambda call: call.arguments[2].done),
     Mechanism("election won during a migration", Upkeep, "begin_leading", _is_migrating),
     Mechanism("snapshot loaded during a migration", Machine, "adopt", lambda call: call.arguments[0].successor),
     Mechanism("snapshot installed from the leader during a migration", Applying, "install", _is_migrating),
-    Mechanism("migration given up by a restore", Machine, "abandon_migration", changes=lambda one: one.successor),
-    _postponed("end of a session", "_tell_ended"),
-    _postponed("withdrawal", "_undo_grant"),
-    _postponed("timer", "_run_timer"),
-    _postponed("command", "_execute_or_defer"),
-    _postponed("transaction", "_execute_or_defer", lambda call: call.arguments[1].fsm != ledger.NAME),
-    _postponed("delegated request", "_run_for"),
-    _postponed("command in a hold-off", "_execute_or_defer", lambda call: call.arguments[0].hold_off_ends_ns),
-    _postponed("command that a hold-off had deferred", "_run_deferred"),
+    Mechanism(
+        "migration given up by a restore", Activation, "abandon_migration", changes=lambda one: one._runner.successor
+    ),
+    _postponed("end of a session", Notifications, "tell_ended"),
+    _postponed("withdrawal", Notifications, "tell_withdrawn"),
+    _postponed("timer", Scheduler, "run_timer"),
+    _postponed("command", Scheduler, "execute_or_defer"),
+    _postponed("transaction", Scheduler, "execute_or_defer", lambda call: call.arguments[1].fsm != ledger.NAME),
+    _postponed("delegated request", DelegationRunner, "_run_for"),
+    _postponed(
+        "command in a hold-off", Scheduler, "execute_or_defer", lambda call: call.arguments[0]._hold_off.ends_ns
+    ),
+    _postponed("command that a hold-off had deferred", Scheduler, "run_deferred"),
     Mechanism("write refused by a unique index", Refused, "__init__", lambda call: "not-unique" in call.arguments[1:]),
     Mechanism("release of a plugin skipped", Rollouts, "_note_skipped"),
     Mechanism("old classes of a plugin removed", Rollouts, "remove_old_classes"),

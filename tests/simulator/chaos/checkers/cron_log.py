@@ -48,7 +48,7 @@ class CronLog:
         self._once: set[int] = set()  # the orders of the ticks whose job has always been ``at_most_once``
 
     def after_entry(self, machine: Machine) -> None:
-        frames = [(frame, changes) for frame in machine._changes if (changes := self._changes_in(frame))]
+        frames = [(frame, changes) for frame in machine._runner.changes if (changes := self._changes_in(frame))]
         for frame, changes in frames:
             self._after_command(changes, frame.session)
         if self._level < LEVEL:
@@ -58,7 +58,7 @@ class CronLog:
             check_tables(machine, self._cron)
             for token, run in self._cron.runs.items():
                 is_cancelled = self._cron.ticks[run.job, run.at].reason == "cancelled"
-                require(machine.is_held(token) != is_cancelled, "only a cancelled run's token is invalid", run)
+                require(machine._runner.is_held(token) != is_cancelled, "only a cancelled run's token is invalid", run)
 
     def _changes_in(self, frame: RevisionChanges) -> Changes:
         changes: Changes = {}
