@@ -7,8 +7,6 @@ Covers: SAFETY 1, SAFETY 3, SAFETY 4, SAFETY 5, SAFETY 12, SAFETY 15, SAFETY 24,
 
 from __future__ import annotations
 
-import gc
-import logging
 import os
 import subprocess
 import sys
@@ -20,7 +18,7 @@ import pytest
 
 from tauraft.replica.maintenance.periodic import Upkeep
 from tauraft.simulator.world import SeedFailed
-from tests.simulator.chaos.batches import GC_THRESHOLD
+from tests.simulator.chaos.batches import quickly
 from tests.simulator.chaos.forced import script
 from tests.simulator.chaos.forced.catalog import FORCED_PLANS
 from tests.simulator.chaos.mechanisms import NAMES
@@ -47,12 +45,8 @@ pytestmark = pytest.mark.timeout(900)
 
 @pytest.fixture(autouse=True)
 def _without_logs_and_frequent_collections() -> Iterator[None]:
-    disabled, thresholds = logging.root.manager.disable, gc.get_threshold()
-    logging.disable()
-    gc.set_threshold(GC_THRESHOLD)
-    yield
-    gc.set_threshold(*thresholds)
-    logging.disable(disabled)
+    with quickly():
+        yield
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -9,6 +9,9 @@ In some runs, ``orchestrator.py`` replaces and scales the members, which are the
 
 ``operations.py`` is a second kind of run, in which a scripted operator works on the cluster during the faults.
 
+``dense/`` is a third kind, which checks the promises of one primitive through the public API. Play it with
+``--dense NAME``.
+
 ``forced/`` has the named plans whose scripts reach each mechanism with any seed. Play one with ``--plan NAME``.
 
 Without a named plan, the seed's number selects these kinds of run, which can coincide:

@@ -1,4 +1,4 @@
-"""Runs chaos seeds: ``python -m tests.simulator.chaos SEED [--plan NAME] [--count N] [--jobs 2]``.
+"""Runs chaos seeds: ``python -m tests.simulator.chaos SEED [--plan NAME | --dense NAME] [--count N] [--jobs 2]``.
 
 It prints one line for each seed, and then a table of how often the seeds reached each mechanism. Without ``--go-on``,
 it stops at the first failing seed and prints its traceback.
@@ -7,10 +7,12 @@ it stops at the first failing seed and prints its traceback.
 from __future__ import annotations
 
 import sys
+from typing import Any
 
 import click
 
 from tests.simulator.chaos.batches import play_all
+from tests.simulator.chaos.dense.runs import SUBJECTS
 from tests.simulator.chaos.forced.catalog import FORCED_PLANS
 from tests.simulator.chaos.mechanisms import NAMES
 from tests.simulator.chaos.plans import HAZARDS
@@ -33,6 +35,7 @@ from tests.simulator.chaos.runs import ROUNDS, Outcome
     help="What some clients do; else the seed chooses.",
 )
 @click.option("--plan", type=click.Choice(list(FORCED_PLANS)), help="Play this forced plan instead of random faults.")
+@click.option("--dense", type=click.Choice(list(SUBJECTS)), help="Play a dense run of this part of the public API.")
 @click.option("--go-on", is_flag=True, help="After a failure too: say in a line what it was.")
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="How many processes play the seeds.")
 @click.option("--log", is_flag=True, help="Show what the nodes log.")
@@ -44,17 +47,21 @@ def main(
     only: tuple[str, ...],
     hazard: tuple[str, ...],
     plan: str | None,
+    dense: str | None,
     go_on: bool,
     jobs: int,
     log: bool,
 ) -> None:
     if plan and (only or hazard or rounds != ROUNDS):
         raise click.UsageError("--plan has its own faults, so it cannot be combined with --only, --hazard or --rounds")
+    if dense and (only or hazard or plan):
+        raise click.UsageError("--dense cannot be combined with --only, --hazard or --plan")
     hazards = [name for name in hazard if name != "none"] if hazard else None
+    options: dict[str, Any] = {"subject": dense} if dense else {"only": only, "hazards": hazards, "plan_name": plan}
     passed: list[Outcome] = []
     cpu_s = 0.0
     seeds = range(seed, seed + count * stride, stride)
-    for played in play_all(seeds, jobs, logs=log, rounds=rounds, only=only, hazards=hazards, plan_name=plan):
+    for played in play_all(seeds, jobs, logs=log, rounds=rounds, **options):
         cpu_s += played.cpu_s
         if (outcome := played.outcome) is None:
             click.echo(f"FAILED {played.failure}" if go_on else played.traceback)
@@ -66,7 +73,8 @@ def main(
             f"seed {played.seed}: {played.cpu_s:.1f} s, {outcome.acknowledged} acknowledged, {outcome.holds} holds; "
             f"{', '.join(outcome.faults)}; trace {outcome.trace}"
         )
-    click.echo(f"\n{table(NAMES, [outcome.reached for outcome in passed])}\n")
+    names = sorted({name for outcome in passed for name in outcome.reached}) if dense else NAMES
+    click.echo(f"\n{table(names, [outcome.reached for outcome in passed])}\n")
     click.echo(f"{len(passed)} of {count} seeds passed, in {cpu_s / count:.2f} s of CPU time each")
     sys.exit(len(passed) < count)
 

@@ -8,10 +8,12 @@ import multiprocessing
 import time
 import traceback
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from tauraft.simulator.world import SeedFailed
+from tests.simulator.chaos.dense.runs import play_dense
 from tests.simulator.chaos.runs import Outcome, play
 
 # A run allocates millions of objects, so the default threshold would cause many full collections.
@@ -29,7 +31,8 @@ class Played(NamedTuple):
 
 
 def play_all(seeds: Iterable[int], jobs: int, *, logs: bool = False, **options: Any) -> Iterator[Played]:
-    """Yield the result of each seed in order. ``options`` are passed to ``play``.
+    """Yield the result of each seed in order. ``options`` are passed to ``play``, or to ``play_dense`` if they have a
+    ``subject``.
 
     With one job, the seeds run in this process, whose logging and garbage collection stay changed.
     """
@@ -39,6 +42,19 @@ def play_all(seeds: Iterable[int], jobs: int, *, logs: bool = False, **options: 
         return
     with multiprocessing.get_context("spawn").Pool(jobs, _prepare, (logs,)) as pool:
         yield from pool.imap(partial(_play, options), seeds)
+
+
+@contextmanager
+def quickly() -> Iterator[None]:
+    """Turn off logging and frequent garbage collections for the duration of the block."""
+    disabled, thresholds = logging.root.manager.disable, gc.get_threshold()
+    logging.disable()
+    gc.set_threshold(GC_THRESHOLD)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
+        logging.disable(disabled)
 
 
 def _prepare(logs: bool) -> None:
@@ -51,7 +67,7 @@ def _prepare(logs: bool) -> None:
 def _play(options: dict[str, Any], seed: int) -> Played:
     began_s = time.process_time()
     try:
-        outcome = play(seed, **options)
+        outcome = play_dense(seed, **options) if "subject" in options else play(seed, **options)
     except SeedFailed as failed:
         return Played(seed, time.process_time() - began_s, None, str(failed), traceback.format_exc())
     return Played(seed, time.process_time() - began_s, outcome)

@@ -1,0 +1,161 @@
+"""The dense runs of locks, read-write locks and semaphores."""
+
+from __future__ import annotations
+
+from fractions import Fraction
+from random import Random
+from typing import Final
+
+import trio
+
+from tauraft.facade.cluster import AsyncClient
+from tauraft.holds import AsyncAcquirable, AsyncHold
+from tauraft_primitives.fencing.handle import AsyncFenced
+from tauraft_primitives.locks.handle import AsyncLock, AsyncLockAll
+from tauraft_primitives.rwlocks.handle import AsyncRwHold, AsyncRwLock, AsyncRwMode
+from tauraft_primitives.semaphores.handle import AsyncSemaphore
+from tests.simulator.chaos.dense.holds import HoldSubject, draw_timeout, linger, passes
+
+# Only the locks of the pair are broken or acquired together. They can therefore be free but reserved for a waiter.
+PAIR: Final = ("left", "right")
+SINGLE: Final = "single"
+READER: Final = Fraction(1, 1_000)
+PERMITS: Final = 3
+
+
+class Locks(HoldSubject):
+    handles = (AsyncLock, AsyncLockAll, AsyncHold, AsyncAcquirable, AsyncFenced)
+
+    async def script(self) -> None:
+        await self.lose_a_holder("the lock", lambda cluster: cluster.lock("lost").acquire())
+        async with self.scene.actor() as slow, self.scene.actor() as other:
+            # The TTL starts in the cluster long before the holder learns of its grant, or of its last renewal.
+            for name, renews in (("expiring", False), ("renewed", True)):
+                with self.scene.slow_answers(slow.name, 0.5):
+                    self.rely_on(name, await slow.cluster.lock(name, ttl=2, renew=renews).acquire())
+                    await trio.sleep(0.9)  # by now, the first renewal has been answered
+                with self.scene.cut_off(slow.name):
+                    self.rely_on(name, await other.cluster.lock(name).acquire(timeout=10))
+            began_s = trio.current_time()
+            await slow.cluster.lock("delayed", ttl=1, renew=False, lock_delay=1).acquire()
+            await other.cluster.lock("delayed").acquire(timeout=10)
+            self.require(trio.current_time() - began_s > 1.95, "a lock was granted during its lock_delay")
+
+    async def step(self, cluster: AsyncClient, random: Random) -> None:
+        name, ttl, timeout = random.choice((SINGLE, *PAIR)), random.choice((None, 1, 2)), draw_timeout(random)
+        lock = cluster.lock(
+            name, timeout=timeout, ttl=ttl, renew=random.random() < 0.5, lock_delay=random.choice((0, 0, 0.5)),
+            priority=random.randrange(2),
+        )  # fmt: skip
+        match random.choice(("block", "block", "release", "try", "all", "reenter", "break")):
+            case "block":
+                async with lock as hold:
+                    await self._use(cluster, hold, random)
+            case "release":
+                async with await lock.acquire() as hold:
+                    await self._use(cluster, hold, random)
+                    await lock.release()
+                await self.require_ended(cluster, hold)
+            case "try":
+                if (tried := await lock.try_acquire()) is not None:
+                    async with tried:
+                        await self._use(cluster, tried, random)
+            case "all":
+                async with cluster.lock_all(random.sample(PAIR, 2), ttl=ttl, timeout=timeout) as holds:
+                    for hold in holds.values():
+                        self.rely_on(hold.name, hold)
+                    await linger(random)
+            case "reenter":
+                lock = cluster.lock(SINGLE, timeout=timeout, reentrant="task")
+                async with lock as hold:
+                    async with lock as inner:
+                        self.require(inner.token == hold.token, "a reentrant lock got a second token")
+                    await self._use(cluster, hold, random)
+                    self.require(await lock.locked() or not passes(hold), "an inner block released the lock")
+            case _:
+                await cluster.lock(random.choice(PAIR)).break_("chaos", timeout=0.5)
+
+    async def _use(self, cluster: AsyncClient, hold: AsyncHold, random: Random) -> None:
+        self.rely_on(hold.name, hold)
+        self.require((hold.remaining() > 0) == passes(hold), f"remaining() and check() of {hold} disagree")
+        await (self.work(hold, random) if hold.name == SINGLE else linger(random))
+        written = await cluster.fenced(hold.token).put(hold.name, str(hold.token), return_previous=True)
+        before = 0 if written.previous is None else int(written.previous.value)
+        self.require(before < hold.token, f"a write with the token {hold.token} followed one with {before}")
+
+    async def inspect(self, cluster: AsyncClient) -> None:
+        info = await cluster.lock(SINGLE).info()
+        self.require(info.holder or info.delayed_until or not info.waiters, "a free lock has waiters")
+
+    async def judge(self, cluster: AsyncClient) -> None:
+        async def used() -> object:
+            infos = [await cluster.lock(name).info() for name in (SINGLE, *PAIR)]
+            return [info for info in infos if info.holder or info.waiters or info.delayed_until]
+
+        await self.scene.require_none_left(used, "locks that nobody wants are still in use")
+
+
+class RwLocks(HoldSubject):
+    handles = (AsyncRwLock, AsyncRwMode, AsyncRwHold)
+
+    async def script(self) -> None:
+        await self.lose_a_holder("the write lock", lambda cluster: cluster.rwlock("lost").write.acquire())
+
+    async def step(self, cluster: AsyncClient, random: Random) -> None:
+        lock = cluster.rwlock(self.contested_name(), timeout=draw_timeout(random))
+        if random.random() < 0.6:
+            async with lock.read as hold:
+                self.rely_on(lock.name, hold, READER)
+                await self.work(hold, random)
+            return
+        async with lock.write as hold:
+            reliance = self.rely_on(lock.name, hold)
+            await self.work(hold, random)
+            if random.random() < 0.5:
+                reliance.share = READER
+                await hold.downgrade()
+                await self.work(hold, random)
+            await hold.release()
+        await self.require_ended(cluster, hold)
+
+    async def inspect(self, cluster: AsyncClient) -> None:
+        info = await cluster.rwlock(self.recent_name()).info()
+        self.require(info.writer or info.readers or not info.waiters, "a free read-write lock has waiters")
+        self.require(not (info.writer and info.readers), "a lock has both a writer and readers")
+
+    async def judge(self, cluster: AsyncClient) -> None:
+        async def users() -> object:
+            infos = [await cluster.rwlock(name).info() for name in self.names]
+            return [info for info in infos if info.writer or info.readers or info.waiters]
+
+        await self.scene.require_none_left(users, "a read-write lock that nobody wants is still in use")
+
+
+class Semaphores(HoldSubject):
+    handles = (AsyncSemaphore,)
+
+    async def script(self) -> None:
+        await self.lose_a_holder("the permit", lambda cluster: cluster.semaphore("lost", 1).acquire())
+
+    async def step(self, cluster: AsyncClient, random: Random) -> None:
+        semaphore = cluster.semaphore(self.contested_name(), PERMITS, timeout=draw_timeout(random))
+        count = random.choice((1, 2))
+        if random.random() < 0.15:
+            await semaphore.resize(random.choice((PERMITS - 1, PERMITS, PERMITS)))
+            return
+        hold = await (semaphore.try_acquire(count=count) if random.random() < 0.3 else semaphore.acquire(count=count))
+        if hold is not None:
+            async with hold:
+                self.rely_on(semaphore.name, hold, Fraction(count, PERMITS))
+                await self.work(hold, random)
+
+    async def inspect(self, cluster: AsyncClient) -> None:
+        info = await cluster.semaphore(self.recent_name(), PERMITS).info()
+        self.require(info.available < 2 or not info.waiters, "a semaphore has enough permits for its first waiter")
+
+    async def judge(self, cluster: AsyncClient) -> None:
+        async def users() -> object:
+            infos = [await cluster.semaphore(name, PERMITS).info() for name in self.names]
+            return [info for info in infos if info.holders or info.waiters or info.available != info.permits]
+
+        await self.scene.require_none_left(users, "permits that nobody wants are still in use")
