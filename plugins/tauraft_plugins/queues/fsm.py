@@ -117,7 +117,6 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         "queue_items": "SELECT key_0 AS queue, key_1 AS id, state FROM tauraft_queues_items "
         "WHERE state IN ('ready', 'delayed', 'claimed', 'dead')"
     }
-    # The digest leaves these out, and the command is refused below its level (docs/internals/releases.md).
     items: Table[Key, ItemRow]
     contents: Table[Key, Content]
     queues: Table[str, QueueRow]

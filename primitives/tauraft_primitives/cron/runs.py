@@ -89,11 +89,11 @@ class AsyncTick:
         self._tenure = tenure
 
     def check(self) -> None:
-        """Raise ``LockLost`` if this run was lost, timed out, cancelled or replaced.
+        """Raise ``LockLost`` if this run has ended, or was lost, timed out, cancelled or replaced.
 
         The check is local and cheap, so a long-running function should call it regularly.
         """
-        if self._tenure.is_lost:
+        if self._tenure.remaining() <= 0:
             raise self._lost()
 
     def _lost(self) -> errors.LockLost:

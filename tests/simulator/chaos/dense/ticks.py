@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from fractions import Fraction
 from random import Random
 
 import trio
@@ -25,11 +24,8 @@ class Ticks(HoldSubject):
     def prepare(self, cluster: AsyncClient) -> None:
         @cluster.cron("* * * * * *", name="job", misfire="all", overlap="allow", run_on="any")
         async def job(tick: AsyncTick) -> None:
-            reliance = self.rely_on(f"the tick of {tick.scheduled_at}", tick)
-            try:
-                await trio.sleep(self._random.uniform(0, 0.5))
-            finally:
-                reliance.share = Fraction(0)  # a tick's check() has a meaning only while its function runs
+            self.rely_on(f"the tick of {tick.scheduled_at}", tick)
+            await trio.sleep(self._random.uniform(0, 0.5))
             self._finished.add(int(tick.scheduled_at.timestamp()))
 
     async def step(self, cluster: AsyncClient, random: Random) -> None:
