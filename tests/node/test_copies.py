@@ -10,11 +10,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 from click.testing import CliRunner
 
 from tauraft import Cluster, DataDirectoryError
 from tauraft.cli.main import root
 from tauraft.node import copies
+from tauraft.transport.libp2p.transport import Libp2pTransport
 from tests.http.nodes import PATIENCE_S, free_address
 from tests.polling import wait_until
 
@@ -47,8 +49,17 @@ def warns_of_a_copy(cluster: Cluster) -> bool:
 
 
 @pytest.mark.slow
-def test_a_copy_is_refused_before_it_acts_and_the_original_keeps_running(nodes: Nodes) -> None:
+def test_a_copy_is_refused_before_it_acts_and_the_original_keeps_running(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     original = nodes.start("a")
+    find_copies = Libp2pTransport.find_copies
+
+    async def find_slowly(transport, places):
+        await trio.sleep(2)  # a copy that did not wait for the result would have started by then
+        return await find_copies(transport, places)
+
+    monkeypatch.setattr(Libp2pTransport, "find_copies", find_slowly)
     nodes.copy("a")
     (log,) = (nodes.directory / "copy").glob("raft-copied/log")
     before = {file: file.read_bytes() for file in log.iterdir()}
