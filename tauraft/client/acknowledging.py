@@ -169,11 +169,14 @@ class SeparateAcknowledgements:
         """Start the limited time for which ``finish`` waits for callers and for fire-and-forget commands."""
         self._closing_since_ns = self._clock()
 
-    def finish(self, outstanding: Mapping[int, Submission], end: int) -> bool:
-        """Send the last acknowledgement of a closing session. Return True once nothing is left to wait for."""
+    def finish(self, outstanding: Mapping[int, Submission], end: int, unsent: int) -> bool:
+        """Send the last acknowledgement of a closing session. Return True once nothing is left to wait for.
+
+        ``unsent`` is the number of fire-and-forget commands that are still held back.
+        """
         if self.unanswered is not None:
             return False
-        if self._must_delay_close(outstanding):
+        if self._must_delay_close(outstanding, unsent):
             self.check_later(TAKE_POLL_NS)
             return False
         if self._has_news(outstanding, end):
@@ -192,7 +195,7 @@ class SeparateAcknowledgements:
         """Return whether commands have finished that the last acknowledgement did not cover."""
         return end - 1 - len(outstanding) != self._covered_count
 
-    def _must_delay_close(self, outstanding: Mapping[int, Submission]) -> bool:
+    def _must_delay_close(self, outstanding: Mapping[int, Submission], unsent: int) -> bool:
         """Return whether ``close`` must wait longer before it ends the session.
 
         It waits a limited time for callers to take their answers, and for fire-and-forget commands to be applied.
@@ -200,8 +203,8 @@ class SeparateAcknowledgements:
         waited_ns = self._clock() - self._closing_since_ns
         if waited_ns < TAKE_WITHIN_NS and _has_untaken(outstanding):
             return True
-        return waited_ns < DELIVER_WITHIN_NS and any(
-            one.is_unwatched and not one.is_queued for one in outstanding.values()
+        return waited_ns < DELIVER_WITHIN_NS and (
+            unsent > 0 or any(one.is_unwatched and not one.is_queued for one in outstanding.values())
         )
 
     def _acknowledge(self, end: int, unfinished: frozenset[int], outstanding: Collection[int]) -> None:

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable
 
 from tauraft import errors
@@ -14,12 +13,13 @@ from tauraft.protocol import Link
 
 
 class Requests:
-    def __init__(self, is_followed: Callable[[], bool]) -> None:
+    """``must_wait`` tells whether a background operation with at most a given mark is unfinished (``order.py``)."""
+
+    def __init__(self, is_followed: Callable[[], bool], must_wait: Callable[[int], bool]) -> None:
+        self._must_wait = must_wait
         self._is_followed = is_followed
         self._unanswered: dict[int, Request] = {}
         self._held: dict[int, Request] = {}  # The requests that are held back until earlier commands are answered.
-        self._awaited: OrderedDict[int, None] = OrderedDict()  # The marks of those commands, oldest first.
-        self._newest_mark = 0
         self._newest = 0
         self._link: Link | None = None
 
@@ -36,7 +36,6 @@ class Requests:
 
     def add(self, request: Request) -> None:
         self._unanswered[request.number] = request
-        request.after = self._newest_mark
         self._send(request)
 
     def take(self, number: int) -> Request | None:
@@ -44,33 +43,17 @@ class Requests:
         self._held.pop(number, None)
         return self._unanswered.pop(number, None)
 
-    def wait_for_command(self) -> int:
-        """Hold back later ``in_order`` requests until ``command_answered`` is called with the returned number.
-
-        The session calls this when nobody waits for the answer to a command, or for the confirmation that a command was
-        cancelled. A later query then still sees the effect of that command or cancellation.
-
-        A request waits only for earlier commands, so a steady stream of new commands cannot starve it.
-        """
-        self._newest_mark += 1
-        self._awaited[self._newest_mark] = None
-        return self._newest_mark
-
-    def command_answered(self, mark: int) -> None:
-        """Stop holding back requests for the command with this mark. This is idempotent."""
-        self._awaited.pop(mark, None)
+    def send_held(self) -> None:
+        """Send the requests that no longer have to wait for a background operation."""
         while self._held:
             request = next(iter(self._held.values()))
-            if self._must_wait(request):
+            if self._must_wait(request.after):
                 break
             del self._held[request.number]
             self._send(request)
 
-    def _must_wait(self, request: Request) -> bool:
-        return bool(self._awaited) and next(iter(self._awaited)) <= request.after
-
     def link_up(self, link: Link) -> None:
-        self._link = link
+        self._link, self._held = link, {}
         for request in list(self._unanswered.values()):
             request.step = Step.UNSENT
             self._send(request)
@@ -97,7 +80,7 @@ class Requests:
         return list(unanswered.values())
 
     def _send(self, request: Request) -> None:
-        if request.in_order and self._awaited and self._must_wait(request):
+        if request.in_order and request.after and self._must_wait(request.after):
             self._held[request.number] = request
         elif self._link is not None:
             if self._is_followed():

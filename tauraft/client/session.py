@@ -21,10 +21,8 @@ that lock (SAFETY 4 in docs/internals/safety.md).
 The next command carries the acknowledgement. A session that is idle or closing sends a separate acknowledgement
 instead. ``acknowledging.py`` decides what each one covers, and when a separate one is due.
 
-A ``Withdraw`` can enter the log after a command that was sent later. Suppose that a caller cancels its wait at a
-barrier and at once waits there again. The barrier could then count that caller twice. So if a caller does not wait for
-its ``Withdraw`` to be confirmed, the session holds back later commands and queries until the confirmation arrives.
-It does the same for a fire-and-forget command that must keep its place in the order (SAFETY 78).
+A command or a ``Withdraw`` can enter the log after a command that was sent later. If no caller waits for its answer,
+everything that begins later therefore waits for it, either here or in the cluster (``order.py``, SAFETY 82).
 
 A read-only session is unknown to the cluster: nothing is opened, renewed or held. It works as soon as any replica
 answers, even without a majority. It accepts no commands, and its queries are stale reads.
@@ -40,16 +38,16 @@ cluster then takes over the unanswered commands (``declared.py``), and the calle
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Mapping
+from collections import deque
+from collections.abc import Callable, Mapping
 from enum import Enum, auto
-from functools import partial
 from hashlib import sha256
 from typing import Any, Final
 
 from tauraft import errors
 from tauraft.client.acknowledging import Acknowledging, SeparateAcknowledgements
 from tauraft.client.declared import Declared, unanswered
+from tauraft.client.order import Order
 from tauraft.client.renewals import Renewals
 from tauraft.client.requests import Requests
 from tauraft.client.type_checks import TypeChecks
@@ -99,6 +97,7 @@ from tauraft.protocol import (
     Withdraw,
 )
 from tauraft.protocol.calls import is_idempotent, is_linearizable_read
+from tauraft.protocol.order import BACKGROUND_NS, FOLLOWS, TOO_EARLY
 from tauraft.protocol.probe import PROBE_ANSWER
 
 GRACE_NS: Final = SECOND_NS  # How long a caller whose wait has timed out waits for the withdrawal to be confirmed.
@@ -167,19 +166,14 @@ class Session:
         self._outstanding: dict[int, Submission] = {}
         self._unsent: deque[Submission] = deque()
         self._unsent_count = 0
-        # The unconfirmed withdrawals that later commands wait for, oldest first. Each sequence number maps to its mark
-        # (see ``Requests``).
-        self._withdrawals: OrderedDict[int, int] = OrderedDict()
-        # The unanswered fire-and-forget commands that later commands wait for, oldest first. Each mark maps to the
-        # classes of the commands that need not wait.
-        self._ahead: OrderedDict[int, Collection[type[Any]]] = OrderedDict()
         self._sent_bytes = 0  # The total size of the payloads in ``_outstanding``.
         # This returns whether callers have already posted more calls. If so, their messages can share one write with
         # the current message.
         self._is_followed = is_followed
-        self._requests = Requests(is_followed)
+        self._requests = Requests(is_followed, self._must_wait)
+        self._order = Order(self._requests.next_number)
         self._type_checks = TypeChecks(self._requests.next_number)
-        self._watches = Subscriptions(clock, reschedule)
+        self._watches = Subscriptions(clock, reschedule, self._must_wait)
         self._deadlines = Deadlines()
         self._armed_ns = 0
         self._open_sent_ns: int | None = None
@@ -245,8 +239,8 @@ class Session:
         is_upkeep: bool = False,
         declares: bool = False,
         types: Types = NO_TYPES,
-        kind: type[Any] | None = None,
-        overtaken_by: Collection[type[Any]] | None = None,
+        names_token: bool = False,
+        takes_hold: bool = False,
     ) -> Submission:
         """Accept one command, and call ``done`` with its answer or error later.
 
@@ -254,12 +248,12 @@ class Session:
         times out after ``plain_timeout_ns``.
 
         - ``remind`` is a delay in ns and a function. The function is called once if the command waits for that long.
-        - ``is_unwatched`` means that the caller continues without waiting for the answer. Its later queries must still
-          see the command's effect, so they are held back until the answer arrives.
+        - ``is_unwatched`` means that the caller continues without waiting for the answer. Whatever begins later takes
+          effect after this command, unless it is upkeep or a stale read.
         - ``is_upkeep`` means that the command renews something, such as a lease. It is sent ahead of queued commands.
-        - ``types`` is the result of ``types_of`` for the command's class, and ``kind`` is that class.
-        - ``overtaken_by`` is only for an unwatched command. If it is set, later commands are held back as well, unless
-          they are upkeep or their ``kind`` is listed in it.
+        - ``types`` is the result of ``types_of`` for the command's class.
+        - ``names_token`` means that the command is dropped if the session opens in another cluster than the last one.
+        - ``takes_hold`` means that an unwatched command delays nothing while it waits for the end of a hold-off.
 
         Raises ``Overloaded``, ``SessionLost`` or ``AlreadyClosed`` if the command is not accepted.
         """
@@ -285,16 +279,12 @@ class Session:
             wait_ns = 0 if timeout_ns is None or waits is False else timeout_ns + GRACE_NS
         submission = Submission(payload, waits, wait_ns, deadline, done)
         submission.remind, submission.declares, submission.types = remind, declares, types
+        if not is_upkeep:
+            submission.after = self._order.newest
         if is_unwatched:
-            submission.is_unwatched, submission.mark = True, self._requests.wait_for_command()
-            submission.done = partial(self._unwatched_answered, submission.mark, done)
-        if self._withdrawals and not is_upkeep:
-            submission.after = next(reversed(self._withdrawals.values()))
-        if self._ahead and not is_upkeep:
-            awaited = (mark for mark, exempt in reversed(self._ahead.items()) if kind not in exempt)
-            submission.after = max(submission.after, next(awaited, 0))
-        if overtaken_by is not None:
-            self._ahead[submission.mark] = overtaken_by
+            submission.is_unwatched, submission.names_token = True, names_token
+            submission.wait_ns = 0 if takes_hold else BACKGROUND_NS
+            self._order.add(submission)
         if deadline < NEVER:
             self._push_deadline(submission)
         if self._attached and (is_upkeep or (not self._unsent_count and self._may_send(submission))):
@@ -333,7 +323,7 @@ class Session:
             case _:
                 pass
         if submission.step is Step.WITHDRAWING:
-            self._order_after(submission)
+            self._order.add(submission)
 
     def ask(self, payload: bytes, *, consistency: str, timeout_ns: int, done: Done, types: Types = NO_TYPES) -> Request:
         """Send a query to the current replica. If the link breaks, the query is resent on the next one."""
@@ -371,7 +361,7 @@ class Session:
     def watch(self, subscription: Subscription, opened: Callable[[BaseException | None], object]) -> None:
         """Start a watch, which continues across links until ``unwatch``. Raises the same errors as ``submit``."""
         self._must_be_usable(self._clock())
-        self._watches.open(subscription, self._requests.next_number(), opened)
+        self._watches.open(subscription, self._requests.next_number(), opened, self._order.newest)
 
     def unwatch(self, subscription: Subscription) -> None:
         self._watches.close(subscription)
@@ -394,11 +384,9 @@ class Session:
         self._renewals.stop()
         self._close_done = done
         self._separate_acks.begin_closing()
-        for submission in self._unsent if self.id else ():
-            # These commands report results and release holds, and nobody would learn that they were dropped.
-            if submission.is_unwatched and submission.step is Step.UNSENT:
-                self._send_first(submission)
         self._fail_callers(errors.AlreadyClosed, "the cluster was closed")
+        if self._attached:
+            self._send_unsent()
         if self.id == 0 and self._open_sent_ns is None:
             self._closed(Closed(0))
         else:
@@ -473,8 +461,9 @@ class Session:
     def _drop_foreign_tokens(self) -> None:
         """Fail the commands that are repeated for a lost session, because they name another cluster's tokens (SAFETY 78)."""
         for submission in list(self._unsent):
-            if submission.step is Step.UNSENT and submission.is_unwatched and submission.mark in self._ahead:
+            if submission.step is Step.UNSENT and submission.names_token:
                 self._unsent_count -= 1
+                self._order.remove(submission)
                 submission.finish(None, errors.SessionLost("the cluster has been replaced", outcome="not-applied"))
 
     @property
@@ -553,38 +542,42 @@ class Session:
     def _done_with(self, submission: Submission) -> None:
         del self._outstanding[submission.sequence]
         self._sent_bytes -= len(submission.payload)
-        if submission.sequence in self._withdrawals:
-            self._requests.command_answered(self._withdrawals.pop(submission.sequence))
-        if self._unsent_count and self._attached:
+        if self._order.early:
+            self._order.early.pop(submission.sequence, None)
+        if submission.mark:
+            self._settle(submission)
+        elif self._unsent_count and self._attached:
             self._send_unsent()
 
-    def _order_after(self, withdrawn: Submission) -> None:
-        """Hold back later commands and queries until the cluster confirms that ``withdrawn`` is cancelled.
+    def _settle(self, operation: Submission) -> None:
+        """Send what was held back for a background operation that now has its place in the log, or never will."""
+        self._order.remove(operation)
+        self._requests.send_held()
+        self._watches.send_held()
+        if self._order.early:
+            self._resend_early()
+        if self._unsent_count and self._attached:
+            self._send_unsent()
+        if self.state is State.CLOSING:
+            self._separate_acks.check_later(0)
 
-        The leader queues cancellations and commands separately, and either message can be lost, so it may reorder them.
-        Keeping the order in the client costs one round trip, and works whichever tauraft version the members run.
+    def _resend_early(self) -> None:
+        for submission in self._order.take_early():
+            self._send(submission)
 
-        This is not needed after an ordinary timeout, because the caller then waits up to ``GRACE_NS`` for the
-        confirmation before it continues.
-        """
-        if withdrawn.sequence not in self._withdrawals:
-            self._withdrawals[withdrawn.sequence] = self._requests.wait_for_command()
-
-    def _forget_withdrawals(self) -> None:
-        while self._withdrawals:
-            self._requests.command_answered(self._withdrawals.popitem()[1])
+    def _must_wait(self, after: int) -> bool:
+        return self._order.predecessor(after) is not None
 
     def _may_send(self, submission: Submission) -> bool:
         """Return whether the submission may be sent now. Otherwise it stays in the queue, where its timeout still runs.
 
-        A submission waits until the cluster has confirmed the cancellations of earlier commands, and has answered the
-        commands that it must not overtake. It also waits if it would take the unanswered commands over
-        ``MAX_UNANSWERED_BYTES``, because a replica would refuse it. A command that times out in the queue certainly has
-        no effect.
+        A submission waits if it could overtake a background operation. It also waits if it would take the unanswered
+        commands over ``MAX_UNANSWERED_BYTES``, because a replica would refuse it. A command that times out in the queue
+        certainly has no effect.
         """
-        if self._withdrawals and next(iter(self._withdrawals.values())) <= submission.after:
-            return False
-        if self._ahead and next(iter(self._ahead)) <= submission.after:
+        if self._order.marks and not self._order.may_send(submission):
+            if self._link is not None and self._follows_command(submission):
+                self._order.ask(self._link, self._clock())
             return False
         return not self._sent_bytes or self._sent_bytes + len(submission.payload) <= MAX_UNANSWERED_BYTES
 
@@ -595,9 +588,6 @@ class Session:
             if submission.step is Step.UNSENT:
                 self._unsent_count -= 1
                 self._send_first(submission)
-                if submission.is_overdue:
-                    submission.deadline_ns = self._clock()
-                    self._push_deadline(submission)
 
     def _send_first(self, submission: Submission) -> None:
         submission.sequence = self._next_sequence
@@ -621,6 +611,8 @@ class Session:
                 below, kept = self._separate_acks.covered
             else:
                 below, kept = self._acknowledged.with_command(sequence, self._outstanding, self._next_sequence)
+            if self._order.marks and (predecessor := self._order.predecessor(submission.after)) is not None:
+                kept = (*kept, FOLLOWS, predecessor.sequence)
             message = Submit(self.id, sequence, below, submission.wait_ns, submission.payload, kept)
             if submission.is_unwatched or self._is_followed():
                 self._link.send_later(message)
@@ -639,12 +631,14 @@ class Session:
         """
         match submission.step:
             case Step.UNSENT if (
-                submission.after and submission.waits is None and not submission.is_overdue and self._has_leader
+                self._must_wait(submission.after)
+                and submission.waits is None
+                and not submission.is_overdue
+                and self._has_leader
             ):
                 # Only the cluster knows whether this is a waiting command, which decides whether the caller gets
-                # ``WaitTimeout``. So send the command once the earlier withdrawal is confirmed, and then withdraw it
-                # immediately.
-                submission.is_overdue, submission.deadline_ns = True, now + GRACE_NS
+                # ``WaitTimeout``. So send the command once its turn has come, as an attempt that does not wait.
+                submission.is_overdue, submission.wait_ns, submission.deadline_ns = True, TRY_NS, now + GRACE_NS
                 self._push_deadline(submission)
             case Step.UNSENT:
                 self._unsent_count -= 1
@@ -657,16 +651,20 @@ class Session:
                 if submission.waits is None and not self._has_leader:
                     # This is probably not a waiting command, and without a leader the withdrawal cannot be confirmed.
                     # Report the failure to the caller now.
-                    self._order_after(submission)
+                    self._order.add(submission)
                     submission.tell(None, self._unavailable("unknown"))
                     return
                 submission.deadline_ns = now + GRACE_NS
                 self._push_deadline(submission)
             case Step.WITHDRAWING:
-                self._order_after(submission)
+                self._order.add(submission)
                 submission.tell(None, self._unavailable("unknown"))  # The withdrawal is still resent.
             case _:
                 pass
+
+    def _follows_command(self, submission: Submission) -> bool:
+        predecessor = self._order.predecessor(submission.after)
+        return predecessor is not None and predecessor.is_unwatched
 
     @property
     def _has_leader(self) -> bool:
@@ -682,6 +680,8 @@ class Session:
         why = self._cause()
         if self._link is None or (self.leader is not None and not self.leader.peer_id):
             return errors.NoLeader(f"no leader could be reached in time{why}; {tail}", outcome=outcome)
+        if not why and any(one.is_unwatched and one.mark for one in self._outstanding.values()):
+            why = " (calls wait for earlier background commands, and one is unanswered; its plugin may be migrating)"
         return errors.Unavailable(f"there was no answer in time{why}; {tail}", outcome=outcome)
 
     def _answer(self, answer: Answer) -> None:
@@ -715,22 +715,33 @@ class Session:
             return
         if submission.step is Step.ANSWERED:
             return
+        if answer.kind is AnswerKind.ERROR and answer.data == TOO_EARLY:
+            self._came_too_early(submission)
+            return
+        may_not_have_run = submission.was_early and submission.step is Step.WITHDRAWING and not submission.is_queued
         self._done_with(submission)
         if answer.kind is AnswerKind.ERROR:
             submission.finish(None, error_of(answer.data))
         elif answer.kind is AnswerKind.STANDS:
             submission.finish(None if unreadable else answer.data, unreadable)
         else:
-            submission.finish(None, timed_out())
+            # ``WaitTimeout`` would say that the resource was taken, but an early command may never have asked for it.
+            submission.finish(None, self._unavailable("not-applied") if may_not_have_run else timed_out())
+
+    def _came_too_early(self, submission: Submission) -> None:
+        submission.was_early = True
+        if submission.step is Step.SENT and self._must_wait(submission.after):
+            self._order.early[submission.sequence] = submission
+        else:
+            self._send(submission)  # this may be a withdrawal, which the replica has dropped with that answer
 
     def _waiting(self, waiting: Waiting) -> None:
         self.seen_index = max(self.seen_index, waiting.index)
         submission = self._outstanding.get(waiting.sequence)
         if submission is not None:
             submission.is_queued = True
-            if submission.is_unwatched:
-                # Queries must not wait with it. A restored cluster, for example, defers the rejoining of a group.
-                self._requests.command_answered(submission.mark)
+            if submission.is_unwatched and submission.mark:
+                self._settle(submission)  # it has its place in line, and what it waits for may be a later command
         if submission is not None and submission.remind is not None and not submission.is_reminded:
             submission.is_reminded = True  # Remind only once, even if the replica repeats that the command waits.
             self._push_deadline(Reminding(submission, self._clock() + submission.remind[0]))
@@ -764,13 +775,13 @@ class Session:
             return
         is_of_this_copy = isinstance(error, errors.Overloaded | errors.Suspended)
         is_repeated = submission.times_sent > 1 or submission.step is Step.WITHDRAWING
-        is_ahead = submission.mark in self._ahead
-        is_resent_here = is_ahead or (submission.is_unwatched and isinstance(error, errors.Overloaded))
-        if is_of_this_copy and (is_repeated or is_resent_here):
+        if is_of_this_copy and (
+            is_repeated or submission.mark or (submission.is_unwatched and isinstance(error, errors.Overloaded))
+        ):
             # Retry in two cases: an earlier copy of the command may still take effect, or the command is
             # fire-and-forget and has no caller to resend it.
             self._retry_later(submission)
-            if isinstance(error, errors.Suspended) and (is_ahead or submission.sequence in self._withdrawals):
+            if isinstance(error, errors.Suspended) and submission.mark:
                 self._refuse_held_back(failed.error)
             return
         self._done_with(submission)
@@ -787,7 +798,7 @@ class Session:
         queued commands too, so their callers get the error now instead of a timeout later.
         """
         for submission in list(self._unsent):
-            if submission.step is Step.UNSENT and submission.after and not submission.is_unwatched:
+            if submission.step is Step.UNSENT and self._must_wait(submission.after) and not submission.is_unwatched:
                 self._unsent_count -= 1
                 submission.finish(None, error_of(refusal))
         self._unsent = deque(one for one in self._unsent if one.step is Step.UNSENT)
@@ -809,7 +820,7 @@ class Session:
         elif (
             self.state is State.CLOSING
             and not self._is_close_due
-            and self._separate_acks.finish(self._outstanding, self._next_sequence)
+            and self._separate_acks.finish(self._outstanding, self._next_sequence, self._unsent_count)
         ):
             self._send_close()
 
@@ -846,16 +857,9 @@ class Session:
             )
         request = Request(number, make, repeatable, in_order, now + timeout_ns, done)
         self._push_deadline(request)
+        request.after = self._order.newest
         self._requests.add(request)
         return request
-
-    def _unwatched_answered(self, mark: int, done: Done, data: bytes | None, error: BaseException | None) -> None:
-        self._requests.command_answered(mark)
-        if self._ahead.pop(mark, None) is not None and self._attached:
-            self._send_unsent()
-        done(data, error)
-        if self.state is State.CLOSING:
-            self._acknowledge()
 
     def _response(self, response: Response) -> None:
         if response.index > self.seen_index:
@@ -865,6 +869,9 @@ class Session:
         request = self._requests.take(response.request)
         if request is not None:
             request.finish(response.data, None)
+        elif self._order.answered(response):
+            if self._attached:
+                self._send_unsent()
         elif not self._watches.described(response):
             self._type_checks.answered(response.request, response.data)
 
@@ -915,13 +922,14 @@ class Session:
         self._attached = True
         if self._renewals.is_owed(now):
             self._renew(now)
+        self._order.early.clear()
         for sequence in sorted(self._outstanding):
             self._send(self._outstanding[sequence])
+        self._send_unsent()
         if self.state is State.CLOSING:
             if self._is_close_due:
                 self._link.send(Close(self.id))
             return
-        self._send_unsent()
         on_open, self._on_open = self._on_open, lambda: None
         on_open()
 
@@ -936,7 +944,10 @@ class Session:
         self._renewals = Renewals(self.ttl_ns)
         self.seen_index = self._seen_now_ns = 0
         self._acknowledged.begin_anew(self._next_sequence)
-        self._forget_withdrawals()
+        self._order.begin_anew()
+        for submission in self._outstanding.values():
+            if submission.step is Step.WITHDRAWING and submission.mark:
+                self._order.remove(submission)
         outstanding, self._outstanding, self._sent_bytes = self._outstanding, {}, 0
         self._send_before_others(unanswered(one for _, one in sorted(outstanding.items())))
 
@@ -996,14 +1007,17 @@ class Session:
         for submission in self._outstanding.values():
             submission.step = Step.DONE
         self._fail_callers(kind, why)
-        self._forget_withdrawals()
         self._outstanding, self._sent_bytes = {}, 0
 
     def _fail_callers(self, kind: type[errors.TauraftError], why: str) -> None:
         """Raise an error in every caller that is still waiting, without acknowledging their commands to the cluster."""
-        # Take the requests out first. Otherwise, failing the commands below would send the queries that wait for them.
         requests = self._requests.take_all()
-        unsent, self._unsent, self._unsent_count = self._unsent, deque(), 0
+        unsent, self._unsent = self._unsent, deque()
+        if self.state is State.CLOSING and self.id:
+            # Background commands report results and release holds, so they are still delivered.
+            self._unsent.extend(one for one in unsent if one.is_unwatched and one.step is Step.UNSENT)
+            unsent = deque(one for one in unsent if not one.is_unwatched)
+        self._unsent_count = len(self._unsent)
         for submission in list(self._outstanding.values()):
             if submission is self._separate_acks.unanswered or (
                 submission.is_unwatched and self.state is State.CLOSING

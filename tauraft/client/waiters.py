@@ -38,7 +38,7 @@ class Submission:
 
     __slots__ = (
         "after", "deadline_ns", "declares", "done", "is_overdue", "is_queued", "is_reminded", "is_unwatched", "mark",
-        "payload", "remind", "sequence", "step", "times_sent", "types", "wait_ns", "waits",
+        "names_token", "payload", "remind", "sequence", "step", "times_sent", "types", "wait_ns", "waits", "was_early",
     )  # fmt: skip
 
     def __init__(self, payload: bytes, waits: bool | None, wait_ns: int, deadline_ns: int, done: Done | None) -> None:
@@ -51,11 +51,13 @@ class Submission:
         self.sequence = 0
         self.step = Step.UNSENT
         self.times_sent = 0
-        self.after = 0  # The mark of the last cancellation or command that must be confirmed before this is sent.
-        self.is_overdue = False  # True if its timeout expired while it waited for those confirmations.
+        self.after = 0  # The mark of the last background operation that began before this command (``Order``).
+        self.is_overdue = False  # True if its timeout expired while it waited for such an operation.
+        self.was_early = False  # True if it has reached the cluster before its predecessor.
         self.is_queued = False  # True once the cluster has reported that the command is blocked.
         self.is_unwatched = False  # True if no caller waits for the answer.
-        self.mark = 0  # Set if later queries wait for this command (``Requests.wait_for_command``).
+        self.mark = 0  # Set while later operations wait for this command or its withdrawal.
+        self.names_token = False  # See ``Session.submit``.
         self.declares = False  # See ``fsm.Message.declares``.
         self.remind: tuple[int, Callable[[], object]] | None = None  # A delay in ns, and the function to call after it.
         self.is_reminded = False  # True once ``remind`` has been scheduled.

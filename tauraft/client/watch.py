@@ -321,26 +321,40 @@ class Subscriptions:
     """The open watches of one session, indexed by the number that identifies a watch in messages.
 
     ``clock`` returns the current time. ``reschedule`` is called when the session must wake up at a different time.
+    ``must_wait`` tells whether a background operation with at most a given mark is unfinished (``order.py``).
     """
 
-    def __init__(self, clock: Callable[[], int], reschedule: Callable[[], object]) -> None:
+    def __init__(
+        self, clock: Callable[[], int], reschedule: Callable[[], object], must_wait: Callable[[int], bool]
+    ) -> None:
+        self._must_wait = must_wait
+        self._held: dict[int, int] = {}  # for each watch that has not been sent yet, the mark that it waits for
         self.contact = LeaderContact(clock, reschedule, self._contact_changed)
         self._by_number: dict[int, Subscription] = {}
         self._link: Link | None = None
 
-    def open(self, subscription: Subscription, number: int, opened: Opened) -> None:
+    def open(self, subscription: Subscription, number: int, opened: Opened, after: int) -> None:
         subscription.number, subscription.opened = number, opened
         self._by_number[number] = subscription
         self.contact.start()
         subscription.set_cut_off(self.contact.is_cut_off)
-        if self._link is not None:
-            subscription.link_up(self._link)
+        self._held[number] = after
+        self.send_held()
+
+    def send_held(self) -> None:
+        """Start the watches that no longer have to wait for a background operation."""
+        while self._held and self._link is not None:
+            number, after = next(iter(self._held.items()))
+            if self._must_wait(after):
+                break
+            del self._held[number]
+            self._by_number[number].link_up(self._link)
 
     def take_over(self, others: Subscriptions) -> None:
         """Continue the watches of a lost session in this one. No open watch may have the same number as one of them."""
         others.link_down()
         self._by_number |= others._by_number
-        others._by_number = {}
+        others._by_number, others._held = {}, {}
         self.contact.take_over(others.contact)
 
     def close(self, subscription: Subscription) -> None:
@@ -351,7 +365,9 @@ class Subscriptions:
         self._link = link
         self.contact.link_up(link)
         for subscription in list(self._by_number.values()):
-            subscription.link_up(link)
+            if subscription.number not in self._held:
+                subscription.link_up(link)
+        self.send_held()
 
     def link_down(self) -> None:
         self._link = None
@@ -389,12 +405,13 @@ class Subscriptions:
         return found is not None
 
     def end_all(self, make_error: Callable[[], BaseException]) -> None:
-        ended, self._by_number = self._by_number, {}
+        ended, self._by_number, self._held = self._by_number, {}, {}
         self.contact.stop()
         for subscription in ended.values():
             subscription.fail(make_error())
 
     def _remove(self, number: int) -> Subscription | None:
+        self._held.pop(number, None)
         found = self._by_number.pop(number, None)
         if not self._by_number:
             self.contact.stop()

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from random import Random
@@ -31,7 +31,7 @@ from tauraft import errors
 from tauraft.client.connector import Connector, Dialer
 from tauraft.client.departure import LONGEST_LEAVE_S, depart
 from tauraft.client.session import Session
-from tauraft.client.waiters import NEVER, Request, Submission
+from tauraft.client.waiters import Request, Submission
 from tauraft.client.watch import WINDOW_BYTES, Subscription, WatchRequest
 from tauraft.config import SHUTDOWN_TIMEOUT_S
 from tauraft.engine.bridge import (
@@ -46,6 +46,7 @@ from tauraft.engine.bridge import (
 )
 from tauraft.engine.engine import Engine
 from tauraft.engine.running_blocks import RunningBlock, blocks_here
+from tauraft.facade.background_commands import TEMPORARY_REFUSALS, BackgroundCommands
 from tauraft.facade.hold_commands import HoldChange, HoldCommands
 from tauraft.facade.hold_renewals import HoldRenewals
 from tauraft.facade.lifecycle import Lifecycle
@@ -120,11 +121,12 @@ class Background(Protocol):
 class Life:
     """The per-session part of a cluster object's state. Each new session gets a new ``Life``."""
 
-    __slots__ = ("began_ns", "commands", "holds_ended", "lost", "renewals", "session")
+    __slots__ = ("background", "began_ns", "commands", "holds_ended", "lost", "renewals", "session")
 
     def __init__(self, completions: Completions | None, began_ns: int = 0) -> None:
         self.session: Session | None = None
         self.renewals: HoldRenewals | None = None  # created together with the session
+        self.background: BackgroundCommands | None = None  # likewise
         self.began_ns = began_ns
         self.commands = HoldCommands()
         self.lost = SignalState(completions)
@@ -296,22 +298,19 @@ class CallerCore(OfThisProcess):
             if block.tenure.binds(self):
                 raise block.refusal()
 
-    def send_ahead(
-        self, session: Session, command: Command[Any], what: str, overtaken_by: Collection[type[Any]]
-    ) -> SignalState:
-        """Submit a command that later commands wait for, and return a flag that is set at its outcome (SAFETY 78).
+    def end_hold(self, life: Life, command: Command[Any], what: str) -> SignalState:
+        """Submit a background command that ends a hold of ``life``. Return a flag that is set at its outcome (SAFETY 78).
 
-        The session resends the command until it is answered. A new attempt after a failure could take effect behind
-        later commands, so a failure is only logged. If the session is lost, the copy that it sent can still be applied.
-        The next session therefore begins with a second copy, and the command's token lets only one take effect.
+        If the session is lost, the copy that it sent can still be applied. The next session therefore begins with a
+        second copy, and the command's token lets only one take effect.
         """
         payload, types, engine_ = encode_message(command), types_of(type(command), False), self.engine
         over = SignalState(engine_.completions)
 
         def done(data: bytes | None, error: BaseException | None) -> None:
-            nonlocal session
-            if successor := self._session_for_repeat(session, error):
-                session = successor
+            nonlocal life
+            if self._must_repeat(life, error):
+                life = self.life
                 begin(None)
                 return
             if error is not None:
@@ -320,30 +319,17 @@ class CallerCore(OfThisProcess):
 
         def begin(_: None) -> None:
             engine_.expect_successor()
-            try:
-                session.submit(
-                    payload,
-                    waits=False,
-                    timeout_ns=NEVER // 2,
-                    plain_timeout_ns=0,
-                    done=done,
-                    is_unwatched=True,
-                    types=types,
-                    kind=type(command),
-                    overtaken_by=overtaken_by,
-                )
-            except errors.TauraftError as error:
-                done(None, error)
+            assert life.background is not None
+            life.background.submit(payload, types, done, names_token=True)
 
         engine_.post(begin, None)
         return over
 
     # ---- in the engine's loop ----
 
-    def _session_for_repeat(self, session: Session, error: BaseException | None) -> Session | None:
-        """Return the next session if ``error`` says that ``session`` was lost while a command may still be applied."""
-        is_in_doubt = isinstance(error, errors.SessionLost) and error.outcome == "unknown"
-        return self._session if is_in_doubt and self._session is not session else None
+    def _must_repeat(self, life: Life, error: BaseException | None) -> bool:
+        """Return whether the session of ``life`` has been replaced while a command may still be applied in it."""
+        return isinstance(error, errors.SessionLost) and error.outcome == "unknown" and self.life is not life
 
     def send_without_waiting(self, command: Command[Any]) -> None:
         self._begin_unwatched(encode_message(command), types_of(type(command), False))
@@ -359,26 +345,13 @@ class CallerCore(OfThisProcess):
 
     def _begin_unwatched(self, payload: bytes, types: Types) -> None:
         """Submit a command without waiting, and retry until it is accepted or the session ends."""
-        if self._session is None:
-            return
 
         def done(data: bytes | None, error: BaseException | None) -> None:
             if isinstance(error, errors.InvalidCommand) and types:
                 logger.warning("%s: %s", self.namespace, error)
-            self.retry_later(error, lambda: self._begin_unwatched(payload, types))
 
-        try:
-            self._session.submit(
-                payload,
-                waits=False,
-                timeout_ns=NEVER // 2,
-                plain_timeout_ns=0,
-                done=done,
-                is_unwatched=True,
-                types=types,
-            )
-        except errors.TauraftError as error:
-            done(None, error)
+        if self.life.background is not None:
+            self.life.background.submit(payload, types, done)
 
     def submit_in_background(self, make: Callable[[], Command[R]], answered: Callable[[R, float], object]) -> None:
         """Submit the command that ``make()`` returns, without waiting for it.
@@ -386,43 +359,26 @@ class CallerCore(OfThisProcess):
         If the session is lost, ``make`` is called again and the command is sent in the next session. ``answered``
         receives the answer and the time (see ``now``) at which the command was sent.
         """
-        if not self.lifecycle.is_open or self._session is None or not self.lifecycle.is_serving:
+        if not self.lifecycle.is_open or self.life.background is None or not self.lifecycle.is_serving:
             return
         started_ns, command = self.now_ns(), make()
-
-        def again() -> None:
-            self.submit_in_background(make, answered)
 
         def done(data: bytes | None, error: BaseException | None) -> None:
             if data is not None:
                 answered(decode_answer(command, data), started_ns / 1e9)
             elif isinstance(error, errors.SessionLost):
-                self.post_if_open(lambda _: again(), None)
-            elif not self.retry_later(error, again):
+                self.post_if_open(lambda _: self.submit_in_background(make, answered), None)
+            else:
                 logger.warning("%s: %s", self.namespace, error)
 
-        try:
-            self._session.submit(
-                encode_message(command),
-                waits=False,
-                timeout_ns=NEVER // 2,
-                plain_timeout_ns=0,
-                done=done,
-                is_unwatched=True,
-                types=types_of(type(command)),
-            )
-        except errors.TauraftError as error:
-            done(None, error)
+        self.life.background.submit(encode_message(command), types_of(type(command)), done, takes_hold=True)
 
     def retry_later(self, error: BaseException | None, retry: Callable[[], object]) -> bool:
         """Schedule ``retry`` after a pause if ``error`` is ``Overloaded``, ``Suspended`` or ``QuotaExceeded``.
 
         Return whether it was scheduled.
         """
-        if (
-            not isinstance(error, errors.Overloaded | errors.Suspended | errors.QuotaExceeded)
-            or self.lifecycle.engine is None
-        ):
+        if not isinstance(error, TEMPORARY_REFUSALS) or self.lifecycle.engine is None:
             return False
         pause_s = (
             QUOTA_PAUSE_S if isinstance(error, errors.QuotaExceeded) else max(RETRY_PAUSE_S, error.retry_after or 0.0)
@@ -435,6 +391,8 @@ class CallerCore(OfThisProcess):
         return True
 
     def _begin(self, reply: Reply) -> None:
+        if (background := self.life.background) is not None and background.refused:
+            background.retry()
         reply.session = session = self._session
         assert session is not None
         try:
@@ -614,6 +572,7 @@ class CallerCore(OfThisProcess):
             only_reads=self.only_reads,
         )
         life.renewals = HoldRenewals(engine_, self.now_ns, life.session, life.holds_ended)
+        life.background = BackgroundCommands(life.session, self.retry_later)
         self.life = life
         return life.session
 
@@ -633,6 +592,8 @@ class CallerCore(OfThisProcess):
             self.connector.begin_next_session()
 
     async def _end_session(self) -> None:
+        assert self.life.background is not None
+        self.life.background.retry()
         assert self._session is not None
         closed = trio.Event()
         self._session.close(closed.set)
@@ -684,7 +645,6 @@ class CallerCore(OfThisProcess):
                 remind=remind,
                 declares=command.declares,
                 types=types,
-                kind=type(command),
             )
             return submit(done=done) if change is None else change.send(submit, done, self.now_ns())
 

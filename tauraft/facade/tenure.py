@@ -190,9 +190,11 @@ class EngineTenure(SignalState):
         if self._expected is not None:
             self._expect_no_more(self._expected)
 
-    def end_by(self, command: Command[Any], *, what: str, overtaken_by: Collection[type[Command[Any]]]) -> SignalState:
+    def end_by(
+        self, command: Command[Any], *, what: str, overtaken_by: Collection[type[Command[Any]]] = ()
+    ) -> SignalState:
         self.end()
-        return self._caller.send_ahead(self._session, command, what, overtaken_by)
+        return self._caller.end_hold(self._life, command, what)
 
     def when_applied(self, command: Command[Any], applied: Callable[[], object]) -> None:
         if self._expected is not None:

@@ -204,9 +204,8 @@ class _TenureMaker(Protocol):
     def submit_soon(self, command: Command[Any]) -> None:
         """Submit ``command`` without waiting. The engine resends it until the cluster accepts it or the session ends.
 
-        Later linearizable queries of this cluster object wait for the command's answer. Later commands do not, and can
-        take effect first, for example after a change of leader. This includes the release of a lock, so use ``submit``
-        if the order matters. ``close()`` waits up to 2 s for the command to be applied.
+        The command takes effect before anything that this cluster object begins afterwards, including the release of a
+        lock. The guarantees describe the limits. ``close()`` waits up to 2 s for the command to be applied.
         """
 
 

@@ -81,14 +81,13 @@ class Tenure(Protocol):
         """Record that the hold was released. It is no longer renewed, and can no longer be lost."""
 
     def end_by(
-        self, command: Command[Any], *, what: str, overtaken_by: Collection[type[Command[Any]]]
+        self, command: Command[Any], *, what: str, overtaken_by: Collection[type[Command[Any]]] = ()
     ) -> bridge.SignalState:
         """Call ``end()``, and submit ``command`` without waiting. The command must be one that never blocks.
 
         The command must name the hold by its token, because it is repeated in the next session if this one is lost.
 
-        The cluster object sends no further command until ``command`` is answered, except renewals and commands of the
-        classes in ``overtaken_by``. Those can share its log entry, but may also take effect before it (SAFETY 78).
+        As with ``submit_soon``, it takes effect before later calls. ``overtaken_by`` is accepted and has no effect.
 
         The returned flag is set when the command is answered or given up. Unless the command has succeeded, a
         warning is logged, which calls it ``what``.

@@ -160,7 +160,7 @@ def acquire_hold(
     Here.raise_if_cancelled()
     reminder = None if ask is None else reminder_of(what, ask)
     began = holder.now()
-    is_granted = has_asked = False
+    is_granted = False
     try:
         while True:
             left = wait_timeout if not wait_timeout else max(0.001, wait_timeout - (holder.now() - began))
@@ -168,14 +168,6 @@ def acquire_hold(
             try:
                 with tracing.waiting(command):
                     grant = holder.submit(command, timeout=left, reminder=reminder)
-            except errors.Deadlock as error:
-                # A deadlock on a single lock may be false: if the cluster was overloaded, our earlier release is still
-                # being retried. A query is ordered after that release, so send one and then retry once.
-                if ask is None or has_asked or len(error.cycle) != 1:
-                    raise
-                has_asked = True
-                holder.query(ask(0))
-                continue
             except errors.SessionLost:
                 if wait_timeout is not None and holder.now() - began >= wait_timeout:
                     raise

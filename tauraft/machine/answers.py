@@ -51,8 +51,9 @@ class Answers:
         if answer is not None:
             return Outcome(session_id, sequence, answer.kind, answer.data)
         if sequence in session.tickets:
-            is_postponed = self._runner.paused and names_of(session.tickets[sequence].payload) == _DEFERRED
-            return StoredState.POSTPONED if is_postponed else StoredState.WAITING
+            if names_of(session.tickets[sequence].payload) != _DEFERRED:
+                return StoredState.WAITING
+            return StoredState.POSTPONED if self._runner.paused else StoredState.DEFERRED
         return StoredState.ACKNOWLEDGED if sequence in session.acknowledged else StoredState.UNKNOWN
 
     def has_grants(self, session_id: int, below: int, kept: Collection[int]) -> bool:

@@ -73,6 +73,7 @@ from tauraft.machine.withdrawals import Withdrawals
 from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind, delegation
 from tauraft.protocol.operators import RevokeSession
+from tauraft.protocol.order import FOLLOWS, TOO_EARLY
 from tauraft.protocol.system import (
     KEPT_FOR_GOOD_S,
     MESSAGES,
@@ -388,6 +389,9 @@ class Machine:
             # then relies on its session for another TTL. For the same reason, every later command resets the deadline
             # too, until one of the session's keepalives is logged again.
             self._session_runner.expire_in(session, session.ttl_ns)
+        predecessor = 0
+        if len(kept) > 1 and kept[-2] == FOLLOWS and runner.level >= levels.CHECKS_ORDER:
+            kept, predecessor = kept[:-2], kept[-1]
         session.acknowledge(acked_below, kept)
         if sequence in session.acknowledged:
             return  # acknowledged or given up by its client, so it must not run (SAFETY 5)
@@ -404,6 +408,9 @@ class Machine:
                 self._answers.outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, errors.encode(refused)))
             elif isinstance(known, StoredAnswer):
                 self._answers.outcomes.append(Outcome(session_id, sequence, known.kind, known.data))
+            return
+        if predecessor and predecessor not in session.answers:  # SAFETY 82
+            self._answers.outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, TOO_EARLY))
             return
         outstanding = len(session.answers) + len(session.tickets)
         if outstanding >= 2 * MAX_OUTSTANDING:

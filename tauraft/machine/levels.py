@@ -49,7 +49,9 @@ SHARES_BY_NAME: Final = 4  # detached sessions, request ids and their answers ar
 SHOWS_SESSION_LABELS: Final = 4  # a gateway's caller is shown under its session's label (``session_labels``)
 KEEPS_PLACES: Final = 4  # a detached session keeps its place in line from one wait to the next (``places``)
 REVOKES_TOKENS: Final = 4  # delegated messages name the caller's API token, and are refused if it is revoked
-NEWEST: Final = 4
+CHECKS_ORDER: Final = 5  # a command does not run before the predecessor that it names (``protocol.order``)
+POSTPONES_IN_ORDER: Final = 5  # the postponed timers and commands of a paused plugin share one queue
+NEWEST: Final = 5
 
 DIGEST: Final = b""  # levels have no digest, unlike plugin versions
 

@@ -1,12 +1,11 @@
 """Keeps the work that cannot run yet, and decides in which order it runs later. ``scheduler`` runs it.
 
-While a plugin is paused for a migration (SAFETY 64), three queues hold its work. They are emptied in this order, so that
-the plugin sees what it would see after an outage of the cluster:
+While a plugin is paused for a migration (SAFETY 64), its work is queued. Afterwards it runs in this order:
 
-1. Calls of ``@withdraws`` and ``@session_ended`` handlers. The sessions themselves end on time.
-2. Timers that have become due. If the timer of another plugin needs the paused one, that plugin is *overdue*, and its
-   callers wait too.
-3. Commands.
+1. Calls of ``@withdraws`` and ``@session_ended`` handlers. The waits and sessions themselves have ended on time, so
+   nothing may be granted to them any more.
+2. Commands and due timers, in the order of the log. Below cluster level 5, the timers have a queue of their own, which
+   runs first. If the timer of another plugin needs the paused one, that plugin is *overdue*, and its callers wait too.
 
 During a hold-off (SAFETY 55), each deferred command has a timer of its own, which runs it after the hold-off. Those timers
 fire in the order of the commands' arrival.
@@ -23,6 +22,7 @@ from typing import Any
 
 from tauraft.fsm import Table
 from tauraft.fsm.codec import INT_MAX
+from tauraft.machine import levels
 from tauraft.machine.runner import Result, Runner
 from tauraft.machine.tables import PostponedCall, PostponedCommand, TimerRow
 from tauraft.names import SYSTEM
@@ -45,7 +45,10 @@ class PostponedWork:
     def add_timer(self, timer: TimerRow) -> None:
         # The timer keeps its name, so that the work that runs before it can still cancel or replace it.
         self.park(timer)
-        self._runner.in_own_scope(partial(self._system.postponed_timers.__setitem__, self._timers.order, None))
+        if self._runner.level >= levels.POSTPONES_IN_ORDER:
+            self._append(self._system.postponed_commands, PostponedCommand(0, self._timers.order))
+        else:
+            self._runner.in_own_scope(partial(self._system.postponed_timers.__setitem__, self._timers.order, None))
         self._runner.in_own_scope(partial(self._system.overdue.__setitem__, timer.fsm, None))
 
     def add_command(self, payload: bytes, session_id: int, sequence: int) -> Result:
@@ -109,16 +112,25 @@ class PostponedWork:
                 runner.in_own_scope(partial(system.postponed_calls.pop, call[0]))
             elif (timer := system.postponed_timers.first()) is not None:
                 runner.in_own_scope(partial(system.postponed_timers.pop, timer[0]))
-                if (row := system.timers.get((INT_MAX, timer[0]))) is not None:
-                    runner.in_own_scope(partial(self._timers.cancel, row.fsm, row.key))
-                    run_timer(row)
+                self._fire(timer[0], run_timer)
             elif (command := system.postponed_commands.first()) is not None:
                 runner.in_own_scope(partial(system.postponed_commands.pop, command[0]))
-                run_command(command[1])
+                if command[1].session:
+                    run_command(command[1])
+                else:
+                    self._fire(command[1].sequence, run_timer)
             else:
                 break
-        if not system.postponed_timers:
+        if not system.postponed_timers and not (
+            runner.level >= levels.POSTPONES_IN_ORDER and system.postponed_commands
+        ):
             runner.in_own_scope(system.overdue.clear)
+
+    def _fire(self, order: int, run_timer: Callable[[TimerRow], None]) -> None:
+        """Run a parked timer, unless earlier work has cancelled or replaced it."""
+        if (row := self._system.timers.get((INT_MAX, order))) is not None:
+            self._runner.in_own_scope(partial(self._timers.cancel, row.fsm, row.key))
+            run_timer(row)
 
     def _append(self, queue: Table[int, Any], row: object) -> None:
         last = queue.last()

@@ -100,7 +100,10 @@ class PostponedCall:
 
 @dataclass(frozen=True, slots=True)
 class PostponedCommand:
-    """A command that waits in its session for a paused plugin. With ``is_try``, it must not wait once it has run."""
+    """A command that waits in its session for a paused plugin. With ``is_try``, it must not wait once it has run.
+
+    If ``session`` is 0, the row stands for a timer, and ``sequence`` is that timer's ``order``.
+    """
 
     session: int
     sequence: int

@@ -126,7 +126,7 @@ class Submit:
     """Submits one command in a session (docs/internals/sessions.md).
 
     It also tells the cluster which stored answers it may discard: those with sequence numbers below ``acked_below``,
-    except the ones listed in ``kept``.
+    except the ones listed in ``kept``. That list can also name a command that must run first (``protocol.order``).
     """
 
     session: int

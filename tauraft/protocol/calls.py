@@ -20,6 +20,7 @@ from tauraft.records import dataclass
 SET_PRESENCE: Final = "relay_presence"
 HOST_SESSIONS: Final = "relay_sessions"
 COMPARE_TYPES: Final = "compare_types"
+CHECKS_ORDER: Final = "checks_order"
 
 
 class Access(Enum):
@@ -133,6 +134,8 @@ CALLS: Final[Mapping[str, CallRule]] = {
     ),
     # ``service.type_checks`` answers this call. No hook may refuse it, because that would let the client misread.
     COMPARE_TYPES: CallRule(Access.CLIENT, is_idempotent=True, is_served_while_suspended=True),
+    # The command service answers whether the cluster has the level at which it checks predecessors (SAFETY 82).
+    CHECKS_ORDER: CallRule(Access.CLIENT, is_idempotent=True, is_served_while_suspended=True),
     # Relaying.
     SET_PRESENCE: CallRule(Access.RELAYING_MEMBER),
     HOST_SESSIONS: CallRule(Access.RELAYING_MEMBER),
@@ -146,7 +149,7 @@ def administration_rule(method: str) -> CallRule:
     Raises ``InvalidCommand`` for any other name. Released clients and members take that error to mean that this node's
     version lacks the call, and some of them then fall back to another method.
     """
-    if method not in CALLS or method in RELAY_CALLS or method == COMPARE_TYPES:
+    if method not in CALLS or method in RELAY_CALLS or method in (COMPARE_TYPES, CHECKS_ORDER):
         raise InvalidCommand(f"this node does not know the administrative request {method}")
     return CALLS[method]
 

@@ -326,6 +326,10 @@ class Replica:
         return self.machine.now_ns
 
     @property
+    def level(self) -> int:
+        return self.machine.level
+
+    @property
     def paused_plugin(self) -> str:
         return self.machine.paused
 

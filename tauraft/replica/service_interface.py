@@ -141,6 +141,10 @@ class ServedReplica(Protocol):
         """Return the cluster time of the last applied entry, at which linearizable queries run (SAFETY 52)."""
 
     @property
+    def level(self) -> int:
+        """The cluster level in the applied state."""
+
+    @property
     def paused_plugin(self) -> str:
         """The plugin that is being migrated, or an empty string."""
 

@@ -34,12 +34,13 @@ from typing import Any, Final
 import trio
 
 from tauraft import errors
+from tauraft.fsm.packing import pack_bytes
 from tauraft.limits import (
     BYTES_A_SLICE,
     MESSAGES_A_SLICE,
 )
 from tauraft.logs import get_logger
-from tauraft.machine import Item, Outcome, SessionEvent, StoredState
+from tauraft.machine import Item, Outcome, SessionEvent, StoredState, levels
 from tauraft.protocol import (
     MAX_ADDRESSES,
     PROTOCOLS,
@@ -64,6 +65,7 @@ from tauraft.protocol import (
     Moved,
     Open,
     RenewNow,
+    Response,
     Submit,
     ToReplica,
     Unwatch,
@@ -74,7 +76,7 @@ from tauraft.protocol import (
     system as system,
 )
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT, ACKNOWLEDGEMENT_ANSWER
-from tauraft.protocol.calls import COMPARE_TYPES, RELAY_CALLS, is_served_while_suspended
+from tauraft.protocol.calls import CHECKS_ORDER, COMPARE_TYPES, RELAY_CALLS, is_served_while_suspended
 from tauraft.protocol.delegation import split_watcher
 from tauraft.replica import Authority, LeaderInfo, ServedReplica, Suspension, refusal, watch_refusal
 from tauraft.service.connections import ClientConnection, LocalConnection, StreamConnection, failure
@@ -648,6 +650,8 @@ class CommandService:
     def _call(self, end: ClientConnection, call: Call) -> None:
         if call.method in RELAY_CALLS and self.relay is not None:
             end.deliver(self.relay.answer(end, call, self._changes.close_once))
+        elif call.method == CHECKS_ORDER:
+            end.deliver(Response(call.request, 0, pack_bytes(self._replica.level >= levels.CHECKS_ORDER)))
         elif call.method == COMPARE_TYPES:
             reply = compare_types(self._replica, end, call)
             if end in self._relayed:

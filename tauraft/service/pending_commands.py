@@ -16,6 +16,7 @@ from tauraft import errors
 from tauraft.limits import MAX_PENDING, MAX_PENDING_BYTES, MAX_UNANSWERED, MAX_UNANSWERED_BYTES, SECOND_NS
 from tauraft.machine import Item, Outcome, StoredState
 from tauraft.protocol import Answer, AnswerKind, Gone, Submit, Waiting, Withdraw
+from tauraft.protocol.order import BACKGROUND_NS
 from tauraft.records import dataclass
 from tauraft.replica import ServedReplica
 from tauraft.service.connections import ClientConnection, failure
@@ -191,6 +192,8 @@ class PendingCommands:
             self._drop(key)
             pending.end.deliver(Answer(*key, self._replica.applied_index, stored.kind, stored.data))
             return False
+        if stored is StoredState.DEFERRED:
+            stored = StoredState.POSTPONED if pending.item.wait_ns == BACKGROUND_NS else StoredState.WAITING
         if stored is StoredState.WAITING and pending.kind is Submit:
             del self.pending[key]
             self.tickets[key] = pending

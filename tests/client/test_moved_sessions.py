@@ -127,7 +127,7 @@ def test_a_repeated_acknowledgement_is_sent_only_to_the_cluster_that_issued_its_
         plain_timeout_ns=0,
         done=lambda data, error: failures.append(error.outcome),
         is_unwatched=True,
-        overtaken_by=(),
+        names_token=True,
     )
     client.submit(b"put")
     client.come_to(cluster)

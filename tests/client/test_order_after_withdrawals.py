@@ -13,8 +13,9 @@ import pytest
 import trio
 
 from tauraft import errors
+from tauraft.client.order import Order
 from tauraft.client.requests import Requests
-from tauraft.client.waiters import NEVER, Request
+from tauraft.client.waiters import NEVER, Request, Submission
 from tauraft.fsm.payloads import encode_message
 from tauraft.protocol import Ask
 from tauraft.service.pending_commands import RETRY_NS
@@ -107,11 +108,16 @@ def test_a_query_does_not_wait_for_commands_that_came_after_it() -> None:
     class Link:
         send = sent.append
 
-    requests = Requests(lambda: False)
+    order = Order(lambda: 0)
+    requests = Requests(lambda: False, lambda after: order.predecessor(after) is not None)
     requests.link_up(Link())  # type: ignore[arg-type]
-    before = requests.wait_for_command()
-    requests.add(Request(1, lambda: Ask(1, "linearizable", b"", 0, 0), True, True, NEVER, Result().done))
-    requests.wait_for_command()
+    before, later = (Submission(b"", False, 0, NEVER, None) for _ in range(2))
+    order.add(before)
+    request = Request(1, lambda: Ask(1, "linearizable", b"", 0, 0), True, True, NEVER, Result().done)
+    request.after = order.newest
+    requests.add(request)
+    order.add(later)
     assert not sent
-    requests.command_answered(before)
+    order.remove(before)
+    requests.send_held()
     assert len(sent) == 1

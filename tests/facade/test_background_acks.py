@@ -31,7 +31,7 @@ NAMESPACE = "/raft/test"
 
 
 class DelayingReplica(MachineReplica):
-    """While ``delayed`` is a list, acknowledgements are kept in it, and later commands overtake them."""
+    """While ``delayed`` is a list, acknowledgements are kept in it, and later commands enter the log first."""
 
     delayed: list[Item] | None = None
 
@@ -66,6 +66,9 @@ class Rig:
         give_up = self.observer.now() + 5
         while not self.in_engine(is_so):
             assert self.observer.now() < give_up
+
+    def has_early_command(self) -> bool:
+        return bool(self.worker._caller.session._order.early)
 
     def deliver_acks(self) -> None:
         def deliver() -> None:
@@ -114,17 +117,21 @@ def test_the_acknowledgement_is_sent_although_no_claim_follows(rig: Rig) -> None
     assert rig.state_of("a") == "acked"
 
 
-def test_the_next_claim_does_not_wait_for_the_acknowledgement(rig: Rig) -> None:
-    rig.queue.put(b"", id="c")
-    assert [rig.finish_one(), rig.finish_one()] == ["a", "c"]  # "b" stays behind "a", which is in its group
-    assert rig.state_of("a") == "claimed"
+def test_the_next_claim_is_sent_before_the_acknowledgement_is_answered(rig: Rig) -> None:
+    rig.finish_one()
+    with ThreadPoolExecutor() as pool:
+        second = pool.submit(rig.finish_one)
+        rig.wait_until(rig.has_early_command)
+        assert rig.state_of("a") == "claimed"
+        rig.deliver_acks()
+        assert second.result() == "b"
 
 
 def test_a_put_of_the_same_id_waits_for_a_late_acknowledgement(rig: Rig) -> None:
     rig.finish_one()
     with ThreadPoolExecutor() as pool:
         put = pool.submit(rig.queue.put, b"again", id="a")
-        rig.wait_until(lambda: put.done() or rig.worker._caller.session._unsent_count)
+        rig.wait_until(lambda: put.done() or rig.has_early_command())
         rig.deliver_acks()
         assert not put.result().duplicate
     assert rig.state_of("a") == "ready"
@@ -139,13 +146,11 @@ def test_a_command_that_times_out_behind_an_acknowledgement_is_not_applied(rig: 
 
 
 @pytest.mark.parametrize("timeout", [0, 0.01])
-def test_a_claim_that_overtakes_an_acknowledgement_still_gets_the_next_item_of_the_group(
-    rig: Rig, timeout: float
-) -> None:
+def test_a_claim_behind_a_late_acknowledgement_gets_the_next_item_of_the_group(rig: Rig, timeout: float) -> None:
     rig.finish_one()
     with ThreadPoolExecutor() as pool:
         claim = pool.submit(rig.worker.queue("q").claim, timeout=timeout)  # through a handle without the option
-        rig.wait_until(lambda: claim.done() or len(rig.worker._caller.session._requests))
+        rig.wait_until(lambda: claim.done() or rig.has_early_command())
         rig.deliver_acks()
         job = claim.result()
     job.ack()
@@ -176,7 +181,7 @@ def test_a_put_in_the_next_session_waits_for_the_acknowledgement_of_a_lost_one(r
     rig.wait_until(lambda: len(rig.host.replica.delayed) > 1)
     with ThreadPoolExecutor() as pool:
         put = pool.submit(rig.queue.put, b"again", id="a")
-        rig.wait_until(lambda: put.done() or rig.worker._caller.session._unsent_count)
+        rig.wait_until(lambda: put.done() or rig.has_early_command())
         rig.deliver_acks()
         assert not put.result().duplicate
     assert rig.state_of("a") == "ready"
@@ -209,14 +214,19 @@ def test_a_block_waits_once_too_many_acknowledgements_are_unconfirmed(
 ) -> None:
     monkeypatch.setattr(handles, "MAX_UNCONFIRMED", 1)
     rig.queue.put(b"", id="c")
-    rig.finish_one()
+
+    def finish_two() -> str:
+        with rig.queue.claim() as job:
+            rig.finish_one()
+        return job.id
+
     with ThreadPoolExecutor() as pool:
-        second = pool.submit(rig.finish_one)
+        second = pool.submit(finish_two)
         rig.wait_until(lambda: len({ack.sequence for ack in rig.host.replica.delayed}) == 2)
         rig.observer.barrier()
         assert not second.done()
         rig.deliver_acks()
-        assert second.result() == "c"
+        assert second.result() == "a"
     assert not handles._unconfirmed[rig.worker]
 
 

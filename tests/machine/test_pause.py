@@ -10,6 +10,7 @@ from tauraft.fsm import FSM, Command, Table, applies, migrates, session_ended
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.keys import Rank
 from tauraft.limits import SECOND_NS
+from tauraft.machine import levels
 from tauraft.machine.activation import CATCH_UP_STEPS
 from tauraft.machine.batch import Item
 from tauraft.protocol import TRY_NS
@@ -112,14 +113,24 @@ def test_a_non_blocking_acquire_is_decided_after_the_migration(replica, is_taken
     assert (reply.is_done, reply.is_withdrawn, len(replica.fsm(Second).line)) == (True, is_taken, 1)
 
 
-def test_due_timers_run_before_the_commands_that_waited(replica):
+@pytest.mark.parametrize("level", [levels.MIGRATES, levels.POSTPONES_IN_ORDER])
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_timer_runs_before_later_commands_and_below_level_5_also_before_earlier_ones(level, is_late):
+    replica = started(Second, Other, level=level)
     client = replica.open()
     client.run(Forget(5, after_s=0.002))
     activate(replica, Second)
-    late = client.run(Forget(5))
+    if is_late:
+        replica.advance(0.003)
+    reply = client.run(Forget(5))
+    replica.advance(0.003)
+    replica.restore()
     finish(replica)
-    with pytest.raises(Refused, match="no such note"):
-        _ = late.value
+    if is_late or level < levels.POSTPONES_IN_ORDER:
+        with pytest.raises(Refused, match="no such note"):
+            _ = reply.value
+    else:
+        assert reply.value is None
 
 
 def test_sessions_end_on_time_and_the_plugin_learns_of_it_afterwards(replica):

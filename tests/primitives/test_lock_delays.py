@@ -10,7 +10,7 @@ from tauraft.errors import NotHolder
 from tauraft.holds import position_in_words
 from tauraft.types import instant
 from tauraft_plugins.locks.fsm import Locks
-from tauraft_primitives.locks.messages import NO_HOLDER, Acquire, AskStanding, Break, Info, ListLocks
+from tauraft_primitives.locks.messages import NO_HOLDER, Acquire, AskStanding, Break, GiveBack, Info, ListLocks, Release
 from tests.primitives.harness import Harness
 
 
@@ -94,3 +94,17 @@ def test_a_delay_that_began_at_level_3_is_shown_and_can_be_ended_at_level_4() ->
     replica.raise_level(4)
     assert operator.run(Break("b", "it is gone")).value == NO_HOLDER
     assert waiting.is_done
+
+
+@pytest.mark.parametrize("level", [4, 5])
+@pytest.mark.parametrize("names_token", [False, True])
+def test_the_delay_follows_a_broken_hold_that_is_given_back_from_level_5_on(level: int, names_token: bool) -> None:
+    replica = Harness(Locks, level=level)
+    holder, operator = replica.open(), replica.open()
+    token = holder.run(Acquire("b", lock_delay=100, attempt=1)).value.token
+    waiting = replica.open().run(Acquire("b"))
+    operator.run(Break("b", "the holder hangs"))
+    holder.run(Release("b", token) if names_token else GiveBack(("b",), 1))
+    assert waiting.is_done == (level == 4)
+    operator.run(Break("b", "the holder has stopped"))
+    assert waiting.value.token > token

@@ -125,6 +125,10 @@ class MachineReplica:
         return self.machine.now_ns
 
     @property
+    def level(self) -> int:
+        return self.machine.level
+
+    @property
     def paused_plugin(self) -> str:
         return self.machine.paused
 

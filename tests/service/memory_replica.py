@@ -260,6 +260,7 @@ class MemoryReplica:
 
     applied_now_ns = time_reads = read_lag_ns = 0  # its only query does not read the time
     paused_plugin = ""
+    level = 1
 
     def check_token(self, token_id: str) -> bool:
         return False

@@ -14,6 +14,7 @@ from tauraft.administration import report
 from tauraft.facade.cluster import AsyncClient
 from tauraft.machine import levels
 from tauraft.simulator.world import World, run_world
+from tauraft_primitives.kv.messages import PutIf
 from tests.simulator.chaos.programs import Program
 from tests.simulator.chaos.restores import Backup
 from tests.simulator.chaos.workload import Workload
@@ -127,5 +128,19 @@ def test_a_program_reads_while_it_waits_to_rejoin_its_group() -> None:
         await trio.sleep(1)
         assert await old.kv.get("key") is None and membership.token == token
         await world.wait_until(lambda: membership.token > token, 60)
+
+    play(story)
+
+
+def test_a_background_command_keeps_its_place_while_the_hold_off_defers_it() -> None:
+    async def use(cluster: AsyncClient) -> None:
+        cluster.submit_soon(PutIf("key", b"first", attach=0))
+        await cluster.kv.put("key", b"second", timeout=60)
+        await trio.sleep(35)
+        assert (await cluster.kv.get("key")).value == b"second"
+
+    async def story(world: World, backup: Backup, old: AsyncClient) -> None:
+        await restore(world, backup)
+        await run_program(world, use)
 
     play(story)

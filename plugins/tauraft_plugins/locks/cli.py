@@ -92,7 +92,7 @@ def list_(client: Client) -> Listing[LockInfo]:
 def break_(target: Target, name: str, reason: str) -> int:
     """Take the lock NAME away from its holder. Exits with 1 if it is not held.
 
-    The command returns once the next waiter can acquire the lock. That is when the holder has been notified and has
+    The command returns once the hold has ended, and its lock_delay, if any, begins. That is when the holder has been notified and has
     released the lock, or when the holder's ttl or session has expired. If --timeout expires first, the lock stays
     broken and the exit code is 124.
 
@@ -115,6 +115,8 @@ def break_(target: Target, name: str, reason: str) -> int:
             if broken is not None:
                 client.submit(AwaitEnd(name, broken.token), timeout=left_s)
             was_held = True
+        if was_held and lock.info().delayed_until is not None:
+            print_notice(f"tauraft: {name} is now in its lock_delay; to end the delay, break it again")
     target.show({"name": name, "broken": was_held}, f"{name} is broken" if was_held else f"{name} is not held")
     return 0 if was_held else 1
 

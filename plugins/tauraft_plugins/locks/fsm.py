@@ -9,7 +9,7 @@ holds none of them. To keep such a request from starving, a free lock is *reserv
 lock's queue.
 
 A hold ends when it is released, when its ttl or session expires, or when the caller gives up before learning of the
-grant. The hold counts as *lost* only if its ttl or its session expired.
+grant. The hold counts as *lost* if its ttl or its session expired, or if it was broken.
 
 An operator's ``Break`` invalidates the token at once and notifies the holder (``AwaitRecall``). The ttl can no longer
 be renewed. The lock is free when the holder releases it, or when its ttl or session expires (SAFETY 46). A
@@ -74,6 +74,7 @@ NANOSECONDS = 1_000_000_000
 MAX_OTHER_WAITS = 16
 SETTLES_ON_ARRIVAL = 4  # from this cluster level on, a new request may take a free lock that another has reserved
 SEARCHES_QUEUE = 4  # from this cluster level on, ``AskStanding`` also looks for a request in the lock's queue
+DELAYS_BREAKS = 5  # from this cluster level on, the ``lock_delay`` also follows a hold that was broken
 MAX_MEASURED = 256  # how many of the first requests are searched for the longest wait
 MAX_BREAKS = 1_000  # how many recent breaks are kept here; older ones are in the history
 
@@ -418,7 +419,7 @@ class Locks(IssuesTokens, KeepsHistory, FSM, name=LOCKS, version=1):
         for key, ticket in list(self.watchers.under(hold.token)):
             del self.watchers[key]
             context.answer(ticket, None)
-        if lost and hold.request.delay_ns:
+        if hold.request.delay_ns and (lost or (hold.is_broken and context.level >= DELAYS_BREAKS)):
             until = context.now_ns + hold.request.delay_ns
             self.cooling[name] = until
             if context.level >= ENDS_DELAYS:

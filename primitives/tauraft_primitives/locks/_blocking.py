@@ -166,7 +166,7 @@ class Lock(Acquirable[Hold]):
 
         The holder's token becomes invalid at once, and its ``lost`` signal is set. The call returns once the next
         waiter can acquire the lock. That is when the holder has released the lock, or when the holder's ttl or session
-        has expired.
+        has expired. If the hold has a ``lock_delay``, the waiter still waits for that.
 
         If the lock is in its ``lock_delay``, this ends the delay and returns True (from cluster level 4 on).
 

@@ -233,7 +233,7 @@ class Claim:
         what = f"the acknowledgement of item {self.id!r} in queue {self._queue.name!r}"
         self._is_over = True
         try:
-            over = self._tenure.end_by(Ack(self.token), what=what, overtaken_by=(TakeItems, Ack))
+            over = self._tenure.end_by(Ack(self.token), what=what)
             unconfirmed.add(self.token)
             over.add_hook(partial(unconfirmed.discard, self.token))
         finally:
@@ -611,24 +611,6 @@ class Queue:
 
     def _claim(self, command: TakeItems, wait_timeout: float | None) -> list[Claim]:
         self._declare()
-        may_overtake = bool(_unconfirmed.get(self._holder))
-        try:
-            return self._request_items(command, wait_timeout)
-        except errors.QueueEmpty:
-            if not may_overtake:
-                raise
-        return self._claim_again(command, wait_timeout)
-
-    def _claim_again(self, command: TakeItems, wait_timeout: float | None) -> list[Claim]:
-        """Repeat a claim that found nothing, but may have overtaken an acknowledgement that frees a group's next item.
-
-        A query is ordered after that acknowledgement, and so is a claim that follows the query (SAFETY 78).
-        """
-        if not self._holder.query(Length(self.name), timeout=ELECTION_S if wait_timeout else None):
-            raise self._empty()
-        return self._request_items(replace(command, wait=False), wait_timeout)
-
-    def _request_items(self, command: TakeItems, wait_timeout: float | None) -> list[Claim]:
         holder = self._holder
         give_up = None if wait_timeout is None else holder.now() + wait_timeout
         while True:

@@ -232,7 +232,7 @@ class AsyncClaim:
         what = f"the acknowledgement of item {self.id!r} in queue {self._queue.name!r}"
         self._is_over = True
         try:
-            over = self._tenure.end_by(Ack(self.token), what=what, overtaken_by=(TakeItems, Ack))
+            over = self._tenure.end_by(Ack(self.token), what=what)
             unconfirmed.add(self.token)
             over.add_hook(partial(unconfirmed.discard, self.token))
         finally:
@@ -610,24 +610,6 @@ class AsyncQueue:
 
     async def _claim(self, command: TakeItems, wait_timeout: float | None) -> list[AsyncClaim]:
         await self._declare()
-        may_overtake = bool(_unconfirmed.get(self._holder))
-        try:
-            return await self._request_items(command, wait_timeout)
-        except errors.QueueEmpty:
-            if not may_overtake:
-                raise
-        return await self._claim_again(command, wait_timeout)
-
-    async def _claim_again(self, command: TakeItems, wait_timeout: float | None) -> list[AsyncClaim]:
-        """Repeat a claim that found nothing, but may have overtaken an acknowledgement that frees a group's next item.
-
-        A query is ordered after that acknowledgement, and so is a claim that follows the query (SAFETY 78).
-        """
-        if not await self._holder.query(Length(self.name), timeout=ELECTION_S if wait_timeout else None):
-            raise self._empty()
-        return await self._request_items(replace(command, wait=False), wait_timeout)
-
-    async def _request_items(self, command: TakeItems, wait_timeout: float | None) -> list[AsyncClaim]:
         holder = self._holder
         give_up = None if wait_timeout is None else holder.now() + wait_timeout
         while True:

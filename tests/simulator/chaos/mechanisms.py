@@ -44,12 +44,12 @@ from tauraft_plugins.locks.fsm import Locks
 from tauraft_plugins.queues import fsm as queues
 from tauraft_primitives.cron.callbacks import AsyncCallbacks
 from tauraft_primitives.cron.runs import AsyncRuns
-from tauraft_primitives.queues.handle import AsyncQueue
 from tests.simulator.chaos import tally
 from tests.simulator.chaos.migrations import ledger
 from tests.simulator.chaos.migrations.rollouts import Rollouts
 from tests.simulator.chaos.orchestrator import Orchestrator
 from tests.simulator.chaos.reach import Call, Mechanism
+from tests.simulator.chaos.tally import OLDER_LEVEL
 
 _HALTED: Final = ("paused", "deleted")
 
@@ -112,7 +112,7 @@ def _is_of_removed_member(call: Call) -> bool:
 
 def _waits_for_acknowledgement(call: Call) -> bool:
     session, submission = call.arguments
-    return not call.result and submission.after in session._ahead
+    return not call.result and session._follows_command(submission)
 
 
 def _was_never_sent(call: Call) -> bool:
@@ -222,8 +222,8 @@ MECHANISMS: Final = (
     Mechanism("queue item returned with backoff", queues, "backoff_s"),
     Mechanism("queue item acknowledged in the background", EngineTenure, "end_by"),
     Mechanism("command held back for an acknowledgement", Session, "_may_send", _waits_for_acknowledgement),
-    Mechanism("acknowledgement repeated in the next session", CallerCore, "_session_for_repeat", _returned),
-    Mechanism("claim repeated after an acknowledgement", AsyncQueue, "_claim_again"),
+    Mechanism("acknowledgement repeated in the next session", CallerCore, "_must_repeat", _returned),
+    Mechanism("command repeated after its predecessor", Session, "_came_too_early"),
     Mechanism("current claim found for a batch", queues.Queues, "_find_in", _returned),
     Mechanism("stale claim passed over in a batch", queues.Queues, "_find_in", lambda call: call.result is None),
     Mechanism("cron run begun below level 4", AsyncRuns, "_confirm", lambda call: call.result and not call.result[1]),
@@ -241,7 +241,7 @@ MECHANISMS: Final = (
     Mechanism("cron callback called", AsyncCallbacks, "_call"),
     Mechanism("cron outcome passed to another callback", Cron, "_put_back"),
     Mechanism("level raised during a cron tick", Machine, "_raise_level", _has_live_tick),
-    _raised_to(levels.NEWEST - 1),
+    _raised_to(OLDER_LEVEL),
     _raised_to(levels.NEWEST),
 )
 # The rows of the table. ``replay.shadow`` does its own counting, because it runs after the simulation has ended.

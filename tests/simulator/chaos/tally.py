@@ -78,9 +78,10 @@ class Release:
     newest_level: int
 
 
+OLDER_LEVEL: Final = 3  # an upgrade from this level changes cron, migrations and the order of commands
 RELEASES: Final = (
     Release((Tally,), levels.OLDEST),
-    Release((TallyAsBefore, TallyWithNotes), levels.NEWEST - 1),
+    Release((TallyAsBefore, TallyWithNotes), OLDER_LEVEL),
     Release((TallyAsBefore, TallyWithNotes), levels.NEWEST),
     Release((TallyAsBefore, TallyWithNotes), levels.NEWEST + 1),
 )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import trio
 
-from tauraft.machine import levels
 from tests.simulator.chaos.dense.scene import Subject
 from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.revocations import end_a_session
@@ -12,11 +11,11 @@ from tests.simulator.chaos.tally import Release
 
 
 class DenseNemesis(Nemesis):
-    """A nemesis whose members all run the current release."""
+    """A nemesis whose members all run the same release."""
 
     def __init__(self, subject: Subject) -> None:
         self._scene = scene = subject.scene
-        releases = [Release((), levels.NEWEST)]
+        releases = [Release((), subject.level)]
         super().__init__(scene.world, scene.fork(), releases=releases, favourites=subject.favourite_faults)
         self.workloads = [scene.workload]
         spared = subject.spared_faults

@@ -40,6 +40,11 @@ class Locks(HoldSubject):
             await slow.cluster.lock("delayed", ttl=1, renew=False, lock_delay=1).acquire()
             await other.cluster.lock("delayed").acquire(timeout=10)
             self.require(trio.current_time() - began_s > 1.95, "a lock was granted during its lock_delay")
+            await slow.cluster.lock("broken", lock_delay=1).acquire()
+            began_s = trio.current_time()
+            await other.cluster.lock("broken").break_("the holder hangs")
+            await other.cluster.lock("broken").acquire(timeout=10)
+            self.require(trio.current_time() - began_s > 0.95, "a break has skipped the lock_delay")
 
     async def step(self, cluster: AsyncClient, random: Random) -> None:
         name, ttl, timeout = random.choice((SINGLE, *PAIR)), random.choice((None, 1, 2)), draw_timeout(random)

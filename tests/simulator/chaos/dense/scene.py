@@ -12,6 +12,7 @@ import trio
 
 from tauraft import errors
 from tauraft.facade.cluster import AsyncClient
+from tauraft.machine import levels
 from tauraft.simulator.world import NEAR_S, SimulatedNode, World
 from tests.simulator.chaos.programs import Program
 from tests.simulator.chaos.workload import Workload
@@ -102,12 +103,14 @@ class Subject:
         handles: The classes whose public methods the run must call, except for those in ``methods.NOT_CALLED``.
         favourite_faults: The faults to inject much more often than the others.
         spared_faults: The faults under which the manual does not promise what the subject checks.
+        level: The cluster level.
         think_s: The longest pause of a program between two steps.
     """
 
     handles: ClassVar[tuple[type, ...]] = ()
     favourite_faults: ClassVar[tuple[str, ...]] = ()
     spared_faults: ClassVar[tuple[str, ...]] = ()
+    level: ClassVar[int] = levels.NEWEST
     think_s: ClassVar[float] = 0.3
 
     def __init__(self, scene: Scene) -> None:

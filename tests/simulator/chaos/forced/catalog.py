@@ -108,6 +108,9 @@ _PLANS: Final = (
         (upgrades.lengthen_the_migrations, upgrades.use_the_ledger_during_a_migration, upgrades.reuse_a_label),
     ),
     ForcedPlan(
+        "migration-in-order", _LEDGER, (upgrades.lengthen_the_migrations, upgrades.keep_the_order_during_a_migration)
+    ),
+    ForcedPlan(
         "migration-with-failover",
         replace(_LEDGER, snapshot_commands=40),
         (upgrades.lengthen_the_migrations, upgrades.fail_over_during_a_migration, upgrades.remove_old_classes),

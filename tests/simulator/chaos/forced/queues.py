@@ -29,7 +29,7 @@ async def reuse_an_id_at_once(stage: Stage) -> None:
         assert not (await queue.put(b"", id="same")).duplicate
 
 
-@forces("claim repeated after an acknowledgement")
+@forces("command repeated after its predecessor")
 async def overtake_an_acknowledgement(stage: Stage) -> None:
     """Drop the message in which a follower forwards an acknowledgement, so that the next claim is applied first."""
     host = stage.followers[0]

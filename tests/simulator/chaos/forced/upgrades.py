@@ -14,12 +14,15 @@ from tauraft.facade.delegate import Delegate
 from tauraft.keys import Rank
 from tauraft.limits import MIB, SECOND_NS
 from tauraft.machine import levels
+from tauraft.machine.scheduler import Scheduler
+from tauraft.machine.tables import TimerRow
 from tauraft.replica.snapshots import rows
 from tauraft_primitives.kv.transaction import Transaction
 from tests.simulator.chaos.forced.cron import Job
 from tests.simulator.chaos.forced.script import Stage, forces
 from tests.simulator.chaos.forced.state import outrun_a_follower
-from tests.simulator.chaos.migrations.ledger import Deposit, Label, Remind, Take
+from tests.simulator.chaos.migrations.ledger import Balance, Deposit, Label, Remind, Take
+from tests.simulator.chaos.tally import OLDER_LEVEL
 
 EXTRA_ACCOUNTS: Final = 30  # with these, a migration lasts for at least 8 s
 
@@ -27,7 +30,7 @@ EXTRA_ACCOUNTS: Final = 30  # with these, a migration lasts for at least 8 s
 @forces(
     "cron run begun below level 4",
     "plugin upgraded",
-    f"change to level {levels.NEWEST - 1}",
+    f"change to level {OLDER_LEVEL}",
     f"change to level {levels.NEWEST}",
     "level raised during a cron tick",
 )
@@ -35,7 +38,7 @@ async def upgrade_twice_during_a_cron_run(stage: Stage) -> None:
     job = Job("long")
     async with stage.program(job.declare) as (_, cluster):
         await job.begin(cluster)
-        for level in (levels.NEWEST - 1, levels.NEWEST):
+        for level in (OLDER_LEVEL, levels.NEWEST):
             await stage.nemesis._roll_out()
             await stage.reached(f"change to level {level}")
 
@@ -91,6 +94,39 @@ async def use_the_ledger_during_a_migration(stage: Stage) -> None:
         calls.start_soon(client.submit, deposit, 60)
         calls.start_soon(client.submit, Transaction((), [deposit]).command, 60)
         await caller.submit(deposit, session=session, wait=20)
+
+
+@forces()
+async def keep_the_order_during_a_migration(stage: Stage) -> None:
+    """Check that a release waits for a postponed write (SAFETY 82), and a timer for an earlier command (SAFETY 64)."""
+    fired: list[str] = []
+    run_timer = Scheduler._run_postponed_timer
+
+    def note_timer(scheduler: Scheduler, timer: TimerRow) -> None:
+        fired.append(timer.key)
+        run_timer(scheduler, timer)
+
+    async with stage.program() as (_, writer), stage.program() as (_, reader), stage.client() as client:
+
+        async def keep_renewing() -> None:
+            while True:
+                await client.submit(Remind("renewed", 5 * SECOND_NS), 60)
+                await trio.sleep(0.5)
+
+        with patch.object(Scheduler, "_run_postponed_timer", note_timer):
+            async with trio.open_nursery() as renewals:
+                renewals.start_soon(keep_renewing)
+                await _begin_migration(stage, 2)
+                before = await writer.query(Balance("extra-0"))
+                async with writer.lock("balance"):
+                    writer.submit_soon(Deposit("extra-0", 1))
+                async with reader.lock("balance"):
+                    assert await reader.query(Balance("extra-0")) == (before or 0) + 1, (
+                        "a release has overtaken a write"
+                    )
+                await stage.world.wait_until(lambda: not stage.machine.paused, 60)
+                renewals.cancel_scope.cancel()
+        assert "renewed" not in fired, "a timer has overtaken the command that replaces it"
 
 
 @forces("write refused by a unique index")

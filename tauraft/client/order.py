@@ -1,0 +1,85 @@
+"""Keeps a session's operations behind the background operations that began before them (SAFETY 82).
+
+A *background operation* is a command or a withdrawal whose answer no caller waits for. Each has a number, its *mark*,
+until its outcome is known. Every other operation remembers the newest mark at the time when it began.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable
+from typing import Final
+
+from tauraft.client.waiters import Step, Submission
+from tauraft.fsm.packing import pack_bytes
+from tauraft.limits import SECOND_NS
+from tauraft.protocol import Call, Link, Response
+from tauraft.protocol.calls import CHECKS_ORDER
+
+# A command is sent behind at most this many unanswered background commands. A longer burst could reach the session's
+# limit in the cluster, and a command that is refused there loses its place.
+MAX_AHEAD: Final = 1_000
+ASK_EVERY_NS: Final = SECOND_NS  # the level of a cluster can rise at any time
+_YES: Final = pack_bytes(True)
+
+
+class Order:
+    """The unfinished background operations of one session. ``next_number`` returns the id for a new request."""
+
+    def __init__(self, next_number: Callable[[], int]) -> None:
+        self.newest = 0
+        self.marks: list[int] = []  # in ascending order
+        # The commands that reached the cluster before their predecessors, and must be resent, by sequence number.
+        self.early: dict[int, Submission] = {}
+        self._by_mark: dict[int, Submission] = {}
+        self._next_number = next_number
+        self._cluster_checks = False
+        self._question = 0
+        self._ask_at_ns = 0
+
+    def add(self, operation: Submission) -> None:
+        """Make everything that begins from now on wait for ``operation``, unless that is so already."""
+        if not operation.mark:
+            operation.mark = self.newest = self.newest + 1
+            self.marks.append(operation.mark)
+            self._by_mark[operation.mark] = operation
+
+    def remove(self, operation: Submission) -> None:
+        del self.marks[bisect_left(self.marks, operation.mark)], self._by_mark[operation.mark]
+        operation.mark = 0
+
+    def predecessor(self, after: int) -> Submission | None:
+        """Return the newest unfinished operation whose mark is at most ``after``."""
+        ahead = bisect_right(self.marks, after)
+        return self._by_mark[self.marks[ahead - 1]] if ahead else None
+
+    def may_send(self, command: Submission) -> bool:
+        """Return whether ``command`` has no predecessor, or one for which the cluster can make it wait."""
+        ahead = bisect_right(self.marks, command.after)
+        return not ahead or (
+            self._cluster_checks and ahead <= MAX_AHEAD and self._by_mark[self.marks[ahead - 1]].step is Step.SENT
+        )
+
+    def take_early(self) -> list[Submission]:
+        """Return the commands to resend: all of ``early`` once the oldest has no predecessor, and none before."""
+        if self.predecessor(self.early[min(self.early)].after) is not None:
+            return []
+        early, self.early = self.early, {}
+        return [early[sequence] for sequence in sorted(early)]
+
+    def ask(self, link: Link, now_ns: int) -> None:
+        """Ask the replica to which the session is attached whether its cluster checks the order, unless that is known."""
+        if not self._cluster_checks and now_ns >= self._ask_at_ns:
+            self._question, self._ask_at_ns = self._next_number(), now_ns + ASK_EVERY_NS
+            link.send(Call(self._question, CHECKS_ORDER, {}))
+
+    def answered(self, response: Response) -> bool:
+        """Return whether ``response`` answers ``ask``. A replica of tauraft 0.5.0 or earlier refuses the call instead."""
+        if response.request != self._question:
+            return False
+        self._cluster_checks = response.data == _YES
+        return True
+
+    def begin_anew(self) -> None:
+        """Forget what is known about the cluster, because the session's commands move to another one."""
+        self._cluster_checks, self._question, self.early = False, 0, {}

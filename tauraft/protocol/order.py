@@ -1,0 +1,18 @@
+"""Defines how a command names its *predecessor*, an earlier command of its session that must run first (SAFETY 82).
+
+The list ``Submit.kept`` then ends with ``FOLLOWS`` and the predecessor's sequence number. Every tauraft version passes
+that list on unchanged, so the formats of messages and log entries stay the same. State machines check the predecessor
+from cluster level 5 on, and clients name one only when they know that the cluster has that level.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+FOLLOWS: Final = 0  # no command has this sequence number
+# The data of the ERROR answer to a command whose predecessor has not run. The cluster does not store this answer, and
+# the client resends the command with the same sequence number.
+TOO_EARLY: Final = b"too early"
+# The ``Submit.wait_ns`` of a background command, which is over a century. While a hold-off defers such a command, its
+# replica does not report it as waiting, because the client would take that to mean that it has run.
+BACKGROUND_NS: Final = 1 << 62

@@ -1,0 +1,88 @@
+"""Tests that nothing overtakes a background command, whether the client or the cluster keeps the order (SAFETY 82)."""
+
+from __future__ import annotations
+
+import pytest
+
+from tauraft import errors
+from tauraft.client import order
+from tauraft.commands import Put
+from tauraft.machine import apply, levels
+from tauraft.testing import SimulatedCluster
+
+pytestmark = pytest.mark.untimed
+
+
+@pytest.fixture(params=[levels.CHECKS_ORDER - 1, levels.NEWEST])
+def cluster(request, monkeypatch):
+    monkeypatch.setattr(levels, "NEWEST", request.param)
+    with SimulatedCluster() as cluster:
+        yield cluster
+
+
+def on_a_follower(cluster):
+    """Return a program that already knows whether the cluster checks the order, and the number of its member."""
+    follower = (cluster.leader + 1) % 3
+    program = cluster.client(follower)
+    program.submit_soon(Put("warm-up", b""))
+    program.kv.delete("warm-up")
+    return program, follower
+
+
+def after_a_lost_write(cluster):
+    program, follower = on_a_follower(cluster)
+    cluster.partition({follower})
+    program.submit_soon(Put("key", b"first"))
+    cluster.advance(0.05)
+    cluster.heal()
+    return program
+
+
+def test_a_write_waits_for_a_lost_background_write(cluster):
+    program = after_a_lost_write(cluster)
+    program.kv.put("key", b"second")
+    assert program.kv.get("key").value == b"second"
+
+
+def test_a_watch_starts_after_a_lost_background_write(cluster):
+    program = after_a_lost_write(cluster)
+    with program.kv.watch("key"):
+        assert cluster.client().kv.get("key").value == b"first"
+
+
+def test_closing_delivers_background_writes_in_their_order(cluster):
+    program = after_a_lost_write(cluster)
+    for value in (b"second", b"third"):
+        program.submit_soon(Put("key", value))
+    program.close()
+    assert cluster.client().kv.get("key").value == b"third"
+
+
+def test_a_wait_that_times_out_before_its_turn_does_not_report_the_lock_as_taken(cluster):
+    program = after_a_lost_write(cluster)
+    with pytest.raises(errors.Unavailable, match="earlier background commands") as raised:
+        program.lock("free").acquire(timeout=0.1)
+    assert raised.value.outcome == "not-applied"
+    assert program.lock("free").try_acquire() is not None
+
+
+def test_a_burst_stays_below_the_limit_of_its_session(cluster, monkeypatch):
+    monkeypatch.setattr(order, "MAX_AHEAD", 5)
+    monkeypatch.setattr(apply, "MAX_OUTSTANDING", 20)
+    program, _ = on_a_follower(cluster)
+    for number in range(50):
+        program.submit_soon(Put(f"{number:02}", b""))
+    revisions = [entry.revision for entry in program.kv.items()]
+    assert (len(revisions), revisions) == (50, sorted(revisions))
+
+
+def test_a_write_that_the_quota_refused_delays_nothing_and_runs_first_once_there_is_room(cluster):
+    program, _ = on_a_follower(cluster)
+    program.set_quota(1 << 20)
+    program.kv.put("large", bytes(700_000))
+    program.submit_soon(Put("key", bytes(700_000)))
+    assert program.kv.get("key") is None
+    program.kv.delete("large")
+    program.kv.put("key", b"second")
+    cluster.advance(5)
+    assert (program.kv.get("key").value, program.kv.get("key").version) == (b"second", 2)
