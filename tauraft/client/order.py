@@ -16,8 +16,8 @@ from tauraft.limits import SECOND_NS
 from tauraft.protocol import Call, Link, Response
 from tauraft.protocol.calls import CHECKS_ORDER
 
-# A command is sent behind at most this many unanswered background commands. A longer burst could reach the session's
-# limit in the cluster, and a command that is refused there loses its place.
+# A command is sent behind at most this many unanswered background commands. If one of them is lost, all that
+# follow it have to be sent again.
 MAX_AHEAD: Final = 1_000
 ASK_EVERY_NS: Final = SECOND_NS  # the level of a cluster can rise at any time
 _YES: Final = pack_bytes(True)
@@ -48,6 +48,10 @@ class Order:
         del self.marks[bisect_left(self.marks, operation.mark)], self._by_mark[operation.mark]
         operation.mark = 0
 
+    def must_wait(self, after: int) -> bool:
+        """Return whether an operation whose mark is at most ``after`` is unfinished."""
+        return bool(self.marks) and self.marks[0] <= after
+
     def predecessor(self, after: int) -> Submission | None:
         """Return the newest unfinished operation whose mark is at most ``after``."""
         ahead = bisect_right(self.marks, after)
@@ -62,7 +66,7 @@ class Order:
 
     def take_early(self) -> list[Submission]:
         """Return the commands to resend: all of ``early`` once the oldest has no predecessor, and none before."""
-        if self.predecessor(self.early[min(self.early)].after) is not None:
+        if self.must_wait(self.early[min(self.early)].after):
             return []
         early, self.early = self.early, {}
         return [early[sequence] for sequence in sorted(early)]

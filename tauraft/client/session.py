@@ -170,10 +170,10 @@ class Session:
         # This returns whether callers have already posted more calls. If so, their messages can share one write with
         # the current message.
         self._is_followed = is_followed
-        self._requests = Requests(is_followed, self._must_wait)
-        self._order = Order(self._requests.next_number)
+        self.order: Order = Order(lambda: self._requests.next_number())
+        self._requests = Requests(is_followed, self.order.must_wait)
         self._type_checks = TypeChecks(self._requests.next_number)
-        self._watches = Subscriptions(clock, reschedule, self._must_wait)
+        self._watches = Subscriptions(clock, reschedule, self.order.must_wait)
         self._deadlines = Deadlines()
         self._armed_ns = 0
         self._open_sent_ns: int | None = None
@@ -280,11 +280,11 @@ class Session:
         submission = Submission(payload, waits, wait_ns, deadline, done)
         submission.remind, submission.declares, submission.types = remind, declares, types
         if not is_upkeep:
-            submission.after = self._order.newest
+            submission.after = self.order.newest
         if is_unwatched:
             submission.is_unwatched, submission.names_token = True, names_token
             submission.wait_ns = 0 if takes_hold else BACKGROUND_NS
-            self._order.add(submission)
+            self.order.add(submission)
         if deadline < NEVER:
             self._push_deadline(submission)
         if self._attached and (is_upkeep or (not self._unsent_count and self._may_send(submission))):
@@ -323,7 +323,7 @@ class Session:
             case _:
                 pass
         if submission.step is Step.WITHDRAWING:
-            self._order.add(submission)
+            self.order.add(submission)
 
     def ask(self, payload: bytes, *, consistency: str, timeout_ns: int, done: Done, types: Types = NO_TYPES) -> Request:
         """Send a query to the current replica. If the link breaks, the query is resent on the next one."""
@@ -361,7 +361,7 @@ class Session:
     def watch(self, subscription: Subscription, opened: Callable[[BaseException | None], object]) -> None:
         """Start a watch, which continues across links until ``unwatch``. Raises the same errors as ``submit``."""
         self._must_be_usable(self._clock())
-        self._watches.open(subscription, self._requests.next_number(), opened, self._order.newest)
+        self._watches.open(subscription, self._requests.next_number(), opened, self.order.newest)
 
     def unwatch(self, subscription: Subscription) -> None:
         self._watches.close(subscription)
@@ -463,7 +463,7 @@ class Session:
         for submission in list(self._unsent):
             if submission.step is Step.UNSENT and submission.names_token:
                 self._unsent_count -= 1
-                self._order.remove(submission)
+                self.order.remove(submission)
                 submission.finish(None, errors.SessionLost("the cluster has been replaced", outcome="not-applied"))
 
     @property
@@ -542,8 +542,8 @@ class Session:
     def _done_with(self, submission: Submission) -> None:
         del self._outstanding[submission.sequence]
         self._sent_bytes -= len(submission.payload)
-        if self._order.early:
-            self._order.early.pop(submission.sequence, None)
+        if self.order.early:
+            self.order.early.pop(submission.sequence, None)
         if submission.mark:
             self._settle(submission)
         elif self._unsent_count and self._attached:
@@ -551,10 +551,10 @@ class Session:
 
     def _settle(self, operation: Submission) -> None:
         """Send what was held back for a background operation that now has its place in the log, or never will."""
-        self._order.remove(operation)
+        self.order.remove(operation)
         self._requests.send_held()
         self._watches.send_held()
-        if self._order.early:
+        if self.order.early:
             self._resend_early()
         if self._unsent_count and self._attached:
             self._send_unsent()
@@ -562,11 +562,8 @@ class Session:
             self._separate_acks.check_later(0)
 
     def _resend_early(self) -> None:
-        for submission in self._order.take_early():
+        for submission in self.order.take_early():
             self._send(submission)
-
-    def _must_wait(self, after: int) -> bool:
-        return self._order.predecessor(after) is not None
 
     def _may_send(self, submission: Submission) -> bool:
         """Return whether the submission may be sent now. Otherwise it stays in the queue, where its timeout still runs.
@@ -575,9 +572,9 @@ class Session:
         commands over ``MAX_UNANSWERED_BYTES``, because a replica would refuse it. A command that times out in the queue
         certainly has no effect.
         """
-        if self._order.marks and not self._order.may_send(submission):
+        if self.order.marks and not self.order.may_send(submission):
             if self._link is not None and self._follows_command(submission):
-                self._order.ask(self._link, self._clock())
+                self.order.ask(self._link, self._clock())
             return False
         return not self._sent_bytes or self._sent_bytes + len(submission.payload) <= MAX_UNANSWERED_BYTES
 
@@ -609,9 +606,12 @@ class Session:
             submission.times_sent += 1
             if submission is self._separate_acks.unanswered:
                 below, kept = self._separate_acks.covered
+            elif submission.was_early and not self.order.must_wait(submission.after):
+                # It may have found its session full of answers, so acknowledge all that have arrived.
+                below, kept = self._acknowledged.all_before(sequence, self._outstanding)
             else:
                 below, kept = self._acknowledged.with_command(sequence, self._outstanding, self._next_sequence)
-            if self._order.marks and (predecessor := self._order.predecessor(submission.after)) is not None:
+            if self.order.marks and (predecessor := self.order.predecessor(submission.after)) is not None:
                 kept = (*kept, FOLLOWS, predecessor.sequence)
             message = Submit(self.id, sequence, below, submission.wait_ns, submission.payload, kept)
             if submission.is_unwatched or self._is_followed():
@@ -631,7 +631,7 @@ class Session:
         """
         match submission.step:
             case Step.UNSENT if (
-                self._must_wait(submission.after)
+                self.order.must_wait(submission.after)
                 and submission.waits is None
                 and not submission.is_overdue
                 and self._has_leader
@@ -651,19 +651,19 @@ class Session:
                 if submission.waits is None and not self._has_leader:
                     # This is probably not a waiting command, and without a leader the withdrawal cannot be confirmed.
                     # Report the failure to the caller now.
-                    self._order.add(submission)
+                    self.order.add(submission)
                     submission.tell(None, self._unavailable("unknown"))
                     return
                 submission.deadline_ns = now + GRACE_NS
                 self._push_deadline(submission)
             case Step.WITHDRAWING:
-                self._order.add(submission)
+                self.order.add(submission)
                 submission.tell(None, self._unavailable("unknown"))  # The withdrawal is still resent.
             case _:
                 pass
 
     def _follows_command(self, submission: Submission) -> bool:
-        predecessor = self._order.predecessor(submission.after)
+        predecessor = self.order.predecessor(submission.after)
         return predecessor is not None and predecessor.is_unwatched
 
     @property
@@ -729,9 +729,11 @@ class Session:
             submission.finish(None, self._unavailable("not-applied") if may_not_have_run else timed_out())
 
     def _came_too_early(self, submission: Submission) -> None:
-        submission.was_early = True
-        if submission.step is Step.SENT and self._must_wait(submission.after):
-            self._order.early[submission.sequence] = submission
+        was_early, submission.was_early = submission.was_early, True
+        if submission.step is Step.SENT and self.order.must_wait(submission.after):
+            self.order.early[submission.sequence] = submission
+        elif was_early and submission.step is Step.SENT:
+            self._retry_later(submission)
         else:
             self._send(submission)  # this may be a withdrawal, which the replica has dropped with that answer
 
@@ -798,7 +800,11 @@ class Session:
         queued commands too, so their callers get the error now instead of a timeout later.
         """
         for submission in list(self._unsent):
-            if submission.step is Step.UNSENT and self._must_wait(submission.after) and not submission.is_unwatched:
+            if (
+                submission.step is Step.UNSENT
+                and self.order.must_wait(submission.after)
+                and not submission.is_unwatched
+            ):
                 self._unsent_count -= 1
                 submission.finish(None, error_of(refusal))
         self._unsent = deque(one for one in self._unsent if one.step is Step.UNSENT)
@@ -857,7 +863,7 @@ class Session:
             )
         request = Request(number, make, repeatable, in_order, now + timeout_ns, done)
         self._push_deadline(request)
-        request.after = self._order.newest
+        request.after = self.order.newest
         self._requests.add(request)
         return request
 
@@ -869,7 +875,7 @@ class Session:
         request = self._requests.take(response.request)
         if request is not None:
             request.finish(response.data, None)
-        elif self._order.answered(response):
+        elif self.order.answered(response):
             if self._attached:
                 self._send_unsent()
         elif not self._watches.described(response):
@@ -922,7 +928,7 @@ class Session:
         self._attached = True
         if self._renewals.is_owed(now):
             self._renew(now)
-        self._order.early.clear()
+        self.order.early.clear()
         for sequence in sorted(self._outstanding):
             self._send(self._outstanding[sequence])
         self._send_unsent()
@@ -944,10 +950,10 @@ class Session:
         self._renewals = Renewals(self.ttl_ns)
         self.seen_index = self._seen_now_ns = 0
         self._acknowledged.begin_anew(self._next_sequence)
-        self._order.begin_anew()
+        self.order.begin_anew()
         for submission in self._outstanding.values():
             if submission.step is Step.WITHDRAWING and submission.mark:
-                self._order.remove(submission)
+                self.order.remove(submission)
         outstanding, self._outstanding, self._sent_bytes = self._outstanding, {}, 0
         self._send_before_others(unanswered(one for _, one in sorted(outstanding.items())))
 

@@ -2,8 +2,8 @@
 
 The session resends a command until it is answered, and keeps it ahead of later ones. The answer may be a refusal that
 lasts until an operator acts: the quota is reached, or the plugin is suspended. Later calls cannot wait for that, because
-they free space and release other plugins' holds. Such a command is therefore submitted again in front of each later
-call, and periodically (SAFETY 82).
+they free space and release other plugins' holds. Such a command therefore loses its place, and is submitted again
+after a pause (SAFETY 82).
 
 Everything here runs in the engine's loop.
 """
@@ -14,55 +14,62 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+import trio
+
 from tauraft import errors
 from tauraft.client.session import Session
 from tauraft.client.waiters import NEVER, Done
 from tauraft.fsm.caller_types import Types
 
 TEMPORARY_REFUSALS: Final = (errors.Overloaded, errors.Suspended, errors.QuotaExceeded)
+SHORT_BACKLOG: Final = 10  # ``Session.close`` has time for this many round trips
+STALLED_AFTER_S: Final = 1.0
+POLL_S: Final = 0.01
 
 
 class BackgroundCommands:
     """The background commands of one session. ``retry_later`` calls a function after the pause that suits an error."""
 
     def __init__(self, session: Session, retry_later: Callable[[BaseException, Callable[[], object]], object]) -> None:
-        self.refused: dict[int, Callable[[], None]] = {}  # by the order in which the commands were first submitted
+        self._refused: dict[int, Callable[[], None]] = {}  # by the order in which the commands were first submitted
         self._session = session
         self._retry_later = retry_later
         self._count = 0
-        self._is_retry_scheduled = False
+        self.unfinished = 0
 
     def submit(
         self, payload: bytes, types: Types, done: Done, *, names_token: bool = False, takes_hold: bool = False
     ) -> None:
         """Submit a command, and pass its final outcome to ``done``. ``Session.submit`` explains the arguments."""
-        if self.refused:
-            self.retry()
         self._count += 1
+        self.unfinished += 1
         send = partial(self._session.submit, payload, types=types, names_token=names_token, takes_hold=takes_hold)
         self._attempt(self._count, send, done)
 
-    def retry(self) -> None:
-        """Submit the refused commands again."""
-        refused, self.refused = self.refused, {}
+    async def drain(self) -> None:
+        """Wait for a backlog that is too long for the end of the session, but only while it keeps shrinking."""
+        with trio.move_on_after(STALLED_AFTER_S) as patience:
+            while (before := self.unfinished) > SHORT_BACKLOG:
+                await trio.sleep(POLL_S)
+                if self.unfinished < before:
+                    patience.deadline = trio.current_time() + STALLED_AFTER_S
+
+    def _retry(self) -> None:
+        refused, self._refused = self._refused, {}
         for number in sorted(refused):
             refused[number]()
 
     def _attempt(self, number: int, send: Callable[..., object], done: Done) -> None:
         def answered(data: bytes | None, error: BaseException | None) -> None:
             if not isinstance(error, TEMPORARY_REFUSALS):
+                self.unfinished -= 1
                 done(data, error)
                 return
-            self.refused[number] = partial(self._attempt, number, send, done)
-            if not self._is_retry_scheduled:
-                self._is_retry_scheduled = True
-                self._retry_later(error, self._retry_on_time)
+            self._refused[number] = partial(self._attempt, number, send, done)
+            if len(self._refused) == 1:
+                self._retry_later(error, self._retry)
 
         try:
             send(waits=False, timeout_ns=NEVER, plain_timeout_ns=0, done=answered, is_unwatched=True)
         except errors.TauraftError as error:
-            done(None, error)
-
-    def _retry_on_time(self) -> None:
-        self._is_retry_scheduled = False
-        self.retry()
+            answered(None, error)

@@ -60,6 +60,7 @@ from tauraft.handle import RaftStanding, Recall, Reminder
 from tauraft.limits import FINAL_BACKUP_S, MAX_COMMAND_BYTES, MAX_PARTS
 from tauraft.logs import get_logger
 from tauraft.protocol import PROTOCOLS, Hello
+from tauraft.protocol.delegation import KeepAliveFor
 from tauraft.protocol.system import Transaction
 from tauraft.types import Consistency, Owner, as_seconds
 
@@ -391,8 +392,6 @@ class CallerCore(OfThisProcess):
         return True
 
     def _begin(self, reply: Reply) -> None:
-        if (background := self.life.background) is not None and background.refused:
-            background.retry()
         reply.session = session = self._session
         assert session is not None
         try:
@@ -593,7 +592,7 @@ class CallerCore(OfThisProcess):
 
     async def _end_session(self) -> None:
         assert self.life.background is not None
-        self.life.background.retry()
+        await self.life.background.drain()
         assert self._session is not None
         closed = trio.Event()
         self._session.close(closed.set)
@@ -601,6 +600,10 @@ class CallerCore(OfThisProcess):
         # example if the process that ran this machine's node has just exited and a standby is taking over.
         with trio.move_on_after(CLOSE_TIMEOUT_S / 2 if self._session.id else 0):
             await closed.wait()
+        if unfinished := self.life.background.unfinished:
+            logger.warning(
+                "%s: closing before %d background commands were confirmed; they may be lost", self.namespace, unfinished
+            )
 
     # ---- in the caller's thread or task ----
 
@@ -643,6 +646,7 @@ class CallerCore(OfThisProcess):
                 timeout_ns=timeout_ns,
                 plain_timeout_ns=self._plain_ns,
                 remind=remind,
+                is_upkeep=type(command) is KeepAliveFor,
                 declares=command.declares,
                 types=types,
             )
@@ -749,7 +753,9 @@ class CallerCore(OfThisProcess):
         if self.background is not None:
             self.background.stop()
         if self.lifecycle.prepare_close():
-            self.lifecycle.tell(Pending, self._begin_close).comes_within(CLOSE_TIMEOUT_S + self._leaving_s)
+            closed, commands = self.lifecycle.tell(Pending, self._begin_close), self.life.background
+            if not closed.comes_within(CLOSE_TIMEOUT_S + self._leaving_s) and commands and commands.unfinished:
+                closed.comes_within(self.shutdown_timeout)
             self.lifecycle.release_engine()
 
 

@@ -99,7 +99,7 @@ class HoldRenewals:
         valid = []
         for look in self._looks:
             held = self._holds[look[1]]
-            if held.looked_at_ns == look[0] and not held.has_ended:
+            if held.looked_at_ns == look[0] and held.is_needed:
                 valid.append(look)
             else:
                 del self._holds[look[1]]

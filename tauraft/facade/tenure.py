@@ -55,6 +55,7 @@ class EngineTenure(SignalState):
         "_declared",
         "_expected",
         "_is_forfeited",
+        "_kept_for",
         "_life",
         "_renewal",
         "_renewals_in_flight",
@@ -96,6 +97,9 @@ class EngineTenure(SignalState):
         self.renew_at_ns = NEVER if ttl_ns is None else started_ns + ttl_ns // 3
         self.looked_at_ns = NEVER  # the time of the next check by ``HoldRenewals``
         self.has_ended = False  # the hold was released
+        # After its end, the hold is still renewed for the background commands up to this mark, which it may have to
+        # protect (SAFETY 82). The value is None until the engine has received those commands.
+        self._kept_for: int | None = 0
         self._is_forfeited = False  # the hold is lost, and the cluster will not wait for its block to end
         self._declared: tuple[bytes, ...] = ()  # this hold's payloads in ``HoldCommands``
         # Only the engine writes the next six (SAFETY 80).
@@ -177,6 +181,9 @@ class EngineTenure(SignalState):
     def end(self) -> None:
         if self._blocks and self.refuses_calls:
             self._is_forfeited = True  # a block that is still running stays lost
+        if self._ttl_ns is not None and self._renewal is not None and not self.has_ended:
+            self._kept_for = None
+            self._caller.post_if_open(self._note_end, None)
         self.has_ended = True
         declared, self._declared = self._declared, ()
         self._life.commands.forget(declared)
@@ -286,6 +293,9 @@ class EngineTenure(SignalState):
                 # Without this command, the holder would never learn that it must give up the hold.
                 self._lose()
 
+    def _note_end(self, _: None) -> None:
+        self._kept_for = self._session.order.newest
+
     def _await_no_more(self, _: None) -> None:
         if self._awaited is not None:
             self._session.abandon(self._awaited)
@@ -323,8 +333,13 @@ class EngineTenure(SignalState):
         """The time at which the hold must next be renewed or declared lost, whichever comes first."""
         return min(self.renew_at_ns, self._deadline_ns)
 
+    @property
+    def is_needed(self) -> bool:
+        """Whether the hold is in use, or a background command from before its end is unanswered."""
+        return not self.has_ended or self._kept_for is None or self._session.order.must_wait(self._kept_for)
+
     def is_kept(self, now_ns: int) -> bool:
-        return not self.has_ended and not self.is_set and now_ns < self._deadline_ns
+        return self.is_needed and not self.is_set and now_ns < self._deadline_ns
 
     def lose_unless_kept(self, now_ns: int) -> bool:
         """Return True if the hold has been released, has been lost, or has passed its deadline.

@@ -56,6 +56,10 @@ class Answers:
             return StoredState.POSTPONED if self._runner.paused else StoredState.DEFERRED
         return StoredState.ACKNOWLEDGED if sequence in session.acknowledged else StoredState.UNKNOWN
 
+    def has_run(self, session: Session, sequence: int) -> bool:
+        """Return whether a command has a stored answer, or waits in its plugin."""
+        return sequence in session.answers or self.stored(session.id, sequence) is StoredState.WAITING
+
     def has_grants(self, session_id: int, below: int, kept: Collection[int]) -> bool:
         """Return whether a client's acknowledgement covers a grant, such as a lock, that could still be undone.
 

@@ -73,7 +73,7 @@ from tauraft.machine.withdrawals import Withdrawals
 from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind, delegation
 from tauraft.protocol.operators import RevokeSession
-from tauraft.protocol.order import FOLLOWS, TOO_EARLY
+from tauraft.protocol.order import BACKGROUND_NS, FOLLOWS, TOO_EARLY
 from tauraft.protocol.system import (
     KEPT_FOR_GOOD_S,
     MESSAGES,
@@ -409,7 +409,7 @@ class Machine:
             elif isinstance(known, StoredAnswer):
                 self._answers.outcomes.append(Outcome(session_id, sequence, known.kind, known.data))
             return
-        if predecessor and predecessor not in session.answers:  # SAFETY 82
+        if predecessor and not self._answers.has_run(session, predecessor):  # SAFETY 82
             self._answers.outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, TOO_EARLY))
             return
         outstanding = len(session.answers) + len(session.tickets)
@@ -419,6 +419,9 @@ class Machine:
             # locks to others while the client still relies on them.
             return
         if outstanding >= MAX_OUTSTANDING or self._answers.counted_bytes(session) >= MAX_SESSION_BYTES:
+            if wait_ns == BACKGROUND_NS and runner.level >= levels.CHECKS_ORDER:  # a refusal would cost it its place
+                self._answers.outcomes.append(Outcome(session_id, sequence, AnswerKind.ERROR, TOO_EARLY))
+                return
             too_many = TooManyOutstanding(
                 worded(
                     "this session has reached its limit of {commands} unfinished commands or {mib} MiB of "

@@ -109,7 +109,7 @@ def test_a_query_does_not_wait_for_commands_that_came_after_it() -> None:
         send = sent.append
 
     order = Order(lambda: 0)
-    requests = Requests(lambda: False, lambda after: order.predecessor(after) is not None)
+    requests = Requests(lambda: False, order.must_wait)
     requests.link_up(Link())  # type: ignore[arg-type]
     before, later = (Submission(b"", False, 0, NEVER, None) for _ in range(2))
     order.add(before)

@@ -68,7 +68,7 @@ class Rig:
             assert self.observer.now() < give_up
 
     def has_early_command(self) -> bool:
-        return bool(self.worker._caller.session._order.early)
+        return bool(self.worker._caller.session.order.early)
 
     def deliver_acks(self) -> None:
         def deliver() -> None:

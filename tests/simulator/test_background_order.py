@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tauraft import errors
-from tauraft.client import order
 from tauraft.commands import Put
 from tauraft.machine import apply, levels
 from tauraft.testing import SimulatedCluster
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.untimed
 
@@ -66,8 +66,7 @@ def test_a_wait_that_times_out_before_its_turn_does_not_report_the_lock_as_taken
     assert program.lock("free").try_acquire() is not None
 
 
-def test_a_burst_stays_below_the_limit_of_its_session(cluster, monkeypatch):
-    monkeypatch.setattr(order, "MAX_AHEAD", 5)
+def test_a_burst_that_fills_its_session_keeps_its_order(cluster, monkeypatch):
     monkeypatch.setattr(apply, "MAX_OUTSTANDING", 20)
     program, _ = on_a_follower(cluster)
     for number in range(50):
@@ -76,13 +75,30 @@ def test_a_burst_stays_below_the_limit_of_its_session(cluster, monkeypatch):
     assert (len(revisions), revisions) == (50, sorted(revisions))
 
 
-def test_a_write_that_the_quota_refused_delays_nothing_and_runs_first_once_there_is_room(cluster):
+def test_a_write_that_the_quota_refused_delays_nothing_and_is_repeated_until_there_is_room(cluster):
     program, _ = on_a_follower(cluster)
     program.set_quota(1 << 20)
     program.kv.put("large", bytes(700_000))
     program.submit_soon(Put("key", bytes(700_000)))
     assert program.kv.get("key") is None
     program.kv.delete("large")
-    program.kv.put("key", b"second")
     cluster.advance(5)
-    assert (program.kv.get("key").value, program.kv.get("key").version) == (b"second", 2)
+    assert program.kv.get("key").version == 1
+
+
+@pytest.mark.slow
+def test_closing_waits_for_a_backlog_that_keeps_shrinking(cluster):
+    program, _ = on_a_follower(cluster)
+    for _ in range(1_200):
+        program.submit_soon(Put("key", b""))
+    program.close()
+    assert cluster.client().kv.get("key").version == 1_200
+
+
+def test_closing_reports_the_commands_that_it_could_not_deliver(cluster, caplog):
+    program, follower = on_a_follower(cluster)
+    cluster.partition({follower}, {(follower + 1) % 3})
+    for _ in range(20):
+        program.submit_soon(Put("key", b""))
+    program.close()
+    wait_until(lambda: "before 20 background commands were confirmed" in caplog.text, "the warning is logged")

@@ -164,9 +164,9 @@ class Lock(Acquirable[Hold]):
     def break_(self, reason: str, timeout: float | timedelta | None = None) -> bool:
         """Take the lock away from its holder. Return False if the lock was not held. This is meant for operators.
 
-        The holder's token becomes invalid at once, and its ``lost`` signal is set. The call returns once the next
-        waiter can acquire the lock. That is when the holder has released the lock, or when the holder's ttl or session
-        has expired. If the hold has a ``lock_delay``, the waiter still waits for that.
+        The holder's token becomes invalid at once, and its ``lost`` signal is set. The call returns once the hold has
+        ended: when the holder has released the lock, or when its ttl or session has expired. The next waiter then gets
+        the lock, after the ``lock_delay`` if there is one.
 
         If the lock is in its ``lock_delay``, this ends the delay and returns True (from cluster level 4 on).
 

@@ -117,9 +117,13 @@ async def keep_the_order_during_a_migration(stage: Stage) -> None:
             async with trio.open_nursery() as renewals:
                 renewals.start_soon(keep_renewing)
                 await _begin_migration(stage, 2)
+                caller = Delegate(writer, "web", Rank.CLIENT)
+                session = (await caller.open_session(30)).credential
                 before = await writer.query(Balance("extra-0"))
-                async with writer.lock("balance"):
+                async with writer.lock("balance", ttl=2):
                     writer.submit_soon(Deposit("extra-0", 1))
+                with trio.fail_after(2):  # renewals do not wait
+                    await caller.keep_alive(session)
                 async with reader.lock("balance"):
                     assert await reader.query(Balance("extra-0")) == (before or 0) + 1, (
                         "a release has overtaken a write"
