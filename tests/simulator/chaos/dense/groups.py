@@ -10,6 +10,7 @@ import trio
 from tauraft.facade.cluster import AsyncClient
 from tauraft_primitives.groups.handle import AsyncGroup, AsyncMembership
 from tauraft_primitives.partitions.handle import AsyncPartition, AsyncPartitioner
+from tests.simulator.chaos.dense.endings import end_calls_and_sessions
 from tests.simulator.chaos.dense.holds import HoldSubject, passes
 from tests.simulator.chaos.dense.scene import tolerating_faults
 
@@ -19,6 +20,9 @@ PARTITIONS: Final = 3
 class Groups(HoldSubject):
     handles = (AsyncGroup, AsyncMembership)
     think_s = 0.4
+
+    async def script(self) -> None:
+        await end_calls_and_sessions(self.scene)
 
     async def step(self, cluster: AsyncClient, random: Random) -> None:
         group = cluster.group("services")

@@ -18,6 +18,7 @@ from tauraft.facade.cluster import AsyncClient
 from tauraft.simulator.world import SimulatedNode
 from tauraft_primitives.counters.handle import AsyncCounter
 from tests.simulator.chaos.dense.holds import passes
+from tests.simulator.chaos.dense.lagging import use_lagging_members
 from tests.simulator.chaos.dense.scene import Scene, Subject, tolerating_faults
 
 
@@ -33,6 +34,7 @@ class Reads(Subject):
     async def script(self) -> None:
         await self._read_at_a_new_leader()
         await self._cut_off_each_member()
+        await use_lagging_members(self.scene)
 
     async def _read_at_a_new_leader(self) -> None:
         """Elect a member that has an acknowledged write, but does not know that the write is committed.

@@ -30,6 +30,12 @@ class Actor(NamedTuple):
     name: str
     cluster: AsyncClient
 
+    def close_link(self) -> None:
+        connector = self.cluster._caller.connector
+        assert connector is not None
+        assert connector._attempt is not None
+        connector._attempt.link_closed("the script has closed it")
+
 
 class Scene:
     """The world of one dense run, with the programs that are running in it."""
@@ -61,9 +67,11 @@ class Scene:
             await trio.sleep(0.5)
 
     @asynccontextmanager
-    async def actor(self, ttl_s: float = 30, host: SimulatedNode | None = None) -> AsyncIterator[Actor]:
+    async def actor(
+        self, ttl_s: float = 30, host: SimulatedNode | None = None, *, has_choice: bool = True
+    ) -> AsyncIterator[Actor]:
         """Run a program during the block. It can reach every member, unless it is on the machine of ``host``."""
-        program = Program(self.world, self.fork(), (ttl_s,), self.world.client(has_choice=True, host=host))
+        program = Program(self.world, self.fork(), (ttl_s,), self.world.client(has_choice=has_choice, host=host))
         self.world.nursery.start_soon(program.run, lambda cluster, random: trio.sleep_forever())
         try:
             await self.world.wait_until(lambda: program.is_alive)
