@@ -125,6 +125,7 @@ async def keep_the_order_during_a_migration(stage: Stage) -> None:
                 with trio.fail_after(2):  # renewals do not wait
                     await caller.keep_alive(session)
                 async with reader.lock("balance"):
+                    assert stage.machine.successor is None, "a lock has ended while its write was postponed"
                     assert await reader.query(Balance("extra-0")) == (before or 0) + 1, (
                         "a release has overtaken a write"
                     )
