@@ -6,20 +6,23 @@ minutes. Each call therefore runs in a worker thread, which is abandoned if the 
 
 from __future__ import annotations
 
+import errno
+import ftplib
 import os
 import posixpath
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from types import SimpleNamespace
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import trio
 
 from tauraft.backup_url import shown_url, without_secrets
-from tauraft.engine.exit_loop import exit_loop, is_exiting
 from tauraft.engine.worker_threads import run_in_thread
 from tauraft.limits import BACKUP_PIECE_BYTES
 from tauraft.node.backups.catalog import SIGN_FILE, Listing
+from tauraft.node.backups.connections import Connections
 from tauraft.storage.data_dir import encode_namespace
 from tauraft.storage.file_system import open_private
 
@@ -73,40 +76,46 @@ class FsspecStorage:
         self.url = f"{shown_url(url).rstrip('/')}/{self._folder_name}"
         self._is_local = url.startswith("file://")
         self._threads = trio.CapacityLimiter(MOST_THREADS)
-        self._opened: tuple[Any, str] | None = None
+        self._connections = Connections(url)
 
     async def list(self) -> Listing:
-        def work(files: Any, folder: str, in_loop: InLoop) -> Listing:
-            try:
-                found = files.ls(folder, detail=True)
-            except FileNotFoundError:
-                return {}
-            return {posixpath.basename(one["name"]): one["size"] for one in found if one["type"] == "file"}
-
-        return await self._run("list", work, SHORT_STALL_S)
+        return await self._run("list", lambda files, folder, in_loop: _listing(files, folder), SHORT_STALL_S)
 
     async def read(self, name: str, sink: Callable[[bytes], object]) -> bool:
         def work(files: Any, folder: str, in_loop: InLoop) -> bool:
+            path = f"{folder}/{name}"
             try:
-                if name == SIGN_FILE:  # one request, because the file may be replaced at any moment
-                    in_loop(partial(sink, files.cat_file(f"{folder}/{name}")))
-                    return True
-                with files.open(f"{folder}/{name}", "rb", block_size=BLOCK_BYTES) as file:
-                    while piece := file.read(BACKUP_PIECE_BYTES):
-                        in_loop(partial(sink, piece))
-            except FileNotFoundError:
+                if _is_ftp(files):
+                    files.ftp.retrbinary(
+                        f"RETR {path}", lambda piece: in_loop(partial(sink, piece)), BACKUP_PIECE_BYTES
+                    )
+                elif name == SIGN_FILE:  # one request, because the file may be replaced at any moment
+                    in_loop(partial(sink, files.cat_file(path)))
+                else:
+                    with files.open(path, "rb", block_size=BLOCK_BYTES) as file:
+                        while piece := file.read(BACKUP_PIECE_BYTES):
+                            in_loop(partial(sink, piece))
+            except Exception as error:
+                if not _is_missing(error, files, path):
+                    raise
                 return False
             return True
 
         return await self._run("read from", work, _stall_s(name))
 
     async def write(self, name: str, pieces: Iterable[bytes]) -> None:
-        next_piece = partial(next, iter(pieces), None)
+        next_piece = partial(next, filter(None, pieces), None)
 
         def work(files: Any, folder: str, in_loop: InLoop) -> None:
             create = partial(files.open, f"{folder}/{name}", "wb", block_size=BLOCK_BYTES)
             if self._is_local:  # fsspec would leave the mode to the umask
                 create = partial(open, f"{folder}/{name}", "wb", opener=open_private)
+            elif not files.async_impl and not files.isdir(folder):  # FTP and SMB do not notice that in ``create``
+                with suppress(Exception):  # the write fails too if the folder is needed
+                    files.mkdir(folder, create_parents=False)
+            if _is_ftp(files):
+                files.ftp.storbinary(f"STOR {folder}/{name}", SimpleNamespace(read=lambda size: in_loop(next_piece)))
+                return
             try:
                 file = create()
             except FileNotFoundError:  # only a storage with real directories needs the folder
@@ -124,28 +133,17 @@ class FsspecStorage:
 
     async def delete(self, name: str) -> None:
         def work(files: Any, folder: str, in_loop: InLoop) -> None:
-            with suppress(FileNotFoundError):
+            try:
                 files.rm_file(f"{folder}/{name}")
+            except Exception as error:
+                if not _is_missing(error, files, f"{folder}/{name}"):
+                    raise
 
         await self._run("delete from", work, SHORT_STALL_S)
 
-    def _open(self) -> tuple[Any, str]:
-        """Return the file system and the folder's path in it. Call this in a worker thread, because it may connect."""
-        import fsspec
-
-        opened = self._opened
-        options: dict[str, Any] = {"skip_instance_cache": True, "use_listings_cache": False}
-        if is_exiting() and fsspec.get_filesystem_class(self._url.partition("://")[0]).async_impl:
-            options["loop"] = exit_loop()
-            if opened is not None and opened[0].loop is not options["loop"]:
-                opened = None
-        if opened is None:
-            files, path = fsspec.core.url_to_fs(self._url, **options)
-            opened = self._opened = files, f"{path.rstrip('/')}/{self._folder_name}"
-        return opened
-
     async def _run(self, verb: str, work: Callable[[Any, str, InLoop], R], stall_s: float) -> R:
         scope, is_over = trio.move_on_after(stall_s), False
+        connection = self._connections.acquire()
 
         def step(call: Callable[[], Any]) -> Any:
             # An abandoned thread must not touch the caller's files, which may have been closed.
@@ -155,19 +153,48 @@ class FsspecStorage:
             return call()
 
         def in_thread() -> R:
-            return work(*self._open(), partial(trio.from_thread.run_sync, step))
+            files, path = connection.open()
+            return work(files, f"{path.rstrip('/')}/{self._folder_name}", partial(trio.from_thread.run_sync, step))
 
         why = f"no answer within {stall_s:g} s"
         try:
             with scope:
-                return await run_in_thread(in_thread, abandon_on_cancel=True, limiter=self._threads)
+                result = await run_in_thread(in_thread, abandon_on_cancel=True, limiter=self._threads)
+                self._connections.release(connection, has_failed=False)
+                return result
         except Exception as error:  # each of fsspec's backends raises its own types
             why = without_secrets(f"{type(error).__name__}: {error}", self._url)
-            if not getattr(self._opened and self._opened[0], "async_impl", False):
-                self._opened = None  # a backend with a single connection, such as SFTP, does not reconnect
         finally:
             is_over = True
+        self._connections.release(connection, has_failed=True)
         raise StorageProblem(f"could not {verb} {self.url} ({why})")  # not chained, because the cause may have secrets
+
+
+def _listing(files: Any, folder: str) -> Listing:
+    try:
+        found = files.ls(folder, detail=True)
+    except OSError as error:
+        if _is_missing(error, files, folder):
+            return {}
+        raise
+    return {posixpath.basename(one["name"]): one["size"] for one in found if one["type"] == "file"}
+
+
+def _is_ftp(files: Any) -> bool:
+    """Return whether transfers must use the FTP client of ``files`` directly.
+
+    fsspec reports every refused download as a missing file. It also sends each block as a resumed upload, which some
+    servers append to the old file.
+    """
+    return isinstance(getattr(files, "ftp", None), ftplib.FTP)
+
+
+def _is_missing(error: Exception, files: Any, path: str) -> bool:
+    """Return whether ``error`` means that ``path`` does not exist. A backend may have its own kind of ``OSError``."""
+    if isinstance(error, ftplib.error_perm):  # FTP has one code for a missing file and a forbidden one
+        folder, name = posixpath.split(path)
+        return name not in _listing(files, folder)
+    return isinstance(error, FileNotFoundError) or getattr(error, "errno", None) == errno.ENOENT
 
 
 def _stall_s(name: str) -> float:

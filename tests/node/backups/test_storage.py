@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import ftplib
 import stat
 import threading
 import traceback
@@ -17,7 +19,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 from tauraft.backup_url import shown_url, without_secrets
 from tauraft.config import cluster_options
 from tauraft.errors import InvalidOption
-from tauraft.node.backups import catalog, storage as storage_module
+from tauraft.node.backups import catalog, connections, storage as storage_module
 from tauraft.node.backups.storage import FsspecStorage, StorageProblem, read_sign
 from tauraft.testing import MemoryCluster
 
@@ -56,6 +58,52 @@ async def test_each_namespace_has_its_own_files(tmp_path: Path, scheme: str) -> 
     for _ in range(2):
         await one.delete("x.tar")
     assert not await one.read("x.tar", pieces.append)
+
+
+@pytest.mark.parametrize(("shortest_use_s", "instances"), [(0, 3), (3_600, 1)])
+def test_failures_renew_an_async_file_system_at_a_limited_rate(
+    monkeypatch: pytest.MonkeyPatch, shortest_use_s: float, instances: int
+) -> None:
+    used = []
+
+    class Expired(MemoryFileSystem):  # type: ignore[misc]
+        async_impl = True
+
+        def ls(self, path: str, **options: Any) -> None:
+            used.append(self)
+            raise PermissionError("the key has expired")
+
+    async def main(storage: FsspecStorage) -> None:
+        for _ in range(3):
+            with pytest.raises(StorageProblem, match="key has expired"):
+                await storage.list()
+
+    fsspec.register_implementation("expired", Expired, clobber=True)
+    monkeypatch.setattr(connections, "SHORTEST_USE_S", shortest_use_s)
+    trio.run(main, FsspecStorage("expired://bucket", "/raft/a"))
+    assert len(set(map(id, used))) == instances
+
+
+def test_a_file_that_an_ftp_server_refuses_is_not_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(files: object, path: str) -> None:
+        raise ftplib.error_perm("550 permission denied")
+
+    storage = FsspecStorage(f"memory://{tmp_path}", "/raft/a")
+    trio.run(storage.write, catalog.SIGN_FILE, [b"alive"])
+    monkeypatch.setattr(MemoryFileSystem, "cat_file", refuse)
+    with pytest.raises(StorageProblem):
+        trio.run(read_sign, storage)
+
+
+def test_a_backend_may_report_a_missing_folder_by_its_errno(monkeypatch: pytest.MonkeyPatch) -> None:
+    class OwnError(OSError):
+        pass
+
+    def refuse(files: object, path: str, **options: Any) -> None:
+        raise OwnError(errno.ENOENT, path)
+
+    monkeypatch.setattr(MemoryFileSystem, "ls", refuse)
+    assert trio.run(FsspecStorage("memory://bucket", "/raft/a").list) == {}
 
 
 def test_a_local_folder_is_private(tmp_path: Path) -> None:
