@@ -58,7 +58,10 @@ class Recovery:
         self._must_be_lost(survivors)
         self._must_have_no_rival(survivors)
         if successor is None:
-            return self._description(survivors)
+            description = self._description(survivors)
+            if arguments.get("compares_backups"):  # the command of 0.5.0 would not wait for a slow storage
+                description |= await recoverer.compare_with_backups(self._replica)
+            return description
         self._attempts += 1
         recoverer.request(successor, arguments, self._description(survivors))
         return await trio.sleep_forever()  # the replica now stops, which cancels this call

@@ -19,14 +19,15 @@ from tauraft.cli.output import progress_shown
 from tauraft.cli.plugins import loaded, plugin_option
 from tauraft.cli.target import Seconds, data_directory_of
 from tauraft.config import ClusterOptions
-from tauraft.errors import DataDirectoryError, InvalidCommand
+from tauraft.errors import DataDirectoryError, InvalidCommand, Refused
 from tauraft.limits import MAX_SESSION_TTL_S
 from tauraft.types import instant
 
 if TYPE_CHECKING:
-    from tauraft.node.new_cluster import NewCluster
+    from tauraft.node.new_cluster import NewCluster, OldState
 
 RECOVERY_S = 2.0 * MAX_SESSION_TTL_S  # below cluster level 4, a recovery waits for the hold-off itself
+NOT_COMPARED = "This log was not compared with automatic backups. If there are any, set TAURAFT_BACKUP_URL."
 
 
 @click.command()
@@ -164,6 +165,7 @@ def _parse_skipped(context: click.Context, option: click.Parameter, values: Sequ
 @click.command()
 @click.option("--dry-run", is_flag=True, help="Show what this disk contains, and change no data.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--ignore-backups", is_flag=True, help="Use this log even if an automatic backup is newer.")
 @_without
 @click.option(
     "--skip-entry",
@@ -182,6 +184,7 @@ def recover(
     target: Target,
     dry_run: bool,
     yes: bool,
+    ignore_backups: bool,
     without: tuple[str, ...],
     skip: list[tuple[int, str]],
     keep_ids: bool,
@@ -200,6 +203,9 @@ def recover(
     number. Then recover the node with the highest term. If there is a tie, choose the highest entry number. That node
     has all the data that any survivor has.
 
+    The command refuses if an automatic backup has writes that this node lacks. For a stopped node, it needs the
+    backup_url in TAURAFT_BACKUP_URL or in tauraft.toml to check that.
+
     Writes that only the lost nodes had are lost. New fencing tokens and ids start at the current time in microseconds,
     above the old ones, so this host's clock must be right.
     """
@@ -207,13 +213,17 @@ def recover(
     from tauraft.node import new_cluster
 
     namespace, directory = target.required_namespace(), data_directory_of(target)
+    may_be_older = dry_run or ignore_backups
     if not without and not skip and is_listening(directory):
         choices = {"keep_ids": keep_ids, "tokens_above": tokens_above, "hold_off_s": hold_off_s}
-        target.show(*_recover_running(replace(target, data_dir=directory, addresses=()), choices, dry_run, yes))
+        local = replace(target, data_dir=directory, addresses=())
+        target.show(*_recover_running(local, choices, dry_run, yes, may_be_older))
         return
 
     async def work(node: Any, options: ClusterOptions) -> dict[str, Any]:
         old = await new_cluster.read_disk(node, options, without, skip)
+        if options.backup_url is not None:
+            old = await _compared_with_backups(old, options.backup_url, namespace, may_be_older)
         lost = "Writes that only the lost members had are lost. Each member's last entry shows which has the most."
         return await _go_on_with(
             old,
@@ -221,6 +231,7 @@ def recover(
             options,
             lost,
             target,
+            notes=[NOT_COMPARED] if options.backup_url is None else [],
             dry_run=dry_run,
             yes=yes,
             keep_ids=keep_ids,
@@ -294,6 +305,7 @@ async def _go_on_with(
     keep_ids: bool,
     hold_off_s: float | None,
     tokens_above: int = 0,
+    notes: Sequence[str] = (),
 ) -> dict[str, Any]:
     """Ask for confirmation, begin a new cluster from the data in ``old``, and return what to print.
 
@@ -314,7 +326,7 @@ async def _go_on_with(
         "skipped": _skipped(old),
         "warnings": list(old.warnings),
     }
-    said = _said(found, last, advice)
+    said = "\n".join([_said(found, last, advice), *notes])
     if dry_run:
         return {"found": found, "text": said}
     if not yes:
@@ -332,6 +344,7 @@ async def _go_on_with(
     }
     lines = [
         *_skipped_lines(found),
+        *notes,
         f"{options.namespace} is now a new cluster with this node as its only member; its old data is in {new.old_folder}.",
         *_numbering(new, keep_ids),
         *_hold_off_lines(new),
@@ -340,24 +353,49 @@ async def _go_on_with(
     return {"found": found, "text": "\n".join(lines)}
 
 
-def _recover_running(target: Target, choices: dict[str, Any], dry_run: bool, yes: bool) -> tuple[dict[str, Any], str]:
+async def _compared_with_backups(old: OldState, url: str, namespace: str, may_be_older: bool) -> OldState:
+    """Return ``old`` with the warnings from comparing it with the newest automatic backup."""
+    from tauraft.node.backups.comparison import compare_with_backups
+    from tauraft.node.backups.storage import FsspecStorage
+
+    log_end = old.machine.applied_term, old.machine.applied_index
+    found = await compare_with_backups(FsspecStorage(url, namespace), old.machine, old.cluster_id, log_end)
+    _refuse_older_log(found.newer_backup, may_be_older)
+    return replace(old, warnings=old.warnings + found.warnings)
+
+
+def _refuse_older_log(newer_backup: str, may_be_older: bool) -> None:
+    """Raise ``Refused`` if a backup is ahead of the log, unless the operator accepts that (SAFETY 88)."""
+    if newer_backup and not may_be_older:
+        raise Refused(
+            "recovery-refused",
+            f"nothing was recovered: the backup {newer_backup} has writes that this log lacks. To keep them, stop all "
+            "nodes, and start nodes without data, which restore that backup. To lose them, pass --ignore-backups",
+        )
+
+
+def _recover_running(
+    target: Target, choices: dict[str, Any], dry_run: bool, yes: bool, may_be_older: bool
+) -> tuple[dict[str, Any], str]:
     """Ask for confirmation, let the running node recover itself, and return what to print."""
     from tauraft.formation import CLUSTER_ID_BYTES
+    from tauraft.node.backups.comparison import COMPARISON_S
     from tauraft.node.new_cluster import NewCluster
 
     with target.client(stale=True) as client:
         try:
-            told = client._caller.call("recover", {}, None)
+            told = client._caller.call("recover", {"compares_backups": True}, client._caller.timeout + COMPARISON_S)
         except InvalidCommand as error:
             raise DataDirectoryError(
                 f"an older tauraft is running the node in {target.data_dir}, and nothing was done: stop it first",
                 path=str(target.data_dir),
             ) from error
-        last = instant(told["wall_ns"])
+        _refuse_older_log(told.get("newer_backup", ""), may_be_older)
+        last, warnings = instant(told["wall_ns"]), list(told.get("warnings", ()))
         found = {"namespace": client.namespace, "written_at": last.isoformat(), "is_whole": True, "not_run": 0}
         found |= {
             "skipped": [],
-            "warnings": [],
+            "warnings": warnings,
             **{name: told[name] for name in ("term", "entry", "members", "survivors")},
         }
         said = _said(found, last, "No running member has more of the log. Writes that only the others had are lost.")
@@ -366,6 +404,7 @@ def _recover_running(target: Target, choices: dict[str, Any], dry_run: bool, yes
         if not yes:
             _confirm(target, said)
         told = client._caller.call("recover", {"successor": os.urandom(CLUSTER_ID_BYTES), **choices}, RECOVERY_S)
+    told["warnings"] = (*warnings, *told["warnings"])
     found |= {name: told[name] for name in ("cluster_id", "old_data", "warnings", "hold_off_s", "survivors")}
     new = NewCluster(told["cluster_id"], told["old_data"], told["floor"], told["warnings"], told["hold_off_s"])
     lines = [

@@ -15,6 +15,7 @@ import trio
 from tauraft.config import ClusterOptions
 from tauraft.errors import Refused, TauraftError
 from tauraft.logs import get_logger
+from tauraft.replica import Replica
 from tauraft.storage.log_store import StorageError
 
 if TYPE_CHECKING:
@@ -40,6 +41,18 @@ class LiveRecovery:
             raise Refused(
                 "recovery-refused", 'nothing was recovered: the node runs with storage="memory" or with a snapshot_dir'
             )
+
+    async def compare_with_backups(self, replica: Replica) -> Mapping[str, Any]:
+        """Return the fields of a ``backups.comparison.Comparison``, or no fields without a ``backup_url``."""
+        if self._options.backup_url is None:
+            return {}
+        from tauraft.node.backups.comparison import compare_with_backups
+        from tauraft.node.backups.storage import FsspecStorage
+
+        storage = FsspecStorage(self._options.backup_url, self._options.namespace)
+        log_end = replica.raft.log.last_term, replica.raft.last_index
+        found = await compare_with_backups(storage, replica.machine, replica.cluster_id.hex(), log_end)
+        return {"newer_backup": found.newer_backup, "warnings": found.warnings}
 
     def request(self, successor: bytes, arguments: Mapping[str, Any], description: Mapping[str, Any]) -> None:
         if not self.is_requested.is_set():

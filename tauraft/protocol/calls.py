@@ -123,6 +123,7 @@ CALLS: Final[Mapping[str, CallRule]] = {
         Access.OPERATOR,
         is_idempotent=True,
         takes={
+            "compares_backups": bool | None,
             "successor": bytes | None,
             "keep_ids": bool | None,
             "tokens_above": int | None,

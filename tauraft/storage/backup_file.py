@@ -10,17 +10,19 @@ be compressed, and copies its snapshot into a ``SnapshotStore``, which verifies 
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import tarfile
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 from tauraft.core import SnapshotMeta
 from tauraft.errors import InvalidArgument
 from tauraft.limits import MAX_MANIFEST_BYTES
-from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotReader, SnapshotStore, decode_manifest
+from tauraft.storage.snapshot_store import Manifest, SnapshotCorrupt, SnapshotReader, SnapshotStore, decode_manifest
 
 FORMAT: Final = 1
 _ABOUT, _MANIFEST = "about.json", "manifest"
@@ -77,6 +79,15 @@ def _header(name: str, size: int, taken_at_s: int) -> bytes:
 
 def _padding(size: int) -> bytes:
     return bytes(-size % tarfile.BLOCKSIZE)
+
+
+def manifest_in_head(head: bytes) -> Manifest | None:
+    """Return the manifest of an uncompressed backup that begins with ``head``, or None if it cannot be read."""
+    with suppress(tarfile.TarError, SnapshotCorrupt), tarfile.open(fileobj=io.BytesIO(head), mode="r:") as tar:
+        for info in tar:
+            if info.name == _MANIFEST:
+                return decode_manifest(head[info.offset_data : info.offset_data + info.size])
+    return None
 
 
 class BackupFile:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -131,3 +132,24 @@ def test_recover_asks_to_stop_a_node_too_old_for_live_recovery(nodes: Nodes, mon
     monkeypatch.delitem(CALLS, "recover")  # as in tauraft 0.4.0
     with pytest.raises(DataDirectoryError, match=r"older tauraft.*stop it first"):
         run_recover(nodes.start("a", force_bootstrap=True)[0], "--yes")
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_a_log_that_is_older_than_a_backup_is_recovered_only_on_request(
+    nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_running: bool
+) -> None:
+    (url := tmp_path / "backups").mkdir()
+    voter, survivor = (nodes.start(name, max_voters=1, backup_url=url)[0] for name in "ab")
+    survivor.close()
+    voter.kv.put("only-in-the-backup", b"1")
+    voter.close()
+    with ThreadPoolExecutor(1) as threads, closing(nodes.make("b", max_voters=1, backup_url=url)) as survivor:
+        if is_running:
+            threads.submit(survivor.start, 60)
+            wait_until(lambda: survivor.state == "learner", "the survivor runs")
+        else:
+            monkeypatch.setenv("TAURAFT_BACKUP_URL", str(url))
+        with pytest.raises(Refused, match="has writes that this log lacks"):
+            run_recover(survivor, "--yes")
+        for arguments in (["--dry-run"], ["--yes", "--ignore-backups"]):
+            assert "has writes that this log lacks" in run_recover(survivor, *arguments)["warnings"][0]

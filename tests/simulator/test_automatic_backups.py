@@ -21,8 +21,10 @@ from tauraft.doctor.findings import _of_warnings
 from tauraft.errors import TauraftError
 from tauraft.formation import BackupVerdict
 from tauraft.limits import FINAL_BACKUP_S, SECOND_NS
+from tauraft.machine import Machine, load_plugins
 from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import SIGN_FILE, Sign, StoredBackup
+from tauraft.node.backups.comparison import Comparison, compare_with_backups
 from tauraft.node.backups.restorer import Restorer
 from tauraft.node.backups.writer import SILENCE_S
 from tauraft.replica import run_at_once
@@ -104,6 +106,38 @@ async def new_node(
         tasks.start_soon(restorer.watch)
         yield ask
         tasks.cancel_scope.cancel()
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_backup_is_newer_unless_the_member_has_its_last_entry_or_its_data(world: World) -> None:
+    storage = await start_with_backups(world)
+    await put(world, b"1")
+    same, empty = world.nodes[0].replica.machine, Machine(load_plugins())
+    await world.nodes[0].stop_gracefully()
+    backup = catalog.complete_backups(storage.sizes)[0]
+    own, term, index = backup.cluster_id, same.applied_term, backup.index
+    for machine, cluster_id, log_end, is_newer in [
+        (empty, own, (term, index), False),
+        (empty, own, (term + 1, index + 1), False),
+        (empty, own, (term, index - 1), True),
+        (empty, own, (term - 1, index + 1), True),
+        (empty, "an earlier cluster", (term + 1, index + 1), True),
+        (same, own, (term, index - 1), False),
+    ]:
+        found = await compare_with_backups(storage, machine, cluster_id, log_end)
+        assert found.newer_backup.endswith(backup.name) if is_newer else found == Comparison(), (cluster_id, log_end)
+
+
+@pytest.mark.parametrize("is_down", [True, False])
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_an_outage_or_a_damaged_backup_causes_only_a_warning(world: World, is_down: bool) -> None:
+    storage = await start_with_backups(world)
+    await put(world, b"1")
+    await world.nodes[0].stop_gracefully()
+    backup = catalog.complete_backups(storage.sizes)[0]
+    storage.is_down, storage.files[backup.name] = is_down, b"x" * backup.size_bytes
+    found = await compare_with_backups(storage, Machine(load_plugins()), backup.cluster_id, (9, backup.index))
+    assert not found.newer_backup and "may be newer" in found.warnings[0]
 
 
 @pytest.mark.simulation(seed=1)

@@ -27,6 +27,9 @@ class Recoverer:
     def request(self, *arguments: object) -> None:
         self.is_requested = True
 
+    async def compare_with_backups(self, replica: object) -> dict[str, object]:
+        return {}
+
     def must_be_possible(self) -> None:
         pass
 

@@ -37,6 +37,9 @@ class Recoverer:
     def __init__(self, node: SimulatedNode) -> None:
         self.node, self.is_requested, self._successor = node, trio.Event(), b""
 
+    async def compare_with_backups(self, replica: object) -> dict[str, object]:
+        return {}
+
     def must_be_possible(self) -> None:
         pass
 

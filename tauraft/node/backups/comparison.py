@@ -1,0 +1,75 @@
+"""Tells whether the newest automatic backup has data that a member's log lacks (SAFETY 88).
+
+This module only reads the storage. `tauraft recover` decides what to do about the result.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import trio
+
+from tauraft.limits import BACKUP_PIECE_BYTES
+from tauraft.machine import Machine, read_header
+from tauraft.node.backups import catalog
+from tauraft.node.backups.storage import BackupStorage, StorageProblem
+from tauraft.records import dataclass
+from tauraft.storage.backup_file import manifest_in_head
+from tauraft.storage.snapshot_store import Manifest, SnapshotCorrupt
+
+COMPARISON_S: Final = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """``newer_backup`` is the URL of a backup that is ahead of the log. ``warnings`` also reports a failure to compare."""
+
+    newer_backup: str = ""
+    warnings: tuple[str, ...] = ()
+
+
+async def compare_with_backups(
+    storage: BackupStorage, machine: Machine, cluster_id: str, log_end: tuple[int, int]
+) -> Comparison:
+    """Compare a member with the newest backup. ``log_end`` is the term and the index of its last entry."""
+    problem = f"{storage.url} did not answer within {COMPARISON_S:g} s"
+    try:
+        with trio.move_on_after(COMPARISON_S):
+            newest = next(iter(catalog.complete_backups(await storage.list())), None)
+            if newest is None or not await _is_ahead(storage, newest, machine, cluster_id, log_end):
+                return Comparison()
+            url, at = f"{storage.url}/{newest.name}", f"{newest.taken_at:%Y-%m-%d %H:%M:%S} UTC"
+            return Comparison(url, (f"the backup {url} of {at} has writes that this log lacks.",))
+    except (StorageProblem, SnapshotCorrupt) as error:
+        problem = str(error)
+    return Comparison("", (f"an automatic backup may be newer than this log, and checking that failed: {problem}",))
+
+
+async def _is_ahead(
+    storage: BackupStorage, backup: catalog.StoredBackup, machine: Machine, cluster_id: str, log_end: tuple[int, int]
+) -> bool:
+    term, index = log_end
+    if backup.cluster_id != cluster_id:
+        is_later = backup.revision > machine.revision
+    else:  # the log of a deposed leader can be longer than the backup, and still lack the entries of later terms
+        is_later = backup.index > index or (await _read_manifest(storage, backup.name)).meta.term > term
+    if is_later and backup.fingerprint == catalog.fingerprint_of(machine):
+        # Only sessions or members differ, unless a write came between the backup's fingerprint and its snapshot.
+        return read_header((await _read_manifest(storage, backup.name)).extra).user_commands > machine.user_commands
+    return is_later
+
+
+async def _read_manifest(storage: BackupStorage, name: str) -> Manifest:
+    """Download only the beginning of a backup, and return its manifest."""
+    head, download = bytearray(), trio.CancelScope()
+
+    def collect(piece: bytes) -> None:
+        head.extend(piece)
+        if len(head) >= BACKUP_PIECE_BYTES:
+            download.cancel()
+
+    with download:
+        await storage.read(name, collect)
+    if (manifest := manifest_in_head(bytes(head))) is None:
+        raise StorageProblem(f"{storage.url}/{name} has no readable manifest")
+    return manifest
