@@ -106,6 +106,8 @@ BACKUP_PIECE_BYTES: Final = MIB
 # How long a closing member tries to write its final backup. Together with the time for leaving the cluster, this fits
 # into Kubernetes' default grace period of 30 s.
 FINAL_BACKUP_S: Final = 15.0
+# How long a process that runs a leaving node waits for its standbys to close too, which saves a takeover.
+STANDBYS_TIMEOUT_S: Final = 3.0
 MAX_BULK_FRAME_BYTES: Final = 64 * KIB + 1024
 
 # ---- what one command may run ----

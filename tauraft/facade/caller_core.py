@@ -29,7 +29,7 @@ import trio
 
 from tauraft import errors
 from tauraft.client.connector import Connector, Dialer
-from tauraft.client.departure import LONGEST_LEAVE_S, depart
+from tauraft.client.departure import LONGEST_LEAVE_S
 from tauraft.client.session import Session
 from tauraft.client.waiters import Request, Submission
 from tauraft.client.watch import WINDOW_BYTES, Subscription, WatchRequest
@@ -57,7 +57,7 @@ from tauraft.fsm.caller_types import Types, types_of
 from tauraft.fsm.checks import one_of
 from tauraft.fsm.payloads import decode_answer, encode_message, encode_part
 from tauraft.handle import RaftStanding, Recall, Reminder
-from tauraft.limits import FINAL_BACKUP_S, MAX_COMMAND_BYTES, MAX_PARTS
+from tauraft.limits import FINAL_BACKUP_S, MAX_COMMAND_BYTES, MAX_PARTS, STANDBYS_TIMEOUT_S
 from tauraft.logs import get_logger
 from tauraft.protocol import PROTOCOLS, Hello
 from tauraft.protocol.delegation import KeepAliveFor
@@ -71,8 +71,6 @@ logger: Final = get_logger("tauraft.node")
 
 CLOSE_TIMEOUT_S: Final = 5.0
 BODIES_TIMEOUT_S: Final = 1.0
-STANDBYS_TIMEOUT_S: Final = 3.0  # how long a process that runs a leaving node waits for its standbys to close too
-STANDBYS_POLL_S: Final = 0.05
 RETRY_PAUSE_S: Final = 0.25
 QUOTA_PAUSE_S: Final = 2.0  # a longer pause, because each attempt that the quota refuses adds a log entry
 START_REMINDER_S: Final = 5.0
@@ -95,21 +93,17 @@ class Host(Protocol):
         """The reason why no replica is serving, for use in an error message. Empty if there is no known problem."""
 
 
-class LeavingHost(Host, Protocol):
-    """The host of a cluster object with ``on_close="leave"``."""
+class MemberShutdown(Protocol):
+    """The part of ``tauraft.node.shutdown.ShutdownSequence`` that a cluster object uses."""
+
+    async def leave(self, clock: Callable[[], int], random: Random, hello: Hello) -> str: ...
+
+
+class MemberHost(Host, Protocol):
+    """The host of a cluster object that is a member."""
 
     @property
-    def peer_id(self) -> str: ...
-
-    @property
-    def has_standbys(self) -> bool:
-        """Whether closing the cluster object would make another process take over the node."""
-
-    def stop_sharing(self) -> bool:
-        """Declare that the cluster object is closing. Return whether no other one, in any process, uses this member."""
-
-    def note_departure(self) -> None:
-        """Record that the request to leave has succeeded."""
+    def shutdown(self) -> MemberShutdown: ...
 
 
 class Background(Protocol):
@@ -162,7 +156,7 @@ class CallerCore(OfThisProcess):
         self.only_reads = only_reads
         # If True, a node that lacks a plugin starts anyway and only votes, instead of raising ``PluginMissing``.
         self.waits_for_plugins = False
-        self.leaves = False  # if True, the host is a ``LeavingHost``, and its member leaves when its last user closes
+        self.leaves = False  # if True, the host is a ``MemberHost``, and its member leaves when its last user closes
         self.backs_up = False  # if True, closing the host may include a final backup
         self.host: Host | None = None
         self._open_host = open_host
@@ -529,23 +523,7 @@ class CallerCore(OfThisProcess):
                 await self._end_session()
                 nursery.cancel_scope.cancel()
             if self.leaves and self.lifecycle.is_running:
-                await self._leave(cast(LeavingHost, host), random)
-
-    async def _leave(self, host: LeavingHost, random: Random) -> None:
-        # A server stops all its workers at once. If this process went first, a standby would have to restart the node
-        # only to leave, and the cluster would lack this member's vote, and perhaps its leader, meanwhile.
-        with trio.move_on_after(STANDBYS_TIMEOUT_S):
-            while host.has_standbys:
-                await trio.sleep(STANDBYS_POLL_S)
-        if host.stop_sharing():
-            problem = await depart(host.dialer, host.peer_id, self.now_ns, random, self._hello)
-            if problem:
-                logger.warning(
-                    "%s: this node could not leave the cluster, and stays a member: %s", self.namespace, problem
-                )
-            else:
-                logger.info("%s: this node has left the cluster, unless it was the last member", self.namespace)
-                host.note_departure()
+                await cast(MemberHost, host).shutdown.leave(self.now_ns, random, self._hello)
 
     @property
     def _leaving_s(self) -> float:

@@ -313,7 +313,7 @@ class NodeHost:
 
     async def leave(self, namespace: Namespace) -> None:
         namespace.users -= 1
-        namespace.closing_users.discard(trio.lowlevel.current_task())
+        namespace.shutdown.forget_user()
         if namespace.users == 0:
             if self._namespaces.get(namespace.options.namespace) is namespace:
                 self.stop_sharing(namespace.options.namespace)

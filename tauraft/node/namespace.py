@@ -59,8 +59,9 @@ from tauraft.node.hook_calls import samples
 from tauraft.node.host_dialer import HostDialer
 from tauraft.node.joins import Joins
 from tauraft.node.live_recovery import LiveRecovery
-from tauraft.node.plugin_reset import PluginReset, advice, is_bundled, with_advice
+from tauraft.node.plugin_reset import PluginReset, advice, with_advice
 from tauraft.node.replay_check import ReplayCheck
+from tauraft.node.shutdown import ShutdownSequence
 from tauraft.protocol import LeaderIs, encode
 from tauraft.replica import (
     LeaderInfo,
@@ -109,17 +110,14 @@ class Namespace:
         self._earlier = earlier
         self.options = options
         self.users = 0
-        self.closing_users: set[trio.lowlevel.Task] = set()  # the tasks of the users that have called ``stop_sharing``
         self.fatal_error: TauraftError | None = None
         self.dialer = HostDialer(self)
         self.replica: Replica | None = None
         self.administration: Administration | None = None
         self.service: CommandService | None = None
         self._formation: Formation | None = None
-        self._replay_check: ReplayCheck | None = None  # None if the node stores its data in memory
         self._backup_writer: BackupWriter | None = None  # of the current or last replica
-        self._last_replica: tuple[Replica, PluginReset] | None = None  # until its last state has been kept
-        self._has_left = False
+        self.shutdown = ShutdownSequence(self, lambda: self._backup_writer)
         self._recovery = LiveRecovery(node, options)
         self.has_failed = trio.Event()
         self.has_ended = trio.Event()
@@ -226,12 +224,12 @@ class Namespace:
             with self._scope, self.node.hook_calls.naming_transport():
                 while True:
                     await self._take_part(transport)
-            await self._write_final_backup()
-            await self._keep_last_state()
+            await self.shutdown.finish()
         except Exception as error:  # only this namespace ends, and the others continue
             self.fail(only(error))
         finally:
-            self._last_replica = None
+            self._backup_writer = None
+            self.shutdown.forget_replica()
             self.has_ended.set()
 
     def _warn_of_pod_disk(self) -> None:
@@ -247,65 +245,11 @@ class Namespace:
     def stop(self) -> None:
         self._scope.cancel()
 
-    @property
-    def has_standbys(self) -> bool:
-        """Whether closing the calling cluster object would make another process take over the node."""
-        return self.users == 1 and self.node.has_standbys(self.options.namespace)
-
-    def stop_sharing(self) -> bool:
-        """Declare that the calling cluster object is closing. Return whether no other one uses this member."""
-        self.closing_users.add(trio.lowlevel.current_task())
-        return self._release_share_if_unused()
-
-    def _release_share_if_unused(self) -> bool:
-        """Release this process's share of the namespace if all of its cluster objects are closing.
-
-        Return whether every cluster object that uses this member, in any process, is closing.
-        """
-        return self.users == len(self.closing_users) and self.node.stop_sharing(self.options.namespace)
-
-    def note_departure(self) -> None:
-        """Record that the request to leave has succeeded. The replica itself may never hear of its removal."""
-        replica = self.replica
-        # The request also succeeds for the last member, which stays, and for a member that finds itself removed. Unless
-        # a leader has confirmed that removal, it may not have applied all that this member has acknowledged (SAFETY 56).
-        self._has_left = (
-            replica is not None
-            and replica.raft.membership.voters != {replica.me}
-            and replica.applied_index <= replica.handed_over_at
-        )
-
-    async def _write_final_backup(self) -> None:
-        """Write a final backup, unless another member or process answers for this member's writes (SAFETY 56)."""
-        writer, self._backup_writer = self._backup_writer, None
-        if writer is None or self._has_left or (self._replay_check is not None and self._replay_check.has_differed):
-            return
-        name = self.options.namespace
-        is_last = name not in self.node.namespaces and self.node.stop_sharing(name)
-        # With "leave", the last process to close takes over the node. With "stay", it may close as a standby.
-        if is_last or self.options.on_close == "stay":
-            await writer.finish(is_last_process=is_last)
-
-    async def _keep_last_state(self) -> None:
-        """Keep the state for a later reset of a plugin, unless it is incomplete or a replay has damaged other data."""
-        if self._last_replica is None or self._replay_check is None:
-            return
-        replica, reset = self._last_replica
-        is_whole = replica.applying.missing_plugin is None and not replica.applying.is_in_doubt
-        if is_whole and not any(map(is_bundled, self._replay_check.differing)):
-            await reset.keep_last_state(replica.machine)
-
     def _with_advice(self, missing: PluginMissing) -> PluginMissing:
         return with_advice(missing, self.node.registry, self.options.namespace, self.node.data_dir)
 
     async def end(self) -> None:
-        replica, check = self.replica, self._replay_check
-        # Skip the final snapshot if the rows may be wrong. A snapshot would make them permanent, whereas the next start
-        # could still correct them by replaying the log.
-        if replica is not None and check is not None and not (check.has_differed or replica.applying.is_in_doubt):
-            await replica.compaction.take_last()
-        self.stop()
-        await self.has_ended.wait()
+        await self.shutdown.stop()
 
     async def is_at(self, addresses: tuple[str, ...]) -> None:
         """Publish this node's addresses if they have changed.
@@ -577,9 +521,9 @@ class Namespace:
                 async with trio.open_nursery() as nursery:
                     if not node.is_in_memory:
                         how_to_reset = partial(advice, options.namespace, node.data_dir)
-                        self._replay_check = ReplayCheck(replica, files, paths.path, how_to_reset)
-                        self._last_replica = replica, reset
-                        nursery.start_soon(self._replay_check.run)
+                        check = ReplayCheck(replica, files, paths.path, how_to_reset)
+                        self.shutdown.note_replica(replica, check, reset)
+                        nursery.start_soon(check.run)
                     assembly.start(nursery, partial(self._stopped_applying, replica))
                     for discoverer in discoverers:
                         nursery.start_soon(_keep_learning, discoverer, transport)
@@ -597,7 +541,7 @@ class Namespace:
                     self.service = service
                     self.notify_changed()
                     ended = await _until_dissolved(replica, detector, self._recovery.is_requested)
-                    self._last_replica = None
+                    self.shutdown.forget_replica()
                     service.was_dissolved(had_data=ended is None or ended.had_data)
                     assembly.stop_serving()
                     self.service = None
@@ -662,9 +606,7 @@ class Namespace:
         while True:
             await administration.asked_to_leave.wait()
             administration.asked_to_leave = trio.Event()
-            while self._release_share_if_unused():
-                await trio.sleep(self.options.timing.election_s)
-            self._has_left = False
+            await self.shutdown.until_used_again()
             await rejoin()
 
     async def _ask_to_be_let_in_again(

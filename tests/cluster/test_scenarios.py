@@ -297,7 +297,7 @@ def test_a_node_with_a_standby_leaves_only_when_both_processes_have_closed(nodes
 def test_a_standby_that_closes_just_after_the_node_process_does_not_take_over(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tauraft.facade.caller_core.STANDBYS_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("tauraft.node.shutdown.STANDBYS_TIMEOUT_S", 60.0)
     (holder,), (standby,), (new,) = (nodes.start(name, on_close="leave") for name in "aab")
     with ThreadPoolExecutor(1) as threads:
         closing = threads.submit(holder.close)

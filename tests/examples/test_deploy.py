@@ -21,8 +21,8 @@ import yaml
 
 from tauraft.client.departure import LONGEST_LEAVE_S
 from tauraft.config import SHUTDOWN_TIMEOUT_S, cluster_options
-from tauraft.facade.caller_core import CLOSE_TIMEOUT_S, STANDBYS_TIMEOUT_S
-from tauraft.limits import FINAL_BACKUP_S
+from tauraft.facade.caller_core import CLOSE_TIMEOUT_S
+from tauraft.limits import FINAL_BACKUP_S, STANDBYS_TIMEOUT_S
 from tauraft.machine import MemoryRow
 from tauraft.replica.maintenance.quota_keeper import capacity_bytes
 from tests.docs.command_lines import why_wrong

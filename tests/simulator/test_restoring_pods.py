@@ -9,6 +9,7 @@ import trio
 
 from tauraft.addresses import normal
 from tauraft.core import MembershipChange, Step, StepKind
+from tauraft.limits import STANDBYS_TIMEOUT_S
 from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import SIGN_FILE, Sign
 from tauraft.node.backups.writer import SIGN_EVERY_S, SILENCE_S
@@ -58,6 +59,20 @@ class Deployment:
 def _assembled_pods() -> Iterator[None]:
     with assembling_pods():
         yield
+
+
+@pytest.mark.parametrize(("standby_s", "lives"), [(STANDBYS_TIMEOUT_S - 1, 1), (STANDBYS_TIMEOUT_S + 1, 2)])
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_the_last_process_writes_the_final_backup(world: World, standby_s: float, lives: int) -> None:
+    deployment = Deployment(world)
+    [old] = deployment.start(1, expect=1)
+    await deployment.until_ready([old])
+    await deployment.put(old, b"last")
+    assert await old.terminate(standby_s) == ""
+    assert old.lives == lives and deployment.sign.is_stopped
+    [new] = deployment.start(1, expect=1)
+    await deployment.until_ready([new])
+    assert await deployment.get(new) == b"last"
 
 
 @pytest.mark.parametrize("max_voters", [1, 3])

@@ -48,6 +48,7 @@ from tests.simulator.chaos import tally
 from tests.simulator.chaos.migrations import ledger
 from tests.simulator.chaos.migrations.rollouts import Rollouts
 from tests.simulator.chaos.orchestrator import Orchestrator
+from tests.simulator.chaos.pods import Pod
 from tests.simulator.chaos.reach import Call, Mechanism
 from tests.simulator.chaos.tally import OLDER_LEVEL
 
@@ -166,6 +167,7 @@ MECHANISMS: Final = (
     Mechanism("vote handed over by a leaving member", MembershipChanges, "_plan_departure", _has(StepKind.ADD_VOTER)),
     Mechanism("dead voter demoted for a departure", MembershipChanges, "_plan_departure", _has(StepKind.ADD_LEARNER)),
     Mechanism("dead voters demoted", MembershipUpkeep, "has_begun", lambda call: call.arguments[1].demoted),
+    Mechanism("closing node taken over by a standby", Pod, "_take_over"),
     Mechanism("rollout with surge", Orchestrator, "_roll_out_with_surge"),
     Mechanism("scaled up", Orchestrator, "_scale_up"),
     Mechanism(

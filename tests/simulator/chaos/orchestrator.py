@@ -24,7 +24,7 @@ from typing import Final
 import trio
 
 from tauraft.addresses import normal
-from tauraft.limits import MIB
+from tauraft.limits import MIB, STANDBYS_TIMEOUT_S
 from tauraft.machine import MemoryRow
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
@@ -33,6 +33,8 @@ from tests.simulator.chaos.pods import SERVICE, Pod
 
 STEPS: Final = ("roll_out_with_surge", "scale", "kill_voter", "switch_to_green", "stop_all")
 MOST_PODS: Final = 10
+# How much later a pod's second process closes. The longer delays make it take over the node.
+STANDBY_DELAYS_S: Final = (0, 0, 0, 0, 0.2, 1, STANDBYS_TIMEOUT_S + 0.01, STANDBYS_TIMEOUT_S + 2)
 WAIT_S: Final = 120.0  # for anything that the product must do by itself
 NETWORK_FAULTS: Final = (
     "halves", "isolate_leader", "one_way", "flap", "bad_network", "cut_a_mesh", "slow_follower",
@@ -220,7 +222,8 @@ class Orchestrator(Nemesis):
 
         async def terminate(pod: Pod) -> None:
             await trio.sleep(self._random.uniform(0, spread_s))
-            if problem := await pod.terminate():
+            standby_s = Random(f"{self.world.seed} {pod.peer_id}").choice(STANDBY_DELAYS_S)
+            if problem := await pod.terminate(standby_s):
                 self.done.append(f"{trio.current_time():.2f} {pod.peer_id} stays a member ({problem})")
             self._forget(pod)
             self._leaving = [one for one in self._leaving if one is not pod]

@@ -7,6 +7,7 @@ for ``NodeHost``, which needs real sockets, threads and file locks.
 
 from __future__ import annotations
 
+import math
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -19,7 +20,6 @@ from unittest.mock import patch
 
 import trio
 
-from tauraft.client.departure import depart
 from tauraft.config import DISPOSABLE_DEFAULTS, ClusterOptions
 from tauraft.discovery.dns import DnsDiscoverer
 from tauraft.node import namespace as product
@@ -37,7 +37,7 @@ SERVICE: Final = "app:4001"  # the DNS name and port of all pods
 
 
 class Pod(SimulatedNode):
-    """A replica with a new identity and an empty disk. It runs once, and has only the main namespace."""
+    """A replica with a new identity and an empty disk. It has only the main namespace."""
 
     def __init__(self, world: World, number: int, expect: int) -> None:
         super().__init__(world, number)
@@ -52,6 +52,7 @@ class Pod(SimulatedNode):
             **cast(dict[str, Any], DISPOSABLE_DEFAULTS),
         )
         self.namespace: product.Namespace | None = None
+        self._standby_until_s = -math.inf  # when the other process of this pod closes
 
     @property
     def is_ready(self) -> bool:
@@ -59,21 +60,34 @@ class Pod(SimulatedNode):
         replica = self.replica
         return bool(replica and replica.raft.leader and replica.me in replica.machine.membership.all_members())
 
-    async def terminate(self) -> str:
-        """Close as a process does on SIGTERM, and exit. Return why the pod could not leave, or an empty string."""
-        problem: str = await self.engine.perform(self._close)
-        await self.kill()
-        return problem
+    async def terminate(self, standby_s: float = 0.0) -> str:
+        """Close as a process does on SIGTERM, and exit. Return why the pod could not leave, or an empty string.
 
-    async def _close(self) -> str:
-        """Do what ``CallerCore._leave`` and ``NodeHost._end`` do."""
-        namespace, hello = self.namespace, Hello(1, "", "", 1)
-        assert namespace is not None
-        problem = await depart(namespace.dialer, self.peer_id, self.clock.boottime_ns, self._random, hello)
-        if not problem:
-            namespace.note_departure()
-        await namespace.end()
-        return problem
+        With ``standby_s``, the pod has a second process, which closes that much later and may take over the node.
+        """
+        self._standby_until_s = trio.current_time() + standby_s
+        problem, is_standby_left = await self.engine.perform(self._close)
+        await self.kill()
+        return await self._take_over() if is_standby_left else str(problem)
+
+    async def _take_over(self) -> str:
+        """Run the node in the standby, until that process closes too."""
+        self.namespace = None
+        self.start()
+        await self.world.wait_until(lambda: self.namespace is not None)
+        await trio.sleep_until(self._standby_until_s)
+        return await self.terminate()
+
+    async def _close(self) -> tuple[str, bool]:
+        assert self.namespace is not None
+        shutdown = self.namespace.shutdown
+        problem = await shutdown.leave(self.clock.boottime_ns, self._random, Hello(1, "", "", 1))
+        is_standby_left = self._has_standby()
+        await shutdown.stop()
+        return problem, is_standby_left
+
+    def _has_standby(self) -> bool:
+        return trio.current_time() < self._standby_until_s
 
     async def _live(self, scope: trio.CancelScope) -> None:
         self._task = trio.lowlevel.current_task()
@@ -88,6 +102,7 @@ class Pod(SimulatedNode):
                     self.namespace = namespace = _Namespace(host, self._options, None)
                     namespace._backup_storage, namespace.scratch = self.world.backup_storage, f"{scratch}/restoring"
                     namespace.has_ended = trio.Event()
+                    namespace.users = 1
                     await namespace.run(transport)
                     self.replica, self.assemblies = None, {}
                     if namespace.has_failed.is_set():
@@ -100,7 +115,7 @@ class Pod(SimulatedNode):
             self._ended.set()
 
     def _host(self) -> Any:
-        """Return what a ``Namespace`` uses of the ``NodeHost`` of a process that has its data directory to itself."""
+        """Return what a ``Namespace`` uses of the ``NodeHost`` of the process that runs the node."""
         began_ns = self.clock.monotonic_ns()
         return SimpleNamespace(
             is_in_memory=True,  # this turns off the crash marker, the replay check and the history, which use real files
@@ -121,7 +136,9 @@ class Pod(SimulatedNode):
             age_s=lambda: (self.clock.monotonic_ns() - began_ns) / 1e9,
             disk=lambda name: (self.disk, NamespacePaths(self.make_folder(name))),
             open_discoverers=lambda name: nullcontext([DnsDiscoverer(SERVICE)]),
-            stop_sharing=lambda name: True,
+            peer_id=self.peer_id,
+            has_standbys=lambda name: self._has_standby(),
+            stop_sharing=lambda name: not self._has_standby(),
             admits=lambda peer_id, name: True,
             join_proof=lambda peer_id: (b"", b""),
             hook_calls=SimpleNamespace(

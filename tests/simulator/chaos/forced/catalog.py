@@ -132,5 +132,6 @@ _PLANS: Final = (
     ForcedPlan("scaling", _PODS, (deployments.scale_to_both_extremes,)),
     ForcedPlan("rollouts", _PODS, (deployments.fail_frequent_backups, deployments.roll_out_and_kill_a_voter)),
     ForcedPlan("final-backups", _PODS, (deployments.terminate_a_removed_pod, deployments.stop_all)),
+    ForcedPlan("standbys", _PODS, (deployments.terminate_a_leader_with_a_standby,)),
 )
 FORCED_PLANS: Final = {plan.name: plan for plan in _PLANS}

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from tauraft.core import StepKind
+from tauraft.limits import STANDBYS_TIMEOUT_S
 from tests.simulator.chaos.faults import _changing
 from tests.simulator.chaos.forced.script import Stage, forces
 from tests.simulator.chaos.orchestrator import Orchestrator
@@ -40,6 +41,14 @@ async def fail_frequent_backups(stage: Stage) -> None:
         orchestrator._storage.capacity_bytes = 0
         await stage.reached("automatic backup failed")
         orchestrator._storage.capacity_bytes = math.inf
+
+
+@forces("closing node taken over by a standby")
+async def terminate_a_leader_with_a_standby(stage: Stage) -> None:
+    async with _orchestrating(stage) as orchestrator:
+        pod = next(pod for pod in orchestrator._pods if pod is stage.leader)
+        assert await pod.terminate(STANDBYS_TIMEOUT_S + 1) == ""
+        orchestrator._forget(pod)
 
 
 @forces("final backup of a removed member")

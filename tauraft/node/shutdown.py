@@ -1,0 +1,173 @@
+"""Shuts one namespace of one process down gracefully (docs/internals/automatic-backups.md).
+
+Real nodes and the pods of the chaos test call the same three steps of ``ShutdownSequence``:
+
+1. ``leave``, with ``on_close="leave"``, for each cluster object that has ended its session.
+2. ``stop``, when the last cluster object of the process has closed.
+3. ``finish``, from the namespace's own task, once the replica has stopped.
+
+The node keeps the shares that show which processes use a namespace, and ``backups.writer`` uploads the backups.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum, auto
+from random import Random
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from tauraft.client.departure import depart
+from tauraft.limits import STANDBYS_TIMEOUT_S
+from tauraft.logs import get_logger
+from tauraft.node.plugin_reset import PluginReset, is_bundled
+from tauraft.node.replay_check import ReplayCheck
+from tauraft.protocol import Hello
+from tauraft.replica import Replica
+
+if TYPE_CHECKING:
+    from tauraft.node.backups.writer import BackupWriter
+    from tauraft.node.namespace import Namespace
+
+STANDBYS_POLL_S: Final = 0.05
+_log = get_logger("tauraft.node")
+
+
+class FinalBackup(Enum):
+    DUE = auto()
+    HANDED_OVER = auto()  # another member or process answers for this member's writes
+    UNSAFE = auto()  # it is needed, but could replace a good backup with wrong rows
+
+
+def decide_final_backup(*, on_close: str, is_last_process: bool, has_left: bool, has_differed: bool) -> FinalBackup:
+    """Decide whether the process that ran the replica writes a final backup (SAFETY 56).
+
+    ``has_left`` means that a leader has confirmed the departure. ``has_differed`` is the result of the replay check.
+    """
+    # With "leave", the last process to close takes over the node. With "stay", it may close as a standby.
+    if has_left or (on_close == "leave" and not is_last_process):
+        return FinalBackup.HANDED_OVER
+    return FinalBackup.UNSAFE if has_differed else FinalBackup.DUE
+
+
+class ShutdownSequence:
+    """The shutdown of ``namespace``. ``writer`` returns the backup writer of its current or last replica, if any."""
+
+    def __init__(self, namespace: Namespace, writer: Callable[[], BackupWriter | None]) -> None:
+        self._namespace, self._writer = namespace, writer
+        self._node, self._name = namespace.node, namespace.options.namespace
+        self._leaving_users: set[trio.lowlevel.Task] = (
+            set()
+        )  # the tasks of the cluster objects that have called ``leave``
+        self._has_left = False
+        self._replay_check: ReplayCheck | None = None  # None if the node stores its data in memory
+        self._last_replica: tuple[Replica, PluginReset] | None = None
+
+    # The steps.
+
+    async def leave(self, clock: Callable[[], int], random: Random, hello: Hello) -> str:
+        """Leave the cluster, unless another cluster object uses this member. Return why that failed, or ""."""
+        namespace = self._namespace
+        # A server stops all its workers at once. If this process went first, a standby would have to restart the node
+        # only to leave, and the cluster would lack this member's vote, and perhaps its leader, meanwhile.
+        with trio.move_on_after(STANDBYS_TIMEOUT_S):
+            while namespace.users == 1 and self._node.has_standbys(self._name):
+                await trio.sleep(STANDBYS_POLL_S)
+        self._leaving_users.add(trio.lowlevel.current_task())
+        if not self._release_share_if_unused():
+            return ""
+        problem = await depart(namespace.dialer, namespace.peer_id, clock, random, hello)
+        if problem:
+            _log.warning("%s: this node could not leave the cluster, and stays a member: %s", self._name, problem)
+        else:
+            _log.info("%s: this node has left the cluster, unless it was the last member", self._name)
+            self._note_departure()
+        return problem
+
+    async def stop(self) -> None:
+        """Take a last snapshot, stop the replica, and wait until ``finish`` has run."""
+        replica = self._namespace.replica
+        # Skip the final snapshot if the rows may be wrong. A snapshot would make them permanent, whereas the next start
+        # could still correct them by replaying the log.
+        if (
+            replica is not None
+            and self._replay_check is not None
+            and not (self._has_differed or replica.applying.is_in_doubt)
+        ):
+            await replica.compaction.take_last()
+        self._namespace.stop()
+        await self._namespace.has_ended.wait()
+
+    async def finish(self) -> None:
+        """Save the state of the stopped replica, which acknowledges nothing more."""
+        await self._write_final_backup()
+        await self._keep_last_state()
+
+    # The events that the steps depend on.
+
+    def note_replica(self, replica: Replica, check: ReplayCheck, reset: PluginReset) -> None:
+        """Record that a replica has started from a real disk."""
+        self._replay_check, self._last_replica = check, (replica, reset)
+
+    def forget_replica(self) -> None:
+        """Record that the replica's state is no longer to be kept on its disk."""
+        self._last_replica = None
+
+    def forget_user(self) -> None:
+        """Record that the cluster object of the calling task has closed."""
+        self._leaving_users.discard(trio.lowlevel.current_task())
+
+    async def until_used_again(self) -> None:
+        """Wait until a cluster object in any process uses this member. An earlier departure then no longer counts."""
+        while self._release_share_if_unused():
+            await trio.sleep(self._namespace.options.timing.election_s)
+        self._has_left = False
+
+    def _release_share_if_unused(self) -> bool:
+        """Release this process's share of the namespace if all of its cluster objects are closing.
+
+        Return whether every cluster object that uses this member, in any process, is closing.
+        """
+        return self._namespace.users == len(self._leaving_users) and self._node.stop_sharing(self._name)
+
+    def _note_departure(self) -> None:
+        """Record that the request to leave has succeeded. The replica itself may never hear of its removal."""
+        replica = self._namespace.replica
+        # The request also succeeds for the last member, which stays, and for a member that finds itself removed. Unless
+        # a leader has confirmed that removal, it may not have applied all that this member has acknowledged (SAFETY 56).
+        self._has_left = (
+            replica is not None
+            and replica.raft.membership.voters != {replica.me}
+            and replica.applied_index <= replica.handed_over_at
+        )
+
+    @property
+    def _has_differed(self) -> bool:
+        return self._replay_check is not None and self._replay_check.has_differed
+
+    async def _write_final_backup(self) -> None:
+        if (writer := self._writer()) is None:
+            return
+        is_last = self._name not in self._node.namespaces and self._node.stop_sharing(self._name)
+        decision = decide_final_backup(
+            on_close=self._namespace.options.on_close,
+            is_last_process=is_last,
+            has_left=self._has_left,
+            has_differed=self._has_differed,
+        )
+        if decision is FinalBackup.DUE:
+            await writer.finish(is_last_process=is_last)
+        elif decision is FinalBackup.UNSAFE:
+            _log.warning(
+                "%s: this member writes no final backup, because replaying its log changed its rows", self._name
+            )
+
+    async def _keep_last_state(self) -> None:
+        """Keep the state for a later reset of a plugin, unless it is incomplete or a replay has damaged other data."""
+        if self._last_replica is None or self._replay_check is None:
+            return
+        replica, reset = self._last_replica
+        is_whole = replica.applying.missing_plugin is None and not replica.applying.is_in_doubt
+        if is_whole and not any(map(is_bundled, self._replay_check.differing)):
+            await reset.keep_last_state(replica.machine)
