@@ -64,21 +64,31 @@ class BackupWriter:
             tasks.start_soon(self.keep_signing)
             tasks.start_soon(self._keep_backing_up)
 
-    async def finish(self, *, is_last_process: bool) -> None:
+    async def back_up_now(self) -> bool:
+        """Back up what the storage lacks while the replica still runs, even as a follower. Return whether that worked."""
+        with suppress(*_FAILURES):  # ``finish`` tries again, and reports the problem
+            if not await self._has_successor():
+                listing = await self._list()
+                if self._is_state_sound and self._is_due(listing):
+                    await self._back_up(is_final=False)
+            return True
+        return False
+
+    async def finish(self, *, is_last_process: bool) -> str:
         """Write the final backup. Call this after the replica has stopped, so that it acknowledges nothing more.
 
-        ``is_last_process`` says that no standby is about to run the node again.
+        ``is_last_process`` says that no standby is about to run the node again. Return why the backup failed, or "".
         """
         replica, is_saved = self._replica, False
         problem = f"{self._storage.url} did not take it within {FINAL_BACKUP_S:g} s"
         if not self._is_state_sound:
             _log.warning("%s: this member writes no final backup, because its state is unusable", replica.namespace)
-            return
+            return "this member's state is unusable"
         with trio.move_on_after(FINAL_BACKUP_S):
             while not is_saved:
                 try:
                     if replica.is_removed and await self._has_successor():
-                        return
+                        return ""
                     listing = await self._list()
                     written = await self._back_up(is_final=True) if self._is_due(listing) else None
                     is_saved = True
@@ -98,6 +108,7 @@ class BackupWriter:
                 replica.namespace,
                 problem,
             )
+        return "" if is_saved else problem
 
     async def _has_successor(self) -> bool:
         """Return whether another cluster uses the storage now. A removed member may outlive its own cluster."""
