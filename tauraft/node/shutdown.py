@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from tauraft.node.namespace import Namespace
 
 STANDBYS_POLL_S: Final = 0.05
+EARLY_BACKUP_AFTER_S: Final = 2.0  # an ordinary departure takes less, and needs no backup
 _log = get_logger("tauraft.node")
 
 
@@ -77,7 +78,10 @@ class ShutdownSequence:
         self._leaving_users.add(trio.lowlevel.current_task())
         if not self._release_share_if_unused():
             return ""
-        problem = await depart(namespace.dialer, namespace.peer_id, clock, random, hello)
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(self._back_up_early)
+            problem = await depart(namespace.dialer, namespace.peer_id, clock, random, hello)
+            tasks.cancel_scope.cancel()
         if problem:
             _log.warning("%s: this node could not leave the cluster, and stays a member: %s", self._name, problem)
         else:
@@ -146,6 +150,20 @@ class ShutdownSequence:
     def _has_differed(self) -> bool:
         return self._replay_check is not None and self._replay_check.has_differed
 
+    async def _back_up_early(self) -> None:
+        """Save the state during a slow departure, because the process may be killed before that departure ends."""
+        while True:
+            await trio.sleep(EARLY_BACKUP_AFTER_S)
+            writer, changed = self._writer(), self._namespace.changed
+            if writer is None or self._namespace.replica is None or self._has_differed:
+                continue
+            async with trio.open_nursery() as tasks:
+                tasks.start_soon(_cancel_when, changed, tasks.cancel_scope)  # a stopped replica may lose its folder
+                is_saved = await writer.back_up_now()
+                tasks.cancel_scope.cancel()
+                if is_saved:
+                    return
+
     async def _write_final_backup(self) -> None:
         if (writer := self._writer()) is None:
             return
@@ -171,3 +189,8 @@ class ShutdownSequence:
         is_whole = replica.applying.missing_plugin is None and not replica.applying.is_in_doubt
         if is_whole and not any(map(is_bundled, self._replay_check.differing)):
             await reset.keep_last_state(replica.machine)
+
+
+async def _cancel_when(event: trio.Event, scope: trio.CancelScope) -> None:
+    await event.wait()
+    scope.cancel()

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from tauraft.addresses import normal
+from tauraft.client.departure import LEAVE_TIMEOUT_S
 from tauraft.core import MembershipChange, Step, StepKind
 from tauraft.limits import STANDBYS_TIMEOUT_S
 from tauraft.node.backups import catalog
@@ -73,6 +74,25 @@ async def test_the_last_process_writes_the_final_backup(world: World, standby_s:
     [new] = deployment.start(1, expect=1)
     await deployment.until_ready([new])
     assert await deployment.get(new) == b"last"
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_the_backup_does_not_wait_for_a_hopeless_departure(world: World) -> None:
+    deployment = Deployment(world)
+    world.backup_interval_s = 3_600
+    survivor, *lost = pods = deployment.start(3, expect=3)
+    await deployment.until_ready(pods)
+    await trio.sleep(5)
+    await deployment.put(survivor, b"last")
+    revision = survivor.replica.machine.revision
+    for pod in lost:
+        await pod.kill()
+    async with trio.open_nursery() as tasks:
+        tasks.start_soon(survivor.terminate)
+        await trio.sleep(LEAVE_TIMEOUT_S / 3)
+        early = catalog.complete_backups(deployment.storage.sizes)
+        assert survivor.is_up and early[0].revision >= revision
+    assert catalog.complete_backups(deployment.storage.sizes) == early
 
 
 @pytest.mark.parametrize("max_voters", [1, 3])
