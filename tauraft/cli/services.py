@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -26,11 +26,12 @@ def long_running(target: Target, label: str, **node_options: Any) -> Iterator[Cl
     """
     from tauraft.cli.signals import ended_by_signals
     from tauraft.cli.supervisor import supervised
+    from tauraft.cli.up import closed_at_end
 
     with ended_by_signals():
         from tauraft.facade._blocking.cluster import Cluster
 
-        with closing(_cluster_object(target, label, node_options)) as cluster:
+        with closed_at_end(_cluster_object(target, label, node_options)) as cluster:
             yield cluster
             if isinstance(cluster, Cluster):
                 with supervised(cluster.check_thread):

@@ -11,8 +11,9 @@ import json
 import logging
 import os
 import sys
-from contextlib import AbstractContextManager, closing, nullcontext
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -24,8 +25,10 @@ from tauraft.cli.supervisor import supervised
 from tauraft.limits import MIB
 
 if TYPE_CHECKING:
-    from tauraft import Cluster
+    from tauraft.facade._blocking.cluster import Client, Cluster
     from tauraft.http.server import Server
+
+C = TypeVar("C", bound="Cluster | Client")
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # constants from glibc's malloc.h
 
@@ -109,7 +112,7 @@ def up(
             hide_libp2p_log()
         # A node that lacks a plugin, perhaps after a downgrade, keeps running, because the other members may need its
         # vote.
-        with served(made, http, **http_options) as server, closing(made.start(waits_for_plugins=True)) as cluster:
+        with served(made, http, **http_options) as server, closed_at_end(made.start(waits_for_plugins=True)) as cluster:
             ready = {
                 "event": "ready",
                 "namespace": cluster.namespace,
@@ -133,6 +136,17 @@ def up(
             return_free_memory()
             with supervised(cluster.check_thread):
                 cluster.wait_until_stopped()
+
+
+@contextmanager
+def closed_at_end(cluster: C) -> Iterator[C]:
+    """Close ``cluster`` when the block exits. Raise ``Shutdown`` if its final backup fails, which sets the exit code."""
+    try:
+        yield cluster
+    finally:
+        cluster.close()
+        if (failure := cluster._caller.backup_failure) is not None:
+            raise failure
 
 
 def served(cluster: Cluster, address: str | None, **options: Any) -> AbstractContextManager[Server | None]:

@@ -96,6 +96,8 @@ class Host(Protocol):
 class MemberShutdown(Protocol):
     """The part of ``tauraft.node.shutdown.ShutdownSequence`` that a cluster object uses."""
 
+    failure: errors.Shutdown | None
+
     async def leave(self, clock: Callable[[], int], random: Random, hello: Hello) -> str: ...
 
 
@@ -524,6 +526,11 @@ class CallerCore(OfThisProcess):
                 nursery.cancel_scope.cancel()
             if self.leaves and self.lifecycle.is_running:
                 await cast(MemberHost, host).shutdown.leave(self.now_ns, random, self._hello)
+
+    @property
+    def backup_failure(self) -> errors.Shutdown | None:
+        """The error that says that the close could not write its final backup, or None."""
+        return cast(MemberHost, self.host).shutdown.failure if self.backs_up and self.host is not None else None
 
     @property
     def _leaving_s(self) -> float:

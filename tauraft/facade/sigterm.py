@@ -32,7 +32,7 @@ def is_sigterm_unhandled() -> bool:
 
 class _Handler:
     def __init__(self) -> None:
-        self._has_come = False
+        self.has_come = False
         try:
             self._before = signal.signal(signal.SIGTERM, self._handle)
         except ValueError:
@@ -42,7 +42,7 @@ class _Handler:
             ) from None
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        self._has_come = True
+        self.has_come = True
         self._restore()
         self._leave()
 
@@ -73,10 +73,10 @@ class AsyncSigtermGuard(_Handler):
 
         Return True if SIGTERM ended the block, in which case the program should exit too.
         """
-        if not self._has_come:
+        if not self.has_come:
             self._restore()
         swallowed = self._scope.__exit__(None if error is None else type(error), error, None)
-        return self._has_come and (error is None or bool(swallowed))
+        return self.has_come and (error is None or bool(swallowed))
 
 
 class SigtermGuard(_Handler):
@@ -86,6 +86,6 @@ class SigtermGuard(_Handler):
         raise SystemExit(0)
 
     def ended(self, error: BaseException | None) -> bool:
-        if not self._has_come:
+        if not self.has_come:
             self._restore()
         return False  # ``SystemExit`` is already propagating

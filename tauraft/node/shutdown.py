@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from tauraft.client.departure import depart
+from tauraft.errors import Shutdown
 from tauraft.limits import STANDBYS_TIMEOUT_S
 from tauraft.logs import get_logger
 from tauraft.node.plugin_reset import PluginReset, is_bundled
@@ -61,6 +62,7 @@ class ShutdownSequence:
         self._leaving_users: set[trio.lowlevel.Task] = (
             set()
         )  # the tasks of the cluster objects that have called ``leave``
+        self.failure: Shutdown | None = None  # set if a final backup was needed, and was not written
         self._has_left = False
         self._replay_check: ReplayCheck | None = None  # None if the node stores its data in memory
         self._last_replica: tuple[Replica, PluginReset] | None = None
@@ -174,11 +176,16 @@ class ShutdownSequence:
             has_left=self._has_left,
             has_differed=self._has_differed,
         )
+        problem = ""
         if decision is FinalBackup.DUE:
-            await writer.finish(is_last_process=is_last)
+            problem = await writer.finish(is_last_process=is_last)
         elif decision is FinalBackup.UNSAFE:
-            _log.warning(
-                "%s: this member writes no final backup, because replaying its log changed its rows", self._name
+            problem = "replaying the log changed the rows"
+            _log.warning("%s: this member writes no final backup, because %s", self._name, problem)
+        if problem:
+            self.failure = Shutdown(
+                f"{self._name} has stopped without its final backup: {problem}. Keep the members' disks, which may "
+                "have the only copy of the latest writes"
             )
 
     async def _keep_last_state(self) -> None:

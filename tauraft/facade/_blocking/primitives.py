@@ -221,6 +221,11 @@ class Primitives(With):
         guard, self._sigterm = self._sigterm, None
         is_told_to_end = guard is not None and guard.ended(error)
         self.close()
+        is_exiting = is_told_to_end or (
+            guard is not None and guard.has_come and isinstance(error, SystemExit) and not error.code
+        )
+        if is_exiting and (failure := self._caller.backup_failure) is not None:
+            raise SystemExit(f"tauraft: {failure}")
         if is_told_to_end:
             raise SystemExit(0)
 
