@@ -365,7 +365,7 @@ async def _compared_with_backups(old: OldState, url: str, namespace: str, may_be
 
 
 def _refuse_older_log(newer_backup: str, may_be_older: bool) -> None:
-    """Raise ``Refused`` if a backup is ahead of the log, unless the operator accepts that (SAFETY 88)."""
+    """Raise ``Refused`` if a backup is ahead of the log, unless the operator accepts that (SAFETY 83)."""
     if newer_backup and not may_be_older:
         raise Refused(
             "recovery-refused",

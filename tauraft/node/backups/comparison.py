@@ -1,4 +1,4 @@
-"""Tells whether the newest automatic backup has data that a member's log lacks (SAFETY 88).
+"""Tells whether the newest automatic backup has data that a member's log lacks (SAFETY 83).
 
 This module only reads the storage. `tauraft recover` decides what to do about the result.
 """
