@@ -604,6 +604,8 @@ class Nemesis:
                         return  # an attempt that timed out has taken effect
                     raise AssertionError(f"{node.peer_id} meets its own last process: {error}") from error
                 except TauraftError:
+                    if any(client.connector.session.id in workload.revoked for workload in self.workloads[:1]):
+                        return  # another fault has ended its session, and this client opens no second one
                     await trio.sleep(0.1)
 
     # The network.
