@@ -1,6 +1,6 @@
 """Cluster formation: decides which of the discovered nodes founds the cluster, and lets the others join it."""
 
-from tauraft.formation.decide import BackupVerdict, Options, StopMark
+from tauraft.formation.decide import BackupVerdict, Options
 from tauraft.formation.driver import Formation, Formed, formation_namespace, formation_protocol
 from tauraft.formation.genesis import (
     CLUSTER_ID_BYTES,
@@ -29,7 +29,7 @@ from tauraft.formation.rivals import Outcome, Side, meet
 
 __all__ = [
     "AcceptorRecord", "BackupVerdict", "CLUSTER_ID_BYTES", "Dissolved", "Formation", "Formed", "Genesis", "JoinAccepted", "JoinRefused", "JoinRequest",
-    "KnownPeer", "MemberAddresses", "NotLeader", "Options", "Outcome", "PeerReport", "Side", "State", "StopMark", "Voter", "decode_acceptor",
+    "KnownPeer", "MemberAddresses", "NotLeader", "Options", "Outcome", "PeerReport", "Side", "State", "Voter", "decode_acceptor",
     "decode_dissolved", "decode_genesis", "encode_acceptor", "encode_dissolved", "encode_genesis", "formation_namespace",
     "formation_protocol", "meet",
 ]  # fmt: skip

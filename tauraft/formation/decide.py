@@ -9,7 +9,7 @@ The *genesis* is the record that founds a cluster. These are the rules in order 
 - A node with a membership on disk never founds a cluster. It searches indefinitely for the other members.
 - If a node's cluster was dissolved into another cluster, the node joins only that other cluster, or a successor of it.
 - If a peer is already in a cluster, the node asks to join that cluster. A node with a join token does nothing else.
-- A cluster that the backup storage marks as stopped no longer counts, and neither do the nodes known only through it.
+- Once the backup folder shows that its cluster has ended, only the peers that still answer count.
 - The node waits while it can reach a new node that differs from it in having a ``backup_url``.
 - With ``expect=N``, the node waits for at least N nodes, and then uses Paxos to choose one genesis. All new nodes that
   it can reach must agree, and fewer than N of the nodes that it knows may be missing. If a peer that is not in a cluster
@@ -63,14 +63,6 @@ class BackupVerdict:
 
 
 @dataclass(frozen=True, slots=True)
-class StopMark:
-    """The backup storage's record that the only voter of a cluster has stopped after its final backup."""
-
-    cluster_id: bytes
-    nonce: str  # differs each time that the cluster stops
-
-
-@dataclass(frozen=True, slots=True)
 class DiscovererView:
     name: str
     minimum_s: float
@@ -82,8 +74,7 @@ class PeerView:
 
     ``is_awaited`` means that formation keeps waiting for the peer even after the bootstrap timeout. That happens if the
     first attempt to contact the peer has not finished, or if its process was seen running. ``was_met`` is True if the
-    peer certainly exists, and False if only a discovery plugin has reported it. ``of_cluster`` is the
-    id of the cluster that the peer belongs to, or through whose members this node has heard of it.
+    peer certainly exists, and False if only a discovery plugin has reported it.
     """
 
     peer_id: str
@@ -92,7 +83,6 @@ class PeerView:
     agreed_rounds: int = 0  # consecutive answers in which the peer listed the same undecided peers as this node
     is_awaited: bool = False
     was_met: bool = True
-    of_cluster: bytes | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,19 +235,6 @@ def with_backups(step: WriteGenesis | StartAlone | Propose, verdict: BackupVerdi
     return step
 
 
-def without_stopped_cluster(situation: Situation, mark: StopMark, marked_for_s: float) -> Situation:
-    """Leave out the peers of a cluster that has stopped, so that the node may restore its final backup (SAFETY 56).
-
-    The node first saw ``mark`` ``marked_for_s`` seconds ago. A member that has answered since then may have been started
-    again with its disk, so the mark then counts for nothing.
-    """
-    theirs = [peer for peer in situation.peers if peer.of_cluster == mark.cluster_id]
-    quiet_s = max(marked_for_s, situation.silent_after_s)
-    if situation.dissolved or any(peer.report is not None and peer.since_answer_s < quiet_s for peer in theirs):
-        return situation
-    return replace(situation, peers=tuple(peer for peer in situation.peers if peer.of_cluster != mark.cluster_id))
-
-
 def _differing_in_backups(situation: Situation) -> str:
     """Name the new nodes that have a ``backup_url`` although this node has none, or the other way round."""
     reports = live_undecided(situation)
@@ -330,9 +307,9 @@ def _cluster_to_join(situation: Situation) -> JoinCluster | None:
         )
         if situation.has_backup_url:
             reason = (
-                f"{via} belongs to an existing cluster, but no member answers any more, and the backup storage does not "
-                "show that the cluster has stopped since a member last answered. Start the members again. If all of them "
-                "are gone for good, stop all waiting nodes and start them again, and they restore the newest backup"
+                f"{via} belongs to an existing cluster, but no member answers any more. New nodes restore the newest "
+                "backup once the backup storage shows that this cluster has stopped or fallen silent. If this lasts, check "
+                "that this node can reach the members and the storage, and that the members have the same backup_url"
             )
     elif is_leaderless:
         reason = (

@@ -114,12 +114,6 @@ class _Peer:
     told: object = None  # the content of the last report that this node sent to the peer
     has_refused: bool = False  # the peer rejects this node or is incompatible with it, so it will not answer
     was_met: bool = False  # this node, or a node that it has met, has talked to the peer; discovery alone may be wrong
-    heard_through: bytes | None = None  # the cluster whose members have mentioned the peer
-
-    @property
-    def of_cluster(self) -> bytes | None:
-        """The cluster through which the peer is known. The peer's own report overrides what others say."""
-        return self.heard_through if self.report is None else self.report.cluster_id
 
 
 _FORMATION: Final = "/~formation"  # a namespace cannot contain "~", so this name cannot clash with one
@@ -157,7 +151,8 @@ class Formation:
         admits: Callable[[str], bool] = lambda peer_id: True,
         keep_keys: Callable[[tuple[bytes, ...]], object] = lambda keys: None,
         ask_backups: Callable[[], steps.BackupVerdict] | None = None,
-        stop_mark: Callable[[], steps.StopMark | None] = lambda: None,
+        has_cluster_ended: Callable[[], bool] = lambda: False,
+        is_superseded: Callable[[bytes], bool] = lambda cluster_id: False,
     ) -> None:
         """Prepare formation for one namespace, and start answering formation messages.
 
@@ -170,7 +165,9 @@ class Formation:
           peers, because a peer takes a greeting (``Hello``) as a sign that it can join.
         - ``keep_keys`` is called with the member keys after a join token has admitted this node.
         - ``ask_backups`` is called each time before the node tries to found a cluster, if it has a ``backup_url``.
-        - ``stop_mark`` returns the mark of a stopped cluster, if the backup storage currently shows one.
+        - ``has_cluster_ended`` returns whether the backup folder shows that its cluster has ended. The claim on that
+          folder then ensures a single successor, so the node need not remember whom it has met (SAFETY 86).
+        - ``is_superseded`` returns whether the members of a cluster are to be ignored, because it has a successor.
         """
         self._transport = transport
         self._namespace = namespace
@@ -182,8 +179,7 @@ class Formation:
         self._random = random
         self._age_s = age_s
         self._waiting, self._keep_keys = waiting, keep_keys
-        self._ask_backups, self._stop_mark = ask_backups, stop_mark
-        self._marked_at_s: dict[steps.StopMark, float] = {}  # when this node first saw each mark
+        self._ask_backups, self._has_cluster_ended, self._is_superseded = ask_backups, has_cluster_ended, is_superseded
         self._peers: dict[str, _Peer] = {}
         self._places = Places(namespace, transport.resolve, self._active_age_s)
         self._genesis = store.load_genesis()
@@ -494,7 +490,8 @@ class Formation:
         self._round = max(self._round, 0 if promised is None else promised.round) + 1
         own, expect = self._new_genesis(step.voters), self._options.expect or 0
         proposer = Proposer(Ballot(self._round, self._transport.peer_id), own, quorum=len(step.acceptors))
-        mark = self._stop_mark()
+        # An earlier genesis may be that of the cluster that has ended, whose first voters will never answer.
+        is_successor = self._has_cluster_ended() and len(step.voters) == 1
         prepare = messages.Prepare(proposer.ballot, expect, step.known)
         if not isinstance(self._vote(prepare), messages.Promise):
             return None
@@ -512,9 +509,7 @@ class Formation:
                     answer = await self._call(peer_id, sent)
                 match answer:
                     case messages.Promise(ballot, accepted):
-                        # Choosing a stopped cluster's genesis again would mean waiting forever for its first voters.
-                        is_stopped = accepted and mark and accepted.genesis.cluster_id == mark.cluster_id
-                        proposer.promised(peer_id, ballot, None if is_stopped else accepted)
+                        proposer.promised(peer_id, ballot, None if is_successor else accepted)
                     case messages.Accepted(ballot):
                         proposer.accepted(peer_id, ballot)
                     case messages.BallotRefused(_, Ballot(round, _)):
@@ -582,9 +577,13 @@ class Formation:
             for peer_id, peer in self._peers.items()
             if peer.report is not None
             and peer.report.state is State.MEMBER
+            and not self._is_of_superseded_cluster(peer)
             and (followed is None or peer.report.cluster_id in followed)
             and now_s - peer.answered_at_s <= silent_after_s
         )
+
+    def _is_of_superseded_cluster(self, peer: _Peer) -> bool:
+        return bool(peer.report and peer.report.cluster_id and self._is_superseded(peer.report.cluster_id))
 
     async def _greet_new(self) -> None:
         """Keep sending Hellos to the peers that have never answered, and to the addresses at which nobody answers.
@@ -635,7 +634,7 @@ class Formation:
 
     async def _hello(self, peer_id: str | None, addresses: tuple[str, ...]) -> None:
         saying = self._saying()
-        answer = await self._call(peer_id, messages.Hello(self._report(to=peer_id)), addresses)
+        answer = await self._call(peer_id, messages.Hello(self._report()), addresses)
         if peer_id is None:
             self._places.was_tried(addresses[0])
         else:
@@ -729,7 +728,7 @@ class Formation:
                 self._heard_from(sender, report)
                 if sender in self._peers:
                     self._peers[sender].told = self._saying()
-                answer = self._report(to=sender)
+                answer = self._report()
                 if report.peer_id == sender and self.is_of_another_cluster(report):
                     self.met_another(report)
                     if self._membership is not None:
@@ -791,13 +790,11 @@ class Formation:
         peer.report, peer.answered_at_s, peer.was_met = report, self._active_age_s(), True
         if report.addresses:
             peer.addresses = _bounded(report.addresses)
-        of_clusters = dict(report.of_clusters)
         for known in report.known:
             if known.peer_id != self._transport.peer_id and self._may_know(known.peer_id):
                 other = self._peer(known.peer_id)
                 other.addresses = other.addresses or _bounded(known.addresses)
                 other.was_met = True
-                other.heard_through = report.cluster_id or of_clusters.get(known.peer_id) or other.heard_through
         theirs = {known.peer_id for known in report.known} | {sender}
         ours = {*self._met(), self._transport.peer_id}
         peer.agreed_rounds = peer.agreed_rounds + 1 if theirs == ours else 0
@@ -810,7 +807,7 @@ class Formation:
         """
         return peer_id in self._peers or (self._genesis is None and len(self._peers) < MAX_MET)
 
-    def _report(self, to: str | None = None) -> PeerReport:
+    def _report(self) -> PeerReport:
         genesis, dissolved = self._genesis, self._dissolved
         state, cluster_id = State.UNDECIDED, None
         if genesis is not None:
@@ -820,9 +817,6 @@ class Formation:
         # A member lists only the peers that have answered it. If it passed on hearsay, every new node would inherit all
         # earlier members, and would poll more slowly with each deployment.
         known = {peer_id: peer for peer_id, peer in self._met().items() if genesis is None or peer.report is not None}
-        theirs = self._peers[to].report if to in self._peers else None
-        may_restore = theirs is not None and theirs.state is State.UNDECIDED and theirs.is_pristine is False
-        of_clusters = tuple((peer_id, peer.of_cluster) for peer_id, peer in known.items() if peer.of_cluster)
         return PeerReport(
             self._transport.peer_id,
             self._request.incarnation,
@@ -836,7 +830,6 @@ class Formation:
             tuple(KnownPeer(peer_id, peer.addresses) for peer_id, peer in known.items()),
             is_pristine=False if state is State.UNDECIDED and self._ask_backups is not None else None,
             dissolved=dissolved,
-            of_clusters=of_clusters if may_restore and genesis is None else (),
         )
 
     def _silent_after_s(self) -> float:
@@ -851,7 +844,8 @@ class Formation:
         running: set[str | None] = set()
         if given_s < RUNNING_TIMEOUT_S and self._silent_peers(given_s):
             running = {found.peer_id for one in self._discoverers for found in one.look() if found.is_running}
-        situation = steps.Situation(
+        forgotten = self._silent_peers(given_s) if self._has_cluster_ended() else set()
+        return steps.Situation(
             self._transport.peer_id,
             self._request.incarnation,
             given_s,
@@ -860,15 +854,15 @@ class Formation:
             tuple(
                 steps.PeerView(
                     peer_id,
-                    peer.report,
+                    None if peer_id in forgotten else peer.report,
                     max(given_s - peer.answered_at_s, 0.0),
                     peer.agreed_rounds,
                     is_awaited=not peer.has_refused
                     and (peer_id in running or (peer.report is None and not peer.was_tried)),
-                    was_met=peer.was_met,
-                    of_cluster=peer.of_cluster,
+                    was_met=peer.was_met and peer_id not in forgotten,
                 )
                 for peer_id, peer in sorted(self._peers.items())
+                if not self._is_of_superseded_cluster(peer)
             ),
             tuple(steps.DiscovererView(one.name, one.minimum_s) for one in self._discoverers),
             self._defers_to,
@@ -880,8 +874,3 @@ class Formation:
             self._places.has_names,
             self._ask_backups is not None,
         )
-        if (mark := self._stop_mark()) is None:
-            return situation
-        # An answer that was sent before the stop may still arrive after the mark.
-        marked_at_s = self._marked_at_s.setdefault(mark, given_s) + ANSWER_TIMEOUT_S
-        return steps.without_stopped_cluster(situation, mark, given_s - marked_at_s)

@@ -45,9 +45,7 @@ class PeerReport:
 
     ``dissolved`` lists the clusters that the node was in before, most recent last.
 
-    ``of_clusters`` names the peers in ``known`` that are members of a cluster, or that only a cluster's members have
-    mentioned, each with that cluster's id. It is sent only to new nodes that have a ``backup_url``, because tauraft 0.4.0
-    and earlier cannot decode it.
+    ``of_clusters`` is ignored. It must still be decoded, because tauraft 0.5.0 sends it.
     """
 
     peer_id: str

@@ -8,7 +8,7 @@ from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Batch, BatchError, Item, decode_batch, encode_batch, pack_item, unpack_items
 from tauraft.machine.change_log import ChangeLog, RevisionChanges
 from tauraft.machine.divergence import Jury, Verdict, unpack_parts
-from tauraft.machine.floors import Floor, choose_floor
+from tauraft.machine.floors import BLIND_STEP, Floor, choose_floor
 from tauraft.machine.handler_monitor import Handler, HandlerMonitor, handler_that_raised
 from tauraft.machine.image import SESSIONS, ImageReader, PreparedState, hash_rows, is_digest, read_header
 from tauraft.machine.pending_work import NotYet
@@ -33,7 +33,7 @@ __all__ = [
     "Outcome", "PluginErrors", "PreparedState", "Registry", "ReplicaRow", "RevisionChanges", "RunInWorker", "SESSIONS", "SessionEvent",
     "StoredState", "Trial", "TrialState", "Trials", "Verdict", "decode_batch", "decode_fields", "encode_batch", "encode_fields",
     "has_spare_stack", "judge", "load_plugins", "pack_item", "read_header", "unpack_items", "unpack_parts", "weigh_value",
-    "Floor", "choose_floor",
+    "BLIND_STEP", "Floor", "choose_floor",
     "Handler", "HandlerMonitor", "handler_that_raised", "MemoryRow", "reserve_bytes",
     "ImageReader", "hash_rows", "is_digest", "LenientRegistry", "may_pass_later", "may_replace", "Migration",
     "BETWEEN_PORTIONS_NS", "NotYet", "migrations_from",

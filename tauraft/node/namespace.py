@@ -1,7 +1,8 @@
 """Runs one namespace of a node: it forms or joins the cluster, opens the replica, and serves clients.
 
 If the cluster is dissolved into another one, the namespace starts again with an empty folder and joins that one
-(docs/internals/forming.md).
+(docs/internals/forming.md). A disposable member also starts again, as a new node, when the backup folder shows that its
+cluster has ended (docs/internals/automatic-backups.md).
 
 Several processes may share a data directory, and each has its own ``Namespace`` object:
 
@@ -24,7 +25,9 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from enum import Enum, auto
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
 
@@ -49,6 +52,8 @@ from tauraft.formation import (
 )
 from tauraft.limits import READ_LAG_S
 from tauraft.logs import get_logger
+from tauraft.machine import read_header
+from tauraft.node import directory_swap
 from tauraft.node.assembly import assemble
 from tauraft.node.cluster_detector import ClusterDetector
 from tauraft.node.facts import NodeFacts
@@ -75,9 +80,9 @@ from tauraft.replica import (
 from tauraft.service.command_service import CommandService
 from tauraft.service.connections import not_served
 from tauraft.storage.data_dir import ARCHIVE_FILE, NamespacePaths
-from tauraft.storage.file_system import FileSystem
+from tauraft.storage.file_system import FileSystem, remove_tree
 from tauraft.storage.member_record import MemberRecord, load_member, save_halted, save_member
-from tauraft.storage.snapshot_store import SnapshotStore
+from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotStore
 from tauraft.transport.local_socket import LocalStream
 from tauraft.transport.transport import (
     AnotherRelease,
@@ -86,6 +91,7 @@ from tauraft.transport.transport import (
 from tauraft.types import Member, Sample
 
 if TYPE_CHECKING:
+    from tauraft.node.backups.folder import BackupFolder
     from tauraft.node.backups.restorer import Restorer
     from tauraft.node.backups.storage import BackupStorage
     from tauraft.node.backups.writer import BackupWriter
@@ -95,7 +101,15 @@ State: TypeAlias = Literal["stopped", "starting", "leader", "follower", "candida
 R = TypeVar("R")
 
 FAREWELL_HEARTBEATS = 3
+REJOIN_ELECTIONS = 3  # after this many election timeouts without a leader, a disposable member asks to join again
 _log = get_logger("tauraft.node")
+
+
+class _Next(Enum):
+    """What a member does after it has stopped serving, if its cluster was not dissolved."""
+
+    RECOVER = auto()
+    BECOME_NEW_NODE = auto()
 
 
 class Namespace:
@@ -118,6 +132,7 @@ class Namespace:
         self._formation: Formation | None = None
         self._backup_writer: BackupWriter | None = None  # of the current or last replica
         self.shutdown = ShutdownSequence(self, lambda: self._backup_writer)
+        self._has_taken_part = False
         self._recovery = LiveRecovery(node, options)
         self.has_failed = trio.Event()
         self.has_ended = trio.Event()
@@ -297,7 +312,10 @@ class Namespace:
         records = Records(files, paths)
         before = records.load_dissolved()
         record = load_member(files, paths.path)
-        restorer = self._restorer(paths) if record is None else None
+        restorer, folder = self._restorer(paths) if record is None else None, self._backup_folder
+        # A standby that was being served continues a running member, so an outage of the storage must not stop it.
+        is_running = record is not None and bool(self.seen.peer_id) and not self._has_taken_part
+        self._has_taken_part = True
         formation = Formation(
             transport,
             options.namespace,
@@ -324,7 +342,8 @@ class Namespace:
             admits=lambda peer_id: node.admits(peer_id, options.namespace),
             keep_keys=node.keep_keys,
             ask_backups=None if restorer is None else restorer.verdict,
-            stop_mark=(lambda: None) if restorer is None else restorer.stop_mark,
+            has_cluster_ended=lambda: restorer is not None and restorer.has_cluster_ended(),
+            is_superseded=lambda other: options.disposable and folder is not None and folder.is_superseded(other),
         )
         self._formation = formation
         try:
@@ -362,15 +381,34 @@ class Namespace:
                     transport.peer_id, incarnation, formed.genesis.cluster_id, tuple(formed.genesis.members)
                 )
                 save_member(files, paths.path, record)
-            ended = await self._serve(transport, files, paths, record, formed, formation, discoverers, before)
+                is_running = record.me not in record.founders  # a leader has just admitted this node
+            ended: Dissolved | _Next = _Next.BECOME_NEW_NODE
+            if is_running or await self._may_resume(transport, files, paths, record, formation, discoverers):
+                ended = await self._serve(transport, files, paths, record, formed, formation, discoverers, before)
         finally:
             self._formation = None
             with trio.CancelScope(shield=True):
                 await formation.aclose()
-        if ended is None:
+            if options.disposable and self.shutdown.has_left:
+                self._delete_data(files, paths)
+        if options.disposable and self.shutdown.has_left:
+            self.shutdown.has_left, self._backup_writer = False, None
+            return
+        if ended is _Next.RECOVER:
             await self._recover(files, paths, record)
             return
         self._backup_writer = None
+        if ended is _Next.BECOME_NEW_NODE:
+            _log.warning(
+                "%s: the backup storage shows that the cluster %s has ended or has been replaced, so this node continues "
+                "as a new node; the old data is in %s",
+                options.namespace,
+                record.cluster_id.hex(),
+                directory_swap.set_aside(files, paths.path),
+            )
+            while self.shutdown.is_leaving:  # a process that is about to exit should not begin a restore
+                await trio.sleep(options.timing.election_s)
+            return
         aside = leave_cluster(files, paths, ended)
         _log.warning(
             "%s: this node's cluster %s was dissolved into %s, which the node joins now%s",
@@ -379,6 +417,44 @@ class Namespace:
             ended.into.hex(),
             f"; the old data is in {aside}" if aside else "",
         )
+
+    async def _may_resume(
+        self,
+        transport: Transport,
+        files: FileSystem,
+        paths: NamespacePaths,
+        record: MemberRecord,
+        formation: Formation,
+        discoverers: Sequence[Discoverer],
+    ) -> bool:
+        """Return whether the backup folder, if there is one, lets this member start its cluster (SAFETY 85)."""
+        if self._backup_folder is None:
+            return True
+        from tauraft.node.backups.catalog import Sign
+        from tauraft.node.backups.resuming import finds_leader, may_resume
+
+        revision = 0
+        for manifest in SnapshotStore(paths.snapshots, files=files, secret=self.node.snapshot_secret).list():
+            with suppress(SnapshotCorrupt):
+                revision = max(revision, read_header(manifest.extra).revision)
+        try:
+            return await may_resume(
+                self._backup_folder,
+                Sign(record.cluster_id.hex(), socket.gethostname(), revision, peer_id=record.peer_id),
+                paths.path,
+                self.node.random,
+                self._waits_for,
+                partial(finds_leader, record.cluster_id, formation, discoverers, transport),
+                is_disposable=self.options.disposable,
+            )
+        finally:
+            self._waits_for("")
+
+    def _delete_data(self, files: FileSystem, paths: NamespacePaths) -> None:
+        """Delete the data of a member that has left, so that a restart with this disk is that of a new node."""
+        self.shutdown.forget_replica()
+        with suppress(OSError):  # the member then asks to join again, like one that has crashed
+            remove_tree(files, directory_swap.set_aside(files, paths.path))
 
     async def _recover(self, files: FileSystem, paths: NamespacePaths, old: MemberRecord) -> None:
         self._waits_for("this node is beginning a new cluster from its disk")
@@ -407,23 +483,33 @@ class Namespace:
 
         return FsspecStorage(self.options.backup_url, self.options.namespace)
 
-    def _restorer(self, paths: NamespacePaths) -> Restorer | None:
+    @cached_property
+    def _backup_folder(self) -> BackupFolder | None:
         if self._backup_storage is None:
+            return None
+        from tauraft.node.backups.folder import BackupFolder
+
+        # The user's default key is lost together with the host, so it must not be needed for a restore.
+        has_key = bool(self.options.encryption_key or self.options.join_token)
+        return BackupFolder(self._backup_storage, self.node.random, lambda: self.node.key_names if has_key else ())
+
+    def _restorer(self, paths: NamespacePaths) -> Restorer | None:
+        if self._backup_folder is None:
             return None
         from tauraft.node.backups.restorer import Restorer
 
         node, name, scratch = self.node, self.options.namespace, f"{paths.path}/restoring"
-        return Restorer(self._backup_storage, name, node.registry, node.clock, node.random, node.run_in_thread, scratch)
+        return Restorer(self._backup_folder, name, node.registry, node.clock, node.random, node.run_in_thread, scratch)
 
     def _start_backups(self, nursery: trio.Nursery, replica: Replica, administration: Administration) -> None:
-        if self._backup_storage is None:
+        if self._backup_folder is None:
             return
         from tauraft.node.backups.writer import BackupWriter
 
         self._backup_writer = BackupWriter(
             replica,
             administration.backups,
-            self._backup_storage,
+            self._backup_folder,
             self.node.random,
             interval_s=self.options.backup_interval,
             keep=self.options.backup_keep,
@@ -443,8 +529,8 @@ class Namespace:
         formation: Formation,
         discoverers: Sequence[Discoverer],
         before: Sequence[Dissolved],
-    ) -> Dissolved | None:
-        """Run the replica and serve clients. Return when the cluster is dissolved, or None if it is to be recovered."""
+    ) -> Dissolved | _Next:
+        """Run the replica and serve clients, until the cluster is dissolved, has ended, or is to be recovered."""
         options, node, genesis = self.options, self.node, formed.genesis
         timing = options.timing
         mover = self._snapshot_mover(files, paths)
@@ -532,6 +618,11 @@ class Namespace:
                     nursery.start_soon(self._rejoin_when_used_again, administration, rejoin)
                     nursery.start_soon(detector.run)
                     self._start_backups(nursery, replica, administration)
+                    events = {_Next.RECOVER: self._recovery.is_requested}
+                    if options.disposable and self._backup_writer is not None:
+                        events[_Next.BECOME_NEW_NODE] = self._backup_writer.cluster_ended
+                        nursery.start_soon(self._backup_writer.watch_while_removed)
+                        nursery.start_soon(self._rejoin_when_forgotten, replica, formation, detector, discoverers)
                     if node.mesh is not None and node.taubyte is not None:
                         from tauraft.mesh.taubyte.gateway import Gateway  # needs the extra tauraft[libp2p]
 
@@ -540,13 +631,13 @@ class Namespace:
                     self.replica, self.administration = replica, administration
                     self.service = service
                     self.notify_changed()
-                    ended = await _until_dissolved(replica, detector, self._recovery.is_requested)
+                    ended = await _until_dissolved(replica, detector, events)
                     self.shutdown.forget_replica()
-                    service.was_dissolved(had_data=ended is None or ended.had_data)
+                    service.was_dissolved(had_data=isinstance(ended, _Next) or ended.had_data)
                     assembly.stop_serving()
                     self.service = None
                     self.notify_changed()
-                    if ended is not None and ended.had_data and replica.machine.ending is not None:
+                    if isinstance(ended, Dissolved) and ended.had_data and replica.machine.ending is not None:
                         await administration.backups.write_archive(files, f"{paths.path}/{ARCHIVE_FILE}")
                     nursery.cancel_scope.cancel()
         finally:
@@ -615,7 +706,7 @@ class Namespace:
         """Ask to rejoin the cluster, in case this member was removed while it was down.
 
         A removed member returns as a learner. This method stops asking once the membership is confirmed, so a member
-        that is removed later, while it is running, stays removed.
+        that is removed later, while it is running, stays removed unless it is disposable.
 
         The membership is confirmed if this replica has caught up and is still listed as a member, or if it knows a
         leader and its request is accepted. Merely hearing from a leader is not enough: the leader may be about to
@@ -633,30 +724,52 @@ class Namespace:
                     return
                 await trio.sleep_forever()
             had_leader = replica.raft.leader is not None
-            known = {
-                peer_id: KnownPeer(peer_id, row.addresses)
-                for peer_id, row in sorted(replica.machine.system.replicas.items())
-            }
-            known |= {peer_id: KnownPeer(peer_id, addresses) for peer_id, addresses in detector.unknown_members.items()}
-            for discoverer in discoverers:
-                for found in discoverer.look():
-                    if found.peer_id is not None:
-                        known[found.peer_id] = KnownPeer(found.peer_id, found.addresses)
-            known.pop(replica.peer_id, None)
-            members = await formation.ask_again(list(known.values()))
-            if self.node.copy_check is not None:
-                own = [address for one in members if one.peer_id == replica.peer_id for address in one.addresses]
-                await self.node.copy_check.listed_at(own)
-            replica.introduce(member.peer_id for member in members)
-            if members and had_leader:
+            if await self._ask_to_join(replica, formation, detector, discoverers) and had_leader:
                 return  # the leader has confirmed the membership, although this replica is still behind
             pause_s = min(pause_s * 1.5, 10.0)
 
+    async def _rejoin_when_forgotten(
+        self, replica: Replica, formation: Formation, detector: ClusterDetector, discoverers: Sequence[Discoverer]
+    ) -> None:
+        """Ask to rejoin whenever this member has been without a leader for a while, unless it is closing.
 
-async def _until_dissolved(replica: Replica, detector: ClusterDetector, recovery: trio.Event) -> Dissolved | None:
+        The member keeps its data. It cannot be sure that it was removed, and the cluster may need its vote.
+        """
+        while True:
+            while replica.raft.leader is not None:
+                await replica.leader_lost.wait()
+            await trio.sleep(REJOIN_ELECTIONS * self.options.timing.election_s)
+            if replica.raft.leader is None and not self.shutdown.has_left and not self.shutdown.is_leaving:
+                await self._ask_to_join(replica, formation, detector, discoverers)
+
+    async def _ask_to_join(
+        self, replica: Replica, formation: Formation, detector: ClusterDetector, discoverers: Sequence[Discoverer]
+    ) -> bool:
+        """Ask the known peers once to admit this member, and return whether it was admitted."""
+        known = {
+            peer_id: KnownPeer(peer_id, row.addresses)
+            for peer_id, row in sorted(replica.machine.system.replicas.items())
+        }
+        known |= {peer_id: KnownPeer(peer_id, addresses) for peer_id, addresses in detector.unknown_members.items()}
+        for discoverer in discoverers:
+            for found in discoverer.look():
+                if found.peer_id is not None:
+                    known[found.peer_id] = KnownPeer(found.peer_id, found.addresses)
+        known.pop(replica.peer_id, None)
+        members = await formation.ask_again(list(known.values()))
+        if self.node.copy_check is not None:
+            own = [address for one in members if one.peer_id == replica.peer_id for address in one.addresses]
+            await self.node.copy_check.listed_at(own)
+        replica.introduce(member.peer_id for member in members)
+        return bool(members)
+
+
+async def _until_dissolved(
+    replica: Replica, detector: ClusterDetector, events: dict[_Next, trio.Event]
+) -> Dissolved | _Next:
     """Wait until this cluster is dissolved, as shown by an applied entry or by the report of a former member.
 
-    Return None as soon as ``recovery`` is set.
+    If one of ``events`` is set first, return its key.
     """
     async with trio.open_nursery() as nursery:
 
@@ -664,11 +777,11 @@ async def _until_dissolved(replica: Replica, detector: ClusterDetector, recovery
             await event.wait()
             nursery.cancel_scope.cancel()
 
-        nursery.start_soon(end_with, replica.dissolved)
-        nursery.start_soon(end_with, detector.was_told)
-        nursery.start_soon(end_with, recovery)
-    if recovery.is_set():
-        return None
+        for event in (replica.dissolved, detector.was_told, *events.values()):
+            nursery.start_soon(end_with, event)
+    for step, event in events.items():
+        if event.is_set():
+            return step
     ending = replica.machine.ending
     if ending is None:
         told = detector.told

@@ -63,7 +63,7 @@ class ShutdownSequence:
             set()
         )  # the tasks of the cluster objects that have called ``leave``
         self.failure: Shutdown | None = None  # set if a final backup was needed, and was not written
-        self._has_left = False
+        self.has_left = False
         self._replay_check: ReplayCheck | None = None  # None if the node stores its data in memory
         self._last_replica: tuple[Replica, PluginReset] | None = None
 
@@ -112,6 +112,11 @@ class ShutdownSequence:
 
     # The events that the steps depend on.
 
+    @property
+    def is_leaving(self) -> bool:
+        """Whether a cluster object of this process has called ``leave``, and has not closed yet."""
+        return bool(self._leaving_users)
+
     def note_replica(self, replica: Replica, check: ReplayCheck, reset: PluginReset) -> None:
         """Record that a replica has started from a real disk."""
         self._replay_check, self._last_replica = check, (replica, reset)
@@ -128,7 +133,7 @@ class ShutdownSequence:
         """Wait until a cluster object in any process uses this member. An earlier departure then no longer counts."""
         while self._release_share_if_unused():
             await trio.sleep(self._namespace.options.timing.election_s)
-        self._has_left = False
+        self.has_left = False
 
     def _release_share_if_unused(self) -> bool:
         """Release this process's share of the namespace if all of its cluster objects are closing.
@@ -142,7 +147,7 @@ class ShutdownSequence:
         replica = self._namespace.replica
         # The request also succeeds for the last member, which stays, and for a member that finds itself removed. Unless
         # a leader has confirmed that removal, it may not have applied all that this member has acknowledged (SAFETY 56).
-        self._has_left = (
+        self.has_left = (
             replica is not None
             and replica.raft.membership.voters != {replica.me}
             and replica.applied_index <= replica.handed_over_at
@@ -173,7 +178,7 @@ class ShutdownSequence:
         decision = decide_final_backup(
             on_close=self._namespace.options.on_close,
             is_last_process=is_last,
-            has_left=self._has_left,
+            has_left=self.has_left,
             has_differed=self._has_differed,
         )
         problem = ""

@@ -36,6 +36,7 @@ from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.logs import get_logger
 from tauraft.machine import Machine, MemoryRow, Registry, levels
 from tauraft.node.assembly import Assembly, assemble
+from tauraft.node.backups.folder import BackupFolder
 from tauraft.node.backups.storage import BackupStorage
 from tauraft.node.backups.writer import BackupWriter
 from tauraft.plugin_finder import find_plugins
@@ -327,11 +328,12 @@ class SimulatedNode:
                     self.assemblies, main = assemblies, assemblies[world.namespace]
                     self.replica, self.administration, self.service = main.replica, main.administration, main.service
                     if world.backup_storage is not None:
+                        random = Random(world.random.getrandbits(64))
                         self._backup_writer = BackupWriter(
                             main.replica,
                             main.administration.backups,
-                            world.backup_storage,
-                            Random(world.random.getrandbits(64)),
+                            BackupFolder(world.backup_storage, random),
+                            random,
                             interval_s=world.backup_interval_s,
                             keep=world.backup_keep,
                         )

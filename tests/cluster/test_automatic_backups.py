@@ -168,13 +168,34 @@ def test_a_founder_that_loses_the_claim_joins_the_winner(
     nodes: Nodes, url: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     winner = nodes.make("winner", backup_url=url, force_bootstrap=True)
-    write_sign = restorer.Restorer._write_sign
+    claim = restorer.Restorer._claim
 
-    async def claim_just_before_the_winner(self: restorer.Restorer, cluster_id: str, host: str) -> None:
-        monkeypatch.setattr(restorer.Restorer, "_write_sign", write_sign)
+    async def claim_just_after_the_winner(*arguments: Any) -> bool:
+        monkeypatch.setattr(restorer.Restorer, "_claim", claim)
         await trio.to_thread.run_sync(lambda: winner.start(timeout=25))
-        # The loser's own claim is left out, as if the winner had overwritten it.
+        return await claim(*arguments)
 
-    monkeypatch.setattr(restorer.Restorer, "_write_sign", claim_just_before_the_winner)
+    monkeypatch.setattr(restorer.Restorer, "_claim", claim_just_after_the_winner)
     loser = nodes.make("loser", backup_url=url, expect=1).start(timeout=25)
     assert loser.status().cluster_id == winner.status().cluster_id
+
+
+def test_a_superseded_member_with_a_lasting_disk_starts_only_after_a_recovery(nodes: Nodes, url: Path) -> None:
+    leave_a_backup(nodes, url)
+    with nodes.make("new", backup_url=url) as cluster:
+        cluster.kv.put("key", b"new")
+    with pytest.raises(DataDirectoryError, match="has replaced it"):
+        nodes.make("old", backup_url=url).start(timeout=25)
+    result = CliRunner().invoke(root, ["-n", NAMESPACE, "--data-dir", str(nodes.directory / "old"), "recover", "--yes"])
+    assert result.exit_code == 0, result.output
+    nodes.make("old", backup_url=url).start(timeout=25).close()
+    assert value(nodes.make("third", backup_url=url).start(timeout=25)) == b"old"
+
+
+def test_a_standby_of_a_disposable_member_takes_over_during_an_outage(nodes: Nodes, url: Path) -> None:
+    holder, standby = (nodes.make("a", backup_url=url, disposable=True, expect=1).start(timeout=25) for _ in range(2))
+    standby.kv.put("key", b"kept")
+    away = url.rename(url.with_name("away"))
+    holder.close()
+    assert value(standby) == b"kept"
+    away.rename(url)

@@ -15,7 +15,7 @@ from tauraft.discovery.discovery import Found
 from tauraft.discovery.static import StaticDiscoverer
 from tauraft.errors import WrongKey
 from tauraft.formation import messages
-from tauraft.formation.decide import BackupVerdict, Options, StopMark
+from tauraft.formation.decide import BackupVerdict, Options
 from tauraft.formation.driver import Formation, Formed, formation_protocol
 from tauraft.formation.genesis import AcceptedGenesis, AcceptorRecord, Ballot, Genesis, Voter
 from tauraft.limits import MAX_MET
@@ -58,7 +58,7 @@ class World:
         has_other_key: bool = False,
         listen: str | None = None,
         ask_backups: Callable[[], BackupVerdict] | None = None,
-        stop_mark: Callable[[], StopMark | None] = lambda: None,
+        has_cluster_ended: Callable[[], bool] = lambda: False,
     ) -> None:
         """Run one node until it is cancelled. Each of ``seeds`` is a peer's name, or an address without a peer id."""
         await anyio.sleep(after_s)
@@ -83,7 +83,7 @@ class World:
                 age_s=lambda: trio.current_time() - started,
                 waiting=partial(self.reasons.__setitem__, name),
                 ask_backups=ask_backups,
-                stop_mark=stop_mark,
+                has_cluster_ended=has_cluster_ended,
             )
             formed = await formation.form()
             self.formed[name], self.formations[name] = formed, formation
@@ -576,22 +576,21 @@ async def test_a_new_node_does_not_inherit_the_names_of_all_earlier_members() ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("marked", "marked_at_s", "restores"),
-    [("old", 20, True), ("old", 0, False), ("other", 20, False), ("old", 1000, False)],
-    ids=["stopped", "restarted", "another", "silent"],
+    ("ended_at_s", "restores"), [(20, True), (0, True), (1000, False)], ids=["ended", "members-answer", "running"]
 )
-def test_new_nodes_that_met_a_cluster_replace_it_only_if_it_is_marked_as_stopped(
-    marked: str, marked_at_s: float, restores: bool
+def test_new_nodes_that_met_a_cluster_replace_it_only_if_the_folder_shows_its_end(
+    ended_at_s: float, restores: bool
 ) -> None:
     """Only x meets the members, which disappear after 20 s. y and z hear of them from x."""
     world, old, new, options = World(replica=Leaderless), list("abc"), list("xyz"), Options(expect=3)
 
-    def stop_mark() -> StopMark | None:
-        cluster_id = world.formed["a"].genesis.cluster_id if marked == "old" else bytes(16)
-        return StopMark(cluster_id, "nonce") if trio.current_time() >= marked_at_s else None
+    def has_cluster_ended() -> bool:
+        return trio.current_time() >= ended_at_s
 
     async def story() -> None:
-        node = partial(world.node, options=options, ask_backups=BackupVerdict, stop_mark=stop_mark, after_s=10)
+        node = partial(
+            world.node, options=options, ask_backups=BackupVerdict, has_cluster_ended=has_cluster_ended, after_s=10
+        )
         world.network.partition(old, new[1:])
         async with anyio.create_task_group() as tasks:
             for name in old:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
@@ -24,9 +25,11 @@ from tauraft.limits import FINAL_BACKUP_S, SECOND_NS
 from tauraft.machine import Machine, load_plugins
 from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import SIGN_FILE, Sign, StoredBackup
+from tauraft.node.backups.claims import Claim, FolderView, Standing, bids
 from tauraft.node.backups.comparison import Comparison, compare_with_backups
+from tauraft.node.backups.folder import SILENCE_S, BackupFolder, Outbid
 from tauraft.node.backups.restorer import Restorer
-from tauraft.node.backups.writer import SILENCE_S
+from tauraft.node.backups.storage import StorageProblem
 from tauraft.replica import run_at_once
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import SimulatedNode, World
@@ -52,6 +55,10 @@ async def start_with_backups(world: World) -> MemoryBackupStorage:
 
 def stored(storage: MemoryBackupStorage) -> list[StoredBackup]:
     return catalog.complete_backups(storage.sizes)
+
+
+def first_claim(world: World) -> str:
+    return Claim(1, world.clusters[world.namespace][0].hex()).name
 
 
 def warnings(node: SimulatedNode) -> str:
@@ -89,12 +96,13 @@ async def restored_value(world: World, key: str = "key") -> bytes | None:
 
 @asynccontextmanager
 async def new_node(
-    world: World, scratch: Path, plugins: tuple[object, ...] | None = None
+    world: World, scratch: Path, plugins: tuple[object, ...] | None = None, key_names: tuple[str, ...] = ()
 ) -> AsyncIterator[Callable[[float], Awaitable[BackupVerdict]]]:
     """Run a restorer. The result asks it for up to some seconds, and returns the first verdict without an obstacle."""
     assert world.backup_storage is not None
     clock, registry = world.nodes[0].clock, world.registry(plugins)
-    restorer = Restorer(world.backup_storage, world.namespace, registry, clock, Random(0), run_at_once, f"{scratch}/x")
+    folder = BackupFolder(world.backup_storage, Random(0), lambda: key_names)
+    restorer = Restorer(folder, world.namespace, registry, clock, Random(0), run_at_once, f"{scratch}/x")
 
     async def ask(seconds: float) -> BackupVerdict:
         until_s = trio.current_time() + seconds
@@ -161,7 +169,7 @@ async def test_a_cluster_without_data_writes_no_backup_beside_another_one(world:
     world.start_all()
     await trio.sleep(2 * INTERVAL_S)
     await world.nodes[0].stop_gracefully()
-    assert set(storage.files) == {theirs.name, SIGN_FILE}
+    assert set(storage.files) == {theirs.name, SIGN_FILE, first_claim(world)}
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
@@ -183,7 +191,7 @@ async def test_only_the_newest_backups_are_kept_and_other_files_stay(world: Worl
     storage = await start_with_backups(world)
     storage.files["mine.tar"] = b"an operator's file"
     written = [await back_up(world, storage, b"%d" % number) for number in range(4)]
-    assert set(storage.files) == {"mine.tar", SIGN_FILE, written[2].name, written[3].name}
+    assert set(storage.files) == {"mine.tar", SIGN_FILE, first_claim(world), written[2].name, written[3].name}
 
 
 @pytest.mark.parametrize("fault", ["outage", "full"])
@@ -312,7 +320,9 @@ async def test_a_leaderless_member_keeps_the_mark_of_a_stop_unless_it_has_newer_
     revision = left_over.replica.machine.revision - 1 if is_outdated else leader.replica.machine.revision
     await leader.kill()
     await other.kill()
-    storage.files[SIGN_FILE] = Sign(left_over.replica.cluster_id.hex(), "", revision, True).encode()
+    storage.files[SIGN_FILE] = Sign(
+        left_over.replica.cluster_id.hex(), "", revision, True, peer_id=leader.peer_id
+    ).encode()
     await trio.sleep(SILENCE_S)
     assert Sign.decode(storage.files[SIGN_FILE]).is_stopped != is_outdated
 
@@ -329,6 +339,7 @@ async def test_one_of_several_voters_does_not_mark_the_cluster_as_stopped(world:
 async def test_a_failed_final_backup_ends_in_time_and_does_not_mark_the_cluster_as_stopped(world: World) -> None:
     storage = await start_with_backups(world)
     await put(world, b"1")
+    await world.wait_until(lambda: SIGN_FILE in storage.files)
     storage.capacity_bytes = 1_000
     with trio.fail_after(FINAL_BACKUP_S + 0.1):
         await world.nodes[0].stop_gracefully()
@@ -447,7 +458,8 @@ async def test_only_one_of_two_nodes_that_begin_on_an_empty_folder_at_once_conti
 
     async def found(number: int) -> None:
         await trio.sleep(number * later_s)
-        restorer = Restorer(storage, "", world.registry(None), node.clock, Random(number), run_at_once, "")
+        folder = BackupFolder(storage, Random(number))
+        restorer = Restorer(folder, "", world.registry(None), node.clock, Random(number), run_at_once, "")
         me, unused = Member(str(number), b""), cast(Any, None)
         if await restorer.restore(me, bytes([number]), "host", unused, unused, lambda why: None, session_ttl_s=1):
             continued.append(number)
@@ -515,3 +527,142 @@ async def test_a_follower_warns_if_the_leader_lacks_the_option(world: World) -> 
     world.backup_storage, world.backup_interval_s = MemoryBackupStorage(), INTERVAL_S
     follower.start()
     await world.wait_until(lambda: follower.is_up and "the leader does not write" in warnings(follower), 60)
+
+
+def old_sign(cluster_id: str, revision: int, *, is_stopped: bool = False) -> bytes:
+    """Return a sign of life as tauraft 0.5.0 writes it."""
+    fields = {"cluster_id": cluster_id, "host": "old", "revision": revision, "is_stopped": is_stopped, "nonce": "1"}
+    return json.dumps(fields).encode()
+
+
+async def stopped_cluster(world: World) -> MemoryBackupStorage:
+    storage = await start_with_backups(world)
+    await back_up(world, storage, b"1")
+    await world.nodes[0].stop_gracefully()
+    return storage
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_folder_without_claims_is_restored_at_once(world: World) -> None:
+    storage = await stopped_cluster(world)
+    del storage.files[first_claim(world)]
+    storage.files[SIGN_FILE] = old_sign(stored(storage)[0].cluster_id, 9, is_stopped=True)
+    with trio.fail_after(10):
+        assert await restored_value(world) == b"1"
+
+
+@pytest.mark.parametrize(("request_s", "later_s"), [(0.01, 0.5), (0.5, 3)])
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_restore_gives_way_to_a_node_that_signs_without_a_bid(
+    world: World, request_s: float, later_s: float
+) -> None:
+    storage = await stopped_cluster(world)
+    storage.delay_s, mark = lambda: request_s, storage.files[SIGN_FILE]
+
+    async def sign_late() -> None:
+        await world.wait_until(lambda: storage.files[SIGN_FILE] != mark)
+        await trio.sleep(later_s)
+        storage.files[SIGN_FILE] = old_sign(OTHER, 9)
+
+    await replace_cluster(world)
+    world.nursery.start_soon(sign_late)
+    assert not await restore_on(world.nodes[0])
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_restore_gives_way_to_a_member_that_has_signed_just_before_its_turn(world: World) -> None:
+    storage = await stopped_cluster(world)
+    storage.delay_s = lambda: 0.5
+
+    async def resume() -> None:
+        await world.wait_until(lambda: bool(bids(storage.sizes)))
+        storage.files[SIGN_FILE] = Sign(stored(storage)[0].cluster_id).encode()
+
+    await replace_cluster(world)
+    world.nursery.start_soon(resume)
+    assert not await restore_on(world.nodes[0])
+
+
+@pytest.mark.parametrize("fault", ["refused", "dropped"])
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_node_does_not_restore_until_it_has_read_its_claim_back(world: World, fault: str) -> None:
+    storage = await stopped_cluster(world)
+    write = storage.write
+    if fault == "refused":
+        storage.capacity_bytes = 0
+    else:
+        storage.write = lambda name, pieces: write(name.replace("claim", "lost"), pieces)  # type: ignore[method-assign]
+    await replace_cluster(world)
+    with trio.move_on_after(SILENCE_S) as waiting:
+        await restore_on(world.nodes[0])
+    assert waiting.cancelled_caught
+    storage.capacity_bytes, storage.write = math.inf, write  # type: ignore[method-assign]
+    assert await restore_on(world.nodes[0])
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_another_clusters_bid_holds_a_member_up_until_it_is_abandoned(world: World) -> None:
+    storage = MemoryBackupStorage()
+    storage.files[f"bid-{OTHER}-{'0' * 16}"] = b"x"
+    folder = BackupFolder(storage, Random(0))
+    for _ in range(2):
+        with pytest.raises(Outbid):
+            await folder.enter(Sign("aa"))
+        await trio.sleep(SILENCE_S - 5)
+    assert await folder.enter(Sign("aa")) is Standing.CURRENT
+    await folder.tidy()
+    assert not bids(storage.sizes)
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_bid_is_withdrawn_without_the_permission_to_delete(world: World) -> None:
+    async def refuse(name: str) -> None:
+        raise StorageProblem("access denied")
+
+    storage = MemoryBackupStorage()
+    storage.delete = refuse  # type: ignore[method-assign]
+    assert await BackupFolder(storage, Random(0)).enter(Sign("aa")) is Standing.CURRENT
+    assert not bids(storage.sizes)
+
+
+@pytest.mark.parametrize("evidence", ["sign", "old-sign", "copy"])
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_no_empty_cluster_begins_in_a_folder_that_shows_data(world: World, tmp_path: Path, evidence: str) -> None:
+    storage = await stopped_cluster(world)
+    storage.files = {
+        "sign": {SIGN_FILE: storage.files[SIGN_FILE]},
+        "old-sign": {SIGN_FILE: old_sign(OTHER, 9)},
+        "copy": {"monday.tar": storage.files[stored(storage)[0].name]},
+    }[evidence]
+    async with new_node(world, tmp_path) as ask:
+        assert "to begin with an empty cluster" in (await ask(2 * SILENCE_S)).obstacle
+        storage.files.clear()
+        assert await ask(2) == BackupVerdict()
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_restore_needs_one_of_the_clusters_keys_unless_the_sign_is_deleted(
+    world: World, tmp_path: Path
+) -> None:
+    storage = await stopped_cluster(world)
+    storage.files[SIGN_FILE] = replace(Sign.decode(storage.files[SIGN_FILE]), key_names=("old",)).encode()
+    async with new_node(world, tmp_path, key_names=("new", "old")) as ask:
+        assert (await ask(2)).must_restore
+    async with new_node(world, tmp_path, key_names=("new",)) as ask:
+        assert "with the key old" in (await ask(2 * SILENCE_S)).obstacle
+        del storage.files[SIGN_FILE]
+        assert (await ask(2 * SILENCE_S)).must_restore
+
+
+@pytest.mark.parametrize("has_data", [False, True])
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_cluster_takes_over_a_foreign_folder_only_if_that_has_had_no_data(world: World, has_data: bool) -> None:
+    storage = world.backup_storage = MemoryBackupStorage()
+    world.backup_interval_s = INTERVAL_S
+    storage.files = {Claim(1, OTHER).name: b"x", SIGN_FILE: Sign(OTHER, has_data=has_data).encode()}
+    world.start_all()
+    own = await back_up(world, storage, b"1")
+    await trio.sleep(SILENCE_S)
+    view = FolderView(storage.files[SIGN_FILE], storage.sizes)
+    assert view.current == view.sign.cluster_id == (OTHER if has_data else own.cluster_id)
+    assert ("would not restore" in warnings(world.nodes[0])) == has_data

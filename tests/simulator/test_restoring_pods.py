@@ -1,4 +1,4 @@
-"""Whole nodes that find, replace and outlive a cluster with automatic backups. Covers: SAFETY 56."""
+"""Whole nodes that find, replace and outlive a cluster with automatic backups. Covers: SAFETY 56, 85, 86."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from tauraft.core import MembershipChange, Step, StepKind
 from tauraft.limits import STANDBYS_TIMEOUT_S
 from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import SIGN_FILE, Sign
-from tauraft.node.backups.writer import SIGN_EVERY_S, SILENCE_S
+from tauraft.node.backups.claims import Claim
+from tauraft.node.backups.folder import SILENCE_S
+from tauraft.node.backups.writer import SIGN_EVERY_S
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
 from tauraft_primitives.kv.messages import Get, Put
@@ -32,15 +34,37 @@ class Deployment:
     def sign(self) -> Sign:
         return Sign.decode(self.storage.files.get(SIGN_FILE))
 
-    def start(self, count: int, *, expect: int) -> list[Pod]:
+    def start(self, count: int, *, expect: int, is_disposable: bool = True) -> list[Pod]:
         """Start ``count`` more pods, and list all pods that have not exited in DNS."""
-        new = [Pod(self.world, len(self.pods) + number, expect) for number in range(count)]
+        new = [Pod(self.world, len(self.pods) + number, expect, is_disposable=is_disposable) for number in range(count)]
         self.pods += new
         for pod in new:
             pod.start()
         running = [pod for pod in self.pods if pod.is_running or pod in new]
         self.world.network.names[normal(SERVICE)] = tuple(f"/memory/{pod.peer_id}" for pod in running)
         return new
+
+    async def begin(self, count: int, *, is_disposable: bool = True) -> list[Pod]:
+        """Start a cluster, and wait until its first write is backed up."""
+        self.world.backup_interval_s = 2
+        pods = self.start(count, expect=count, is_disposable=is_disposable)
+        await self.until_ready(pods)
+        await self.put(pods[0], b"old")
+        await trio.sleep(3)
+        return pods
+
+    def restart(self, pods: list[Pod]) -> None:
+        """Start ``pods`` again with their disks."""
+        for pod in pods:
+            pod.start()
+        self.start(0, expect=1)
+
+    async def until_united(self, pods: list[Pod]) -> None:
+        """Wait until ``pods`` are ready, and check that they never run the replicas of two clusters meanwhile."""
+        with trio.fail_after(3 * SILENCE_S):
+            while len(clusters_of(pods)) <= 1 and not all(pod.is_ready for pod in pods):
+                await trio.sleep(0.01)
+        assert len(clusters_of(pods)) == 1
 
     async def until_ready(self, pods: list[Pod]) -> None:
         with trio.move_on_after(2 * SILENCE_S):
@@ -54,6 +78,10 @@ class Deployment:
     async def get(self, pod: Pod) -> bytes:
         async with self.world.client(host=pod) as client:
             return bytes((await client.query(Get("key"))).value)
+
+
+def clusters_of(pods: list[Pod]) -> set[bytes]:
+    return {pod.replica.cluster_id for pod in pods if pod.replica is not None}
 
 
 @pytest.fixture(autouse=True)
@@ -126,7 +154,7 @@ async def test_a_node_that_voted_for_a_cluster_restores_it_after_it_has_stopped(
 async def test_a_new_node_does_not_restore_while_a_survivor_of_a_stopped_cluster_is_recovered(world: World) -> None:
     deployment = Deployment(world)
     world.max_voters = 1
-    voter, survivor = deployment.start(2, expect=2)
+    voter, survivor = deployment.start(2, expect=2, is_disposable=False)
     await deployment.until_ready([voter, survivor])
     await deployment.put(voter, b"kept")
     assert voter.namespace is not None and survivor.namespace is not None
@@ -180,7 +208,7 @@ async def test_a_removed_member_writes_a_final_backup_unless_a_leader_has_confir
 @pytest.mark.simulation(seed=1, replicas=1)
 async def test_a_removed_member_writes_no_backup_into_the_storage_of_a_later_cluster(world: World) -> None:
     deployment = Deployment(world)
-    pods = deployment.start(2, expect=2)
+    pods = deployment.start(2, expect=2, is_disposable=False)
     await deployment.until_ready(pods)
     await trio.sleep(5)
     overlooked, leader = sorted(pods, key=lambda pod: pod.replica.is_leader)
@@ -198,3 +226,135 @@ async def test_a_removed_member_writes_no_backup_into_the_storage_of_a_later_clu
     before = dict(deployment.storage.files)
     assert await overlooked.terminate() == ""
     assert deployment.storage.files == before
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_members_that_return_with_their_disks_join_the_successor(world: World, count: int) -> None:
+    deployment = Deployment(world)
+    old = await deployment.begin(count)
+    for pod in old:
+        await (pod.terminate() if count == 1 else pod.kill())
+    new = deployment.start(count, expect=count)
+    await deployment.until_ready(new)
+    await deployment.put(new[0], b"new")
+    deployment.restart(old)
+    await deployment.until_united(old + new)
+    assert await deployment.get(old[0]) == b"new" and old[0].disk.exists("/node.old-1/member")
+
+
+@pytest.mark.parametrize("requests", range(0, 18, 2))
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_restart_at_any_step_of_a_restore_leaves_one_cluster(world: World, requests: int) -> None:
+    deployment = Deployment(world)
+    [old] = await deployment.begin(1)
+    await old.terminate()
+    delays: list[float] = []
+    deployment.storage.delay_s = lambda: delays.append(world.random.uniform(0.05, 0.3)) or delays[-1]
+    [new] = deployment.start(1, expect=1)
+    await world.wait_until(lambda: len(delays) > requests + 4)
+    deployment.restart([old])
+    await deployment.until_united([old, new])
+    assert await deployment.get(new) == b"old"
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_paused_member_joins_its_successor_without_overwriting_the_sign(world: World) -> None:
+    deployment = Deployment(world)
+    [old] = await deployment.begin(1)
+    old.pause()
+    [new] = deployment.start(1, expect=1)
+    await deployment.until_ready([new])
+    old.resume()
+    await trio.sleep(0.5)
+    assert deployment.sign.peer_id == new.peer_id
+    await deployment.until_united([old, new])
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_disposable_member_does_not_join_a_superseded_cluster_again(world: World) -> None:
+    deployment = Deployment(world)
+    await deployment.begin(1, is_disposable=False)
+    [pod] = deployment.start(1, expect=1)
+    await deployment.until_ready([pod])
+    deployment.storage.files[Claim(2, "f" * 32).name] = b"x"
+    await trio.sleep(SILENCE_S - 5)
+    assert pod.replica is None and not pod.disk.exists("/node.old-2")
+
+
+@pytest.mark.parametrize(
+    ("count", "is_disposable", "starts"),
+    [(1, True, False), (1, False, True), (3, True, True)],
+    ids=["alone", "lasting", "cluster-runs"],
+)
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_an_outage_only_keeps_disposable_members_from_starting_a_stopped_cluster(
+    world: World, count: int, is_disposable: bool, starts: bool
+) -> None:
+    deployment = Deployment(world)
+    pods = await deployment.begin(count, is_disposable=is_disposable)
+    before, deployment.storage.is_down = clusters_of(pods), True
+    await pods[0].kill()
+    deployment.restart(pods[:1])
+    await trio.sleep(20)
+    assert pods[0].is_ready == starts
+    deployment.storage.is_down = False
+    await deployment.until_ready(pods)
+    assert clusters_of(pods) == before
+
+
+@pytest.mark.parametrize("has_left", [True, False])
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_former_member_that_returns_with_its_disk_helps_to_restore(world: World, has_left: bool) -> None:
+    """If it has left, the others crash. If it has crashed, the others stop gracefully."""
+    deployment = Deployment(world)
+    former, *others = await deployment.begin(3)
+    await (former.terminate() if has_left else former.kill())
+    assert former.disk.exists("/node") != has_left
+    await deployment.put(others[0], b"late")
+    await trio.sleep(5)
+    for pod in others:
+        await (pod.kill() if has_left else pod.terminate())
+    deployment.restart([former])
+    await deployment.until_ready([former, *deployment.start(2, expect=3)])
+    assert await deployment.get(former) == b"late"
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_new_nodes_that_met_a_survivor_restore_once_it_is_gone(world: World) -> None:
+    deployment = Deployment(world)
+    survivor, *lost = await deployment.begin(3)
+    for pod in lost:
+        await pod.kill()
+    new = deployment.start(2, expect=3)
+    await trio.sleep(5)
+    await survivor.terminate()
+    await deployment.until_ready(new + deployment.start(1, expect=3))
+    assert await deployment.get(new[0]) == b"old"
+
+
+@pytest.mark.parametrize("is_cluster_lost", [False, True])
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_removed_disposable_member_serves_again_without_a_restart(world: World, is_cluster_lost: bool) -> None:
+    deployment = Deployment(world)
+    [leader] = await deployment.begin(1)
+    [removed] = deployment.start(1, expect=1)
+    await deployment.until_ready([removed])
+    await trio.sleep(5)
+    leader.replica.raft.change_membership(MembershipChange((Step(StepKind.REMOVE, removed.replica.me),)))
+    leader.replica.wake()
+    await world.wait_until(lambda: removed.replica.is_removed)
+    if is_cluster_lost:
+        await leader.kill()
+        await trio.sleep(SILENCE_S)
+    await deployment.until_ready([removed])
+    assert await deployment.get(removed) == b"old"
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_superseded_member_reports_that_it_has_no_final_backup(world: World) -> None:
+    deployment = Deployment(world)
+    [pod] = await deployment.begin(1, is_disposable=False)
+    deployment.storage.files[Claim(2, "f" * 32).name] = b"x"
+    await pod.terminate()
+    assert "has replaced this one" in str(pod.namespace.shutdown.failure) and not deployment.sign.is_stopped

@@ -1,5 +1,6 @@
 """Automatic backups, and restoring from them (docs/internals/automatic-backups.md).
 
-``catalog`` names the files and decides which to keep, and ``storage`` reads and writes them. ``writer`` runs on each
-member, and ``restorer`` on each node that is not a member yet.
+``catalog`` names the files and decides which to keep, and ``storage`` reads and writes them. ``claims`` decides
+which cluster is the current one, and ``folder`` makes the requests for that. ``writer`` runs on each member, ``resuming``
+before a member starts, and ``restorer`` on each node that is not a member yet.
 """

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from hashlib import blake2b
 from typing import Final, TypeAlias
 
-from tauraft.machine import Machine
+from tauraft.machine import BLIND_STEP, Machine
 from tauraft.names import SYSTEM
 from tauraft.records import dataclass
 
@@ -52,13 +52,20 @@ class StoredBackup:
 
 @dataclass(frozen=True, slots=True)
 class Sign:
-    """A cluster's sign of life. ``nonce`` makes each one differ from all earlier ones."""
+    """A cluster's sign of life. ``nonce`` makes each one differ from all earlier ones.
+
+    tauraft 0.5.0 ignores the fields after ``nonce``, and does not write them.
+    """
 
     cluster_id: str = ""
     host: str = "an unknown host"
     revision: int = 0
     is_stopped: bool = False
     nonce: str = ""
+    peer_id: str = ""
+    generation: int = 0  # 0 until the folder names the cluster
+    has_data: bool = False  # whether any cluster in this folder has had data
+    key_names: tuple[str, ...] = ()
 
     def encode(self) -> bytes:
         return json.dumps({name: getattr(self, name) for name in _SIGN_FIELDS}).encode() + b"\n"
@@ -68,13 +75,26 @@ class Sign:
         """Decode a sign of life. One that is missing, damaged or half written belongs to an unknown cluster."""
         try:
             found = json.loads(data or b"")
-            values = [found[name] for name in _SIGN_FIELDS]
+            revision = found["revision"]
+            defaults = {"peer_id": "", "generation": generation_at(revision), "has_data": revision > 0, "key_names": []}
+            values = {name: (defaults | found)[name] for name in _SIGN_FIELDS}
         except (ValueError, TypeError, KeyError, RecursionError):
             return cls()
-        return cls(*values) if list(map(type, values)) == list(_SIGN_FIELDS.values()) else cls()
+        if {name: type(value) for name, value in values.items()} != _SIGN_FIELDS:
+            return cls()
+        values["key_names"] = tuple(map(str, values["key_names"]))
+        return cls(**values)
 
 
-_SIGN_FIELDS: Final = {"cluster_id": str, "host": str, "revision": int, "is_stopped": bool, "nonce": str}
+_SIGN_FIELDS: Final = {
+    "cluster_id": str, "host": str, "revision": int, "is_stopped": bool, "nonce": str,
+    "peer_id": str, "generation": int, "has_data": bool, "key_names": list,
+}  # fmt: skip
+
+
+def generation_at(revision: int) -> int:
+    """Return the generation that a revision proves. Only a restore, a recovery or a healing leads to such high ones."""
+    return revision if revision >= BLIND_STEP else 0
 
 
 def all_backups(listing: Listing) -> list[StoredBackup]:

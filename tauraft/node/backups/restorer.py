@@ -2,7 +2,7 @@
 
 ``watch`` polls the storage while the node is not a member. Formation asks ``verdict`` before it founds a cluster. If
 this node then becomes the only first voter, ``restore`` writes its state. docs/internals/automatic-backups.md has the
-rules, and SAFETY 56 their limits.
+rules, and SAFETY 56, 86 and 87 their limits.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
-from functools import partial
 from hashlib import blake2b
 from random import Random
 from typing import Final
@@ -22,15 +21,17 @@ import trio
 
 from tauraft.core import Member
 from tauraft.errors import TauraftError
-from tauraft.formation import BackupVerdict, StopMark
+from tauraft.formation import BackupVerdict
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine import Machine, Registry, RunInWorker, choose_floor
 from tauraft.node import new_cluster
 from tauraft.node.backups import catalog
-from tauraft.node.backups.catalog import Listing, Sign, StoredBackup
-from tauraft.node.backups.storage import BackupStorage, StorageProblem, read_sign
-from tauraft.node.backups.writer import SIGN_EVERY_S, SILENCE_S
+from tauraft.node.backups.catalog import Sign, StoredBackup
+from tauraft.node.backups.claims import FolderView
+from tauraft.node.backups.folder import POLL_S, SILENCE_S, BackupFolder, Silence
+from tauraft.node.backups.storage import StorageProblem
+from tauraft.node.backups.writer import SIGN_EVERY_S
 from tauraft.node.restored_size import size_warnings
 from tauraft.records import dataclass
 from tauraft.replica import Clock, SnapshotMover
@@ -39,8 +40,6 @@ from tauraft.storage.file_system import open_private
 from tauraft.storage.log_store import LogStore, StorageError
 from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotStore
 
-POLL_S: Final = 1.0
-SILENT_POLLS: Final = round(SILENCE_S / POLL_S)
 FRESH_S: Final = 3.0  # how long a verdict holds after the poll that produced it
 ASKED_S: Final = 15.0  # how long a node counts as a founder after it has asked for a verdict
 CLAIM_S: Final = 1.0
@@ -62,7 +61,7 @@ class _Loaded:
 class Restorer:
     def __init__(
         self,
-        storage: BackupStorage,
+        folder: BackupFolder,
         namespace: str,
         registry: Registry,
         clock: Clock,
@@ -71,14 +70,13 @@ class Restorer:
         scratch: str,
     ) -> None:
         """Set up the restorer. ``scratch`` is the path of a directory that it may create and delete for downloads."""
-        self._storage, self._namespace, self._registry = storage, namespace, registry
+        self._folder, self._storage, self._namespace, self._registry = folder, folder.storage, namespace, registry
         self._clock, self._random, self._run_in_worker, self._scratch = clock, random, run_in_worker, scratch
-        self._verdict = BackupVerdict(f"waiting for an answer from the backup storage {storage.url}")
+        self._verdict = BackupVerdict(f"waiting for an answer from the backup storage {self._storage.url}")
         self._judged_at_s = self._asked_at_s = -math.inf
         self._wanted = trio.Event()
-        self._sign: bytes | None = None
-        self._silent_polls = -1  # for how many polls ``_sign`` has been the same; -1 if it is unknown
-        self._has_seen_life = False
+        self._silence = Silence()
+        self._has_ended = False
         self._has_rival = False  # whether the last listing came with a fresh sign of life of another cluster
         self._stopped_cluster = ""  # the id of the cluster that was marked as stopped before this node's claim
         self._highest = 0  # the highest revision that the storage has shown
@@ -97,13 +95,9 @@ class Restorer:
             return BackupVerdict(f"waiting for an answer from the backup storage {self._storage.url}")
         return self._verdict
 
-    def stop_mark(self) -> StopMark | None:
-        """Return the mark of a stopped cluster, if the last read of the storage has found one."""
-        sign = Sign.decode(self._sign)
-        if sign.is_stopped and self._silent_polls >= 0:
-            with suppress(ValueError):  # the file may contain anything
-                return StopMark(bytes.fromhex(sign.cluster_id), sign.nonce)
-        return None
+    def has_cluster_ended(self) -> bool:
+        """Return whether the last poll has shown that a cluster has used the folder, and has stopped or fallen silent."""
+        return self._has_ended
 
     async def watch(self) -> None:
         """Keep the verdict up to date, until cancelled."""
@@ -135,36 +129,37 @@ class Restorer:
         The hold-off lasts at least ``session_ttl_s``, because the old replicas probably had this node's TTL, even if the
         backup shows none of their sessions.
         """
-        own, has_claimed = cluster_id.hex(), False
-        sign = partial(self._write_sign, own, host)
+        own = cluster_id.hex()
         while True:
-            began_s = trio.current_time()
             await self._poll(own, is_founder=True)
             if self._has_rival:
                 return False
-            if self._verdict.obstacle:
-                has_claimed = False
-                waiting(self._verdict.obstacle)
-                await trio.sleep(POLL_S)
-            elif has_claimed:
-                break
-            else:
-                await sign()
-                has_claimed = True
-                # A rival may have read the sign just before this write, and its own write may be just as slow.
-                await trio.sleep(max(CLAIM_S, 2 * (trio.current_time() - began_s)))
+            if not (obstacle := self._verdict.obstacle):
+                now_ns, generation = self._clock.wall_ns(), self._folder.view.generation + 1
+                if self._loaded is not None:
+                    machine = self._loaded.machine
+                    floor = choose_floor(max(self._highest, machine.revision), now_ns, machine.wall_ns)
+                    generation = floor.revision
+                try:
+                    if not await self._claim(Sign(own, host, self._highest, peer_id=me.peer_id), generation):
+                        return False
+                    break
+                except StorageProblem as problem:
+                    obstacle = f"this node forms no cluster until it has claimed the backup folder: {problem}"
+                    await trio.sleep(self._random.uniform(0, 2 * POLL_S))  # so that two bidders do not collide again
+            waiting(obstacle)
+            await trio.sleep(POLL_S)
         if self._loaded is None:
             return True
-        backup, machine, self._loaded = self._loaded.backup, self._loaded.machine, None
-        now_ns = self._clock.wall_ns()
-        floor = choose_floor(max(self._highest, machine.revision), now_ns, machine.wall_ns)
-        self._highest = floor.revision
+        backup, self._loaded = self._loaded.backup, None
         async with trio.open_nursery() as tasks:
 
             async def keep_signing() -> None:
                 while True:
                     await trio.sleep(SIGN_EVERY_S)
-                    await sign()
+                    with suppress(StorageProblem):  # the node checks the folder again before it serves
+                        if (await self._folder.read()).current == own:
+                            await self._folder.sign(Sign(own, host, floor.revision, peer_id=me.peer_id))
 
             tasks.start_soon(keep_signing)
             waiting(f"this node is restoring the backup {self._storage.url}/{backup.name}")
@@ -190,48 +185,53 @@ class Restorer:
             _log.warning("%s: %s", self._namespace, warning)
         return True
 
-    async def _write_sign(self, cluster_id: str, host: str) -> None:
-        sign = Sign(cluster_id, host, self._highest, False, self._random.randbytes(8).hex())
-        with suppress(StorageProblem):  # a full bucket must not prevent a restore, and the writer will report it
-            await self._storage.write(catalog.SIGN_FILE, [sign.encode()])
+    async def _claim(self, own: Sign, generation: int) -> bool:
+        """Claim the folder. Return False if it has changed since the last poll. Raises ``StorageProblem``."""
+        folder, judged = self._folder, self._folder.view
+        async with folder.turn(own.cluster_id) as view:
+            if (view.activity, view.backups) != (judged.activity, judged.backups):
+                return False
+            # A node of tauraft 0.5.0 does not bid, and heeds only the sign. It may have read the sign just before this
+            # write, and its own write may be just as slow.
+            began_s = trio.current_time()
+            written = await folder.sign(own)
+            await trio.sleep(max(CLAIM_S, 4 * (trio.current_time() - began_s)))
+            if (await folder.read()).encoded_sign != written:
+                return False
+            await folder.claim(own, generation)
+        return True
 
     async def _poll(self, own: str, *, is_founder: bool) -> None:
         """Update the verdict. ``own`` is the id of the cluster that this node has already founded, if any."""
         try:
-            # Read the sign first. If it says that the cluster has stopped, the listing then has the final backup.
-            sign = await self._read_sign()
+            view = await self._folder.read()
+            self._silence.note(view)
+            self._has_ended = not view.is_unused and (view.is_stopped or self._silence.is_long_enough)
             if is_founder:
-                self._verdict = await self._judge(sign, await self._storage.list(), own)
+                self._verdict = await self._judge(view, own)
                 self._judged_at_s = trio.current_time()
         except StorageProblem as problem:
-            self._silent_polls = -1  # the old cluster may have been unable to write, too
-            self._verdict = BackupVerdict(f"{_UNREACHABLE}: {problem}")
+            self._silence = Silence()  # the old cluster may have been unable to write, too
+            self._has_ended, self._verdict = False, BackupVerdict(f"{_UNREACHABLE}: {problem}")
 
-    async def _read_sign(self) -> Sign:
-        found = await read_sign(self._storage)
-        if self._silent_polls >= 0 and found == self._sign:
-            self._silent_polls += 1
-        else:
-            self._has_seen_life = self._silent_polls >= 0
-            self._sign, self._silent_polls = found, 0
-        return Sign.decode(found)
-
-    async def _judge(self, sign: Sign, listing: Listing, own: str) -> BackupVerdict:
-        url, backups = self._storage.url, catalog.all_backups(listing)
-        self._highest = max([self._highest, sign.revision, *(backup.revision for backup in backups)])
+    async def _judge(self, view: FolderView, own: str) -> BackupVerdict:
+        url, sign, listing, backups = self._storage.url, view.sign, view.listing, view.backups_to_restore
+        self._highest = max([self._highest, view.generation, sign.revision, *(backup.revision for backup in backups)])
         self._has_rival = False
         if sign.cluster_id != own:
             self._stopped_cluster = sign.cluster_id if sign.is_stopped else ""
-        if not self._is_gone(sign, listing, own):
-            self._loaded, self._has_rival = None, self._has_seen_life
+        if not (view.is_unused or self._has_ended or (own and sign.cluster_id == own)):
+            self._loaded, self._has_rival = None, self._silence.was_broken
             return BackupVerdict(self._why_waiting_for_silence(sign))
+        if sign.key_names and set(sign.key_names).isdisjoint(self._folder.key_names()):
+            return BackupVerdict(
+                f"{url} belongs to a cluster with the key {' or '.join(sign.key_names)}, which this node does not have. "
+                f"Give this node that key, or another backup_url. If the key is lost, delete {catalog.SIGN_FILE} there, "
+                "and this node restores the newest backup"
+            )
         if not backups:
             self._loaded = None
-            await self._storage.write(catalog.PROBE_FILE, [b"tauraft checks with this file that it can write here.\n"])
-            listing = await self._storage.list()
-            if catalog.PROBE_FILE not in listing or catalog.all_backups(listing):
-                return BackupVerdict(f"{_UNREACHABLE}: the listing of {url} does not show what was just written")
-            return BackupVerdict()
+            return await self._judge_without_backups(view)
         for backup in backups:
             if backup.is_complete(listing) and backup not in self._damaged:
                 verdict = await self._judge_backup(backup)
@@ -242,22 +242,31 @@ class Restorer:
                 self._cut_off.add(backup)
                 _log.warning("%s: skipped %s/%s, because its upload was cut off", self._namespace, url, backup.name)
         return BackupVerdict(
-            f"every backup with data in {url} is incomplete or damaged. Put an intact one there, or delete them all to "
+            f"every backup with data in {url} is incomplete or damaged. Put an intact one there, or delete the folder to "
             "begin with an empty cluster"
         )
 
-    def _is_gone(self, sign: Sign, listing: Listing, own: str) -> bool:
-        """Return whether the storage shows that no other cluster is running."""
-        if self._sign is None and not catalog.all_backups(listing):
-            return True  # no cluster has ever used this folder
-        # A cluster that has stopped says nothing about another one that has written a newer backup.
-        newest = catalog.complete_backups(listing)[:1]
-        has_stopped = sign.is_stopped and all(backup.cluster_id == sign.cluster_id for backup in newest)
-        return has_stopped or (bool(own) and sign.cluster_id == own) or self._silent_polls >= SILENT_POLLS
+    async def _judge_without_backups(self, view: FolderView) -> BackupVerdict:
+        url = self._storage.url
+        if copied := sorted(name for name in view.listing if ".tar" in name):
+            return BackupVerdict(
+                f"{url} has no automatic backup, but {copied[0]} may be a manual one. Pass it to `tauraft restore` and "
+                "start that node with this backup_url, or move the file away to begin with an empty cluster"
+            )
+        if view.sign.has_data or catalog.generation_at(view.generation):
+            return BackupVerdict(
+                f"a cluster with data has used {url}, but no backup is there; a lifecycle rule may have deleted it. Put "
+                "a backup back under its old name, or delete the folder to begin with an empty cluster"
+            )
+        await self._storage.write(catalog.PROBE_FILE, [b"tauraft checks with this file that it can write here.\n"])
+        listing = await self._storage.list()
+        if catalog.PROBE_FILE not in listing or catalog.all_backups(listing):
+            return BackupVerdict(f"{_UNREACHABLE}: the listing of {url} does not show what was just written")
+        return BackupVerdict(must_restore=not view.is_unused)  # only a sole first voter claims a later generation
 
     def _why_waiting_for_silence(self, sign: Sign) -> str:
         url = self._storage.url
-        if self._has_seen_life:
+        if self._silence.was_broken:
             return (
                 f"a cluster on {sign.host} still writes to {url}, so this node does not form a second one. Let this "
                 f"node reach that cluster (check peers, discovery and the key), or stop that cluster and wait "

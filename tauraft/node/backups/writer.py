@@ -1,7 +1,8 @@
 """Writes one member's automatic backups and signs of life (docs/internals/automatic-backups.md).
 
 ``run`` works beside the replica, and ``finish`` after the replica has stopped. Neither raises because of the storage.
-They log each problem, and note it in the replica's ``BackupReport``.
+They log each problem, and note it in the replica's ``BackupReport``. Each write follows a read of the folder, and
+``cluster_ended`` reports if that read shows that the cluster is over (SAFETY 85).
 """
 
 from __future__ import annotations
@@ -23,14 +24,15 @@ from tauraft.logs import get_logger
 from tauraft.machine import read_header
 from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import Listing, Sign, StoredBackup
-from tauraft.node.backups.storage import BackupStorage, StorageProblem, read_sign
+from tauraft.node.backups.claims import Standing
+from tauraft.node.backups.folder import POLL_S, SILENCE_S, BackupFolder, Silence
+from tauraft.node.backups.storage import StorageProblem
 from tauraft.replica import BackupReport, Replica, confirm_read
 from tauraft.storage.backup_file import BackupSource
 from tauraft.storage.log_store import StorageError
 from tauraft.storage.snapshot_store import SnapshotReader
 
-SIGN_EVERY_S: Final = 10.0
-SILENCE_S: Final = 3 * SIGN_EVERY_S  # a cluster that writes no sign of life for this long counts as gone
+SIGN_EVERY_S: Final = SILENCE_S / 3
 LOOK_AGAIN_S: Final = 2.0  # how often a member without a duty checks whether it has lost its leader
 RETRY_S: Final = 10.0
 QUICK_RETRY_S: Final = 1.0  # for the sign of life and the final backup
@@ -44,13 +46,15 @@ class BackupWriter:
         self,
         replica: Replica,
         backups: Backups,
-        storage: BackupStorage,
+        folder: BackupFolder,
         random: Random,
         *,
         interval_s: float,
         keep: int,
     ) -> None:
-        self._replica, self._backups, self._storage, self._random = replica, backups, storage, random
+        self._replica, self._backups, self._storage, self._random = replica, backups, folder.storage, random
+        self._folder = folder
+        self.cluster_ended = trio.Event()
         self._interval_s, self._keep = interval_s, keep
         self._cluster_id = replica.cluster_id.hex()
         self._report = replica.backup_report = BackupReport(replica.clock)
@@ -67,10 +71,9 @@ class BackupWriter:
     async def back_up_now(self) -> bool:
         """Back up what the storage lacks while the replica still runs, even as a follower. Return whether that worked."""
         with suppress(*_FAILURES):  # ``finish`` tries again, and reports the problem
-            if not await self._has_successor():
-                listing = await self._list()
-                if self._is_state_sound and self._is_due(listing):
-                    await self._back_up(is_final=False)
+            listing = await self._list()
+            if self._is_state_sound and self._is_due(listing):
+                await self._back_up(is_final=False)
             return True
         return False
 
@@ -87,19 +90,20 @@ class BackupWriter:
         with trio.move_on_after(FINAL_BACKUP_S):
             while not is_saved:
                 try:
-                    if replica.is_removed and await self._has_successor():
-                        return ""
                     listing = await self._list()
                     written = await self._back_up(is_final=True) if self._is_due(listing) else None
                     is_saved = True
                 except _FAILURES as error:
                     problem = str(error)
                     await trio.sleep(QUICK_RETRY_S)
+            if self._standing is Standing.SUPERSEDED and not replica.is_removed:
+                is_saved, problem = False, f"another cluster has replaced this one in {self._storage.url}"
             raft = replica.raft
             is_alone = raft.membership.voters | raft.membership.outgoing == {replica.me}
-            if is_last_process and is_alone and replica.applied_index == raft.last_index and not self._has_rival:
+            may_sign = self._folder.view.current in ("", self._cluster_id) and not self._has_rival
+            if is_last_process and is_alone and replica.applied_index == raft.last_index and may_sign:
                 with suppress(StorageProblem):  # the next cluster then waits a little longer
-                    await self._sign(is_stopped=True)
+                    await self._folder.sign(self._own_sign(is_stopped=True))
             if written is not None:
                 await self._prune(written)
         if not is_saved:
@@ -110,9 +114,18 @@ class BackupWriter:
             )
         return "" if is_saved else problem
 
-    async def _has_successor(self) -> bool:
-        """Return whether another cluster uses the storage now. A removed member may outlive its own cluster."""
-        return Sign.decode(await read_sign(self._storage)).cluster_id not in ("", self._cluster_id)
+    async def watch_while_removed(self) -> None:
+        """Set ``cluster_ended`` if the folder falls silent while this member is removed, and so does not sign itself."""
+        replica, silence = self._replica, Silence()
+        while not silence.is_long_enough:
+            await trio.sleep(POLL_S)
+            if replica.raft.leader is None and replica.is_removed:
+                with suppress(StorageProblem):
+                    await self._list()
+                    silence.note(self._folder.view)
+                    continue
+            silence = Silence()
+        self.cluster_ended.set()
 
     # Signs of life.
 
@@ -134,8 +147,10 @@ class BackupWriter:
                     await replica.leader_known.wait()
 
     async def _try_to_sign(self, *, is_recovering: bool) -> bool:
+        folder = self._folder
         try:
-            found = Sign.decode(await read_sign(self._storage))
+            await self._list()
+            found, standing = folder.view.sign, self._standing
             if self._has_signed and found.cluster_id not in ("", self._cluster_id):
                 self._rival_until_s = trio.current_time() + RIVAL_S
                 self._warn(
@@ -143,8 +158,12 @@ class BackupWriter:
                     f"another cluster, {found.cluster_id}, also writes to {self._storage.url}, and a restore would "
                     "bring back only one of the two; stop one cluster, or give each its own backup_url",
                 )
-            if is_recovering or not self._is_left_over(found):
-                await self._sign(is_stopped=False)
+            if standing is Standing.CURRENT or (standing is Standing.STOPPED and is_recovering):
+                if folder.view.current in ("", self._cluster_id):
+                    await folder.sign(self._own_sign())
+                if not folder.view.names(self._cluster_id):
+                    await folder.enter(self._own_sign())
+                await folder.tidy()
         except StorageProblem as problem:
             self._fail(
                 "sign",
@@ -156,20 +175,18 @@ class BackupWriter:
         self._resolve("sign")
         return True
 
-    def _is_left_over(self, found: Sign) -> bool:
-        """Return whether ``found`` shows that the last voter has stopped, and has saved all that this member knows.
+    def _own_sign(self, *, is_stopped: bool = False) -> Sign:
+        replica, machine = self._replica, self._replica.machine
+        host = replica.upkeep.whereabouts.host
+        return Sign(
+            self._cluster_id, host, machine.revision, is_stopped, "", replica.peer_id, has_data=machine.has_data
+        )
 
-        A sign of life from this member would then only delay the next cluster. A member that has not heard from a
-        leader since its start cannot tell, because its log may be ahead of its state.
-        """
-        replica = self._replica
-        is_saved = found.cluster_id == self._cluster_id and found.revision >= replica.machine.revision
-        return found.is_stopped and is_saved and not replica.is_leader and replica.has_heard_leader.is_set()
-
-    async def _sign(self, *, is_stopped: bool) -> None:
-        replica, nonce = self._replica, self._random.randbytes(8).hex()
-        sign = Sign(self._cluster_id, replica.upkeep.whereabouts.host, replica.machine.revision, is_stopped, nonce)
-        await self._storage.write(catalog.SIGN_FILE, [sign.encode()])
+    @property
+    def _standing(self) -> Standing:
+        """What the last read of the folder means for this member. A cluster that has a leader has not stopped."""
+        standing = self._folder.standing(self._own_sign())
+        return Standing.CURRENT if standing is Standing.STOPPED and self._replica.raft.leader is not None else standing
 
     @property
     def _has_rival(self) -> bool:
@@ -189,7 +206,7 @@ class BackupWriter:
                 listing = await self._list()
                 if was_leader and self._is_state_sound and self._is_due(listing):
                     await self._prune(await self._back_up(is_final=False))
-                await self._check_leader()
+                self._check_leader()
                 self._resolve("backup")
             except _FAILURES as error:
                 pause_s = min(pause_s, RETRY_S)
@@ -206,6 +223,8 @@ class BackupWriter:
     def _is_due(self, listing: Listing) -> bool:
         """Return whether this member has a change that the storage lacks."""
         machine, newest = self._replica.machine, self._newest_own(listing)
+        if self._standing is Standing.SUPERSEDED:
+            return False
         if not machine.has_data:
             # After a crash in the first interval, this backup makes the next cluster raise its tokens and hold off.
             return self._is_current and not catalog.complete_backups(listing)
@@ -217,21 +236,17 @@ class BackupWriter:
         return next((one for one in catalog.complete_backups(listing) if one.cluster_id == self._cluster_id), None)
 
     async def _list(self) -> Listing:
-        """List the storage, and update the report."""
-        listing = await self._storage.list()
-        own, newest = self._newest_own(listing), next(iter(catalog.complete_backups(listing)), None)
+        """Read the folder, and update the report and ``cluster_ended``."""
+        view = await self._folder.read()
+        listing, own, standing = view.listing, self._newest_own(view.listing), self._standing
         self._report.newest_at_s = None if own is None else own.taken_at.timestamp()
-        if (
-            newest is not None
-            and newest != own
-            and newest.revision > self._replica.machine.revision
-            and self._is_current
-        ):
+        if standing in (Standing.SUPERSEDED, Standing.STOPPED):
+            self.cluster_ended.set()
+        if standing is Standing.SUPERSEDED or (standing is Standing.FOREIGN and self._is_current):
             self._warn(
                 "outranked",
-                f"new nodes would not restore this cluster, because {self._storage.url} has a backup of the cluster "
-                f"{newest.cluster_id} with a higher revision; move that cluster's backups away, or use another "
-                "backup_url",
+                f"new nodes would not restore this cluster, because {self._storage.url} names {view.current} as the "
+                "current cluster; stop this cluster, or give it another backup_url",
             )
         else:
             self._resolve("outranked")
@@ -243,11 +258,11 @@ class BackupWriter:
         replica = self._replica
         return replica.raft.leader is not None and replica.machine.applied_term == replica.raft.term
 
-    async def _check_leader(self) -> None:
+    def _check_leader(self) -> None:
         """On a follower, warn if the leader writes nothing. A leader without ``backup_url`` cannot know that it should."""
         replica, now_s = self._replica, trio.current_time()
         is_following = self._is_current and not replica.is_leader
-        sign = await read_sign(self._storage) if is_following else None
+        sign = self._folder.view.encoded_sign
         if not is_following or self._leaders_sign is None or sign != self._leaders_sign[0]:
             self._leaders_sign = (sign, now_s) if is_following else None
             self._resolve("leader")
@@ -306,7 +321,9 @@ class BackupWriter:
 
     async def _prune(self, written: StoredBackup) -> None:
         # Only a cluster that continues another one has an id floor. Any other cluster lacks the data of foreign backups.
-        only_own = self._has_rival or not self._replica.machine.system.id_floor
+        only_own = (
+            self._has_rival or self._standing is not Standing.CURRENT or not self._replica.machine.system.id_floor
+        )
         try:
             listing = await self._storage.list()
             for backup in catalog.obsolete_backups(listing, written, self._keep, only_own=only_own):

@@ -16,6 +16,7 @@ import trio
 
 from tauraft.core import Member
 from tauraft.node.backups import catalog
+from tauraft.node.backups.folder import BackupFolder
 from tauraft.node.backups.restorer import Restorer
 from tauraft.node.backups.writer import RETRY_S
 from tauraft.replica import SnapshotMover, run_at_once
@@ -87,8 +88,9 @@ async def restore_on(node: SimulatedNode) -> bool:
     folder, record = node.make_folder(world.namespace), world.founding_record(node, world.namespace)
     registry = world.registry(node.plugins, node.newest_level)
     with tempfile.TemporaryDirectory() as directory, trio.fail_after(120):
+        backups = BackupFolder(world.backup_storage, world.random)
         restorer = Restorer(
-            world.backup_storage, world.namespace, registry, node.clock, world.random, run_at_once, f"{directory}/work"
+            backups, world.namespace, registry, node.clock, world.random, run_at_once, f"{directory}/work"
         )
         has_won = await restorer.restore(
             record.me,

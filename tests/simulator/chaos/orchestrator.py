@@ -1,7 +1,8 @@
 """Plays an orchestrator such as Kubernetes, which replaces and scales disposable replicas while faults occur.
 
-It only starts, terminates and kills ``pods.Pod`` objects, and never changes the membership. The clients keep one history
-through all steps, so a write that is lost in a stop of everything fails the check of linearizability.
+It starts, terminates, kills and restarts ``pods.Pod`` objects, and never repairs the membership. The clients keep one
+history through all steps, so a write that is lost in a stop of everything fails the check of linearizability. The
+orchestrator itself checks that no pod starts the replica of a cluster that a later one has replaced (SAFETY 85).
 
 A pod that cannot leave within ``LEAVE_TIMEOUT_S`` exits anyway, and its vote is then lost for good. No product can
 survive that for a majority, so the orchestrator takes these precautions:
@@ -16,7 +17,7 @@ survive that for a majority, so the orchestrator takes these precautions:
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from itertools import count
 from random import Random
 from typing import Final
@@ -24,6 +25,8 @@ from typing import Final
 import trio
 
 from tauraft.addresses import normal
+from tauraft.administration.administration import Administration
+from tauraft.core import MembershipChange, MembershipChangeRefused, Step, StepKind
 from tauraft.limits import MIB, STANDBYS_TIMEOUT_S
 from tauraft.machine import MemoryRow
 from tauraft.simulator.backup_storage import MemoryBackupStorage
@@ -31,7 +34,16 @@ from tauraft.simulator.world import World
 from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.pods import SERVICE, Pod
 
-STEPS: Final = ("roll_out_with_surge", "scale", "kill_voter", "switch_to_green", "stop_all")
+STEPS: Final = (
+    "roll_out_with_surge",
+    "scale",
+    "kill_voter",
+    "switch_to_green",
+    "stop_all",
+    "restart_in_place",
+    "return_after_stop",
+    "cut_off_until_forgotten",
+)
 MOST_PODS: Final = 10
 # How much later a pod's second process closes. The longer delays make it take over the node.
 STANDBY_DELAYS_S: Final = (0, 0, 0, 0, 0.2, 1, STANDBYS_TIMEOUT_S + 0.01, STANDBYS_TIMEOUT_S + 2)
@@ -92,6 +104,7 @@ class Orchestrator(Nemesis):
         await self._until_ready()
         async with trio.open_nursery() as background:
             background.start_soon(self._evict_clients)
+            background.start_soon(self._check_succession)
             yield
             with self.resting():
                 await self._until("the cluster tolerates no failure", self._has_recovered)
@@ -172,6 +185,79 @@ class Orchestrator(Nemesis):
                 self._forget(pod)
             self.world.start_all()
             await self._until_ready()
+
+    async def _restart_in_place(self) -> None:
+        """End a pod's process, as a crash or an init step does, and start it with its disk after a back-off."""
+        pod = self._random.choice(self._pods)
+        async with self._long_fault:
+            await (pod.kill() if self._random.random() < 0.5 else pod.terminate())
+        await trio.sleep(self._random.choice((0, 1, 10)))
+        pod.start()
+        await self._until_ready()
+
+    async def _return_after_stop(self, *, is_late: bool = False) -> None:
+        """Stop all pods and start new ones. The old ones return with their disks, during the restore or after it."""
+        old, leaves = self._shuffled(), not is_late and self._random.random() < 0.6
+        async with self._long_fault, trio.open_nursery() as stops:
+            for pod in old:
+                stops.start_soon(pod.terminate if leaves else pod.stop_without_leaving)
+        with self.resting():
+            new = [self._create() for _ in range(self._expect)]
+            for pod in new:
+                pod.start()
+            if is_late or self._random.random() < 0.5:
+                await self._until("a new pod is not ready", lambda: all(pod.is_ready for pod in new))
+            for pod in old:
+                await trio.sleep(self._random.uniform(0, 3))
+                pod.start()
+            await self._until_ready()
+        await self._scale_down(len(old))
+
+    async def _cut_off_until_forgotten(self) -> None:
+        """Freeze one of four or more pods, and remove it. It must then join again by itself.
+
+        The cluster would remove it too, but simulating the two minutes of ``forget_after`` costs too much.
+        """
+        if len(self._pods) < 4:
+            await self._scale_up(4)
+        await self._until("the cluster tolerates no failure", self._tolerates_a_failure)
+        away, *others = self._shuffled()
+        assert away.replica is not None
+        member = away.replica.me
+
+        async def remove(administration: Administration) -> None:
+            if member in administration._replica.raft.membership.all_members():
+                with suppress(MembershipChangeRefused):
+                    administration._replica.propose_change(MembershipChange((Step(StepKind.REMOVE, member),)))
+
+        def is_listed() -> bool:
+            return any(pod.replica and member in pod.replica.machine.membership.all_members() for pod in others)
+
+        with self.resting():
+            async with self._long_fault:
+                away.pause()
+                with trio.fail_after(WAIT_S):
+                    while is_listed():
+                        await trio.sleep(2)
+                        if self.world.leader is not away:
+                            await self._try_at_leader(self.world.namespace, remove)
+                away.resume()
+            await self._until("a forgotten pod has not joined again", is_listed)
+            await self._until_ready()
+
+    async def _check_succession(self) -> None:
+        """Fail if a pod starts a replica of a cluster, or leads it, after a later cluster has run."""
+        order: list[bytes] = []
+        running: list[object] = []
+        while True:
+            replicas = [pod.replica for pod in self._pods if pod.replica is not None]
+            for replica in replicas:
+                if replica.cluster_id not in order:
+                    order.append(replica.cluster_id)
+                if replica.cluster_id != order[-1] and (replica.is_leader or replica not in running):
+                    raise AssertionError(f"{replica.peer_id} runs a cluster that has a successor, after {self.done}")
+            running = list(replicas)
+            await trio.sleep(0.05)
 
     # Pods.
 

@@ -39,12 +39,13 @@ SERVICE: Final = "app:4001"  # the DNS name and port of all pods
 class Pod(SimulatedNode):
     """A replica with a new identity and an empty disk. It has only the main namespace."""
 
-    def __init__(self, world: World, number: int, expect: int) -> None:
+    def __init__(self, world: World, number: int, expect: int, *, is_disposable: bool = True) -> None:
         super().__init__(world, number)
         self._random = Random(world.random.getrandbits(64))
         self._options = ClusterOptions(
             world.namespace,
             expect=expect,
+            disposable=is_disposable,
             max_voters=world.max_voters,
             bootstrap_timeout=2.0,
             backup_interval=world.backup_interval_s,
@@ -53,6 +54,7 @@ class Pod(SimulatedNode):
         )
         self.namespace: product.Namespace | None = None
         self._standby_until_s = -math.inf  # when the other process of this pod closes
+        self._is_taking_over = False
 
     @property
     def is_ready(self) -> bool:
@@ -72,7 +74,7 @@ class Pod(SimulatedNode):
 
     async def _take_over(self) -> str:
         """Run the node in the standby, until that process closes too."""
-        self.namespace = None
+        self.namespace, self._is_taking_over = None, True
         self.start()
         await self.world.wait_until(lambda: self.namespace is not None)
         await trio.sleep_until(self._standby_until_s)
@@ -89,6 +91,12 @@ class Pod(SimulatedNode):
     def _has_standby(self) -> bool:
         return trio.current_time() < self._standby_until_s
 
+    async def stop_without_leaving(self) -> None:
+        """Write the final backup and exit as a member, as a pod does whose attempt to leave has failed."""
+        assert self.namespace is not None
+        await self.engine.perform(self.namespace.end)
+        await self.kill()
+
     async def _live(self, scope: trio.CancelScope) -> None:
         self._task = trio.lowlevel.current_task()
         try:
@@ -103,6 +111,8 @@ class Pod(SimulatedNode):
                     namespace._backup_storage, namespace.scratch = self.world.backup_storage, f"{scratch}/restoring"
                     namespace.has_ended = trio.Event()
                     namespace.users = 1
+                    if self._is_taking_over:  # a standby has been a client of the node
+                        namespace.seen.peer_id, self._is_taking_over = self.peer_id, False
                     await namespace.run(transport)
                     self.replica, self.assemblies = None, {}
                     if namespace.has_failed.is_set():
@@ -155,11 +165,18 @@ class _Engine(SimulatedEngine):
 class _Namespace(product.Namespace):
     scratch: str  # a real directory, because a restorer downloads to real files
 
+    async def _serve(self, *arguments: Any) -> Any:
+        ended = await super()._serve(*arguments)
+        pod = cast(_Engine, self.node.engine).pod
+        pod.replica, pod.assemblies = None, {}
+        arguments[0].stop_serving(self.options.namespace + SOCKET)
+        return ended
+
     def _restorer(self, paths: NamespacePaths) -> Restorer:
         node, name = self.node, self.options.namespace
-        assert self._backup_storage is not None
+        assert self._backup_folder is not None
         return Restorer(
-            self._backup_storage, name, node.registry, node.clock, node.random, node.run_in_thread, self.scratch
+            self._backup_folder, name, node.registry, node.clock, node.random, node.run_in_thread, self.scratch
         )
 
 

@@ -133,5 +133,6 @@ _PLANS: Final = (
     ForcedPlan("rollouts", _PODS, (deployments.fail_frequent_backups, deployments.roll_out_and_kill_a_voter)),
     ForcedPlan("final-backups", _PODS, (deployments.terminate_a_removed_pod, deployments.stop_all)),
     ForcedPlan("standbys", _PODS, (deployments.terminate_a_leader_with_a_standby,)),
+    ForcedPlan("returning-pods", _PODS, (deployments.bring_pods_back,)),
 )
 FORCED_PLANS: Final = {plan.name: plan for plan in _PLANS}

@@ -69,3 +69,13 @@ async def terminate_a_removed_pod(stage: Stage) -> None:
 async def stop_all(stage: Stage) -> None:
     async with _orchestrating(stage) as orchestrator:
         await orchestrator._stop_all()
+
+
+@forces(
+    "stopped replicas returned beside new ones", "replica restarted with its disk", "forgotten replica joined again"
+)
+async def bring_pods_back(stage: Stage) -> None:
+    async with _orchestrating(stage) as orchestrator:
+        await orchestrator._return_after_stop(is_late=True)
+        await orchestrator._restart_in_place()
+        await orchestrator._cut_off_until_forgotten()

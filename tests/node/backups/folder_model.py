@@ -1,0 +1,140 @@
+"""A model of the rule by which a backup folder names the current cluster (SAFETY 85, 86), and its exhaustive search.
+
+Each node stands for a whole cluster of disposable members. Each step is one request to the storage, so a node can pause
+between any two requests. At any point, it can also crash or see a request fail, and then start again with or without its
+disk. The model has no clock: a wait of 30 s can end at any moment, and the state records whom it has wrongly given up.
+
+The model leaves out Raft, formation, keys, an operator's recovery, and nodes of tauraft 0.5.0.
+
+    python -m tests.node.backups.folder_model NODES GENERATIONS
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple, TypeAlias
+
+Cluster: TypeAlias = tuple[int, int]  # the generation, and the founder as the cluster's id
+NONE: Final[Cluster] = (0, 0)
+SERVING: Final = ("serve", "renew")
+
+
+class Node(NamedTuple):
+    step: str = "start"  # what the node does next
+    disk: Cluster = NONE
+    seen: Cluster = NONE  # the cluster that a new node has found to have ended
+    is_outdated: bool = False  # the sign has changed since then
+    has_bid: bool = False
+    is_overlooked: bool = False  # its cluster was taken for gone while it ran
+    has_checked: bool = False  # it has read the folder since the last claim
+
+
+class State(NamedTuple):
+    nodes: tuple[Node, ...]
+    current: Cluster = NONE  # the highest claim
+    stopped: Cluster = NONE  # the cluster that the sign marks as stopped
+    has_stalled: bool = False  # a bid has expired although its node was still using it
+
+
+def violation(state: State) -> str:
+    serving = [node for node in state.nodes if node.step in SERVING]
+    if sum(node.has_checked for node in serving) > 1:
+        return "two clusters serve after both have read the folder"
+    punctual = [] if state.has_stalled else [node for node in serving if not node.is_overlooked]
+    if len(punctual) > 1:
+        return "two clusters serve although nobody was silent"
+    if any(node.disk != state.current for node in punctual):
+        return "a cluster that the folder does not name serves although it was not silent"
+    return ""
+
+
+def moves(state: State, number: int, generations: int, without: str) -> Iterator[tuple[str, State]]:
+    """Yield what node ``number`` can do next. ``without`` names a part of the rule to leave out."""
+    me = state.nodes[number]
+    own = me.disk if me.disk != NONE else (me.seen[0] + 1, number)
+
+    def become(node: Node, base: State = state) -> State:
+        return base._replace(nodes=(*base.nodes[:number], node, *base.nodes[number + 1 :]))
+
+    def go(step: str, base: State = state, **changes: Any) -> State:
+        return become(base.nodes[number]._replace(step=step, **changes), base)
+
+    def mark(steps: tuple[str, ...], **changes: Any) -> State:
+        return state._replace(nodes=tuple(one._replace(**changes) if one.step in steps else one for one in state.nodes))
+
+    def signed(stopped: Cluster = NONE) -> State:
+        return mark(("bid", "list bids", "check"), is_outdated=True)._replace(stopped=stopped)
+
+    # A bid that is left behind only makes others wait, so it can be dropped at once.
+    yield "crashes", become(Node(disk=me.disk))
+    yield "is replaced", become(Node())
+    if me.has_bid:
+        yield "stalls until its bid expires", go(me.step, has_bid=False)._replace(has_stalled=True)
+    match me.step:
+        case "start" if me.disk != NONE:
+            yield "returns with its disk", go("serve" if without == "check at start" else "bid")
+        case "start" if state.current[0] < generations:
+            if state.stopped == state.current:
+                yield "finds the folder free", go("bid", seen=state.current)
+            silent = mark(("read back", "withdraw", *SERVING), is_overlooked=True)
+            yield "sees 30 s of silence", go("bid", silent, seen=state.current)
+        case "bid":
+            yield "bids", go("list bids", has_bid=True)
+        case "list bids":
+            if without == "bid" or sum(one.has_bid for one in state.nodes) == me.has_bid:
+                yield "sees no other bid", go("check")
+        case "check" if me.disk != NONE:
+            if state.current == own:
+                yield "finds its cluster named", go("read back" if without == "sign at start" else "sign")
+        case "check":
+            if without == "second look" or (state.current == me.seen and not me.is_outdated):
+                yield "finds the folder unchanged", go("announce", is_outdated=False)
+        case "announce":
+            yield "announces itself", go("claim", signed())
+        case "claim":
+            claimed = mark(("withdraw", *SERVING), has_checked=False)._replace(current=max(state.current, own))
+            yield "claims", go("sign", claimed)
+            yield "loses its claim", go("read back")
+        case "sign":
+            yield "signs", go("read back", signed(), is_outdated=False)
+        case "read back":
+            if state.current == own or without == "read back":
+                yield "reads back", go("withdraw", disk=own, seen=NONE, has_checked=True)
+        case "withdraw":
+            yield "begins to serve", go("serve", has_bid=False)
+        case "serve" if state.current == own or without == "check at each sign":
+            yield "reads the folder", go("renew", has_checked=True)
+        case "serve":
+            yield "is superseded", become(Node())
+        case "renew":
+            yield "signs", go("serve", signed())
+            yield "stops", become(Node(disk=own), signed(own))
+
+
+def explore(nodes: int, generations: int, without: str = "") -> tuple[int, list[str]]:
+    """Return the number of states visited, and the shortest history that ends in a violation, if there is one."""
+    first = State((Node(),) * nodes)
+    reached: dict[State, tuple[State, int, str] | None] = {first: None}
+    queue = deque([first])
+    while queue:
+        state = queue.popleft()
+        if problem := violation(state):
+            history = [problem]
+            while (origin := reached[state]) is not None:
+                state, number, action = origin
+                history.append(f"node {number} {action}")
+            return len(reached), history[::-1]
+        for number in range(nodes):
+            for action, after in moves(state, number, generations, without):
+                if after not in reached:
+                    reached[after] = state, number, action
+                    queue.append(after)
+    return len(reached), []
+
+
+if __name__ == "__main__":
+    states, found = explore(int(sys.argv[1]), int(sys.argv[2]))
+    print(f"{states} states", *found, sep="\n")
+    sys.exit(bool(found))
