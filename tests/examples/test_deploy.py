@@ -228,7 +228,7 @@ def test_the_deployments_labels_ports_and_volumes_are_consistent() -> None:
     assert manifest.variables["TAURAFT_LISTEN"] == f"0.0.0.0:{port}"
     assert manifest.lists_unready_pods
     assert manifest.replicas >= manifest.expect
-    assert manifest.max_surge > 0 == manifest.max_unavailable
+    assert manifest.max_surge >= manifest.expect > 0 == manifest.max_unavailable
 
 
 def test_the_image_of_the_application_has_its_files_and_runs_the_command_of_the_deployment() -> None:

@@ -37,7 +37,8 @@ spec:
   strategy:
     type: RollingUpdate
     # An old pod stops only after a new one is ready, which means that the new one has the cluster's data.
-    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+    # maxSurge must be at least TAURAFT_EXPECT, so that new pods can restore the cluster if all old ones are broken.
+    rollingUpdate: {maxSurge: 3, maxUnavailable: 0}
   selector:
     matchLabels: {app: app}
   template:
