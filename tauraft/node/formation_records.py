@@ -40,7 +40,7 @@ class Records:
     def __init__(self, files: FileSystem, paths: NamespacePaths) -> None:
         self._files, self._folder = files, paths.path
         self._genesis, self._acceptor = f"{paths.path}/genesis", f"{paths.path}/acceptor"
-        self._dissolved = f"{paths.path}/dissolved"
+        self._dissolved, self._predecessors = f"{paths.path}/dissolved", f"{paths.path}/predecessors"
 
     def load_genesis(self) -> Genesis | None:
         return self._read(self._genesis, decode_genesis)
@@ -64,6 +64,18 @@ class Records:
 
     def save_dissolved(self, clusters: Sequence[Dissolved]) -> None:
         write_checked(self._files, self._dissolved, encode_dissolved(clusters))
+
+    def load_predecessors(self) -> tuple[str, ...]:
+        """Return the ids of the clusters from which an operator has restored or recovered this one (SAFETY 85)."""
+        return tuple((self._read(self._predecessors, bytes.decode) or "").split())
+
+    def save_predecessors(self, cluster_ids: Sequence[str]) -> None:
+        write_checked(self._files, self._predecessors, " ".join(cluster_ids).encode())
+
+    def delete_predecessors(self) -> None:
+        if self._files.exists(self._predecessors):
+            self._files.unlink(self._predecessors)
+            self._files.sync_directory(self._folder)
 
     def _read(self, path: str, decode: Callable[[bytes], R]) -> R | None:
         if not self._files.exists(path):

@@ -25,7 +25,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from enum import Enum, auto
 from functools import cached_property, partial
@@ -315,7 +315,7 @@ class Namespace:
         restorer, folder = self._restorer(paths) if record is None else None, self._backup_folder
         # A standby that was being served continues a running member, so an outage of the storage must not stop it.
         is_running = record is not None and bool(self.seen.peer_id) and not self._has_taken_part
-        self._has_taken_part = True
+        self._has_taken_part, has_run = True, record is not None
         formation = Formation(
             transport,
             options.namespace,
@@ -383,7 +383,12 @@ class Namespace:
                 save_member(files, paths.path, record)
                 is_running = record.me not in record.founders  # a leader has just admitted this node
             ended: Dissolved | _Next = _Next.BECOME_NEW_NODE
-            if is_running or await self._may_resume(transport, files, paths, record, formation, discoverers):
+            if folder is not None:
+                dissolved = (one.cluster_id.hex() for one in before if one.into == record.cluster_id)
+                folder.predecessors = (*records.load_predecessors(), *dissolved)
+            if is_running or await self._may_resume(transport, files, paths, record, formation, discoverers, has_run):
+                if folder is None or folder.view.names(record.cluster_id.hex()):
+                    records.delete_predecessors()  # a copy that has run elsewhere must not replace its original later
                 ended = await self._serve(transport, files, paths, record, formed, formation, discoverers, before)
         finally:
             self._formation = None
@@ -426,6 +431,7 @@ class Namespace:
         record: MemberRecord,
         formation: Formation,
         discoverers: Sequence[Discoverer],
+        has_run: bool,
     ) -> bool:
         """Return whether the backup folder, if there is one, lets this member start its cluster (SAFETY 85)."""
         if self._backup_folder is None:
@@ -433,22 +439,32 @@ class Namespace:
         from tauraft.node.backups.catalog import Sign
         from tauraft.node.backups.resuming import finds_leader, may_resume
 
+        def read_log_end() -> tuple[int, int]:
+            with closing(open_log(self.node.hook_calls, self.options, files, paths, must_exist=True)) as log:
+                index = log.open().last_index
+                return log.term(index), index
+
         revision = 0
         for manifest in SnapshotStore(paths.snapshots, files=files, secret=self.node.snapshot_secret).list():
             with suppress(SnapshotCorrupt):
                 revision = max(revision, read_header(manifest.extra).revision)
+        self.shutdown.is_resuming = has_run  # stays set if a stop cancels the wait
         try:
-            return await may_resume(
+            may_serve = await may_resume(
                 self._backup_folder,
                 Sign(record.cluster_id.hex(), socket.gethostname(), revision, peer_id=record.peer_id),
                 paths.path,
                 self.node.random,
                 self._waits_for,
                 partial(finds_leader, record.cluster_id, formation, discoverers, transport),
+                read_log_end,
                 is_disposable=self.options.disposable,
+                has_run=has_run,
             )
         finally:
             self._waits_for("")
+        self.shutdown.is_resuming = False
+        return may_serve
 
     def _delete_data(self, files: FileSystem, paths: NamespacePaths) -> None:
         """Delete the data of a member that has left, so that a restart with this disk is that of a new node."""

@@ -357,6 +357,8 @@ async def begin_cluster(
         )
         genesis = Genesis(cluster_id, options.namespace, (Voter(me.peer_id, me.incarnation),), peer_id)
         Records(_files, paths).save_genesis(genesis)
+        unclaimed = Records(_files, NamespacePaths(path)).load_predecessors()
+        Records(_files, paths).save_predecessors((*unclaimed, old.cluster_id))
         save_member(_files, paths.path, MemberRecord(peer_id, me.incarnation, cluster_id, (me,)))
         old_folder = directory_swap.put_in_place(_files, path)
     copies.forget(node.data_dir)  # a recovered copy is a cluster of its own, and may run beside the original

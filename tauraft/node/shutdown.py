@@ -64,6 +64,7 @@ class ShutdownSequence:
         )  # the tasks of the cluster objects that have called ``leave``
         self.failure: Shutdown | None = None  # set if a final backup was needed, and was not written
         self.has_left = False
+        self.is_resuming = False  # whether a member with data still waits for the backup folder
         self._replay_check: ReplayCheck | None = None  # None if the node stores its data in memory
         self._last_replica: tuple[Replica, PluginReset] | None = None
 
@@ -172,7 +173,7 @@ class ShutdownSequence:
                     return
 
     async def _write_final_backup(self) -> None:
-        if (writer := self._writer()) is None:
+        if (writer := self._writer()) is None and not self.is_resuming:
             return
         is_last = self._name not in self._node.namespaces and self._node.stop_sharing(self._name)
         decision = decide_final_backup(
@@ -182,8 +183,11 @@ class ShutdownSequence:
             has_differed=self._has_differed,
         )
         problem = ""
-        if decision is FinalBackup.DUE:
+        if decision is FinalBackup.DUE and writer is not None:
             problem = await writer.finish(is_last_process=is_last)
+        elif decision is FinalBackup.DUE:
+            problem = "it was still waiting for the backup storage, and had not loaded its data"
+            _log.error("%s: this member writes no final backup, because %s", self._name, problem)
         elif decision is FinalBackup.UNSAFE:
             problem = "replaying the log changed the rows"
             _log.warning("%s: this member writes no final backup, because %s", self._name, problem)

@@ -164,6 +164,15 @@ def test_an_older_backup_that_is_restored_by_hand_becomes_the_newest(nodes: Node
     assert value(nodes.make("new", backup_url=url).start(timeout=25)) == b"good"
 
 
+def test_a_copy_that_has_run_elsewhere_does_not_replace_its_original(nodes: Nodes, url: Path) -> None:
+    leave_a_backup(nodes, url)
+    arguments = ["--data-dir", str(nodes.directory / "copy"), "restore", str(max(url.glob("*/*.tar")))]
+    assert CliRunner().invoke(root, arguments).exit_code == 0
+    nodes.make("copy").start(timeout=25).close()
+    nodes.make("copy", backup_url=url).start(timeout=25).close()
+    assert value(nodes.make("old", backup_url=url).start(timeout=25)) == b"old"
+
+
 def test_a_founder_that_loses_the_claim_joins_the_winner(
     nodes: Nodes, url: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -169,7 +169,7 @@ async def test_a_cluster_without_data_writes_no_backup_beside_another_one(world:
     world.start_all()
     await trio.sleep(2 * INTERVAL_S)
     await world.nodes[0].stop_gracefully()
-    assert set(storage.files) == {theirs.name, SIGN_FILE, first_claim(world)}
+    assert set(storage.files) == {theirs.name}
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
@@ -318,10 +318,11 @@ async def test_a_leaderless_member_keeps_the_mark_of_a_stop_unless_it_has_newer_
     leader = await world.wait_for_leader()
     left_over, other = (node for node in world.nodes if node is not leader)
     revision = left_over.replica.machine.revision - 1 if is_outdated else leader.replica.machine.revision
+    term, index = leader.replica.raft.term, leader.replica.raft.last_index
     await leader.kill()
     await other.kill()
     storage.files[SIGN_FILE] = Sign(
-        left_over.replica.cluster_id.hex(), "", revision, True, peer_id=leader.peer_id
+        left_over.replica.cluster_id.hex(), "", revision, True, peer_id=leader.peer_id, term=term, index=index
     ).encode()
     await trio.sleep(SILENCE_S)
     assert Sign.decode(storage.files[SIGN_FILE]).is_stopped != is_outdated
@@ -483,16 +484,37 @@ async def test_a_cluster_warns_of_another_one_under_its_url_and_spares_its_backu
 
 
 @pytest.mark.simulation(seed=1, replicas=1)
-async def test_only_a_restored_cluster_deletes_the_backups_of_another_one(world: World) -> None:
+async def test_a_cluster_deletes_only_its_own_backups_and_those_of_its_predecessors(world: World) -> None:
     storage = await start_with_backups(world)
     own = await back_up(world, storage, b"0")
     theirs = replace(own, cluster_id=OTHER, revision=1)  # this cluster began empty, and has since overtaken it
     storage.files[theirs.name] = bytes(own.size_bytes)
-    await back_up(world, storage, b"1")
+    restored = await back_up(world, storage, b"1")
     assert theirs in stored(storage)
     await restored_value(world)
     await back_up(world, storage, b"2")
-    assert theirs not in stored(storage)
+    await back_up(world, storage, b"3")
+    assert theirs in stored(storage) and restored not in stored(storage)
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_only_a_restored_cluster_deletes_the_backups_of_another_one(world: World) -> None:
+    storage = await start_with_backups(world)
+    own = await back_up(world, storage, b"0")
+    late = replace(own, cluster_id=OTHER, revision=1)  # it arrived after this cluster had begun empty
+    storage.files |= {late.name: bytes(own.size_bytes), Claim(2, own.cluster_id, (), (OTHER,)).name: b"x"}
+    await back_up(world, storage, b"1")
+    assert late in stored(storage)
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_a_new_cause_of_a_problem_is_logged_once(world: World, caplog: pytest.LogCaptureFixture) -> None:
+    storage = await start_with_backups(world)
+    storage.is_down, storage.capacity_bytes = True, 0
+    await trio.sleep(15)
+    storage.is_down = False
+    await trio.sleep(70)
+    assert caplog.text.count("second one: memory://backups is full") == 1
 
 
 @pytest.mark.simulation(seed=1)

@@ -277,7 +277,7 @@ async def test_a_disposable_member_does_not_join_a_superseded_cluster_again(worl
     await deployment.begin(1, is_disposable=False)
     [pod] = deployment.start(1, expect=1)
     await deployment.until_ready([pod])
-    deployment.storage.files[Claim(2, "f" * 32).name] = b"x"
+    deployment.storage.files[Claim(2, "f" * 32, (), (deployment.sign.cluster_id,)).name] = b"x"
     await trio.sleep(SILENCE_S - 5)
     assert pod.replica is None and not pod.disk.exists("/node.old-2")
 
@@ -355,6 +355,9 @@ async def test_a_removed_disposable_member_serves_again_without_a_restart(world:
 async def test_a_superseded_member_reports_that_it_has_no_final_backup(world: World) -> None:
     deployment = Deployment(world)
     [pod] = await deployment.begin(1, is_disposable=False)
-    deployment.storage.files[Claim(2, "f" * 32).name] = b"x"
+    deployment.storage.files[Claim(2, "f" * 32, (), (deployment.sign.cluster_id,)).name] = b"x"
+    backups = len(catalog.all_backups(deployment.storage.sizes))
+    await deployment.put(pod, b"late")
     await pod.terminate()
     assert "has replaced this one" in str(pod.namespace.shutdown.failure) and not deployment.sign.is_stopped
+    assert len(catalog.all_backups(deployment.storage.sizes)) == backups

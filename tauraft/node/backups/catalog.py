@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import UTC, datetime
 from hashlib import blake2b
 from typing import Final, TypeAlias
@@ -66,6 +66,8 @@ class Sign:
     generation: int = 0  # 0 until the folder names the cluster
     has_data: bool = False  # whether any cluster in this folder has had data
     key_names: tuple[str, ...] = ()
+    term: int = 0  # of the last entry in the member's log
+    index: int = 0  # of that entry
 
     def encode(self) -> bytes:
         return json.dumps({name: getattr(self, name) for name in _SIGN_FIELDS}).encode() + b"\n"
@@ -77,6 +79,7 @@ class Sign:
             found = json.loads(data or b"")
             revision = found["revision"]
             defaults = {"peer_id": "", "generation": generation_at(revision), "has_data": revision > 0, "key_names": []}
+            defaults |= {"term": 0, "index": 0}
             values = {name: (defaults | found)[name] for name in _SIGN_FIELDS}
         except (ValueError, TypeError, KeyError, RecursionError):
             return cls()
@@ -88,12 +91,12 @@ class Sign:
 
 _SIGN_FIELDS: Final = {
     "cluster_id": str, "host": str, "revision": int, "is_stopped": bool, "nonce": str,
-    "peer_id": str, "generation": int, "has_data": bool, "key_names": list,
+    "peer_id": str, "generation": int, "has_data": bool, "key_names": list, "term": int, "index": int,
 }  # fmt: skip
 
 
 def generation_at(revision: int) -> int:
-    """Return the generation that a revision proves. Only a restore, a recovery or a healing leads to such high ones."""
+    """Return the generation that fits a revision. Only a restore, a recovery or a healing leads to such high ones."""
     return revision if revision >= BLIND_STEP else 0
 
 
@@ -115,16 +118,18 @@ def complete_backups(listing: Listing) -> list[StoredBackup]:
     return [backup for backup in all_backups(listing) if backup.is_complete(listing)]
 
 
-def obsolete_backups(listing: Listing, written: StoredBackup, keep: int, *, only_own: bool) -> list[StoredBackup]:
+def obsolete_backups(
+    listing: Listing, written: StoredBackup, keep: int, *, predecessors: Collection[str]
+) -> list[StoredBackup]:
     """Return the backups that may be deleted now that ``written`` is complete.
 
-    These are all older backups, except the complete ones that are needed to have ``keep`` in all. With ``only_own``,
-    the backups of other clusters neither count nor are deleted.
+    These are all older backups, except the complete ones that are needed to have ``keep`` in all. The backups of
+    other clusters neither count nor are deleted, except those of ``predecessors``.
     """
     older = [
         backup
         for backup in all_backups(listing)
-        if backup < written and (not only_own or backup.cluster_id == written.cluster_id)
+        if backup < written and (backup.cluster_id in predecessors or backup.cluster_id == written.cluster_id)
     ]
     kept = [backup for backup in older if backup.is_complete(listing)][: keep - 1]
     return [backup for backup in older if backup not in kept]

@@ -13,7 +13,7 @@ from typing import Final
 from tauraft.node.backups.catalog import Listing, Sign, StoredBackup, all_backups, complete_backups, generation_at
 from tauraft.records import dataclass
 
-_CLAIM: Final = re.compile(r"claim-(\d{20})-([0-9a-f]+)((?:-[0-9a-f]{8})*)")
+_CLAIM: Final = re.compile(r"claim-(\d{20})-([0-9a-f]+)((?:-[0-9a-f]{8})*)((?:-after-[0-9a-f]+)*)")
 _BID: Final = re.compile(r"bid-([0-9a-f]+)-[0-9a-f]{16}")
 
 
@@ -22,7 +22,7 @@ class Standing(Enum):
 
     CURRENT = auto()  # the folder names the member's cluster, or that cluster may claim it
     STOPPED = auto()  # another member was the last voter, and has saved all that this member knows
-    SUPERSEDED = auto()  # the folder has named the member's cluster, and now names a successor
+    SUPERSEDED = auto()  # the current cluster's claim descends from the member's cluster
     FOREIGN = auto()  # the folder names another cluster, which is not known to be a successor
 
 
@@ -33,10 +33,12 @@ class Claim:
     generation: int
     cluster_id: str
     key_names: tuple[str, ...] = ()
+    predecessors: tuple[str, ...] = ()  # the ids of the clusters that this one replaces
 
     @property
     def name(self) -> str:
-        return "-".join(("claim", f"{self.generation:020}", self.cluster_id, *self.key_names))
+        name = "-".join(("claim", f"{self.generation:020}", self.cluster_id, *self.key_names))
+        return "-after-".join((name, *self.predecessors))
 
 
 class FolderView:
@@ -46,12 +48,21 @@ class FolderView:
         self.encoded_sign, self.sign, self.listing = encoded_sign, Sign.decode(encoded_sign), listing
         self.backups = all_backups(listing)
         matches = filter(None, map(_CLAIM.fullmatch, listing))
-        self.claims = sorted(Claim(int(one[1]), one[2], tuple(one[3].split("-")[1:])) for one in matches)
-        # The other files count too, because tauraft 0.5.0 writes no claim, and a lifecycle rule may delete one.
+        self.claims = sorted(
+            Claim(int(one[1]), one[2], tuple(one[3].split("-")[1:]), tuple(one[4].split("-after-")[1:]))
+            for one in matches
+        )
+        self._newest = next(iter(complete_backups(listing)), None)
         shown = [(claim.generation, True, claim.cluster_id) for claim in self.claims]
-        shown += [(generation_at(backup.revision), True, backup.cluster_id) for backup in self.backups]
-        self.generation, _, cluster_id = max([*shown, (self.sign.generation, False, self.sign.cluster_id)])
-        self.current = cluster_id if self.generation else ""
+        # tauraft 0.5.0 writes no claim, and a lifecycle rule may delete one. The other files then name the current
+        # cluster, but prove no succession.
+        shown.append((0, True, self._newest.cluster_id if self._newest else ""))
+        if any(backup.cluster_id == self.sign.cluster_id for backup in self.backups):
+            shown.append((self.sign.generation, False, self.sign.cluster_id))
+        self.generation, _, self.current = max(shown)
+        self.lineage = [self.current] if self.current else []  # with all of its proven predecessors, the nearest first
+        for cluster_id in self.lineage:
+            self.lineage += [one for one in self._predecessors_of(cluster_id) if one not in self.lineage]
 
     @property
     def is_unused(self) -> bool:
@@ -64,43 +75,69 @@ class FolderView:
 
     @property
     def backups_to_restore(self) -> list[StoredBackup]:
-        """The backups in the order in which to try them: the current cluster's first, and otherwise the newest."""
-        return sorted(self.backups, key=lambda backup: self.has_had_no_data or backup.cluster_id != self.current)
+        """The backups in the order in which to try them: along the lineage, and otherwise the newest first."""
+        ranks = {} if self.has_had_no_data else {cluster_id: rank for rank, cluster_id in enumerate(self.lineage)}
+        return sorted(self.backups, key=lambda backup: ranks.get(backup.cluster_id, len(ranks)))
+
+    @property
+    def rival(self) -> str:
+        """The cluster of the newest backup, if it is neither the current one nor known to be superseded."""
+        return self._newest.cluster_id if self._newest and self._newest.cluster_id not in self.lineage else ""
 
     @property
     def is_stopped(self) -> bool:
         """Whether the current cluster is marked as stopped. The mark of any other cluster says nothing about it."""
-        newest = [backup.cluster_id for backup in complete_backups(self.listing)[:1]]
-        return self.sign.is_stopped and {self.current, *newest} <= {"", self.sign.cluster_id}
+        return self.sign.is_stopped and self.current in ("", self.sign.cluster_id) and not self.rival
 
     @property
     def activity(self) -> object:
         """A value that changes whenever a cluster signs or claims."""
         return self.encoded_sign, self.current
 
-    def claim_of(self, cluster_id: str) -> Claim | None:
-        return max((claim for claim in self.claims if claim.cluster_id == cluster_id), default=None)
+    def _predecessors_of(self, cluster_id: str) -> list[str]:
+        return [one for claim in self.claims if claim.cluster_id == cluster_id for one in claim.predecessors]
 
-    def has_superseded(self, cluster_id: str, key_names: Collection[str], *, was_named: bool) -> bool:
-        """Return whether the current cluster has followed ``cluster_id``. One with other keys is another deployment."""
-        claim = self.claim_of(self.current)
-        has_our_key = claim is None or not key_names or any(name in key_names for name in claim.key_names)
-        return self.current not in ("", cluster_id) and has_our_key and (was_named or bool(self.claim_of(cluster_id)))
+    def needs_other_key(self, key_names: Collection[str]) -> bool:
+        return bool(self.sign.key_names) and set(self.sign.key_names).isdisjoint(key_names)
 
-    def standing(self, own: Sign, *, was_named: bool) -> Standing:
-        """Judge the member that would write ``own``. ``was_named`` says that an earlier view named its cluster."""
-        if self.current not in ("", own.cluster_id) and generation_at(own.revision) <= self.generation:
-            if self.has_superseded(own.cluster_id, own.key_names, was_named=was_named):
+    def has_superseded(self, cluster_id: str, key_names: Collection[str]) -> bool:
+        """Return whether the current cluster descends from ``cluster_id``.
+
+        A descendant that had none of ``key_names`` when it began, and has none now, is a copy in another deployment.
+        """
+        theirs = {name for claim in self.claims if cluster_id in claim.predecessors for name in claim.key_names}
+        if self.sign.cluster_id != cluster_id:
+            theirs.update(self.sign.key_names)
+        has_our_key = not theirs or not theirs.isdisjoint(key_names)
+        return cluster_id in self.lineage[1:] and has_our_key
+
+    def may_succeed(self, own: Sign, predecessors: Collection[str]) -> bool:
+        """Return whether a cluster that was made from ``predecessors`` may replace the current one.
+
+        An operator may go back to any cluster of the lineage. A superseded cluster returns only if the current one has
+        been dissolved into it. Each predecessor is replaced only once.
+        """
+        if own.cluster_id == self.current or self.needs_other_key(own.key_names):
+            return False
+        unclaimed = set(predecessors).difference(self._predecessors_of(own.cluster_id))
+        return not unclaimed.isdisjoint([self.current] if own.cluster_id in self.lineage else self.lineage)
+
+    def standing(self, own: Sign, predecessors: Collection[str] = ()) -> Standing:
+        """Judge the member that would write ``own``, and whose disk records ``predecessors``."""
+        if self.current not in ("", own.cluster_id) and not self.may_succeed(own, predecessors):
+            if self.has_superseded(own.cluster_id, own.key_names):
                 return Standing.SUPERSEDED
             # A cluster that has formed by accident must not keep the folder from the one that has the data.
-            return Standing.CURRENT if own.has_data and self.has_had_no_data else Standing.FOREIGN
+            is_free = self.has_had_no_data and not self.needs_other_key(own.key_names)
+            return Standing.CURRENT if own.has_data and is_free else Standing.FOREIGN
         mark = self.sign
-        is_saved = mark.is_stopped and mark.cluster_id == own.cluster_id and mark.revision >= own.revision
+        is_covered = mark.revision >= own.revision and (mark.term, mark.index) >= (own.term, own.index)
+        is_saved = mark.is_stopped and mark.cluster_id == own.cluster_id and is_covered
         return Standing.STOPPED if is_saved and mark.peer_id not in ("", own.peer_id) else Standing.CURRENT
 
     def names(self, cluster_id: str) -> bool:
-        """Return whether ``cluster_id`` is the current cluster, and has a claim."""
-        return self.current == cluster_id and self.claim_of(cluster_id) is not None
+        """Return whether ``cluster_id`` is the current cluster, and has the highest claim."""
+        return bool(self.claims) and self.current == self.claims[-1].cluster_id == cluster_id
 
 
 def bids(listing: Listing) -> dict[str, str]:

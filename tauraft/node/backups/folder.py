@@ -6,7 +6,7 @@ checks the order of the requests, so change that model first.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from random import Random
@@ -22,6 +22,8 @@ SILENCE_S: Final = 30.0  # a cluster that writes no sign of life for this long c
 POLL_S: Final = 1.0
 SILENT_POLLS: Final = round(SILENCE_S / POLL_S)
 TURN_S: Final = SILENCE_S - 5  # a node gives up its turn before others can disregard its bid
+RENEW_S: Final = 5.0  # the age at which a node that waits during its turn writes another bid
+WITHDRAW_S: Final = 3.0  # how long the withdrawal of a bid may delay a stop
 KEPT_CLAIMS: Final = 100
 
 
@@ -56,23 +58,26 @@ class BackupFolder:
         """Set up the folder. ``key_names`` returns the names of the keys that the operator has given this node."""
         self.storage, self.key_names = storage, key_names
         self.view = FolderView(None, {})  # the result of the last read
+        self.predecessors: tuple[str, ...] = ()  # of this member's cluster, as its disk records them
         self._random = random
-        self._named: set[str] = set()  # the clusters that this node has seen as the current one
         self._bids_seen_at_s: dict[str, float] = {}
 
     async def read(self) -> FolderView:
         # Read the sign first. If it says that the cluster has stopped, the listing then has the final backup.
         self.view = FolderView(await read_sign(self.storage), await self._list())
-        self._named.add(self.view.current)
         return self.view
 
     def standing(self, own: Sign) -> Standing:
         """Return what the last read means for the member that would write ``own``."""
-        return self.view.standing(replace(own, key_names=self.key_names()), was_named=own.cluster_id in self._named)
+        return self.view.standing(replace(own, key_names=self.key_names()), self.predecessors)
+
+    def may_succeed(self, cluster_id: str) -> bool:
+        """Return whether, by the last read, this member's disk entitles its cluster to replace the current one."""
+        return self.view.may_succeed(Sign(cluster_id, key_names=self.key_names()), self.predecessors)
 
     def is_superseded(self, cluster_id: bytes) -> bool:
         """Return whether the last read has shown a successor of this cluster."""
-        return self.view.has_superseded(cluster_id.hex(), self.key_names(), was_named=cluster_id.hex() in self._named)
+        return self.view.has_superseded(cluster_id.hex(), self.key_names())
 
     async def enter(self, own: Sign) -> Standing:
         """Sign for a member that wants to serve, if its cluster is the current one or may become it."""
@@ -81,35 +86,55 @@ class BackupFolder:
             return standing
         async with self.turn(own.cluster_id):
             if (standing := self.standing(own)) is Standing.CURRENT:
-                await self.claim(own, max(self.view.generation + 1, generation_at(own.revision)))
+                replaced = (self.view.current,) if self.may_succeed(own.cluster_id) else ()
+                await self.claim(own, max(self.view.generation + 1, generation_at(own.revision)), replaced)
         return standing
 
     @asynccontextmanager
-    async def turn(self, cluster_id: str) -> AsyncIterator[FolderView]:
-        """Keep the nodes of other clusters out of their turns, and yield a fresh view. Raises ``Outbid``.
+    async def turn(self, cluster_id: str) -> AsyncIterator[Callable[[float], Awaitable[None]]]:
+        """Keep the nodes of other clusters out of their turns, and read the folder. Raises ``Outbid``.
 
         Each node writes its bid before it lists the others, so of two nodes at least one sees the other's bid.
+        The result is a function that waits for some seconds, and prolongs the turn with further bids.
         """
-        name, url = f"bid-{cluster_id}-{self._random.randbytes(8).hex()}", self.storage.url
+        names: list[str] = []
+        url, limit = self.storage.url, trio.CancelScope(deadline=trio.current_time() + TURN_S)
+
+        async def write_bid() -> None:
+            began_s = trio.current_time()
+            names.append(f"bid-{cluster_id}-{self._random.randbytes(8).hex()}")
+            await self.storage.write(names[-1], [b"A node is about to start a cluster.\n"])
+            limit.deadline = began_s + TURN_S
+
+        async def wait(duration_s: float) -> None:
+            until_s = trio.current_time() + duration_s
+            while (renew_at_s := limit.deadline - TURN_S + RENEW_S) < until_s:
+                await trio.sleep_until(renew_at_s)
+                await write_bid()
+            await trio.sleep_until(until_s)
+
         try:
-            with trio.move_on_after(TURN_S) as limit:
-                await self.storage.write(name, [b"A node is about to start a cluster.\n"])
+            with limit:
+                await write_bid()
                 found = bids(await self._list())
-                if name not in found:
+                if names[0] not in found:
                     raise StorageProblem(f"the listing of {url} does not show what was just written")
                 if any(owner != cluster_id and not self._is_abandoned(bid) for bid, owner in found.items()):
                     raise Outbid(f"another node is starting a cluster from {url}")
                 # A listing is not atomic, so the first one may have missed both a rival's bid and its claim.
-                yield await self.read()
+                await self.read()
+                yield wait
         finally:
-            await self._withdraw(name)
+            for name in names:  # a bid that is left behind holds up the next start
+                with trio.CancelScope(deadline=trio.current_time() + WITHDRAW_S, shield=True):
+                    await self._withdraw(name)
         if limit.cancelled_caught:
             raise StorageProblem(f"{url} did not answer a few small requests within {TURN_S:g} s")
 
-    async def claim(self, own: Sign, generation: int) -> None:
+    async def claim(self, own: Sign, generation: int, predecessors: tuple[str, ...]) -> None:
         """Make the folder name the cluster of ``own``, sign, and read the result back. Call this during a turn."""
         if not self.view.names(own.cluster_id):
-            name = Claim(generation, own.cluster_id, self.key_names()).name
+            name = Claim(generation, own.cluster_id, self.key_names(), predecessors).name
             await self.storage.write(name, [b"The claim with the highest number names the current cluster.\n"])
         await self.sign(own)
         if not (await self.read()).names(own.cluster_id):

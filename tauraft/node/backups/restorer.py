@@ -188,17 +188,20 @@ class Restorer:
     async def _claim(self, own: Sign, generation: int) -> bool:
         """Claim the folder. Return False if it has changed since the last poll. Raises ``StorageProblem``."""
         folder, judged = self._folder, self._folder.view
-        async with folder.turn(own.cluster_id) as view:
+        replaced = {judged.current, self._loaded.backup.cluster_id if self._loaded else ""} - {"", own.cluster_id}
+        predecessors = tuple(sorted(replaced, key=lambda one: one == judged.current))  # the source of the data first
+        async with folder.turn(own.cluster_id) as wait:
+            view = folder.view
             if (view.activity, view.backups) != (judged.activity, judged.backups):
                 return False
             # A node of tauraft 0.5.0 does not bid, and heeds only the sign. It may have read the sign just before this
             # write, and its own write may be just as slow.
             began_s = trio.current_time()
             written = await folder.sign(own)
-            await trio.sleep(max(CLAIM_S, 4 * (trio.current_time() - began_s)))
+            await wait(max(CLAIM_S, 4 * (trio.current_time() - began_s)))
             if (await folder.read()).encoded_sign != written:
                 return False
-            await folder.claim(own, generation)
+            await folder.claim(own, generation, predecessors)
         return True
 
     async def _poll(self, own: str, *, is_founder: bool) -> None:
@@ -223,11 +226,17 @@ class Restorer:
         if not (view.is_unused or self._has_ended or (own and sign.cluster_id == own)):
             self._loaded, self._has_rival = None, self._silence.was_broken
             return BackupVerdict(self._why_waiting_for_silence(sign))
-        if sign.key_names and set(sign.key_names).isdisjoint(self._folder.key_names()):
+        if view.needs_other_key(self._folder.key_names()):
             return BackupVerdict(
                 f"{url} belongs to a cluster with the key {' or '.join(sign.key_names)}, which this node does not have. "
                 f"Give this node that key, or another backup_url. If the key is lost, delete {catalog.SIGN_FILE} there, "
                 "and this node restores the newest backup"
+            )
+        if view.rival and not view.has_had_no_data:
+            return BackupVerdict(
+                f"two clusters have used {url}: it names {view.current}, but the newest backup is of {view.rival}. "
+                f"Move away the files whose names contain the id of the unwanted cluster. If that is {view.current}, "
+                "also delete all claim-* files"
             )
         if not backups:
             self._loaded = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from random import Random
 from typing import Final
 
@@ -31,19 +32,26 @@ async def may_resume(
     random: Random,
     waiting: Callable[[str], object],
     is_running: Callable[[], Awaitable[bool]],
+    read_log_end: Callable[[], tuple[int, int]],
     *,
     is_disposable: bool,
+    has_run: bool,
 ) -> bool:
     """Return True if the member in ``path`` may serve, and False if it must become a new node.
 
     While the storage fails, a disposable member waits, unless ``is_running`` finds that its cluster runs anyway. Only an
     operator gives up a lasting disk, so this raises ``DataDirectoryError`` if such a member is superseded.
+    ``read_log_end`` returns the term and the index of the last entry. It reads the whole log, so it is rarely called.
     """
     while True:
         standing = None
         try:
             with trio.move_on_after(math.inf if is_disposable else LASTING_TIMEOUT_S):
                 standing = await folder.enter(own)
+                if standing is Standing.STOPPED:
+                    term, index = read_log_end()
+                    own = replace(own, term=term, index=index)
+                    standing = await folder.enter(own)
             break
         except StorageProblem as problem:
             waiting(f"this member does not serve until it knows that its cluster has not been replaced: {problem}")
@@ -51,7 +59,7 @@ async def may_resume(
                 return True
             await trio.sleep(POLL_S * random.uniform(0.5, 2))
     if is_disposable:
-        return standing is Standing.CURRENT
+        return standing is Standing.CURRENT or (standing is Standing.FOREIGN and has_run)
     if standing is Standing.SUPERSEDED:
         raise DataDirectoryError(
             f"{path} belongs to the cluster {own.cluster_id}, but {folder.storage.url} shows that the cluster "

@@ -37,6 +37,7 @@ LOOK_AGAIN_S: Final = 2.0  # how often a member without a duty checks whether it
 RETRY_S: Final = 10.0
 QUICK_RETRY_S: Final = 1.0  # for the sign of life and the final backup
 RIVAL_S: Final = 60.0  # how long another cluster counts as running after its last sign of life
+LOG_AGAIN_S: Final = 30.0  # limits the log when the text of a problem changes with each attempt
 _FAILURES: Final = (StorageProblem, StorageError, OSError)
 _log = get_logger("tauraft.node")
 
@@ -61,6 +62,7 @@ class BackupWriter:
         self._has_signed = False
         self._leaders_sign: tuple[bytes | None, float] | None = None  # with the time at which it was first read
         self._rival_until_s = -math.inf
+        self._logged: dict[str, tuple[str, float]] = {}  # the last logged text of each problem, with the time
 
     async def run(self) -> None:
         """Write backups and signs of life whenever that is this member's duty, until cancelled."""
@@ -98,6 +100,8 @@ class BackupWriter:
                     await trio.sleep(QUICK_RETRY_S)
             if self._standing is Standing.SUPERSEDED and not replica.is_removed:
                 is_saved, problem = False, f"another cluster has replaced this one in {self._storage.url}"
+            elif is_saved and self._standing is Standing.FOREIGN and replica.machine.has_data:
+                is_saved, problem = False, self._why_outranked()
             raft = replica.raft
             is_alone = raft.membership.voters | raft.membership.outgoing == {replica.me}
             may_sign = self._folder.view.current in ("", self._cluster_id) and not self._has_rival
@@ -122,8 +126,9 @@ class BackupWriter:
             if replica.raft.leader is None and replica.is_removed:
                 with suppress(StorageProblem):
                     await self._list()
-                    silence.note(self._folder.view)
-                    continue
+                    if self._folder.view.current == self._cluster_id:  # a foreign cluster is silent while it runs
+                        silence.note(self._folder.view)
+                        continue
             silence = Silence()
         self.cluster_ended.set()
 
@@ -138,7 +143,13 @@ class BackupWriter:
         while True:
             if not self._has_rival:
                 self._resolve("rival")
-            if is_recovering or replica.is_leader or (replica.raft.leader is None and not replica.is_removed):
+            must_claim = self._folder.may_succeed(self._cluster_id)  # the leader's disk may lack the proof
+            if (
+                is_recovering
+                or must_claim
+                or replica.is_leader
+                or (replica.raft.leader is None and not replica.is_removed)
+            ):
                 has_succeeded = await self._try_to_sign(is_recovering=is_recovering)
                 await trio.sleep(SIGN_EVERY_S if has_succeeded else QUICK_RETRY_S)
             else:
@@ -179,7 +190,15 @@ class BackupWriter:
         replica, machine = self._replica, self._replica.machine
         host = replica.upkeep.whereabouts.host
         return Sign(
-            self._cluster_id, host, machine.revision, is_stopped, "", replica.peer_id, has_data=machine.has_data
+            self._cluster_id,
+            host,
+            machine.revision,
+            is_stopped,
+            "",
+            replica.peer_id,
+            has_data=machine.has_data,
+            term=replica.raft.log.last_term,
+            index=replica.raft.last_index,
         )
 
     @property
@@ -225,6 +244,8 @@ class BackupWriter:
         machine, newest = self._replica.machine, self._newest_own(listing)
         if self._standing is Standing.SUPERSEDED:
             return False
+        if self._standing is Standing.FOREIGN and self._replica.is_removed:
+            return False  # it may have outlived its cluster, whose folder has been emptied for another one
         if not machine.has_data:
             # After a crash in the first interval, this backup makes the next cluster raise its tokens and hold off.
             return self._is_current and not catalog.complete_backups(listing)
@@ -242,15 +263,20 @@ class BackupWriter:
         self._report.newest_at_s = None if own is None else own.taken_at.timestamp()
         if standing in (Standing.SUPERSEDED, Standing.STOPPED):
             self.cluster_ended.set()
-        if standing is Standing.SUPERSEDED or (standing is Standing.FOREIGN and self._is_current):
-            self._warn(
-                "outranked",
-                f"new nodes would not restore this cluster, because {self._storage.url} names {view.current} as the "
-                "current cluster; stop this cluster, or give it another backup_url",
-            )
+        if standing is Standing.SUPERSEDED or ((standing is Standing.FOREIGN or view.rival) and self._is_current):
+            self._warn("outranked", self._why_outranked())
         else:
             self._resolve("outranked")
         return listing
+
+    def _why_outranked(self) -> str:
+        view = self._folder.view
+        cause = (
+            f"has a backup of the cluster {view.rival} with a higher revision; move that cluster's backups away"
+            if view.current == self._cluster_id
+            else f"names {view.current} as the current cluster; stop this cluster, or give it another backup_url"
+        )
+        return f"new nodes would not restore this cluster, because {self._storage.url} {cause}"
 
     @property
     def _is_current(self) -> bool:
@@ -321,12 +347,12 @@ class BackupWriter:
 
     async def _prune(self, written: StoredBackup) -> None:
         # Only a cluster that continues another one has an id floor. Any other cluster lacks the data of foreign backups.
-        only_own = (
-            self._has_rival or self._standing is not Standing.CURRENT or not self._replica.machine.system.id_floor
-        )
+        view = self._folder.view
+        only_own = self._has_rival or view.current != self._cluster_id or not self._replica.machine.system.id_floor
+        predecessors = [] if only_own else view.lineage
         try:
             listing = await self._storage.list()
-            for backup in catalog.obsolete_backups(listing, written, self._keep, only_own=only_own):
+            for backup in catalog.obsolete_backups(listing, written, self._keep, predecessors=predecessors):
                 await self._storage.delete(backup.name)
         except StorageProblem as problem:
             self._fail("prune", f"old backups are not being deleted: {problem}")
@@ -340,7 +366,9 @@ class BackupWriter:
         self._warn(subject, text)
 
     def _warn(self, subject: str, text: str) -> None:
-        if subject not in self._report.problems:
+        now_s, (logged, logged_at_s) = trio.current_time(), self._logged.get(subject, ("", -math.inf))
+        if subject not in self._report.problems or (text != logged and now_s - logged_at_s >= LOG_AGAIN_S):
+            self._logged[subject] = text, now_s
             _log.warning("%s: %s", self._replica.namespace, text)
         self._report.problems[subject] = text
 

@@ -4,6 +4,8 @@ Each node stands for a whole cluster of disposable members. Each step is one req
 between any two requests. At any point, it can also crash or see a request fail, and then start again with or without its
 disk. The model has no clock: a wait of 30 s can end at any moment, and the state records whom it has wrongly given up.
 
+One of two nodes may also bring the disk of a stranger: a cluster that was restored elsewhere and has a higher revision.
+
 The model leaves out Raft, formation, keys, an operator's recovery, and nodes of tauraft 0.5.0.
 
     python -m tests.node.backups.folder_model NODES GENERATIONS
@@ -16,8 +18,9 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple, TypeAlias
 
-Cluster: TypeAlias = tuple[int, int]  # the generation, and the founder as the cluster's id
+Cluster: TypeAlias = tuple[int, ...]  # the generation and the founder, followed by those of each predecessor
 NONE: Final[Cluster] = (0, 0)
+STRANGER: Final[Cluster] = (99, 99)
 SERVING: Final = ("serve", "renew")
 
 
@@ -36,12 +39,24 @@ class State(NamedTuple):
     current: Cluster = NONE  # the highest claim
     stopped: Cluster = NONE  # the cluster that the sign marks as stopped
     has_stalled: bool = False  # a bid has expired although its node was still using it
+    has_lost_data: bool = False  # a member has given up a cluster from which the current one does not descend
+    has_lost_folder: bool = False  # a cluster has become foreign although no bid has expired
+
+
+def descends(cluster: Cluster, ancestor: Cluster) -> bool:
+    return len(cluster) > len(ancestor) and cluster[-len(ancestor) :] == ancestor
 
 
 def violation(state: State) -> str:
+    if state.has_lost_data:
+        return "a member has given up its data without proof of a successor"
+    if state.current == STRANGER:
+        return "a stranger has taken over the folder"
+    if state.has_lost_folder:
+        return "a cluster has lost the folder to one that is not its successor, although no bid has expired"
     serving = [node for node in state.nodes if node.step in SERVING]
     if sum(node.has_checked for node in serving) > 1:
-        return "two clusters serve after both have read the folder"
+        return "two clusters serve as the current one after both have read the folder"
     punctual = [] if state.has_stalled else [node for node in serving if not node.is_overlooked]
     if len(punctual) > 1:
         return "two clusters serve although nobody was silent"
@@ -53,7 +68,7 @@ def violation(state: State) -> str:
 def moves(state: State, number: int, generations: int, without: str) -> Iterator[tuple[str, State]]:
     """Yield what node ``number`` can do next. ``without`` names a part of the rule to leave out."""
     me = state.nodes[number]
-    own = me.disk if me.disk != NONE else (me.seen[0] + 1, number)
+    own = me.disk if me.disk != NONE else (me.seen[0] + 1, number, *(NONE if without == "predecessor" else me.seen))
 
     def become(node: Node, base: State = state) -> State:
         return base._replace(nodes=(*base.nodes[:number], node, *base.nodes[number + 1 :]))
@@ -67,6 +82,15 @@ def moves(state: State, number: int, generations: int, without: str) -> Iterator
     def signed(stopped: Cluster = NONE) -> State:
         return mark(("bid", "list bids", "check"), is_outdated=True)._replace(stopped=stopped)
 
+    def give_way() -> tuple[str, State]:
+        is_proven = descends(state.current, own)
+        if is_proven or without == "proof to give up":
+            return "is superseded", become(Node())._replace(has_lost_data=not is_proven)
+        # A foreign cluster neither signs nor claims, so the model need not follow it.
+        return "is foreign", become(Node())._replace(has_lost_folder=own != STRANGER and not state.has_stalled)
+
+    if len(state.nodes) == 2 and me == Node() and state.current != NONE:
+        yield "brings a stranger's disk", become(Node("check", STRANGER))
     # A bid that is left behind only makes others wait, so it can be dropped at once.
     yield "crashes", become(Node(disk=me.disk))
     yield "is replaced", become(Node())
@@ -88,6 +112,10 @@ def moves(state: State, number: int, generations: int, without: str) -> Iterator
         case "check" if me.disk != NONE:
             if state.current == own:
                 yield "finds its cluster named", go("read back" if without == "sign at start" else "sign")
+            elif own > state.current and without == "proof to claim":
+                yield "relies on its revision", go("claim")
+            else:
+                yield give_way()
         case "check":
             if without == "second look" or (state.current == me.seen and not me.is_outdated):
                 yield "finds the folder unchanged", go("announce", is_outdated=False)
@@ -107,7 +135,7 @@ def moves(state: State, number: int, generations: int, without: str) -> Iterator
         case "serve" if state.current == own or without == "check at each sign":
             yield "reads the folder", go("renew", has_checked=True)
         case "serve":
-            yield "is superseded", become(Node())
+            yield give_way()
         case "renew":
             yield "signs", go("serve", signed())
             yield "stops", become(Node(disk=own), signed(own))

@@ -22,22 +22,23 @@ def view(sign: Sign, *files: Claim | StoredBackup) -> FolderView:
 @pytest.mark.parametrize(
     ("later", "revision", "standing"),
     [
-        pytest.param(Claim(FLOOR, OTHER, (KEY,)), 9, Standing.SUPERSEDED, id="restored"),
-        pytest.param(backup(FLOOR, OTHER), 9, Standing.SUPERSEDED, id="restored-without-a-claim"),
-        pytest.param(Claim(FLOOR, OTHER, (KEY,)), FLOOR + 1, Standing.CURRENT, id="healed-since"),
-        pytest.param(Claim(FLOOR, OTHER, ("ffffffff",)), 9, Standing.FOREIGN, id="another-key"),
+        pytest.param(Claim(FLOOR, OTHER, (KEY,), (OWN,)), 9, Standing.SUPERSEDED, id="restored"),
+        pytest.param(Claim(FLOOR, OTHER, (KEY,), (OWN,)), FLOOR + 1, Standing.SUPERSEDED, id="higher-revision"),
+        pytest.param(Claim(FLOOR, OTHER, (KEY,)), 9, Standing.FOREIGN, id="unrelated"),
+        pytest.param(backup(FLOOR, OTHER), 9, Standing.CURRENT, id="restored-elsewhere"),
+        pytest.param(Claim(FLOOR, OTHER, ("ffffffff",), (OWN,)), 9, Standing.FOREIGN, id="another-key"),
         pytest.param(backup(1_000, OTHER), 9, Standing.CURRENT, id="merely-busier"),
     ],
 )
-def test_only_a_later_generation_with_the_same_key_supersedes_a_cluster(
+def test_only_a_descendant_with_the_same_key_supersedes_a_cluster(
     later: Claim | StoredBackup, revision: int, standing: Standing
 ) -> None:
     own = Sign(OWN, revision=revision, has_data=True, key_names=(KEY,))
-    assert view(own, Claim(1, OWN), later).standing(own, was_named=False) is standing
+    assert view(own, Claim(1, OWN), later).standing(own) is standing
 
 
 def test_a_cluster_that_the_folder_has_never_named_is_not_superseded() -> None:
-    assert view(Sign(OTHER), Claim(FLOOR, OTHER)).standing(Sign(OWN), was_named=False) is Standing.FOREIGN
+    assert view(Sign(OTHER), Claim(FLOOR, OTHER)).standing(Sign(OWN)) is Standing.FOREIGN
 
 
 def test_the_late_stop_mark_of_a_superseded_cluster_does_not_count() -> None:
@@ -52,4 +53,37 @@ def test_the_current_clusters_backup_is_preferred_if_that_cluster_has_data() -> 
 
 def test_a_backup_never_makes_a_newer_one_obsolete() -> None:
     older, written, newer = backup(1, OWN), backup(2, OWN), backup(FLOOR, OTHER)
-    assert obsolete_backups(view(Sign(), older, written, newer).listing, written, 1, only_own=False) == [older]
+    assert obsolete_backups(view(Sign(), older, written, newer).listing, written, 1, predecessors=[OTHER]) == [older]
+
+
+def test_succession_is_transitive() -> None:
+    found = view(Sign(), Claim(2, "cc", (), (OWN,)), Claim(3, OTHER, (), ("cc",)))
+    assert found.standing(Sign(OWN)) is Standing.SUPERSEDED
+
+
+@pytest.mark.parametrize(
+    ("source", "key", "succeeds"), [(OTHER, KEY, True), ("cc", KEY, True), ("dd", KEY, False), (OTHER, "other", False)]
+)
+def test_a_manual_restore_needs_the_lineage_and_the_key_but_no_later_clock(
+    source: str, key: str, succeeds: bool
+) -> None:
+    found = view(Sign(OTHER, key_names=(KEY,)), Claim(2 * FLOOR, OTHER, (KEY,), ("cc",)))
+    standing = found.standing(Sign(OWN, revision=FLOOR, has_data=True, key_names=(key,)), [source])
+    assert standing is (Standing.CURRENT if succeeds else Standing.FOREIGN)
+
+
+def test_a_manual_restore_is_preferred_to_the_higher_revisions_of_a_fast_clock() -> None:
+    ours, theirs = backup(FLOOR, OWN), backup(2 * FLOOR, OTHER)
+    found = view(Sign(OWN, is_stopped=True), ours, theirs, Claim(2 * FLOOR + 1, OWN, (), (OTHER,)))
+    assert found.backups_to_restore == [ours, theirs] and found.is_stopped
+
+
+def test_a_superseded_cluster_returns_only_if_the_current_one_was_dissolved_into_it() -> None:
+    found = view(Sign(), Claim(1, "cc", (), ("dd",)), Claim(2, OWN, (), ("cc",)), Claim(3, OTHER, (), (OWN,)))
+    assert found.standing(Sign(OWN), ["dd"]) is Standing.SUPERSEDED
+    assert found.standing(Sign(OWN), [OTHER]) is Standing.CURRENT
+
+
+def test_a_restore_without_a_claim_becomes_current_but_supersedes_nobody() -> None:
+    found = view(Sign(OTHER, generation=FLOOR), Claim(1, OWN), backup(FLOOR, OTHER))
+    assert found.current == OTHER and found.standing(Sign(OWN)) is Standing.FOREIGN

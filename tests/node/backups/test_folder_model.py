@@ -14,7 +14,18 @@ def test_the_rule_has_no_violation(nodes: int, generations: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "part", ["check at start", "sign at start", "check at each sign", "bid", "second look", "read back"]
+    "part",
+    [
+        "check at start",
+        "sign at start",
+        "check at each sign",
+        "bid",
+        "second look",
+        "read back",
+        "predecessor",
+        "proof to give up",
+        "proof to claim",
+    ],
 )
 def test_each_part_of_the_rule_is_needed(part: str) -> None:
     assert explore(2, 2, without=part)[1]

@@ -55,6 +55,7 @@ class Pod(SimulatedNode):
         self.namespace: product.Namespace | None = None
         self._standby_until_s = -math.inf  # when the other process of this pod closes
         self._is_taking_over = False
+        self.key_names: tuple[str, ...] = ()  # as the backup folder sees them
 
     @property
     def is_ready(self) -> bool:
@@ -111,6 +112,8 @@ class Pod(SimulatedNode):
                     namespace._backup_storage, namespace.scratch = self.world.backup_storage, f"{scratch}/restoring"
                     namespace.has_ended = trio.Event()
                     namespace.users = 1
+                    if namespace._backup_folder is not None:
+                        namespace._backup_folder.key_names = lambda: self.key_names
                     if self._is_taking_over:  # a standby has been a client of the node
                         namespace.seen.peer_id, self._is_taking_over = self.peer_id, False
                     await namespace.run(transport)

@@ -1,0 +1,205 @@
+"""Whole nodes give up data only if a backup folder proves that they have a successor. Covers: SAFETY 85, 86, 87."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import pytest
+import trio
+
+from tauraft.errors import DataDirectoryError
+from tauraft.node.backups.catalog import Sign, complete_backups
+from tauraft.node.backups.claims import Claim, bids
+from tauraft.node.backups.folder import SILENCE_S, BackupFolder, Outbid
+from tauraft.node.backups.resuming import may_resume
+from tauraft.simulator.backup_storage import MemoryBackupStorage
+from tauraft.simulator.world import World
+from tests.simulator.chaos.pods import Pod, assembling_pods
+from tests.simulator.test_restoring_pods import Deployment
+
+pytestmark = [pytest.mark.slow, pytest.mark.untimed, pytest.mark.simulation(seed=1, replicas=1)]
+KEY, OTHER_KEY = "a" * 8, "b" * 8
+
+
+@pytest.fixture(autouse=True)
+def _assembled_pods() -> Iterator[None]:
+    with assembling_pods():
+        yield
+
+
+async def add(deployment: Deployment, count: int = 1, key: str = KEY, apart: Sequence[Pod] = ()) -> list[Pod]:
+    """Start pods that cannot reach those in ``apart``, and wait until they are ready."""
+    pods = deployment.start(count, expect=count)
+    for pod in pods:
+        pod.key_names = (key,)
+        for other in apart:
+            deployment.world.network.cut(pod.peer_id, other.peer_id)
+    await deployment.until_ready(pods)
+    return pods
+
+
+async def stopped_pod(deployment: Deployment, *, is_disposable: bool = True) -> Pod:
+    [pod] = await deployment.begin(1, is_disposable=is_disposable)
+    await pod.terminate()
+    return pod
+
+
+async def production_with_a_used_url(deployment: Deployment, count: int) -> list[Pod]:
+    """Start a cluster with its own folder. Pods that start afterwards get the folder of a stopped cluster."""
+    deployment.world.backup_storage = MemoryBackupStorage()
+    pods = await add(deployment, count)
+    for _ in range(20):
+        await deployment.put(pods[0], b"production")
+    deployment.world.backup_storage = deployment.storage
+    return pods
+
+
+@pytest.mark.parametrize("key", [KEY, OTHER_KEY], ids=["same-key", "other-key"])
+async def test_a_cluster_that_was_restored_elsewhere_does_not_take_over_a_folder(world: World, key: str) -> None:
+    deployment = Deployment(world)
+    await stopped_pod(deployment)
+    [staging] = await add(deployment, key=key)
+    storage = deployment.storage = world.backup_storage = MemoryBackupStorage()
+    [production] = await add(deployment, apart=[staging])
+    await deployment.put(production, b"production")
+    await trio.sleep(12)
+    backups = set(complete_backups(storage.sizes))
+    [mistaken] = await add(deployment, key=key, apart=[production])
+    await staging.terminate()
+    for _ in range(12):
+        await deployment.put(mistaken, b"staging")
+        await trio.sleep(2.1)
+    await mistaken.terminate()
+    assert backups < set(complete_backups(storage.sizes)) and deployment.sign.peer_id == production.peer_id
+    await production.kill()
+    deployment.restart([production])
+    await deployment.until_ready([production])
+    assert await deployment.get(production) == b"production"
+
+
+@pytest.mark.parametrize(("count", "has_data"), [(1, False), (1, True), (3, True)])
+async def test_voters_that_restart_with_a_used_url_keep_their_data(world: World, count: int, has_data: bool) -> None:
+    deployment = Deployment(world)
+    [earlier] = await (deployment.begin(1) if has_data else add(deployment))
+    await earlier.terminate()
+    pods = await production_with_a_used_url(deployment, count)
+    for pod in pods[:2]:
+        await pod.kill()
+    deployment.restart(pods[:2])
+    await deployment.until_ready(pods)
+    assert await deployment.get(pods[0]) == b"production" and not pods[0].disk.exists("/node.old-1")
+
+
+async def test_after_a_rollout_to_a_used_url_the_stop_fails_and_new_nodes_wait(world: World) -> None:
+    deployment = Deployment(world)
+    await stopped_pod(deployment)
+    unwanted, storage = deployment.sign.cluster_id, deployment.storage
+    pods = await production_with_a_used_url(deployment, 1) + await add(deployment)
+    for pod in pods:
+        await trio.sleep(3)
+        await pod.terminate()
+    assert "would not restore this cluster" in str(pods[1].namespace.shutdown.failure)
+    [new] = deployment.start(1, expect=1)
+    await trio.sleep(SILENCE_S + 10)
+    assert "two clusters have used" in new.namespace.unavailable_reason
+    storage.files = {name: data for name, data in storage.files.items() if unwanted not in name}
+    await deployment.until_ready([new])
+    assert await deployment.get(new) == b"production"
+
+
+@pytest.mark.parametrize(("has_claim", "key"), [(False, KEY), (True, KEY), (True, OTHER_KEY)])
+async def test_a_replaced_lasting_member_is_refused_without_a_claim_and_after_a_rotation(
+    world: World, has_claim: bool, key: str
+) -> None:
+    deployment = Deployment(world)
+    await stopped_pod(deployment, is_disposable=False)
+    old = deployment.sign
+    if not has_claim:
+        del deployment.storage.files[Claim(1, old.cluster_id).name]
+    [new] = await add(deployment)
+    new.key_names = (OTHER_KEY,)
+    await trio.sleep(12)
+    folder = BackupFolder(deployment.storage, world.random, lambda: (key,))
+    with pytest.raises(DataDirectoryError, match="has replaced it"):
+        await may_resume(
+            folder, old, "", world.random, print, pytest.fail, pytest.fail, is_disposable=False, has_run=True
+        )
+
+
+async def test_a_stop_while_a_member_waits_for_the_folder_is_a_failure(world: World) -> None:
+    deployment = Deployment(world)
+    [pod] = await deployment.begin(1)
+    deployment.storage.capacity_bytes = 0
+    await pod.kill()
+    deployment.restart([pod])
+    await trio.sleep(10)
+    await pod.terminate()
+    assert "still waiting for the backup storage" in str(pod.namespace.shutdown.failure)
+
+
+async def test_a_node_that_stops_during_its_turn_withdraws_its_bid(world: World) -> None:
+    deployment = Deployment(world)
+    await stopped_pod(deployment)
+    [pod] = deployment.start(1, expect=1)
+    await world.wait_until(lambda: not deployment.sign.is_stopped)
+    assert bids(deployment.storage.sizes)
+    await pod.stop_without_leaving()
+    assert not bids(deployment.storage.sizes) and pod.namespace.shutdown.failure is None
+
+
+async def test_a_member_whose_log_is_ahead_of_the_stop_mark_keeps_its_data(world: World) -> None:
+    deployment = Deployment(world)
+    old = await stopped_pod(deployment, is_disposable=False)
+    deployment.storage.is_down = True
+    deployment.restart([old])
+    [new] = await add(deployment)
+    await trio.sleep(3)
+    await old.terminate()
+    await deployment.put(new, b"acknowledged")
+    await new.kill()
+    deployment.storage.is_down = False
+    deployment.restart([new])
+    await deployment.until_ready([new])
+    assert await deployment.get(new) == b"acknowledged"
+
+
+@pytest.mark.parametrize("request_s", [1.3, 2])
+async def test_a_backup_is_restored_from_a_slow_storage(world: World, request_s: float) -> None:
+    deployment = Deployment(world)
+    await stopped_pod(deployment)
+    deployment.storage.delay_s = lambda: request_s
+    [pod] = deployment.start(1, expect=1)
+    await world.wait_until(lambda: pod.is_ready, 150)
+    assert await deployment.get(pod) == b"old"
+
+
+async def test_a_prolonged_turn_keeps_other_clusters_out(world: World) -> None:
+    storage = MemoryBackupStorage()
+    other = BackupFolder(storage, world.random)
+    async with BackupFolder(storage, world.random).turn("aa") as wait:
+        await other.read()
+        await wait(2 * SILENCE_S)
+        with pytest.raises(Outbid):
+            async with other.turn("bb"):
+                pass
+    assert not bids(storage.sizes)
+
+
+async def test_a_follower_claims_the_folder_of_the_cluster_that_was_dissolved_into_its_own(world: World) -> None:
+    deployment = Deployment(world)
+    await stopped_pod(deployment)
+    await production_with_a_used_url(deployment, 1)
+    [follower] = await add(deployment)
+    folder = follower.namespace._backup_folder
+    folder.predecessors = (deployment.sign.cluster_id,)
+    await trio.sleep(15)
+    assert folder.view.lineage == [follower.replica.cluster_id.hex(), *folder.predecessors]
+
+
+async def test_a_founder_that_has_never_run_gives_way_to_the_cluster_that_the_folder_names(world: World) -> None:
+    deployment = Deployment(world)
+    await deployment.begin(1)
+    folder = BackupFolder(deployment.storage, world.random)
+    assert not await may_resume(
+        folder, Sign("aa"), "", world.random, print, pytest.fail, pytest.fail, is_disposable=True, has_run=False
+    )
