@@ -166,7 +166,7 @@ class Formation:
         - ``keep_keys`` is called with the member keys after a join token has admitted this node.
         - ``ask_backups`` is called each time before the node tries to found a cluster, if it has a ``backup_url``.
         - ``has_cluster_ended`` returns whether the backup folder shows that its cluster has ended. The claim on that
-          folder then ensures a single successor, so the node need not remember whom it has met (SAFETY 86).
+          folder then ensures a single successor, so the node need not remember whom it has met (SAFETY 85).
         - ``is_superseded`` returns whether the members of a cluster are to be ignored, because it has a successor.
         """
         self._transport = transport

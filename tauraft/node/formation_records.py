@@ -66,7 +66,7 @@ class Records:
         write_checked(self._files, self._dissolved, encode_dissolved(clusters))
 
     def load_predecessors(self) -> tuple[str, ...]:
-        """Return the ids of the clusters from which an operator has restored or recovered this one (SAFETY 85)."""
+        """Return the ids of the clusters from which an operator has restored or recovered this one (SAFETY 84)."""
         return tuple((self._read(self._predecessors, bytes.decode) or "").split())
 
     def save_predecessors(self, cluster_ids: Sequence[str]) -> None:

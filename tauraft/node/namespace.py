@@ -433,7 +433,7 @@ class Namespace:
         discoverers: Sequence[Discoverer],
         has_run: bool,
     ) -> bool:
-        """Return whether the backup folder, if there is one, lets this member start its cluster (SAFETY 85)."""
+        """Return whether the backup folder, if there is one, lets this member start its cluster (SAFETY 84)."""
         if self._backup_folder is None:
             return True
         from tauraft.node.backups.catalog import Sign

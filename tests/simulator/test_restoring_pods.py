@@ -1,4 +1,4 @@
-"""Whole nodes that find, replace and outlive a cluster with automatic backups. Covers: SAFETY 56, 85, 86."""
+"""Whole nodes that find, replace and outlive a cluster with automatic backups. Covers: SAFETY 56, 84, 85."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole nodes give up data only if a backup folder proves that they have a successor. Covers: SAFETY 85, 86, 87."""
+"""Whole nodes give up data only if a backup folder proves that they have a successor. Covers: SAFETY 84, 85, 86."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides which cluster a backup folder names as the current one, and what follows for a member (SAFETY 85).
+"""Decides which cluster a backup folder names as the current one, and what follows for a member (SAFETY 84).
 
 These are pure functions of the folder's listing and its sign of life. ``folder`` reads and writes those.
 """

@@ -1,4 +1,4 @@
-"""Reads a namespace's backup folder for one node, and writes that node's bids, claims and signs (SAFETY 85, 86).
+"""Reads a namespace's backup folder for one node, and writes that node's bids, claims and signs (SAFETY 84, 85).
 
 ``claims`` decides what the files mean. The async methods raise ``StorageProblem``. tests/node/backups/folder_model.py
 checks the order of the requests, so change that model first.

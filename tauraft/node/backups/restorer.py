@@ -2,7 +2,7 @@
 
 ``watch`` polls the storage while the node is not a member. Formation asks ``verdict`` before it founds a cluster. If
 this node then becomes the only first voter, ``restore`` writes its state. docs/internals/automatic-backups.md has the
-rules, and SAFETY 56, 86 and 87 their limits.
+rules, and SAFETY 56, 85 and 86 their limits.
 """
 
 from __future__ import annotations

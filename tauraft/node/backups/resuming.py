@@ -1,4 +1,4 @@
-"""Decides whether a member may start its cluster from its disk, by asking the backup folder (SAFETY 85)."""
+"""Decides whether a member may start its cluster from its disk, by asking the backup folder (SAFETY 84)."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 ``run`` works beside the replica, and ``finish`` after the replica has stopped. Neither raises because of the storage.
 They log each problem, and note it in the replica's ``BackupReport``. Each write follows a read of the folder, and
-``cluster_ended`` reports if that read shows that the cluster is over (SAFETY 85).
+``cluster_ended`` reports if that read shows that the cluster is over (SAFETY 84).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A model of the rule by which a backup folder names the current cluster (SAFETY 85, 86), and its exhaustive search.
+"""A model of the rule by which a backup folder names the current cluster (SAFETY 84, 85), and its exhaustive search.
 
 Each node stands for a whole cluster of disposable members. Each step is one request to the storage, so a node can pause
 between any two requests. At any point, it can also crash or see a request fail, and then start again with or without its

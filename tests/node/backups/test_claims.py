@@ -1,4 +1,4 @@
-"""What the files of a backup folder mean for a member. Covers: SAFETY 85."""
+"""What the files of a backup folder mean for a member. Covers: SAFETY 84."""
 
 from dataclasses import replace
 from datetime import UTC, datetime

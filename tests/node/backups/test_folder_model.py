@@ -1,4 +1,4 @@
-"""Explores all interleavings of the model of the backup folder. Covers: SAFETY 85, 86."""
+"""Explores all interleavings of the model of the backup folder. Covers: SAFETY 84, 85."""
 
 import pytest
 

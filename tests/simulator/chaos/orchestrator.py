@@ -2,7 +2,7 @@
 
 It starts, terminates, kills and restarts ``pods.Pod`` objects, and never repairs the membership. The clients keep one
 history through all steps, so a write that is lost in a stop of everything fails the check of linearizability. The
-orchestrator itself checks that no pod starts the replica of a cluster that a later one has replaced (SAFETY 85).
+orchestrator itself checks that no pod starts the replica of a cluster that a later one has replaced (SAFETY 84).
 
 A pod that cannot leave within ``LEAVE_TIMEOUT_S`` exits anyway, and its vote is then lost for good. No product can
 survive that for a majority, so the orchestrator takes these precautions:
