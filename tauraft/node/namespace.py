@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from enum import Enum, auto
@@ -47,7 +47,6 @@ from tauraft.formation import (
     Formation,
     Formed,
     JoinRequest,
-    KnownPeer,
     Options as FormationOptions,
 )
 from tauraft.limits import READ_LAG_S
@@ -65,6 +64,7 @@ from tauraft.node.host_dialer import HostDialer
 from tauraft.node.joins import Joins
 from tauraft.node.live_recovery import LiveRecovery
 from tauraft.node.plugin_reset import PluginReset, advice, with_advice
+from tauraft.node.rejoining import Rejoiner
 from tauraft.node.replay_check import ReplayCheck
 from tauraft.node.shutdown import ShutdownSequence
 from tauraft.protocol import LeaderIs, encode
@@ -75,7 +75,6 @@ from tauraft.replica import (
     SnapshotMover,
     Timing,
     Whereabouts,
-    confirm_read,
 )
 from tauraft.service.command_service import CommandService
 from tauraft.service.connections import not_served
@@ -101,7 +100,6 @@ State: TypeAlias = Literal["stopped", "starting", "leader", "follower", "candida
 R = TypeVar("R")
 
 FAREWELL_HEARTBEATS = 3
-REJOIN_ELECTIONS = 3  # after this many election timeouts without a leader, a disposable member asks to join again
 _log = get_logger("tauraft.node")
 
 
@@ -629,16 +627,16 @@ class Namespace:
                     assembly.start(nursery, partial(self._stopped_applying, replica))
                     for discoverer in discoverers:
                         nursery.start_soon(_keep_learning, discoverer, transport)
-                    rejoin = partial(self._ask_to_be_let_in_again, replica, formation, detector, discoverers)
-                    nursery.start_soon(rejoin)
-                    nursery.start_soon(self._rejoin_when_used_again, administration, rejoin)
+                    rejoiner = Rejoiner(node, replica, formation, detector, discoverers, self.shutdown)
+                    nursery.start_soon(rejoiner.until_confirmed)
+                    nursery.start_soon(rejoiner.when_used_again, administration)
                     nursery.start_soon(detector.run)
                     self._start_backups(nursery, replica, administration)
                     events = {_Next.RECOVER: self._recovery.is_requested}
                     if options.disposable and self._backup_writer is not None:
                         events[_Next.BECOME_NEW_NODE] = self._backup_writer.cluster_ended
                         nursery.start_soon(self._backup_writer.watch_while_removed)
-                        nursery.start_soon(self._rejoin_when_forgotten, replica, formation, detector, discoverers)
+                        nursery.start_soon(rejoiner.when_forgotten)
                     if node.mesh is not None and node.taubyte is not None:
                         from tauraft.mesh.taubyte.gateway import Gateway  # needs the extra tauraft[libp2p]
 
@@ -702,82 +700,6 @@ class Namespace:
                 await self.changed.wait()
         if self.service is not None:
             await self.service.serve_stream(stream, presence=stream.peer_presence)
-
-    async def _rejoin_when_used_again(
-        self, administration: Administration, rejoin: Callable[[], Awaitable[None]]
-    ) -> None:
-        """Rejoin the cluster if this member has left it, and a new cluster object then uses the same replica.
-
-        The replica outlives a departure if this process runs it for a standby, or if a cluster object starts meanwhile.
-        """
-        while True:
-            await administration.asked_to_leave.wait()
-            administration.asked_to_leave = trio.Event()
-            await self.shutdown.until_used_again()
-            await rejoin()
-
-    async def _ask_to_be_let_in_again(
-        self, replica: Replica, formation: Formation, detector: ClusterDetector, discoverers: Sequence[Discoverer]
-    ) -> None:
-        """Ask to rejoin the cluster, in case this member was removed while it was down.
-
-        A removed member returns as a learner. This method stops asking once the membership is confirmed, so a member
-        that is removed later, while it is running, stays removed unless it is disposable.
-
-        The membership is confirmed if this replica has caught up and is still listed as a member, or if it knows a
-        leader and its request is accepted. Merely hearing from a leader is not enough: the leader may be about to
-        commit a removal that was proposed before the restart.
-        """
-        pause_s = 2 * self.options.timing.election_s
-        while True:
-            with trio.move_on_after(pause_s):
-                await replica.has_heard_leader.wait()
-                await confirm_read(replica)
-                applied = trio.Event()
-                replica.when_applied(replica.raft.last_index, applied.set)
-                await applied.wait()
-                if replica.me in replica.raft.membership.all_members():
-                    return
-                await trio.sleep_forever()
-            had_leader = replica.raft.leader is not None
-            if await self._ask_to_join(replica, formation, detector, discoverers) and had_leader:
-                return  # the leader has confirmed the membership, although this replica is still behind
-            pause_s = min(pause_s * 1.5, 10.0)
-
-    async def _rejoin_when_forgotten(
-        self, replica: Replica, formation: Formation, detector: ClusterDetector, discoverers: Sequence[Discoverer]
-    ) -> None:
-        """Ask to rejoin whenever this member has been without a leader for a while, unless it is closing.
-
-        The member keeps its data. It cannot be sure that it was removed, and the cluster may need its vote.
-        """
-        while True:
-            while replica.raft.leader is not None:
-                await replica.leader_lost.wait()
-            await trio.sleep(REJOIN_ELECTIONS * self.options.timing.election_s)
-            if replica.raft.leader is None and not self.shutdown.has_left and not self.shutdown.is_leaving:
-                await self._ask_to_join(replica, formation, detector, discoverers)
-
-    async def _ask_to_join(
-        self, replica: Replica, formation: Formation, detector: ClusterDetector, discoverers: Sequence[Discoverer]
-    ) -> bool:
-        """Ask the known peers once to admit this member, and return whether it was admitted."""
-        known = {
-            peer_id: KnownPeer(peer_id, row.addresses)
-            for peer_id, row in sorted(replica.machine.system.replicas.items())
-        }
-        known |= {peer_id: KnownPeer(peer_id, addresses) for peer_id, addresses in detector.unknown_members.items()}
-        for discoverer in discoverers:
-            for found in discoverer.look():
-                if found.peer_id is not None:
-                    known[found.peer_id] = KnownPeer(found.peer_id, found.addresses)
-        known.pop(replica.peer_id, None)
-        members = await formation.ask_again(list(known.values()))
-        if self.node.copy_check is not None:
-            own = [address for one in members if one.peer_id == replica.peer_id for address in one.addresses]
-            await self.node.copy_check.listed_at(own)
-        replica.introduce(member.peer_id for member in members)
-        return bool(members)
 
 
 async def _until_dissolved(
