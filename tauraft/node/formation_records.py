@@ -65,6 +65,10 @@ class Records:
     def save_dissolved(self, clusters: Sequence[Dissolved]) -> None:
         write_checked(self._files, self._dissolved, encode_dissolved(clusters))
 
+    def delete_dissolved(self) -> None:
+        self._files.unlink(self._dissolved)
+        self._files.sync_directory(self._folder)
+
     def load_predecessors(self) -> tuple[str, ...]:
         """Return the ids of the clusters from which an operator has restored or recovered this one (SAFETY 84)."""
         return tuple((self._read(self._predecessors, bytes.decode) or "").split())

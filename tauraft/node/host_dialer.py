@@ -22,7 +22,8 @@ DIAL_TIMEOUT_S = 4.0  # shorter than a client's timeout for the replica's ``Welc
 LOOK_AGAIN_S = 0.1
 # If the holder opens a namespace on behalf of a standby, it uses the standby's values of these options.
 ASKED_OPTIONS = ("expect", "max_voters", "bootstrap_timeout", "bootstrap_threshold", "force_bootstrap")
-BACKUP_OPTIONS = ("backup_url", "backup_interval", "backup_keep")  # the same, if the standby has a ``backup_url``
+# It also uses these, if the standby has a ``backup_url``.
+BACKUP_OPTIONS = ("backup_url", "backup_interval", "backup_keep", "disposable", "on_close", "forget_after")
 
 
 class HostDialer:

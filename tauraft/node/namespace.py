@@ -345,11 +345,10 @@ class Namespace:
         )
         self._formation = formation
         try:
-            async with trio.open_nursery() as nursery:
-                if restorer is not None:
-                    nursery.start_soon(restorer.watch)
-                formed = await formation.form()
-                nursery.cancel_scope.cancel()
+            formed = await _form(formation, restorer, before[-1].into if before else None)
+            if formed is None:
+                records.delete_dissolved()
+                return
             for member in formed.members:
                 transport.learn(member.peer_id, member.addresses)
             if record is None:
@@ -700,6 +699,22 @@ class Namespace:
                 await self.changed.wait()
         if self.service is not None:
             await self.service.serve_stream(stream, presence=stream.peer_presence)
+
+
+async def _form(formation: Formation, restorer: Restorer | None, awaited: bytes | None) -> Formed | None:
+    """Form or join a cluster. Return None if the backup folder shows the end of ``awaited``, the only one to join."""
+    formed = None
+    async with trio.open_nursery() as nursery:
+
+        async def watch(restorer: Restorer) -> None:
+            await restorer.watch(until_end_of=awaited)
+            nursery.cancel_scope.cancel()
+
+        if restorer is not None:
+            nursery.start_soon(watch, restorer)
+        formed = await formation.form()
+        nursery.cancel_scope.cancel()
+    return formed
 
 
 async def _until_dissolved(

@@ -154,6 +154,18 @@ def test_a_namespace_that_is_opened_for_a_standby_uses_its_backup_url(nodes: Nod
     assert value(nodes.make("new", backup_url=url).start(timeout=25)) == b"old"
 
 
+def test_a_namespace_that_is_opened_for_a_disposable_standby_gives_way_to_its_successor(
+    nodes: Nodes, url: Path
+) -> None:
+    leave_a_backup(nodes, url)
+    with nodes.make("new", backup_url=url) as successor:
+        successor.kv.put("key", b"new")
+    with nodes.make("old", "/raft/another"), nodes.make("old", backup_url=url, disposable=True, expect=1) as standby:
+        assert value(standby) == b"new"
+        standby.kv.put("key", b"last")
+    assert value(nodes.make("next", backup_url=url).start(timeout=25)) == b"last"
+
+
 def test_an_older_backup_that_is_restored_by_hand_becomes_the_newest(nodes: Nodes, url: Path) -> None:
     leave_a_backup(nodes, url, b"good")
     good = max(url.glob("*/*.tar"))

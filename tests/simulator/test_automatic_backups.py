@@ -688,3 +688,16 @@ async def test_a_cluster_takes_over_a_foreign_folder_only_if_that_has_had_no_dat
     view = FolderView(storage.files[SIGN_FILE], storage.sizes)
     assert view.current == view.sign.cluster_id == (OTHER if has_data else own.cluster_id)
     assert ("would not restore" in warnings(world.nodes[0])) == has_data
+
+
+@pytest.mark.simulation(seed=1, replicas=1)
+async def test_an_idle_cluster_renews_its_backup_and_keeps_the_earlier_state(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tauraft.node.backups.writer.RENEW_AFTER_S", 60)
+    storage = await start_with_backups(world)
+    earlier, last = await back_up(world, storage, b"1"), await back_up(world, storage, b"2")
+    await trio.sleep(150)
+    renewed, kept = stored(storage)
+    assert kept == earlier and 120 <= (renewed.taken_at - last.taken_at).total_seconds() <= 120 + 2 * INTERVAL_S
+    assert await restored_value(world) == b"2"

@@ -8,12 +8,15 @@ import pytest
 import trio
 
 from tauraft.errors import DataDirectoryError
+from tauraft.formation import Dissolved
 from tauraft.node.backups.catalog import Sign, complete_backups
 from tauraft.node.backups.claims import Claim, bids
 from tauraft.node.backups.folder import SILENCE_S, BackupFolder, Outbid
 from tauraft.node.backups.resuming import may_resume
+from tauraft.node.formation_records import leave_cluster
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
+from tauraft.storage.data_dir import NamespacePaths
 from tests.simulator.chaos.pods import Pod, assembling_pods
 from tests.simulator.test_restoring_pods import Deployment
 
@@ -203,3 +206,23 @@ async def test_a_founder_that_has_never_run_gives_way_to_the_cluster_that_the_fo
     assert not await may_resume(
         folder, Sign("aa"), "", world.random, print, pytest.fail, pytest.fail, is_disposable=True, has_run=False
     )
+
+
+@pytest.mark.parametrize("fate", ["stopped", "replaced", "unknown"])
+async def test_a_node_of_a_dissolved_cluster_waits_only_until_the_folder_shows_the_end_of_the_other(
+    world: World, fate: str
+) -> None:
+    deployment = Deployment(world)
+    pod = await stopped_pod(deployment)
+    into = b"u" * 16 if fate == "unknown" else bytes.fromhex(deployment.sign.cluster_id)
+    leave_cluster(pod.disk, NamespacePaths("/node"), Dissolved(b"d" * 16, into, False, ()))
+    if fate == "replaced":
+        pod.key_names = (KEY,)
+        await add(deployment)
+    deployment.restart([pod])
+    if fate == "unknown":
+        await trio.sleep(2 * SILENCE_S)
+        assert "was dissolved into" in pod.namespace.unavailable_reason
+    else:
+        await deployment.until_ready([pod])
+        assert await deployment.get(pod) == b"old"

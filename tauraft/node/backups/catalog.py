@@ -124,14 +124,16 @@ def obsolete_backups(
     """Return the backups that may be deleted now that ``written`` is complete.
 
     These are all older backups, except the complete ones that are needed to have ``keep`` in all. The backups of
-    other clusters neither count nor are deleted, except those of ``predecessors``.
+    other clusters neither count nor are deleted, except those of ``predecessors``. A renewed backup replaces its own
+    earlier copy, and not the oldest state.
     """
     older = [
         backup
         for backup in all_backups(listing)
         if backup < written and (backup.cluster_id in predecessors or backup.cluster_id == written.cluster_id)
     ]
-    kept = [backup for backup in older if backup.is_complete(listing)][: keep - 1]
+    different = [one for one in older if (one.cluster_id, one.fingerprint) != (written.cluster_id, written.fingerprint)]
+    kept = [backup for backup in different if backup.is_complete(listing)][: keep - 1]
     return [backup for backup in older if backup not in kept]
 
 

@@ -99,14 +99,20 @@ class Restorer:
         """Return whether the last poll has shown that a cluster has used the folder, and has stopped or fallen silent."""
         return self._has_ended
 
-    async def watch(self) -> None:
-        """Keep the verdict up to date, until cancelled."""
+    async def watch(self, *, until_end_of: bytes | None = None) -> None:
+        """Keep the verdict up to date, until cancelled or until the folder shows that the given cluster has ended."""
         shutil.rmtree(self._scratch, ignore_errors=True)  # a crash may have left a download behind
         while True:
             self._wanted = trio.Event()
             await self._poll("", is_founder=trio.current_time() - self._asked_at_s <= ASKED_S)
+            if until_end_of is not None and self._shows_end_of(until_end_of):
+                return
             with trio.move_on_after(POLL_S):
                 await self._wanted.wait()
+
+    def _shows_end_of(self, cluster_id: bytes) -> bool:
+        folder = self._folder
+        return self._has_ended if folder.view.current == cluster_id.hex() else folder.is_superseded(cluster_id)
 
     async def restore(
         self,

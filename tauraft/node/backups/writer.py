@@ -19,6 +19,7 @@ from typing import Final
 import trio
 
 from tauraft.administration.backups import ASK_AGAIN_S, Backups
+from tauraft.errors import TauraftError
 from tauraft.limits import BACKUP_PIECE_BYTES, FINAL_BACKUP_S, SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine import read_header
@@ -27,6 +28,7 @@ from tauraft.node.backups.catalog import Listing, Sign, StoredBackup
 from tauraft.node.backups.claims import Standing
 from tauraft.node.backups.folder import POLL_S, SILENCE_S, BackupFolder, Silence
 from tauraft.node.backups.storage import StorageProblem
+from tauraft.protocol.system import Tick
 from tauraft.replica import BackupReport, Replica, confirm_read
 from tauraft.storage.backup_file import BackupSource
 from tauraft.storage.log_store import StorageError
@@ -36,6 +38,7 @@ SIGN_EVERY_S: Final = SILENCE_S / 3
 LOOK_AGAIN_S: Final = 2.0  # how often a member without a duty checks whether it has lost its leader
 RETRY_S: Final = 10.0
 QUICK_RETRY_S: Final = 1.0  # for the sign of life and the final backup
+RENEW_AFTER_S: Final = 12 * 3_600.0  # half of the lowest age at which lifecycle rules expire an object
 RIVAL_S: Final = 60.0  # how long another cluster counts as running after its last sign of life
 LOG_AGAIN_S: Final = 30.0  # limits the log when the text of a problem changes with each attempt
 _FAILURES: Final = (StorageProblem, StorageError, OSError)
@@ -225,6 +228,10 @@ class BackupWriter:
                 listing = await self._list()
                 if was_leader and self._is_state_sound and self._is_due(listing):
                     await self._prune(await self._back_up(is_final=False))
+                elif was_leader and replica.machine.has_data and self._needs_renewal(listing, replica.clock.wall_ns()):
+                    pause_s = min(pause_s, RETRY_S)
+                    with suppress(TauraftError):  # a backup has the date of its last entry
+                        replica.propose_system(Tick())
                 self._check_leader()
                 self._resolve("backup")
             except _FAILURES as error:
@@ -240,7 +247,7 @@ class BackupWriter:
         return not (replica.applying.is_in_doubt or replica.missing_plugin or machine.tables.in_scope or machine.ending)
 
     def _is_due(self, listing: Listing) -> bool:
-        """Return whether this member has a change that the storage lacks."""
+        """Return whether this member has a change that the storage lacks, or its backup is so old that it may expire."""
         machine, newest = self._replica.machine, self._newest_own(listing)
         if self._standing is Standing.SUPERSEDED:
             return False
@@ -251,7 +258,14 @@ class BackupWriter:
             return self._is_current and not catalog.complete_backups(listing)
         if newest is None:
             return True
-        return machine.applied_index > newest.index and catalog.fingerprint_of(machine) != newest.fingerprint
+        is_outdated = (
+            self._needs_renewal(listing, machine.wall_ns) or catalog.fingerprint_of(machine) != newest.fingerprint
+        )
+        return machine.applied_index > newest.index and is_outdated
+
+    def _needs_renewal(self, listing: Listing, now_ns: int) -> bool:
+        newest = self._newest_own(listing)
+        return newest is not None and now_ns / SECOND_NS - newest.taken_at.timestamp() >= RENEW_AFTER_S
 
     def _newest_own(self, listing: Listing) -> StoredBackup | None:
         return next((one for one in catalog.complete_backups(listing) if one.cluster_id == self._cluster_id), None)
