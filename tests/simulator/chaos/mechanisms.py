@@ -180,6 +180,7 @@ MECHANISMS: Final = (
     Mechanism("all replicas stopped and replaced", Orchestrator, "_stop_all"),
     Mechanism("replica restarted with its disk", Orchestrator, "_restart_in_place"),
     Mechanism("stopped replicas returned beside new ones", Orchestrator, "_return_after_stop"),
+    Mechanism("broken deployment fixed", Orchestrator, "_fix_broken_deployment"),
     Mechanism("forgotten replica joined again", Orchestrator, "_cut_off_until_forgotten"),
     Mechanism("absence recorded", System, "note_absence"),
     Mechanism("removal learned from another member", RemovalWatch, "_ask", changes=lambda one: one._replica.is_removed),

@@ -43,6 +43,7 @@ STEPS: Final = (
     "restart_in_place",
     "return_after_stop",
     "cut_off_until_forgotten",
+    "fix_broken_deployment",
 )
 MOST_PODS: Final = 10
 # How much later a pod's second process closes. The longer delays make it take over the node.
@@ -212,6 +213,30 @@ class Orchestrator(Nemesis):
                 pod.start()
             await self._until_ready()
         await self._scale_down(len(old))
+
+    async def _fix_broken_deployment(self) -> None:
+        """Replace all pods by ones that never start or soon exit again. Then start good pods beside the broken ones."""
+
+        async def fail_repeatedly(pod: Pod, times: int) -> None:
+            for _ in range(times):
+                pod.start()
+                await trio.sleep(self._random.uniform(0.5, 5))
+                await pod.terminate()
+                await trio.sleep(self._pause())
+
+        old, times = self._shuffled(), self._random.randrange(3)
+        broken = [self._create() for _ in range(self._expect)]
+        await self._terminate(old)
+        with self.resting():
+            async with self._long_fault, trio.open_nursery() as loops:
+                for pod in broken:
+                    loops.start_soon(fail_repeatedly, pod, times)
+            good = [self._create() for _ in range(max(len(old), self._expect))]
+            for pod in good:
+                pod.start()
+            await self._until("a pod of the fix is not ready", lambda: all(pod.is_ready for pod in good))
+            for pod in broken:
+                self._forget(pod)
 
     async def _cut_off_until_forgotten(self) -> None:
         """Freeze one of four or more pods, and remove it. It must then join again by itself.

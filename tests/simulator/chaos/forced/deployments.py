@@ -65,10 +65,11 @@ async def terminate_a_removed_pod(stage: Stage) -> None:
         await orchestrator._terminate([pod])
 
 
-@forces("all replicas stopped and replaced", "cluster restored automatically")
+@forces("all replicas stopped and replaced", "cluster restored automatically", "broken deployment fixed")
 async def stop_all(stage: Stage) -> None:
     async with _orchestrating(stage) as orchestrator:
         await orchestrator._stop_all()
+        await orchestrator._fix_broken_deployment()
 
 
 @forces(
