@@ -41,7 +41,7 @@ from tauraft.core import Member as RaftMember, Role
 from tauraft.discovery.discovery import Discoverer
 from tauraft.engine.memory_limit import sql_memory_bytes
 from tauraft.engine.worker_threads import run_in_thread
-from tauraft.errors import PluginMissing, Shutdown, TauraftError, WrongKey
+from tauraft.errors import DataDirectoryError, PluginMissing, Shutdown, TauraftError, WrongKey
 from tauraft.formation import (
     Dissolved,
     Formation,
@@ -379,12 +379,14 @@ class Namespace:
                 )
                 save_member(files, paths.path, record)
                 is_running = record.me not in record.founders  # a leader has just admitted this node
-            ended: Dissolved | _Next = _Next.BECOME_NEW_NODE
+            ended: Dissolved | _Next | None = None
             if folder is not None:
                 dissolved = (one.cluster_id.hex() for one in before if one.into == record.cluster_id)
                 folder.predecessors = (*records.load_predecessors(), *dissolved)
-            if is_running or await self._may_resume(transport, files, paths, record, formation, discoverers, has_run):
-                if folder is None or folder.view.names(record.cluster_id.hex()):
+            if not is_running:
+                ended = await self._check_folder(transport, files, paths, record, formation, discoverers, has_run)
+            if ended is None:
+                if folder is None or folder.has_spent_predecessors(record.cluster_id):
                     records.delete_predecessors()  # a copy that has run elsewhere must not replace its original later
                 ended = await self._serve(transport, files, paths, record, formed, formation, discoverers, before)
         finally:
@@ -420,7 +422,7 @@ class Namespace:
             f"; the old data is in {aside}" if aside else "",
         )
 
-    async def _may_resume(
+    async def _check_folder(
         self,
         transport: Transport,
         files: FileSystem,
@@ -429,12 +431,12 @@ class Namespace:
         formation: Formation,
         discoverers: Sequence[Discoverer],
         has_run: bool,
-    ) -> bool:
-        """Return whether the backup folder, if there is one, lets this member start its cluster (SAFETY 84)."""
+    ) -> Dissolved | _Next | None:
+        """Return None if this member may start its cluster, and otherwise how that cluster has ended (SAFETY 84)."""
         if self._backup_folder is None:
-            return True
+            return None
         from tauraft.node.backups.catalog import Sign
-        from tauraft.node.backups.resuming import finds_leader, may_resume
+        from tauraft.node.backups.resuming import find_dissolution, finds_leader, may_resume
 
         def read_log_end() -> tuple[int, int]:
             with closing(open_log(self.node.hook_calls, self.options, files, paths, must_exist=True)) as log:
@@ -458,10 +460,15 @@ class Namespace:
                 is_disposable=self.options.disposable,
                 has_run=has_run,
             )
+            ended: Dissolved | _Next | None = None if may_serve else _Next.BECOME_NEW_NODE
+        except DataDirectoryError as refusal:
+            self._waits_for(str(refusal))
+            if (ended := await find_dissolution(record.cluster_id, formation, discoverers, transport)) is None:
+                raise
         finally:
             self._waits_for("")
         self.shutdown.is_resuming = False
-        return may_serve
+        return ended
 
     def _delete_data(self, files: FileSystem, paths: NamespacePaths) -> None:
         """Delete the data of a member that has left, so that a restart with this disk is that of a new node."""

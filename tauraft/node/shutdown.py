@@ -184,7 +184,7 @@ class ShutdownSequence:
         )
         problem = ""
         if decision is FinalBackup.DUE and writer is not None:
-            problem = await writer.finish(is_last_process=is_last)
+            problem = await writer.finish(is_last_process=is_last, may_return=not self._namespace.options.disposable)
         elif decision is FinalBackup.DUE:
             problem = "it was still waiting for the backup storage, and had not loaded its data"
             _log.error("%s: this member writes no final backup, because %s", self._name, problem)

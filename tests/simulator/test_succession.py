@@ -9,7 +9,7 @@ import trio
 
 from tauraft.errors import DataDirectoryError
 from tauraft.formation import Dissolved
-from tauraft.node.backups.catalog import Sign, complete_backups
+from tauraft.node.backups.catalog import SIGN_FILE, Sign, complete_backups
 from tauraft.node.backups.claims import Claim, bids
 from tauraft.node.backups.folder import SILENCE_S, BackupFolder, Outbid
 from tauraft.node.backups.resuming import may_resume
@@ -144,7 +144,7 @@ async def test_a_node_that_stops_during_its_turn_withdraws_its_bid(world: World)
     deployment = Deployment(world)
     await stopped_pod(deployment)
     [pod] = deployment.start(1, expect=1)
-    await world.wait_until(lambda: not deployment.sign.is_stopped)
+    await world.wait_until(lambda: b"previous" in deployment.storage.files[SIGN_FILE])
     assert bids(deployment.storage.sizes)
     await pod.stop_without_leaving()
     assert not bids(deployment.storage.sizes) and pod.namespace.shutdown.failure is None

@@ -68,18 +68,25 @@ class Sign:
     key_names: tuple[str, ...] = ()
     term: int = 0  # of the last entry in the member's log
     index: int = 0  # of that entry
+    may_return: bool = False  # whether the voter that has stopped has a lasting disk
 
-    def encode(self) -> bytes:
-        return json.dumps({name: getattr(self, name) for name in _SIGN_FIELDS}).encode() + b"\n"
+    def encode(self, previous: Sign | None = None) -> bytes:
+        """Encode this sign. With ``previous``, only tauraft 0.5.0 reads it, and ``decode`` returns ``previous``."""
+        return json.dumps(self._fields() | ({"previous": previous._fields()} if previous else {})).encode() + b"\n"
+
+    def _fields(self) -> dict[str, object]:
+        return {name: getattr(self, name) for name in _SIGN_FIELDS}
 
     @classmethod
     def decode(cls, data: bytes | None) -> Sign:
         """Decode a sign of life. One that is missing, damaged or half written belongs to an unknown cluster."""
         try:
             found = json.loads(data or b"")
+            if "previous" in found:
+                found = found["previous"]
             revision = found["revision"]
             defaults = {"peer_id": "", "generation": generation_at(revision), "has_data": revision > 0, "key_names": []}
-            defaults |= {"term": 0, "index": 0}
+            defaults |= {"term": 0, "index": 0, "may_return": False}
             values = {name: (defaults | found)[name] for name in _SIGN_FIELDS}
         except (ValueError, TypeError, KeyError, RecursionError):
             return cls()
@@ -92,6 +99,7 @@ class Sign:
 _SIGN_FIELDS: Final = {
     "cluster_id": str, "host": str, "revision": int, "is_stopped": bool, "nonce": str,
     "peer_id": str, "generation": int, "has_data": bool, "key_names": list, "term": int, "index": int,
+    "may_return": bool,
 }  # fmt: skip
 
 

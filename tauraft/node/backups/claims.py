@@ -114,13 +114,15 @@ class FolderView:
     def may_succeed(self, own: Sign, predecessors: Collection[str]) -> bool:
         """Return whether a cluster that was made from ``predecessors`` may replace the current one.
 
-        An operator may go back to any cluster of the lineage. A superseded cluster returns only if the current one has
-        been dissolved into it. Each predecessor is replaced only once.
+        An operator may go back to any cluster of the lineage, but a cluster that was made before the current one would
+        lower the fencing tokens. A superseded cluster returns only if the current one has been dissolved into it. Each
+        predecessor is replaced only once.
         """
         if own.cluster_id == self.current or self.needs_other_key(own.key_names):
             return False
         unclaimed = set(predecessors).difference(self._predecessors_of(own.cluster_id))
-        return not unclaimed.isdisjoint([self.current] if own.cluster_id in self.lineage else self.lineage)
+        is_later = own.cluster_id not in self.lineage and own.revision > self.generation
+        return not unclaimed.isdisjoint(self.lineage if is_later else [self.current])
 
     def standing(self, own: Sign, predecessors: Collection[str] = ()) -> Standing:
         """Judge the member that would write ``own``, and whose disk records ``predecessors``."""
@@ -134,6 +136,10 @@ class FolderView:
         is_covered = mark.revision >= own.revision and (mark.term, mark.index) >= (own.term, own.index)
         is_saved = mark.is_stopped and mark.cluster_id == own.cluster_id and is_covered
         return Standing.STOPPED if is_saved and mark.peer_id not in ("", own.peer_id) else Standing.CURRENT
+
+    def ends_cluster(self, standing: Standing) -> bool:
+        """Return whether a disposable member with this standing becomes a new node."""
+        return standing is Standing.SUPERSEDED or (standing is Standing.STOPPED and not self.sign.may_return)
 
     def names(self, cluster_id: str) -> bool:
         """Return whether ``cluster_id`` is the current cluster, and has the highest claim."""

@@ -71,9 +71,14 @@ class BackupFolder:
         """Return what the last read means for the member that would write ``own``."""
         return self.view.standing(replace(own, key_names=self.key_names()), self.predecessors)
 
-    def may_succeed(self, cluster_id: str) -> bool:
+    def may_succeed(self, own: Sign) -> bool:
         """Return whether, by the last read, this member's disk entitles its cluster to replace the current one."""
-        return self.view.may_succeed(Sign(cluster_id, key_names=self.key_names()), self.predecessors)
+        return self.view.may_succeed(replace(own, key_names=self.key_names()), self.predecessors)
+
+    def has_spent_predecessors(self, cluster_id: bytes) -> bool:
+        """Return whether, by the last read, this cluster has its claim, or uses another folder than its predecessors."""
+        view = self.view
+        return view.names(cluster_id.hex()) or (bool(view.current) and set(self.predecessors).isdisjoint(view.lineage))
 
     def is_superseded(self, cluster_id: bytes) -> bool:
         """Return whether the last read has shown a successor of this cluster."""
@@ -86,7 +91,7 @@ class BackupFolder:
             return standing
         async with self.turn(own.cluster_id):
             if (standing := self.standing(own)) is Standing.CURRENT:
-                replaced = (self.view.current,) if self.may_succeed(own.cluster_id) else ()
+                replaced = (self.view.current,) if self.may_succeed(own) else ()
                 await self.claim(own, max(self.view.generation + 1, generation_at(own.revision)), replaced)
         return standing
 
@@ -140,8 +145,8 @@ class BackupFolder:
         if not (await self.read()).names(own.cluster_id):
             raise StorageProblem(f"{self.storage.url} does not show the claim that this node has written")
 
-    async def sign(self, own: Sign) -> bytes:
-        """Write a sign of life, and return its encoding."""
+    async def sign(self, own: Sign, *, is_announcement: bool = False) -> bytes:
+        """Write a sign of life, and return its encoding. An announcement keeps what the last sign said."""
         view = self.view
         encoded = replace(
             own,
@@ -149,7 +154,7 @@ class BackupFolder:
             generation=view.generation if view.current == own.cluster_id else 0,
             has_data=own.has_data or view.sign.has_data,
             key_names=self.key_names(),
-        ).encode()
+        ).encode(view.sign if is_announcement else None)
         await self.storage.write(SIGN_FILE, [encoded])
         return encoded
 

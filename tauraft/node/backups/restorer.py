@@ -203,7 +203,7 @@ class Restorer:
             # A node of tauraft 0.5.0 does not bid, and heeds only the sign. It may have read the sign just before this
             # write, and its own write may be just as slow.
             began_s = trio.current_time()
-            written = await folder.sign(own)
+            written = await folder.sign(own, is_announcement=True)
             await wait(max(CLAIM_S, 4 * (trio.current_time() - began_s)))
             if (await folder.read()).encoded_sign != written:
                 return False

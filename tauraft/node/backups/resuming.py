@@ -7,20 +7,21 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
-from typing import Final
+from typing import Final, TypeVar
 
 import trio
 
 from tauraft.addresses import is_name
 from tauraft.discovery.discovery import Discoverer
 from tauraft.errors import DataDirectoryError
-from tauraft.formation import Formation
+from tauraft.formation import Dissolved, Formation, PeerReport
 from tauraft.node.backups.catalog import Sign
 from tauraft.node.backups.claims import Standing
 from tauraft.node.backups.folder import POLL_S, BackupFolder, Outbid
 from tauraft.node.backups.storage import StorageProblem
 from tauraft.transport.transport import PeerUnreachable, Transport
 
+R = TypeVar("R")
 LASTING_TIMEOUT_S: Final = 5.0  # how long a member with a lasting disk waits for the storage
 SEARCH_S: Final = 5.0  # how long to search for a leader before trying the storage again
 
@@ -58,8 +59,8 @@ async def may_resume(
             if not isinstance(problem, Outbid) and (not is_disposable or await is_running()):
                 return True
             await trio.sleep(POLL_S * random.uniform(0.5, 2))
-    if is_disposable:
-        return standing is Standing.CURRENT or (standing is Standing.FOREIGN and has_run)
+    if is_disposable and standing is not None:
+        return has_run if standing is Standing.FOREIGN else not folder.view.ends_cluster(standing)
     if standing is Standing.SUPERSEDED:
         raise DataDirectoryError(
             f"{path} belongs to the cluster {own.cluster_id}, but {folder.storage.url} shows that the cluster "
@@ -75,12 +76,41 @@ async def finds_leader(
 ) -> bool:
     """Return whether a discovered member of ``cluster_id`` knows a leader other than this node."""
 
-    is_found = trio.Event()
+    def leader_in(report: PeerReport) -> str | None:
+        leader = report.leader if report.cluster_id == cluster_id else None
+        return leader.peer_id if leader and leader.peer_id != transport.peer_id else None
+
+    return await _ask_peers(leader_in, formation, discoverers, transport) is not None
+
+
+async def find_dissolution(
+    cluster_id: bytes, formation: Formation, discoverers: Sequence[Discoverer], transport: Transport
+) -> Dissolved | None:
+    """Return a discovered node's report that ``cluster_id`` was dissolved, if there is one."""
+
+    def dissolution_in(report: PeerReport) -> Dissolved | None:
+        for gone in report.dissolved:
+            if gone.cluster_id == cluster_id:  # this member has not loaded its data, so it must keep it
+                return replace(gone, had_data=True, contacts=((report.peer_id, report.addresses), *gone.contacts))
+        return None
+
+    return await _ask_peers(dissolution_in, formation, discoverers, transport)
+
+
+async def _ask_peers(
+    extract: Callable[[PeerReport], R | None],
+    formation: Formation,
+    discoverers: Sequence[Discoverer],
+    transport: Transport,
+) -> R | None:
+    """Return the first result that ``extract`` finds in the report of a discovered node within ``SEARCH_S``."""
+    results: list[R] = []
 
     async def ask(peer_id: str | None, addresses: Sequence[str]) -> None:
         report = await formation.meet(peer_id, addresses)
-        if report and report.cluster_id == cluster_id and report.leader and report.leader.peer_id != transport.peer_id:
-            is_found.set()
+        if report and (result := extract(report)) is not None:
+            results.append(result)
+            tasks.cancel_scope.cancel()
 
     async def search(discoverer: Discoverer) -> None:
         async for found in discoverer.find():
@@ -95,7 +125,6 @@ async def finds_leader(
     async with trio.open_nursery() as tasks:
         for discoverer in discoverers:
             tasks.start_soon(search, discoverer)
-        with trio.move_on_after(SEARCH_S):
-            await is_found.wait()
+        await trio.sleep(SEARCH_S)
         tasks.cancel_scope.cancel()
-    return is_found.is_set()
+    return results[0] if results else None

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from hashlib import blake2b
@@ -82,10 +83,11 @@ class BackupWriter:
             return True
         return False
 
-    async def finish(self, *, is_last_process: bool) -> str:
+    async def finish(self, *, is_last_process: bool, may_return: bool = True) -> str:
         """Write the final backup. Call this after the replica has stopped, so that it acknowledges nothing more.
 
-        ``is_last_process`` says that no standby is about to run the node again. Return why the backup failed, or "".
+        ``is_last_process`` says that no standby is about to run the node again, and ``may_return`` that the
+        other members should wait for this one if it is the only voter. Return why the backup failed, or "".
         """
         replica, is_saved = self._replica, False
         problem = f"{self._storage.url} did not take it within {FINAL_BACKUP_S:g} s"
@@ -110,7 +112,7 @@ class BackupWriter:
             may_sign = self._folder.view.current in ("", self._cluster_id) and not self._has_rival
             if is_last_process and is_alone and replica.applied_index == raft.last_index and may_sign:
                 with suppress(StorageProblem):  # the next cluster then waits a little longer
-                    await self._folder.sign(self._own_sign(is_stopped=True))
+                    await self._folder.sign(replace(self._own_sign(), is_stopped=True, may_return=may_return))
             if written is not None:
                 await self._prune(written)
         if not is_saved:
@@ -146,7 +148,7 @@ class BackupWriter:
         while True:
             if not self._has_rival:
                 self._resolve("rival")
-            must_claim = self._folder.may_succeed(self._cluster_id)  # the leader's disk may lack the proof
+            must_claim = self._folder.may_succeed(self._own_sign())  # the leader's disk may lack the proof
             if (
                 is_recovering
                 or must_claim
@@ -189,16 +191,14 @@ class BackupWriter:
         self._resolve("sign")
         return True
 
-    def _own_sign(self, *, is_stopped: bool = False) -> Sign:
+    def _own_sign(self) -> Sign:
         replica, machine = self._replica, self._replica.machine
         host = replica.upkeep.whereabouts.host
         return Sign(
             self._cluster_id,
             host,
             machine.revision,
-            is_stopped,
-            "",
-            replica.peer_id,
+            peer_id=replica.peer_id,
             has_data=machine.has_data,
             term=replica.raft.log.last_term,
             index=replica.raft.last_index,
@@ -275,7 +275,7 @@ class BackupWriter:
         view = await self._folder.read()
         listing, own, standing = view.listing, self._newest_own(view.listing), self._standing
         self._report.newest_at_s = None if own is None else own.taken_at.timestamp()
-        if standing in (Standing.SUPERSEDED, Standing.STOPPED):
+        if view.ends_cluster(standing):
             self.cluster_ended.set()
         if standing is Standing.SUPERSEDED or ((standing is Standing.FOREIGN or view.rival) and self._is_current):
             self._warn("outranked", self._why_outranked())
@@ -290,6 +290,8 @@ class BackupWriter:
             if view.current == self._cluster_id
             else f"names {view.current} as the current cluster; stop this cluster, or give it another backup_url"
         )
+        if view.needs_other_key(self._folder.key_names()):
+            cause += f". If this cluster is to replace that one, give it that cluster's key, or delete {catalog.SIGN_FILE} there"
         return f"new nodes would not restore this cluster, because {self._storage.url} {cause}"
 
     @property

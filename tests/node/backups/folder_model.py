@@ -6,7 +6,7 @@ disk. The model has no clock: a wait of 30 s can end at any moment, and the stat
 
 One of two nodes may also bring the disk of a stranger: a cluster that was restored elsewhere and has a higher revision.
 
-The model leaves out Raft, formation, keys, an operator's recovery, and nodes of tauraft 0.5.0.
+The model leaves out Raft, differences among a cluster's members, formation, keys, an operator's recovery, and nodes of tauraft 0.5.0.
 
     python -m tests.node.backups.folder_model NODES GENERATIONS
 """
@@ -29,6 +29,7 @@ class Node(NamedTuple):
     disk: Cluster = NONE
     seen: Cluster = NONE  # the cluster that a new node has found to have ended
     is_outdated: bool = False  # the sign has changed since then
+    mark: Cluster = NONE  # the mark of a stop that its announcement keeps
     has_bid: bool = False
     is_overlooked: bool = False  # its cluster was taken for gone while it ran
     has_checked: bool = False  # it has read the folder since the last claim
@@ -118,9 +119,9 @@ def moves(state: State, number: int, generations: int, without: str) -> Iterator
                 yield give_way()
         case "check":
             if without == "second look" or (state.current == me.seen and not me.is_outdated):
-                yield "finds the folder unchanged", go("announce", is_outdated=False)
+                yield "finds the folder unchanged", go("announce", is_outdated=False, mark=state.stopped)
         case "announce":
-            yield "announces itself", go("claim", signed())
+            yield "announces itself", go("claim", signed(me.mark), mark=NONE)
         case "claim":
             claimed = mark(("withdraw", *SERVING), has_checked=False)._replace(current=max(state.current, own))
             yield "claims", go("sign", claimed)

@@ -62,13 +62,20 @@ def test_succession_is_transitive() -> None:
 
 
 @pytest.mark.parametrize(
-    ("source", "key", "succeeds"), [(OTHER, KEY, True), ("cc", KEY, True), ("dd", KEY, False), (OTHER, "other", False)]
+    ("source", "key", "revision", "succeeds"),
+    [
+        (OTHER, KEY, FLOOR, True),
+        ("cc", KEY, 3 * FLOOR, True),
+        ("cc", KEY, FLOOR, False),
+        ("dd", KEY, 3 * FLOOR, False),
+        (OTHER, "other", 3 * FLOOR, False),
+    ],
 )
-def test_a_manual_restore_needs_the_lineage_and_the_key_but_no_later_clock(
-    source: str, key: str, succeeds: bool
+def test_a_manual_restore_needs_the_lineage_and_the_key_and_goes_back_only_with_higher_tokens(
+    source: str, key: str, revision: int, succeeds: bool
 ) -> None:
     found = view(Sign(OTHER, key_names=(KEY,)), Claim(2 * FLOOR, OTHER, (KEY,), ("cc",)))
-    standing = found.standing(Sign(OWN, revision=FLOOR, has_data=True, key_names=(key,)), [source])
+    standing = found.standing(Sign(OWN, revision=revision, has_data=True, key_names=(key,)), [source])
     assert standing is (Standing.CURRENT if succeeds else Standing.FOREIGN)
 
 
