@@ -1,4 +1,4 @@
-"""Runs the pods of a manifest as Kubernetes would, with a network, a name server, probes and a grace period.
+"""Runs the pods of a manifest as Kubernetes would, with a network, a name server, probes, restarts and a grace period.
 
 Each pod is a network namespace with a new address, a new name and an empty disk. A bridge in one more namespace connects
 the pods, and nothing leads out of it. A shared directory stands in for the bucket. The memory limit is measured, but not
@@ -18,7 +18,9 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,35 +29,59 @@ from tests.hosts import name_server
 from tests.hosts.entering import enter_network
 from tests.hosts.manifest import EXAMPLE, Manifest, Probe
 from tests.hosts.network import run_ip
+from tests.hosts.rules import back_off_s
 
 KEY: Final = bytes.fromhex("5c" * 32)
 NAME_SERVER: Final = "10.1.0.1"
 DOMAIN: Final = "default.svc.cluster.local"
 DNS_CACHE_S: Final = 5.0  # the default TTL of the records that CoreDNS serves for Kubernetes
+NOWHERE: Final = "02:00:00:00:00:02"  # no device has this address, so frames for it vanish without an error
+INIT_RESULTS: Final = "init-steps.jsonl"
+FAILING: Final = ("false",)
 
 
 class RequestFailed(Exception):
     """Raised when a pod does not answer a request with status 200."""
 
 
-class Pod:
-    """One replica. Threads of its own run its probes and stop it, and add to ``faults`` what needs an operator."""
+@dataclass(frozen=True, slots=True, eq=False)
+class Template:
+    """One revision of a Deployment's pods."""
 
-    def __init__(self, manifest: Manifest, number: int, bridge_space: str, root: Path, faults: list[str]) -> None:
+    has_init_step: bool = False
+    is_broken: bool = False  # whether the server exits before it has used tauraft
+
+
+class Pod:
+    """One replica. Threads of its own run and probe its containers, and add to ``faults`` what must not happen.
+
+    A container that exits is restarted with the pod's address and volumes. Kubernetes would do the same after a failed
+    liveness probe, but here that is a fault, as is any exit of the server that the test has not caused.
+    """
+
+    def __init__(
+        self, manifest: Manifest, template: Template, number: int, bridge_space: str, root: Path, faults: list[str]
+    ) -> None:
         self.name, self.ip = f"app-{number}", f"10.1.{1 + number // 250}.{1 + number % 250}"
+        self.template, self.is_broken = template, template.is_broken
         self.is_ready = False
+        self.restarts = 0
+        self.starts_at_s = 0.0  # the end of the latest back-off
         self.deleted_at_s: float | None = None
         self.stop_took_s = 0.0  # from SIGTERM to the exit
         self.is_gone = threading.Event()
         self._manifest, self._faults, self._bridge_space = manifest, faults, bridge_space
         self._space, self._directory = f"{bridge_space}-{number}", root / self.name
         self._log = root / f"{self.name}.log"
-        self._removing = threading.Lock()
+        self._init_step = (sys.executable, "-m", "tests.hosts.init_step", str(root / INIT_RESULTS))
+        self._changing = threading.Lock()
+        self._server: subprocess.Popen[bytes] | None = None  # the container's process, if it is expected to serve
         self._environment = self._make_disk(root / "bucket")
         self._plug_in()
-        self._process = self._run(manifest.command)
-        for watch in (self._watch_liveness, self._watch_readiness):
-            threading.Thread(target=watch, daemon=True).start()
+
+    def start(self) -> None:
+        self._start_container(is_init=self.template.has_init_step)
+        threading.Thread(target=self._keep_running, daemon=True).start()
 
     def request(self, method: str, path: str, body: str = "", *, timeout_s: float, port: int = 0) -> Any:
         """Send an HTTP request, and return the decoded answer. Raises ``RequestFailed``."""
@@ -70,21 +96,46 @@ class Pod:
             raise RequestFailed(f"{self.name}: {response.status} {text.strip()}")
         return json.loads(text)
 
+    def execute(self, command: tuple[str, ...]) -> bool:
+        """Run a command as ``kubectl exec`` does, and return whether it has succeeded."""
+        with self._run(command) as process:
+            try:
+                return process.wait(self._manifest.grace_s) == 0
+            finally:
+                process.kill()
+
+    def read_log(self) -> str:
+        return self._log.read_text(errors="replace")
+
+    def is_alive(self) -> bool:
+        return self._passes(self._manifest.liveness)
+
+    def crash(self) -> None:
+        """Kill all processes of the container, as the kernel does when they exceed the memory limit."""
+        with self._changing:
+            self._kill_container()
+
+    def cut_off_from(self, other: Pod) -> None:
+        for here, there in ((self, other), (other, self)):
+            here._change_neighbours("replace", there.ip, "lladdr", NOWHERE)
+
+    def reconnect(self) -> None:
+        self._change_neighbours("flush")
+
     def delete(self) -> None:
         """Begin a graceful stop: the preStop hook, then SIGTERM, and SIGKILL at the end of the grace period."""
-        self.deleted_at_s = time.monotonic()
+        with self._changing:
+            self.deleted_at_s = time.monotonic()
         threading.Thread(target=self._stop, args=(self.deleted_at_s + self._manifest.grace_s,), daemon=True).start()
 
     def remove(self) -> None:
         """Remove the pod as a failure of its host would. It is unplugged first, so its connections are not reset."""
-        with self._removing:
+        with self._changing:
             if self.is_gone.is_set():
                 return
             self.deleted_at_s = self.deleted_at_s or time.monotonic()
             run_ip("-n", self._bridge_space, "link", "del", self.name)
-            with suppress(ProcessLookupError):
-                os.killpg(self._process.pid, signal.SIGKILL)
-            self._process.wait()
+            self._kill_container()
             run_ip("netns", "del", self._space)
             shutil.rmtree(self._directory, ignore_errors=True)
             self.is_gone.set()
@@ -114,7 +165,8 @@ class Pod:
         Path(variables["TAURAFT_KEY_FILE"]).touch(0o440)
         Path(variables["TAURAFT_KEY_FILE"]).write_bytes(KEY)
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.defpath}"
-        return variables | {"TAURAFT_BACKUP_URL": str(bucket), "HOME": str(here), "PATH": path, "PYTHONPATH": str(ROOT)}
+        home = str(here / "home")
+        return variables | {"TAURAFT_BACKUP_URL": str(bucket), "HOME": home, "PATH": path, "PYTHONPATH": str(ROOT)}
 
     def _plug_in(self) -> None:
         run_ip("netns", "add", self._space)
@@ -124,6 +176,55 @@ class Pod:
         run_ip("-n", self._space, "addr", "add", f"{self.ip}/16", "dev", "eth0")
         for device in ("eth0", "lo"):
             run_ip("-n", self._space, "link", "set", device, "up")
+
+    def _change_neighbours(self, *arguments: str) -> None:
+        with self._changing:
+            if not self.is_gone.is_set():
+                run_ip("-n", self._space, "neigh", *arguments, "dev", "eth0", "nud", "permanent")
+
+    def _start_container(self, *, is_init: bool) -> None:
+        shutil.rmtree(self._environment["HOME"], ignore_errors=True)  # only the volumes outlive a container
+        os.mkdir(self._environment["HOME"])
+        command = self._init_step if is_init else FAILING if self.is_broken else self._manifest.command
+        self._process = self._run(command)
+        if command == self._manifest.command:
+            self._server = self._process
+            for watch in (self._watch_liveness, self._watch_readiness):
+                threading.Thread(target=watch, args=(self._server,), daemon=True).start()
+
+    def _kill_container(self) -> None:
+        if self._server is not None or self._process.returncode is None:  # otherwise its id may have been reused
+            with suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+        self._server, self.is_ready = None, False
+        self._process.wait()
+
+    def _keep_running(self) -> None:
+        """Repeat the init step until it succeeds, and then the server until the pod is deleted."""
+        is_init = self.template.has_init_step
+        delay_s: float | None = None
+        while True:
+            began_s = time.monotonic()
+            code = self._process.wait()
+            with self._log.open("a") as log:
+                log.write(f"{time.strftime('%F %X')} the {'init step' if is_init else 'server'} exited with {code}\n")
+            with self._changing:
+                if self.deleted_at_s is not None:
+                    return
+                if self._server is not None:
+                    self._faults.append(f"{self.name} exited by itself, with code {code}")
+                    return
+            if is_init and code == 0:
+                is_init, delay_s = False, None
+            else:
+                delay_s = back_off_s(delay_s, time.monotonic() - began_s)
+                self.starts_at_s = time.monotonic() + delay_s
+                self.restarts += 1
+                self.is_gone.wait(delay_s)
+            with self._changing:
+                if self.deleted_at_s is not None:
+                    return
+                self._start_container(is_init=is_init)
 
     def _run(self, command: tuple[str, ...]) -> subprocess.Popen[bytes]:
         entering = [sys.executable, "-S", "-m", "tests.hosts.entering", self._space, self.name, str(self._directory)]
@@ -140,7 +241,7 @@ class Pod:
 
     def _stop(self, deadline_s: float) -> None:
         try:
-            if self._run(self._manifest.pre_stop).wait(deadline_s - time.monotonic()):
+            if self._server is not None and self._run(self._manifest.pre_stop).wait(deadline_s - time.monotonic()):
                 self._faults.append(f"the preStop hook of {self.name} failed")
             began_s = time.monotonic()
             self._process.terminate()
@@ -156,23 +257,23 @@ class Pod:
             return True
         return False
 
-    def _watch_liveness(self) -> None:
+    def _watch_liveness(self, server: subprocess.Popen[bytes]) -> None:
         probe, failures = self._manifest.liveness, 0
         time.sleep(probe.initial_delay_s)
-        while self.deleted_at_s is None:
-            if self._process.poll() is not None and self.deleted_at_s is None:
-                self._faults.append(f"{self.name} exited by itself, with code {self._process.returncode}")
+        while self.deleted_at_s is None and self._server is server:
             failures = 0 if self._passes(probe) else failures + 1
             if failures == probe.failure_threshold:
                 self._faults.append(f"{self.name} failed its liveness probe")
             self.is_gone.wait(probe.period_s)
 
-    def _watch_readiness(self) -> None:
+    def _watch_readiness(self, server: subprocess.Popen[bytes]) -> None:
         probe, failures = self._manifest.readiness, 0
         time.sleep(probe.initial_delay_s)
-        while self.deleted_at_s is None:
+        while self.deleted_at_s is None and self._server is server:
             failures = 0 if self._passes(probe) else failures + 1
-            self.is_ready = failures == 0 or (self.is_ready and failures < probe.failure_threshold)
+            with self._changing:
+                if self._server is server:
+                    self.is_ready = failures == 0 or (self.is_ready and failures < probe.failure_threshold)
             self.is_gone.wait(probe.period_s)
 
 
@@ -183,7 +284,11 @@ class Pods:
         self.all: list[Pod] = []
         self.faults: list[str] = []
         self._manifest, self._root, self._space = manifest, root, f"tauraft-{os.getpid()}-pods"
-        (root / "bucket").mkdir()
+        self.bucket, self.init_results = root / "objects", root / INIT_RESULTS
+        self._cut_off: list[Pod] = []
+        self.bucket.mkdir()
+        self.init_results.touch()
+        self._link_bucket(self.bucket)
 
     def __enter__(self) -> Pods:
         run_ip("netns", "add", self._space)
@@ -213,9 +318,36 @@ class Pods:
     def ready(self) -> list[Pod]:
         return [pod for pod in self.running if pod.is_ready]
 
-    def start(self, count: int) -> None:
-        for _ in range(count):
-            self.all.append(Pod(self._manifest, len(self.all) + 1, self._space, self._root, self.faults))
+    def start(self, template: Template) -> Pod:
+        pod = Pod(self._manifest, template, len(self.all) + 1, self._space, self._root, self.faults)
+        for other in self._cut_off:
+            pod.cut_off_from(other)
+        pod.start()
+        self.all.append(pod)
+        return pod
+
+    @contextmanager
+    def partition(self, side: list[Pod]) -> Iterator[None]:
+        """Drop all packets between ``side`` and the other pods, including those that start later."""
+        self._cut_off = side
+        for pod in set(self.existing).difference(side):
+            for other in side:
+                pod.cut_off_from(other)
+        yield
+        self._cut_off = []
+        for pod in self.existing:
+            pod.reconnect()
+
+    @contextmanager
+    def outage(self) -> Iterator[None]:
+        """Let every request to the bucket fail. A link to itself does that, whereas a missing directory looks empty."""
+        self._link_bucket(self._root / "bucket")
+        yield
+        self._link_bucket(self.bucket)
+
+    def _link_bucket(self, target: Path) -> None:
+        (self._root / "bucket.new").symlink_to(target)
+        (self._root / "bucket.new").replace(self._root / "bucket")
 
     def _serve_names(self) -> None:
         name, cached_until_s = f"{self._manifest.headless_service}.{DOMAIN} A", 0.0

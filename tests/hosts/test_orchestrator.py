@@ -4,28 +4,76 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from dataclasses import dataclass
 
 import pytest
 
 from tests.cluster.harness import ROOT
 from tests.hosts import network
+from tests.hosts.rules import back_off_s, next_move
+from tests.hosts.steps import KINDS
 from tests.hosts.traffic import Hold, lock_faults, longest_pause_s, write_faults
 
+COMMON_STEPS = ("kill", "blue-green", "scale", "outage-rollout", "restart")
 
-@pytest.mark.slow
-@pytest.mark.alone
-@pytest.mark.timeout(600)
-def test_the_example_application_keeps_its_guarantees_through_each_kind_of_step() -> None:
-    """The limit for pauses is generous, because a busy machine starves the replicas. The long run checks for 2 s."""
+
+def play(*steps: str) -> None:
+    """Run the orchestrator. The limit for pauses is generous, because a busy machine starves the replicas."""
     if network.why_not():
         pytest.skip(network.why_not())
-    steps = ["kill", "blue-green", "scale", "rollout", "restart"]
     command = [sys.executable, "-m", "tests.hosts.orchestrator", "1", "--max-replicas=3", "--max-pause=20", "--only"]
     with subprocess.Popen([*command, *steps], cwd=ROOT) as orchestrator:
         try:
             assert orchestrator.wait() == 0
         finally:
             orchestrator.terminate()  # unlike SIGKILL, this lets it remove its pods
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+@pytest.mark.timeout(600)
+def test_the_example_application_keeps_its_guarantees_through_the_common_steps() -> None:
+    play(*COMMON_STEPS)
+
+
+@pytest.mark.soak
+@pytest.mark.alone
+@pytest.mark.timeout(3600)
+def test_the_example_application_keeps_its_guarantees_through_each_other_kind_of_step() -> None:
+    play(*(step for step in KINDS if step not in COMMON_STEPS))
+
+
+@dataclass
+class Replica:
+    is_ready: bool
+
+
+@pytest.mark.parametrize(
+    ("new", "old", "max_surge", "max_unavailable", "started", "deleted"),
+    [
+        pytest.param("", "+++", 1, 0, 1, "", id="surge"),
+        pytest.param("", "+++", 5, 0, 3, "", id="no-more-than-replicas"),
+        pytest.param("+--", "+++", 3, 0, 0, "+", id="one-old-for-each-ready"),
+        pytest.param("-", "+++", 1, 1, 0, "+", id="unavailable"),
+        pytest.param("-", "---", 1, 0, 0, "", id="broken-pods-stay"),
+        pytest.param("", "+++---", 3, 0, 0, "---", id="rollover"),
+        pytest.param("+++", "---", 3, 0, 0, "---", id="rollback"),
+        pytest.param("++-+", "", 3, 0, 0, "-", id="scale-down"),
+    ],
+)
+def test_a_deployment_of_three_follows_the_rules_of_kubernetes(
+    new: str, old: str, max_surge: int, max_unavailable: int, started: int, deleted: str
+) -> None:
+    def pods(signs: str) -> list[Replica]:
+        return [Replica(is_ready=sign == "+") for sign in signs]
+
+    move = next_move(pods(new), pods(old), replicas=3, max_surge=max_surge, max_unavailable=max_unavailable)
+    assert move == (started, pods(deleted))
+
+
+def test_the_back_off_doubles_up_to_five_minutes_and_ends_after_a_run_of_ten() -> None:
+    assert [back_off_s(previous_s, 599) for previous_s in (None, 0, 10, 160, 300)] == [0, 10, 20, 300, 300]
+    assert back_off_s(300, 600) == 0
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ lock, which is therefore held most of the time.
 
 from __future__ import annotations
 
+import json
 import random
 import threading
 import time
@@ -57,9 +58,41 @@ class Traffic:
         self.written_at_s: list[float] = []
         self.failed_writes: list[str] = []
         self.holds: list[Hold] = []
-        self._pods = pods
+        self._pods, self._numbers, self._init_steps = pods, count(), 0
+        self._receipts: dict[str, tuple[int, float]] = {}  # the revision and the time of each note
         for user in (self._write, self._lock, self._lock):
             threading.Thread(target=user, daemon=True).start()
+
+    def write(self, pod: Pod) -> bool:
+        """Write a new note through ``pod``, and return whether it was acknowledged."""
+        key = f"notes/{next(self._numbers)}"
+        try:
+            self._record(key, pod.request("PUT", f"/{key}", key, timeout_s=REQUEST_TIMEOUT_S)["revision"])
+        except RequestFailed as error:
+            self.failed_writes.append(f"{time.strftime('%X')} {error}")
+            return False
+        return True
+
+    def collect_init_steps(self) -> None:
+        """Add the notes and holds of the init steps that have finished since the last call."""
+        for result in map(json.loads, self._pods.init_results.read_text().splitlines()[self._init_steps :]):
+            self._init_steps += 1
+            self._record(result["key"], result["revision"])
+            self.holds.append(Hold(**result["hold"]))
+
+    def revision_at(self, time_s: float) -> int:
+        return max((revision for revision, at_s in self._receipts.copy().values() if at_s <= time_s), default=0)
+
+    def forgive_writes_after(self, revision: int) -> int:
+        """Stop expecting the notes so far that are newer than ``revision``, and return their number."""
+        keys = [key for key, (written, _) in self._receipts.copy().items() if written > revision]
+        for key in keys:
+            del self.notes[key], self._receipts[key]
+        return len(keys)
+
+    def _record(self, key: str, revision: int) -> None:
+        self.notes[key] = key
+        self._receipts[key] = revision, time.monotonic()
 
     def _endpoint(self) -> Pod:
         """Wait for a ready pod. Like kube-proxy, fall back to the pods that are stopping if there is no other."""
@@ -71,14 +104,8 @@ class Traffic:
             time.sleep(WRITE_EVERY_S)
 
     def _write(self) -> None:
-        for number in count():
-            key, value = f"notes/{number}", f"value {number}"
-            try:
-                self._endpoint().request("PUT", f"/{key}", value, timeout_s=REQUEST_TIMEOUT_S)
-            except RequestFailed as error:
-                self.failed_writes.append(f"{time.strftime('%X')} {error}")
-            else:
-                self.notes[key] = value
+        while True:
+            if self.write(self._endpoint()):
                 self.written_at_s.append(time.monotonic())
             time.sleep(WRITE_EVERY_S)
 
