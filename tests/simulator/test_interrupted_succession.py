@@ -14,8 +14,7 @@ from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
 from tauraft.storage.data_dir import NamespacePaths
 from tests.simulator.chaos.pods import Pod, assembling_pods
-from tests.simulator.test_restoring_pods import Deployment, clusters_of
-from tests.simulator.test_succession import KEY, OTHER_KEY, add, stopped_pod
+from tests.simulator.deployment import KEY, OTHER_KEY, Deployment, add, clusters_of, stopped_pod
 
 pytestmark = [pytest.mark.slow, pytest.mark.untimed, pytest.mark.simulation(seed=1, replicas=1)]
 

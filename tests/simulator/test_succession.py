@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 import pytest
 import trio
@@ -18,33 +18,15 @@ from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
 from tauraft.storage.data_dir import NamespacePaths
 from tests.simulator.chaos.pods import Pod, assembling_pods
-from tests.simulator.test_restoring_pods import Deployment
+from tests.simulator.deployment import KEY, OTHER_KEY, Deployment, add, stopped_pod
 
 pytestmark = [pytest.mark.slow, pytest.mark.untimed, pytest.mark.simulation(seed=1, replicas=1)]
-KEY, OTHER_KEY = "a" * 8, "b" * 8
 
 
 @pytest.fixture(autouse=True)
 def _assembled_pods() -> Iterator[None]:
     with assembling_pods():
         yield
-
-
-async def add(deployment: Deployment, count: int = 1, key: str = KEY, apart: Sequence[Pod] = ()) -> list[Pod]:
-    """Start pods that cannot reach those in ``apart``, and wait until they are ready."""
-    pods = deployment.start(count, expect=count)
-    for pod in pods:
-        pod.key_names = (key,)
-        for other in apart:
-            deployment.world.network.cut(pod.peer_id, other.peer_id)
-    await deployment.until_ready(pods)
-    return pods
-
-
-async def stopped_pod(deployment: Deployment, *, is_disposable: bool = True) -> Pod:
-    [pod] = await deployment.begin(1, is_disposable=is_disposable)
-    await pod.terminate()
-    return pod
 
 
 async def production_with_a_used_url(deployment: Deployment, count: int) -> list[Pod]:
