@@ -70,6 +70,14 @@ class Index(Generic[T, K, V]):
         """Iterate over the ``(key, row)`` pairs whose value is a tuple that starts with ``first``."""
         return self._rows((first,), ((*first, BEYOND),), reverse)
 
+    def first(self) -> tuple[K, V] | None:
+        """Return the ``(key, row)`` pair with the lowest value, or None if the index is empty."""
+        return next(self.range(), None)
+
+    def last(self) -> tuple[K, V] | None:
+        """Return the ``(key, row)`` pair with the highest value, or None if the index is empty."""
+        return next(self.range(reverse=True), None)
+
     def count(self, value: T) -> int:
         """Return the number of rows with this value, in O(log n)."""
         return self._entries.count((value,), (value, BEYOND))

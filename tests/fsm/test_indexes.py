@@ -84,6 +84,13 @@ def test_lookups_return_the_rows_in_the_order_of_value_and_key(replica):
     assert "y" not in by_alias
 
 
+def test_first_and_last_return_the_ends_of_an_index_or_none(replica):
+    fsm = replica.fsm(Jobs)
+    assert (fsm.by_owner.first(), fsm.by_owner.last()) == ((2, Job("al", 5)), (4, Job("bo", 2)))
+    act(replica, lambda fsm: fsm.jobs.pop(1))
+    assert (fsm.by_alias.first(), fsm.by_alias.last()) == (None, None)
+
+
 @pytest.mark.parametrize(
     "action",
     [
