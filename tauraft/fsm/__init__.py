@@ -19,6 +19,8 @@ watches work without further code.
             self.counts[command.name] = total
             return total
 
+Without an argument, ``@applies`` and ``@answers`` derive the message from the method's signature.
+
 Handlers must be deterministic. They must not read the system clock, use the ``random`` module, do I/O, depend on hash
 order, or keep state outside the tables. To reject a command, ``raise Refused(code, message)``, which the caller
 receives as the answer. Any other exception is treated as a bug, and the command is rolled back on every replica. A
@@ -35,7 +37,19 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from random import Random
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Protocol, Self, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Concatenate,
+    Generic,
+    Literal,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypeVar,
+    overload,
+)
 
 from tauraft.errors import InvalidCommand, Refused
 from tauraft.fsm.attributes import (
@@ -51,6 +65,7 @@ from tauraft.fsm.codec import codec_of, message_schema, plugin_of
 from tauraft.fsm.frozen import FrozenMap
 from tauraft.fsm.hints import hint_of, own_annotations, parameters_of
 from tauraft.fsm.indexes import DeclaredIndex, Index, IndexWriter, resolve_index
+from tauraft.fsm.methods import MessageMethod, is_derived
 from tauraft.fsm.migrations import migrates, migrations_of
 from tauraft.fsm.registrations import note_module
 from tauraft.fsm.resolve import has_order, register_type, schema_of
@@ -226,6 +241,7 @@ class TableName(Generic[K, V]):
 C = TypeVar("C", bound=Command[Any], covariant=True)
 Q = TypeVar("Q", bound=Query[Any], covariant=True)
 H = TypeVar("H", bound=Callable[..., Any])
+P = ParamSpec("P")
 
 
 class applies(Generic[C]):
@@ -233,14 +249,34 @@ class applies(Generic[C]):
 
     To make the caller wait, return the ``Ticket`` from ``context.wait`` instead of an answer.
 
+    Without an argument, the decorator derives the command from a method such as ``add(self, context: Context, name:
+    str) -> int``. ``Tally.add("hits")`` then creates the command, and ``self.add(context, "hits")`` calls the method.
+    The names of the method and its parameters are stored. A command that waits or has options needs a message class.
+
     When the replicated state has reached its memory quota, a command that would add data is refused with
     ``QuotaExceeded``. With ``uses_reserve=True``, the command may use a limited reserve above the quota, which all
     plugins share. Use this option for commands whose rows are temporary, such as locks and waiters, and for commands
     that are needed to remove data. Changing the option requires a new version of the state machine.
     """
 
-    def __init__(self, kind: type[C], *, uses_reserve: bool = False) -> None:
-        self.kind, self.uses_reserve = kind, uses_reserve
+    kind: type[C]
+    uses_reserve: bool
+
+    @overload
+    def __new__(cls, kind: type[C], *, uses_reserve: bool = False) -> applies[C]: ...  # type: ignore[overload-overlap]
+    @overload
+    def __new__(cls, kind: Callable[Concatenate[Any, Context, P], R]) -> _CommandMethod[P, R]: ...
+    def __new__(cls, kind: Any, *, uses_reserve: bool = False) -> Any:
+        if isinstance(kind, type):
+            return super().__new__(cls)
+        if uses_reserve:
+            raise TypeError("uses_reserve needs a message class, as in @applies(Add, uses_reserve=True)")
+        return MessageMethod("applies", kind)
+
+    if not TYPE_CHECKING:  # mypy ignores ``__new__`` in a class that also has ``__init__``.
+
+        def __init__(self, kind, *, uses_reserve=False):
+            self.kind, self.uses_reserve = kind, uses_reserve
 
     # The first overload preserves the exact return type of a handler that never returns a ticket. That matters to code
     # that calls the handler, such as ``super().add(command, context)`` in the next version.
@@ -274,6 +310,8 @@ class withdraws(Generic[C]):
     """
 
     def __init__(self, kind: type[C]) -> None:
+        if isinstance(kind, MessageMethod):
+            raise TypeError("@withdraws takes a message class, got a method; declare a class for a command that waits")
         self.kind = kind
 
     def __call__(
@@ -283,10 +321,29 @@ class withdraws(Generic[C]):
 
 
 class answers(Generic[Q]):
-    """Mark a method as the handler of a query: ``(self, query) -> answer`` or ``(self, query, context) -> answer``."""
+    """Mark a method as the handler of a query: ``(self, query) -> answer`` or ``(self, query, context) -> answer``.
 
-    def __init__(self, kind: type[Q]) -> None:
-        self.kind = kind
+    Without an argument, the decorator derives the query from a method such as ``total(self, name: str) -> int``, as
+    ``applies`` does for a command. The method may take ``context: QueryContext`` directly after ``self``.
+    """
+
+    kind: type[Q]
+
+    @overload
+    def __new__(cls, kind: type[Q]) -> answers[Q]: ...  # type: ignore[overload-overlap]
+    @overload
+    def __new__(
+        cls, kind: Callable[Concatenate[Any, QueryContext, P], R]
+    ) -> _QueryMethod[P, R, Callable[Concatenate[QueryContext, P], R]]: ...
+    @overload
+    def __new__(cls, kind: Callable[Concatenate[Any, P], R]) -> _QueryMethod[P, R, Callable[P, R]]: ...
+    def __new__(cls, kind: Any) -> Any:
+        return super().__new__(cls) if isinstance(kind, type) else MessageMethod("answers", kind)
+
+    if not TYPE_CHECKING:
+
+        def __init__(self, kind):
+            self.kind = kind
 
     @overload
     def __call__(self: answers[Query[R]], handler: Callable[[F, Q], R]) -> Callable[[F, Q], R]: ...
@@ -514,6 +571,19 @@ class QueryContext(Protocol):
         """
 
 
+if TYPE_CHECKING:
+    # mypy uses the return type of ``__new__`` only if it is a subclass, so these types inherit from the decorators.
+    # pyright then checks the decorator's argument against their ``__init__``.
+
+    class _CommandMethod(
+        MessageMethod[Callable[P, Command[R]], Callable[Concatenate[Context, P], R]], applies[Any], Generic[P, R]
+    ):
+        def __init__(self, kind: object) -> None: ...
+
+    class _QueryMethod(MessageMethod[Callable[P, Query[R]], H], answers[Any], Generic[P, R, H]):
+        def __init__(self, kind: object) -> None: ...
+
+
 def _mark(handler: H, role: str, kind: type[Message[Any]] | None) -> H:
     marks = getattr(handler, "__tauraft__", ())
     setattr(handler, "__tauraft__", (*marks, (role, kind)))  # noqa: B010
@@ -687,8 +757,9 @@ class FSM:
 
 def _check_names(cls: type[FSM]) -> None:
     """Raise ``TypeError`` if the class defines a method whose name ``FSM`` reserves for itself."""
-    for name in _RESERVED:
-        if inspect.isfunction(vars(cls).get(name)):
+    for name in vars(FSM):
+        is_message = any(isinstance(vars(owner).get(name), MessageMethod) for owner in cls.__mro__)
+        if is_message or (name in _RESERVED and inspect.isfunction(vars(cls).get(name))):
             raise TypeError(
                 f"{cls.__name__}.{name}: the FSM base class reserves {name!r}; give the method another name"
             )
@@ -871,6 +942,12 @@ def reserve_commands(cls: type[FSM]) -> list[type[Message[Any]]]:
 
 def why_not_both(one: type[Message[Any]], other: type[Message[Any]]) -> str:
     """Return the error text for two message classes with the same tag, which a receiver could not tell apart."""
+    if is_derived(one) and is_derived(other):
+        return (
+            f"{one.__qualname__} and {other.__qualname__} are both sent as {one.fsm}/{one.tag}, but their signatures "
+            "differ. To add a parameter, give it a default and add it to the method in all versions; the earlier ones "
+            "may ignore it. For any other change, give the new method another name"
+        )
     said = " and ".join(f"{kind.__module__}.{kind.__qualname__}" for kind in (one, other))
     return (
         f"{said} are both sent as {one.fsm}/{one.tag}. If they are the same message, use one class in all versions. If "
@@ -878,7 +955,7 @@ def why_not_both(one: type[Message[Any]], other: type[Message[Any]]) -> str:
     )
 
 
-def _marked(cls: type) -> dict[str, tuple[Callable[..., Any], tuple[Any, ...], type]]:
+def _marked(cls: type[FSM]) -> dict[str, tuple[Callable[..., Any], tuple[Any, ...], type]]:
     """Collect the handlers of a class, as a map from method name to (function, marks, defining class).
 
     The *marks* are what decorators such as ``@applies`` have recorded on the function. An undecorated override inherits
@@ -893,6 +970,16 @@ def _marked(cls: type) -> dict[str, tuple[Callable[..., Any], tuple[Any, ...], t
                 found.pop(name, None)
             elif marks:
                 found[name] = function, marks, owner
+    for name, (_, marks, owner) in found.items():
+        role, method = marks[0]
+        if isinstance(method, MessageMethod):
+            if vars(owner)[name] is not method or len(marks) > 1 or name != method.function.__name__:
+                raise TypeError(
+                    f"{owner.__name__}.{name}: a method that is its own message must be defined under its own name, "
+                    f"with @{role} as its first decorator. An override needs that decorator too"
+                )
+            kind, handler = method.derive(cls.fsm_name, owner)
+            found[name] = handler, ((role, kind),), owner
     return found
 
 

@@ -72,6 +72,21 @@ def parameters_of(function: Any) -> tuple[str, ...]:
     return tuple(inspect.signature(function).parameters)
 
 
+def signature_of(function: Any) -> inspect.Signature:
+    """Return the signature of a function. Unresolved forward references are allowed."""
+    if sys.version_info >= (3, 14):
+        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
+    return inspect.signature(function)
+
+
+def method_hint(owner: type, method: Any, annotation: Any) -> Any:
+    """Evaluate an annotation of a method of ``owner``, and keep ``Annotated``. May raise ``NameError``."""
+    # A method with a name such as ``list`` or ``date`` must not hide the type.
+    nested = {name: value for name, value in vars(owner).items() if not hasattr(type(value), "__get__")}
+    alone = type(owner.__name__, (), {"__annotations__": {"hint": annotation}})
+    return typing.get_type_hints(alone, inspect.unwrap(method).__globals__, nested, include_extras=True)["hint"]
+
+
 def is_generated(kind: type, method: str, *, may_inherit: bool = False) -> bool:
     """Check whether ``dataclass`` generated this method of the class. Generated code has no source file."""
     is_there = may_inherit or method in vars(kind)

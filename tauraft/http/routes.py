@@ -274,7 +274,7 @@ def _check(made: Route) -> None:
             raise TypeError(f"{where}: {one.name} is part of the URL, so it must be text, a number, a bool or an enum")
 
 
-def expose(*exposed: type[FSM] | type[Message[Any]]) -> list[Route]:
+def expose(*exposed: type[FSM] | Callable[..., Message[Any]]) -> list[Route]:
     """Return a route for each of these commands and queries, or for all those of a state machine.
 
         @hookimpl

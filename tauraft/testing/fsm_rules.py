@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from tauraft.fsm import FSM, Ticket
 from tauraft.fsm.attributes import check_assignment, declared_migrations, own_indexes
+from tauraft.fsm.methods import functions_of
 from tauraft.machine import Registry
 from tauraft.protocol import AnswerKind
 from tauraft.testing.fsm_player import Effects, Player, Replica, Step, Upgrade
@@ -144,10 +145,9 @@ class _Memory:
             (f"an attribute of {fsm.__name__}", partial(_copy_plain, vars(instance))),
             (f"a class attribute of {fsm.__name__}", partial(_copy_plain, vars(fsm))),
         ]
-        for handler in vars(fsm).values():
-            if isinstance(handler, types.FunctionType):
-                for name in sorted(handler.__globals__.keys() & handler.__code__.co_names):
-                    self._places.append((f"the global {name}", partial(_copy_global, handler.__globals__, name)))
+        for handler in functions_of(fsm):
+            for name in sorted(handler.__globals__.keys() & handler.__code__.co_names):
+                self._places.append((f"the global {name}", partial(_copy_global, handler.__globals__, name)))
         self._before = [read() for _, read in self._places]
 
     def changed(self) -> str:

@@ -23,6 +23,7 @@ from typing import Any, Final, NewType, TypeAlias
 from uuid import UUID
 
 from tauraft.fsm.frozen import OrderedFrozenSet
+from tauraft.fsm.methods import functions_of
 from tauraft.fsm.registrations import registered
 from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.schema import (
@@ -117,7 +118,7 @@ def checked_samples(samples: Mapping[Any, Iterable[Any]]) -> Samples:
 
 def constants_in(classes: Iterable[type]) -> list[Any]:
     """Return the short strings and the numbers in the methods of ``classes``. Handlers often compare fields to them."""
-    codes = [one.__code__ for kind in classes for one in vars(kind).values() if isinstance(one, types.FunctionType)]
+    codes = [one.__code__ for kind in classes for one in functions_of(kind)]
     found = []
     for code in codes:
         for constant in code.co_consts:

@@ -65,6 +65,18 @@ class Till(FSM, name="acme.till", version=1):
         self.balances["bank"] = Decimal(1)
 
 
+class Tips(FSM, name="acme.tips"):
+    cents: Table[str, int]
+
+    @applies
+    def add_tip(self, context: Context, waiter: str, cents: int = 100) -> None:
+        self.cents[waiter] = self.cents.get(waiter, 0) + cents
+
+    @answers
+    def has_tips(self, *, waiter: str) -> bool:
+        return waiter in self.cents
+
+
 @route("POST", "/acme.till/{account}/twice")
 async def pay_twice(call: Call, account: str) -> Decimal:
     await call.submit(Pay(account, Decimal(1)))
@@ -79,7 +91,7 @@ async def crash(call: Call) -> None:
 @pytest.fixture(scope="module")
 def api() -> Iterator[Served]:
     with (
-        new_cluster(plugins=[Till, Offering([*expose(Till), pay_twice, crash])]) as cluster,
+        new_cluster(plugins=[Till, Tips, Offering([*expose(Till, Tips), pay_twice, crash])]) as cluster,
         serving(cluster) as served,
     ):
         yield served
@@ -89,6 +101,12 @@ def test_exposed_commands_and_queries_use_the_types_of_their_plugin(api: Served)
     assert api.ok("POST", "/acme.till/Pay", {"account": "a", "amount": "1.50"}) == {"result": "1.50"}
     assert api.cluster.query(Balance("a")) == Decimal("1.50")
     assert api.ok("POST", "/acme.till/Balance", {"account": "none"}) == {"result": None}
+
+
+def test_methods_that_are_their_own_messages_have_routes_under_their_names(api: Served) -> None:
+    assert api.ok("POST", "/acme.tips/add_tip", {"waiter": "a"}) == {}
+    assert api.ok("POST", "/acme.tips/has_tips", {"waiter": "a"}) == {"result": True}
+    assert api.send("POST", "/acme.tips/add_tip", {"waiter": 1}).status == 400
 
 
 def test_a_refusal_keeps_its_code_and_attributes(api: Served) -> None:
