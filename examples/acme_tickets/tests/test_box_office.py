@@ -29,8 +29,9 @@ def nearly_sold_out(scenario: Scenario) -> None:
     scenario.submit(Reserve(EVE, "Hamlet", 1), session=2)  # This one has to wait.
 
 
-def test_replicas_cannot_differ() -> None:
-    check_fsm(TicketsV2, upgrade_from=Tickets, scenario=nearly_sold_out, examples=30, unreached="raise")
+def test_replicas_cannot_differ_and_no_handler_crashes() -> None:
+    report = check_fsm(TicketsV2, upgrade_from=Tickets, scenario=nearly_sold_out, examples=30, unreached="raise")
+    assert not report.crashes
 
 
 @pytest.fixture

@@ -14,8 +14,9 @@ from tauraft.errors import Refused
 from tauraft.testing import MemoryCluster, SimulatedCluster, check_fsm
 
 
-def test_replicas_cannot_differ() -> None:
-    check_fsm(AcmeCounterFSM)
+def test_replicas_cannot_differ_and_no_handler_crashes() -> None:
+    report = check_fsm(AcmeCounterFSM)
+    assert not report.crashes
 
 
 def test_it_adds(tauraft_cluster: MemoryCluster) -> None:

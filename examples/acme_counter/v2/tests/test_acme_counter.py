@@ -16,8 +16,9 @@ from tauraft.testing import MemoryCluster, SimulatedCluster, check_fsm
 
 
 @pytest.mark.parametrize("version", [AcmeCounterFSM, AcmeCounterFSM2])
-def test_replicas_cannot_differ(version: type[FSM]) -> None:
-    check_fsm(version)
+def test_replicas_cannot_differ_and_no_handler_crashes(version: type[FSM]) -> None:
+    report = check_fsm(version)
+    assert not report.crashes
 
 
 def test_it_adds(tauraft_cluster: MemoryCluster) -> None:
