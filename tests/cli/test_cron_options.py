@@ -21,7 +21,7 @@ from tauraft_plugins.cron import doctor
 from tauraft_plugins.cron.cli import cron
 from tauraft_plugins.cron.job_options import DEFAULTS, options_of
 from tauraft_plugins.cron.words import flag_of
-from tauraft_primitives.cron.messages import Begin, Finish, Output, Register, Serve, Start
+from tauraft_primitives.cron.messages import Begin, FindTrouble, Finish, Output, Register, Serve, Start
 from tauraft_primitives.cron.options import Changes
 from tests.cluster.conftest import processes as processes
 from tests.cluster.harness import Processes
@@ -97,6 +97,7 @@ def finish(cluster: Any, job: str, error: str | None, output: Output | None = No
 def findings(cluster: Any) -> list[str]:
     found = list(doctor.check(cluster))
     assert not any(finding.is_urgent for finding in found), "a broken job must not hold up an upgrade"
+    assert list(doctor._findings(doctor._ask_older_member(cluster))) == found, "the tables must say the same"
     return [finding.text for finding in found]
 
 
@@ -284,3 +285,24 @@ def test_doctor_finds_problems_beyond_the_rows_that_it_reads(
     assert jobs.startswith("no process runs these cron jobs: z")
     assert functions.endswith(": remind (needs the label 'zone-b')")
     assert failing.endswith(": r/4 (a run failed)")
+
+
+def test_doctor_does_not_count_a_process_that_is_too_old_for_stored_schedules(cluster: MemoryCluster) -> None:
+    register(cluster, "remind")
+    cluster.schedules.put("r/1", YEARLY, function="remind", run_now=True)
+    cluster.submit(Start(cluster.submit(Serve()).token))  # as tauraft 0.4.0 does
+    (finding,) = doctor.check(cluster)
+    assert finding.text.endswith("these functions: remind (1 schedule)")
+
+
+def test_a_job_with_two_problems_counts_once_and_one_that_waits_for_a_busy_process_does_not_count(
+    cluster: MemoryCluster,
+) -> None:
+    register(cluster, "own", "gone", "remind")
+    for name, function in (("own", None), ("g/1", "gone"), ("g/2", "gone"), ("r/1", "remind")):
+        cluster.schedules.put(name, YEARLY, function=function)
+        finish(cluster, name, "ValueError")
+    register(cluster, "remind")
+    cluster.schedules.put("r/2", YEARLY, function="remind", run_now=True)
+    whole, part = (cluster.query(FindTrouble(0, examined)) for examined in (10, 1))
+    assert (whole.count, whole.is_complete, part.count, part.is_complete) == (4, True, 4, False)

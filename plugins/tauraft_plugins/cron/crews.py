@@ -112,10 +112,11 @@ class Crews(Tables):
 
     def _is_there(self, job: str, row: JobRow) -> bool:
         """Return whether any registered process is eligible to run ``job``. Busy processes count too."""
-        function, place = function_of(job, row), place_of(row.policy.run_on)
-        return any(
-            self._any_member(crew, place, bool(row.plan.function)) for (_, crew), _ in self.crews_of.under(function)
-        )
+        return self._has_process(function_of(job, row), row.policy.run_on, bool(row.plan.function))
+
+    def _has_process(self, function: str, run_on: str, is_stored: bool) -> bool:
+        place = place_of(run_on)
+        return any(self._any_member(crew, place, is_stored) for (_, crew), _ in self.crews_of.under(function))
 
     def _any_member(self, crew: int, place: str, must_be_new: bool = False) -> bool:
         sessions = (session for (_, _, session), _ in self.members.under(crew, place))

@@ -3,21 +3,21 @@
 No finding is urgent. Operators make upgrades depend on the exit code, and a broken job says nothing about whether the
 cluster can spare a member. The upgrade may even be what repairs the job.
 
-The check reads at most ``MAX_READ`` rows of each table that grows with the number of jobs. Beyond those, it finds the
-jobs that have a problem through the indexes ``failing``, ``stuck`` and ``backlog``.
+The query ``FindTrouble`` finds the jobs. For a member that lacks it, the check reads the first rows of the tables.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from tauraft.cli import fetch_all, fetch_rows
-from tauraft.errors import Refused, TauraftError
+from tauraft.errors import InvalidCommand, Refused, TauraftError
 from tauraft.types import Finding
-from tauraft_plugins.cron.places import LONGEST, NO_PROCESS, Row, declarer_of, label_of, place_of, served
+from tauraft_plugins.cron.places import LONGEST, NO_PROCESS, Row, label_of, served
+from tauraft_plugins.cron.trouble import TABLES, trouble_in_rows
+from tauraft_primitives.cron.messages import FindTrouble, Trouble
 
 if TYPE_CHECKING:
     from tauraft import Client
@@ -31,10 +31,11 @@ def check(client: Client) -> Iterator[Finding]:
     # An error means that the cluster does not run the cron plugin, or that no member answers, which another check
     # reports.
     with suppress(TauraftError):
-        available = served_by_processes(client)
-        yield from _jobs_without_process(client, available)
-        yield from _functions_without_process(client, available)
-        yield from _failing_jobs(client)
+        try:
+            trouble = client.query(FindTrouble(MAX_NAMED, MAX_READ), consistency="stale")  # needs no leader
+        except InvalidCommand:
+            trouble = _ask_older_member(client)
+        yield from _findings(trouble)
 
 
 def served_by_processes(client: Client) -> set[tuple[str, str]]:
@@ -52,75 +53,52 @@ def read(client: Client, table: str, most: int | None = 1, **options: Any) -> li
         return []
 
 
-def _jobs_without_process(client: Client, available: set[tuple[str, str]]) -> Iterator[Finding]:
-    """Report the jobs whose function was renamed or removed, or whose program is not running."""
-    jobs = {job["key"]: job for job in read(client, "jobs", MAX_READ)}
-    is_complete = len(jobs) < MAX_READ
-    waiting = (row["key"] for row in read(client, "stuck", MAX_READ) if row["key"] not in jobs)
-    for name in list(islice(waiting, MAX_LOOKUPS)):
-        jobs.update((name, job) for job in read(client, "jobs", under=(name,)))
-    idle = [
-        _with_notes(name, _needs(job["policy"]["run_on"]), declarer_of(job) and f"declared by {declarer_of(job)}")
-        for name, job in jobs.items()
-        if (name, place_of(job["policy"]["run_on"])) not in available
-    ]
-    if idle:
+def _ask_older_member(client: Client) -> Trouble:
+    """Work out the answer from the tables of a member that runs tauraft 0.5.0 or earlier."""
+    tables, available = {table: read(client, table, MAX_READ) for table in TABLES}, served_by_processes(client)
+    for function in tables["functions"][:MAX_LOOKUPS] if len(tables["backlog"]) == MAX_READ else ():
+        for reverse in (False, True):  # the backlog is sorted by ``run_on``
+            tables["backlog"] += read(client, "backlog", MAX_LOOKUPS, under=(function["key"],), reverse=reverse)
+    for name in sorted({row["key"] for row in tables["stuck"]} - {row["key"] for row in tables["jobs"]})[:MAX_LOOKUPS]:
+        tables["jobs"] += read(client, "jobs", under=(name,))
+    for named in trouble_in_rows(tables, available, MAX_NAMED, MAX_READ).failing.first:
+        tables["health"] += read(client, "health", under=(named.name,))
+    # A job has no row in ``health`` if its last run ended below cluster level 4. The listing uses its history instead.
+    with suppress(TauraftError):  # the listing needs a leader
+        tables["health"] += [
+            {"key": job.name, "problem": job.problem, "failures": job.failures}
+            for job in client.schedules.list(limit=MAX_READ)
+            if job.problem not in (None, NO_PROCESS)
+        ]
+    return trouble_in_rows(tables, available, MAX_NAMED, MAX_READ)
+
+
+def _findings(trouble: Trouble) -> Iterator[Finding]:
+    if jobs := trouble.idle_jobs.first:
+        named = [
+            _with_notes(job.name, _needs(job.run_on), job.declarer and f"declared by {job.declarer}") for job in jobs
+        ]
         yield Finding(
             False,
-            f"no process runs these cron jobs: {_some(idle, len(idle), is_complete)}",
+            f"no process runs these cron jobs: {_some(named, trouble.idle_jobs.count, trouble.is_complete)}",
             "start the program that defines their functions, or remove an obsolete job with `tauraft cron delete NAME`",
         )
-
-
-def _functions_without_process(client: Client, available: set[tuple[str, str]]) -> Iterator[Finding]:
-    """Report the functions that schedules name, but that no process with the right label declares."""
-    functions = {row["key"]: row["schedules"] for row in read(client, "functions", MAX_READ)}
-    declared = [name for name in functions if (name, "") in available]
-    idle = [
-        f"{name} ({count:,} schedule{'s' * (count != 1)})"
-        for name, count in functions.items()
-        if (name, "") not in available
-    ]
-    # No table lists the labels that a function's schedules need. Beyond the first schedules, a label that no process
-    # has is therefore found when a run waits for it.
-    wanted = {(row["plan"]["function"], row["policy"]["run_on"]) for row in read(client, "schedules", MAX_READ)}
-    backlog = read(client, "backlog", MAX_READ)
-    for name in declared[:MAX_LOOKUPS] if len(backlog) == MAX_READ else ():
-        for reverse in (False, True):
-            backlog += read(client, "backlog", MAX_LOOKUPS, under=(name,), reverse=reverse)
-    wanted |= {(row["key_0"], row["key_1"]) for row in backlog}
-    idle += [
-        _with_notes(name, _needs(run_on))
-        for name, run_on in sorted(wanted)
-        if (name, "") in available and (name, place_of(run_on)) not in available
-    ]
-    if idle:
+    if total := len(trouble.idle_functions) + trouble.idle_labels.count:
+        named = [
+            f"{name} ({count:,} schedule{'s' * (count != 1)})" for name, count in sorted(trouble.idle_functions.items())
+        ]
+        named += [_with_notes(job.function, _needs(job.run_on)) for job in trouble.idle_labels.first]
         yield Finding(
             False,
-            f"no process runs the cron schedules of these functions: {_some(idle, len(idle), len(functions) < MAX_READ)}",
+            f"no process runs the cron schedules of these functions: {_some(named, total, trouble.is_complete)}",
             "start the program that declares them with cluster.cron(None, name=...); `tauraft cron list` shows the "
             "schedules",
         )
-
-
-def _failing_jobs(client: Client) -> Iterator[Finding]:
-    """Report the jobs with a run that failed, timed out, was cut off or was skipped since their last success."""
-    # The jobs with a function of their own sort first, and must not be hidden by thousands of schedules.
-    own = read(client, "failing", MAX_READ, under=("",), reverse=True)
-    shared = [row for row in read(client, "failing", MAX_READ, reverse=True) if row["key_0"]]
-    names = [row["key_2"] for row in (*own, *sorted(shared, key=lambda row: -row["key_1"]))]
-    problems = {name: row["problem"] for name in names[:MAX_NAMED] for row in read(client, "health", under=(name,))}
-    count, listed = len(names), set(names)
-    # A job has no row in ``failing`` if its last run ended below cluster level 4. The query uses its history instead.
-    for job in client.schedules.list(limit=MAX_READ):
-        if job.problem not in (None, NO_PROCESS) and job.name not in listed:
-            problems[job.name] = job.problem
-            count += len(own) < MAX_READ and len(shared) < MAX_READ
-    if problems:
-        named = [_with_notes(name, problem) for name, problem in problems.items()]
+    if jobs := trouble.failing.first:
+        named = [_with_notes(job.name, job.problem) for job in jobs]
         yield Finding(
             False,
-            f"these cron jobs are not succeeding: {_some(named, count, max(len(own), len(shared)) < MAX_READ)}",
+            f"these cron jobs are not succeeding: {_some(named, trouble.failing.count, trouble.is_complete)}",
             "`tauraft cron history NAME` shows a job's runs and their errors",
         )
 

@@ -1,6 +1,6 @@
-"""Works out from the rows of cron's tables whether a process can run a job, for ``doctor`` and the console.
+"""Says where a job may run, and reads from table rows which functions have a process.
 
-Both read tables instead of sending queries, so that they also work without a leader and for a moment in the past. The
+``served`` is only for a moment in the past and for older members. Otherwise the state machine's queries decide. The
 state machine uses ``label_of`` and ``place_of`` too, so a change to either is a change of replicated behaviour.
 """
 

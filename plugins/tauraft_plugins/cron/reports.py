@@ -1,4 +1,4 @@
-"""Answers cron's queries, and computes its metrics. Neither walks the schedules of named functions."""
+"""Answers cron's queries, and computes its metrics. Neither walks all the schedules of named functions."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime
+from functools import cache
 from heapq import merge
 from itertools import chain, islice, takewhile
 from operator import itemgetter
@@ -23,11 +24,13 @@ from tauraft_plugins.cron.tables import (
     function_of,
     has_rows,
 )
+from tauraft_plugins.cron.trouble import summarise
 from tauraft_primitives.cron.messages import (
     FIRST_MOMENT,
     LAST_MOMENT,
     Described,
     FindJobs,
+    FindTrouble,
     GetJob,
     History,
     JobInfo,
@@ -35,6 +38,8 @@ from tauraft_primitives.cron.messages import (
     NextTicks,
     Tick,
     TickRow,
+    Trouble,
+    TroubledJob,
     as_row,
     moment,
 )
@@ -80,6 +85,45 @@ class Reports(Assignment):
             last_success=health.succeeded,
         )
         return Described(info, row.plan, row.revision)
+
+    @answers(FindTrouble)
+    def find_trouble(self, query: FindTrouble) -> Trouble:
+        most, has_process = query.examined, cache(self._has_process)
+        functions = islice(self.functions.range(), most)
+        idle = {name: row.schedules for name, row in functions if not has_process(name, "any", True)}
+
+        def lacks_label(function: str, run_on: str) -> bool:
+            return function not in idle and not has_process(function, run_on, True)
+
+        queues = (queue for queue in islice(self._backlog_queues(), most) if lacks_label(*queue))
+        waiting = list(islice((job for queue in queues for _, job in self.backlog.under(*queue)), most))
+        schedules = islice(self.schedules.range(), most)
+        unlabelled = [job for job, row in schedules if lacks_label(row.plan.function, row.policy.run_on)]
+        # The jobs with a function of their own sort first, so thousands of failing schedules cannot hide them.
+        sources = ((job for _, _, job in self.failing), self.jobs, self.stuck, waiting, unlabelled)
+        found = []
+        for job in dict.fromkeys(chain.from_iterable(islice(source, most) for source in sources)):
+            if (row := self._row(job)) is not None:
+                health, function, run_on = self._health_of(job, row), row.plan.function, row.policy.run_on
+                is_served = has_process(function or job, run_on, bool(function))
+                if health.problem or not is_served:
+                    outcomes = health.problem, health.failures, health.succeeded
+                    declarer = str(row.who) if row.who.host else ""
+                    found.append(TroubledJob(job, function, run_on, is_served, *outcomes, declarer))
+        sizes = (
+            len(self.jobs),
+            len(self.functions),
+            len(self.failing),
+            len(self.schedules) if waiting or unlabelled else 0,
+        )
+        return summarise(found, idle, len(self.failing), query.limit, is_complete=max(sizes) <= most)
+
+    def _backlog_queues(self) -> Iterator[tuple[str, str]]:
+        """Yield each (function, run_on) pair that has a backlog, in one step per pair."""
+        queue = "", ""
+        while first := next(self.backlog.range((*queue, END)), None):
+            queue = first[0][:2]
+            yield queue
 
     @answers(NextTicks)
     def next_ticks(self, query: NextTicks, context: QueryContext) -> tuple[datetime, ...]:

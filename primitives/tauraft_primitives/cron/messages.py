@@ -665,6 +665,58 @@ class FindJobs(Checked, Query[tuple[Described, ...]], fsm=CRON, level=4, touches
 
 
 @dataclass(frozen=True, slots=True)
+class TroubledJob:
+    """A job that has no process, or a ``problem`` with its runs. ``function`` is empty if it has the job's name."""
+
+    name: str
+    function: str
+    run_on: str
+    has_process: bool
+    problem: str
+    failures: int
+    last_success: datetime | None
+    declarer: str
+
+
+@dataclass(frozen=True, slots=True)
+class SomeJobs:
+    """The ``first`` of ``count`` jobs."""
+
+    count: int
+    first: tuple[TroubledJob, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Trouble:
+    """The jobs that need attention. ``count`` includes each job once. Unless ``is_complete``, there may be more.
+
+    - ``failing``: The jobs with a bad outcome since their last success.
+    - ``idle_jobs``: The jobs with a function of their own that no process can run.
+    - ``idle_labels``: One schedule for each label that a function needs, and that none of its processes has.
+    - ``idle_functions``: The number of schedules of each named function that has no process at all.
+    """
+
+    count: int
+    is_complete: bool
+    failing: SomeJobs
+    idle_jobs: SomeJobs
+    idle_labels: SomeJobs
+    idle_functions: Mapping[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class FindTrouble(Checked, Query[Trouble], fsm=CRON, level=5):
+    """Count the jobs that are not succeeding or have no process, and return up to ``limit`` of each kind.
+
+    The query looks at ``examined`` rows of each table. No table lists the labels that schedules need, so beyond the
+    first schedules, a label that no process has counts only when a run waits for it.
+    """
+
+    limit: Annotated[int, partial(check_count, most=100, least=0)]
+    examined: Annotated[int, partial(check_count, most=2 * MAX_PAGE)]
+
+
+@dataclass(frozen=True, slots=True)
 class NextTicks(Checked, Query[tuple[datetime, ...]], fsm=CRON, touches="job"):
     """Return the next ``n`` times at which a job is due under its current schedule, without jitter."""
 

@@ -326,6 +326,7 @@ def cron_runs(world: World) -> None:
         cron.GetJob("job"),
         cron.ListJobs("j", 1),
         cron.FindJobs("job"),
+        cron.FindTrouble(1, 1),
         cron.NextTicks("job"),
         cron.History("job"),
     ):
