@@ -23,7 +23,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response, StreamingResponse
 from starlette.routing import Route
 
-from tauraft.console.blocks import Block, Note
+from tauraft.console.blocks import Block, Cell, Facts, Link, Note
 from tauraft.console.contributions import pages_of, plotted_metrics_of
 from tauraft.console.frame import FILES, contents, door, framed, moment_of
 from tauraft.console.html import ROOT, Place, Writer
@@ -117,6 +117,8 @@ class Console:
                 code = 401
             else:
                 blocks = list(await page.show(view))
+                if page is OVERVIEW and at is None and not view.part:
+                    blocks[:0] = await self._summaries(view, writer, visitor)
             body = writer.blocks(blocks)
         except TauraftError as error:
             body, code = writer.blocks([Note(str(error), "bad")]), 503
@@ -125,6 +127,23 @@ class Console:
         if not request.headers.get("X-Part"):
             body = await self._framed(page, writer.place, visitor, body, writer.blocks(told))
         return HTMLResponse(body.encode(errors="replace"), code, HEADERS)
+
+    async def _summaries(self, view: View, writer: Writer, visitor: Visitor | None) -> list[Block]:
+        """Collect what the pages report for the home page, which must stay usable if one of them fails."""
+        facts: list[tuple[str, Cell]] = []
+        notes: list[Block] = []
+        for page in self._pages.values():
+            if page.summary is None or not (page.is_open or view.has_signed_in):
+                continue
+            try:
+                found = list(await page.summary(view))
+                writer.block(Facts(found))  # raises if the result is malformed
+                facts += found
+            except TauraftError:  # the page itself shows the cause
+                facts.append((page.title, Link("unavailable", page.name, tone="warning")))
+            except (Exception, SystemExit) as error:  # a bug in the plugin's summary
+                notes.append(self._error_note(error, f"The summary of the page {page.title}", visitor))
+        return [Facts(facts), *notes] if facts else notes
 
     def _error_note(self, error: BaseException, what: str, visitor: Visitor | None) -> Note:
         """Log an error, and return a note about it to show on the page.

@@ -16,12 +16,14 @@ Tone: TypeAlias = Literal["plain", "good", "warning", "bad"]
 class Link:
     """A link to another console page, such as ``Link("nightly", "locks", {"name": "nightly"})``.
 
-    If the current page shows a past moment, the linked page shows the same moment.
+    If the current page shows a past moment, the linked page shows the same moment. With a ``tone``, the link looks
+    like a ``Badge``.
     """
 
     text: str
     page: str
     parameters: Mapping[str, str] = field(default_factory=dict)
+    tone: Tone = "plain"
 
 
 @dataclass(frozen=True, slots=True)

@@ -242,7 +242,8 @@ class Writer:
                 return Markup('<span class="none">none</span>')
             case Link():
                 address = self.place.address(cell.page, cell.parameters)
-                return Markup('<a href="{}">{}</a>').format(address, cell.text or "(no name)")
+                style = "" if cell.tone == "plain" else Markup(' class="badge {}"').format(cell.tone)
+                return Markup('<a href="{}"{}>{}</a>').format(address, style, cell.text or "(no name)")
             case Badge():
                 return Markup('<span class="badge {}">{}</span>').format(cell.tone, cell.text)
             case Since():

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 import anyio
 import anyio.to_thread
 
-from tauraft.console.blocks import Block
+from tauraft.console.blocks import Block, Cell
 from tauraft.console.numbers import Numbers
 from tauraft.errors import InvalidArgument, Refused
 from tauraft.fsm import Command
@@ -212,6 +212,8 @@ class ConsolePage:
     - ``actions`` holds the functions that the page's forms call. Each returns a sentence that says what it did.
     - ``is_open`` lets visitors see the page without signing in. Set it only if the page shows no stored values.
     - ``follows`` makes the browser reload the page whenever the cluster's state changes.
+    - ``summary`` returns (label, value) pairs for the top of the home page, such as a count of failures. Only the visitors
+      who may see this page get them. Keep it cheap, because an open home page calls it up to once a second.
     """
 
     name: str
@@ -220,6 +222,7 @@ class ConsolePage:
     actions: Mapping[str, Act] = field(default_factory=dict)
     is_open: bool = False
     follows: bool = True
+    summary: Callable[[View], Awaitable[Sequence[tuple[str, Cell]]]] | None = None
 
 
 def _query(table: TableInfo, under: Sequence[Any], prefix: str, reverse: bool) -> tuple[str, list[Any]]:

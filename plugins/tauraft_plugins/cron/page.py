@@ -56,6 +56,18 @@ async def show(view: View) -> Sequence[Block]:
     return blocks
 
 
+async def summary(view: View) -> Sequence[tuple[str, Cell]]:
+    trouble = await Reader(view).trouble(0)
+    count = f"{trouble.count:,}"
+    if not trouble.is_complete:
+        count = f"at least {count}" if trouble.count else "none found"
+    runs = sum(table.rows for table in await view.tables() if table.name == "tauraft_cron_runs")
+    return [
+        ("troubled jobs", Link(count, "cron", tone="bad" if trouble.count else "good")),
+        ("runs in progress", Link(f"{runs:,}", "cron")),
+    ]
+
+
 async def _overview(reader: Reader) -> Sequence[Block]:
     """List the jobs that are not succeeding or have no process, and the functions that schedules share."""
     trouble = await reader.trouble(MAX_PREVIEWED)
@@ -225,5 +237,10 @@ async def cancel(change: Change) -> str:
 
 
 PAGE: Final = ConsolePage(
-    "cron", "Cron", show, {"trigger": trigger, "pause": pause, "resume": resume, "cancel": cancel}, is_open=True
+    "cron",
+    "Cron",
+    show,
+    {"trigger": trigger, "pause": pause, "resume": resume, "cancel": cancel},
+    is_open=True,
+    summary=summary,
 )

@@ -35,6 +35,7 @@ async def show(view: View) -> Sequence[Block]:
     queues = await view.rows("tauraft_queues_queues", prefix=view.search)
     return [
         Search("Name begins with"),
+        *(await _with_dead_letters(view) if queues.more and not any(view.parameters.values()) else []),
         Grid(
             ("queue", *STATES, ""),
             [
@@ -50,6 +51,21 @@ async def show(view: View) -> Sequence[Block]:
             empty="No queue has items.",
         ),
     ]
+
+
+async def summary(view: View) -> Sequence[tuple[str, Cell]]:
+    dead = sum(table.rows for table in await view.tables() if table.name == "tauraft_queues_dead")
+    return [("dead letters", Link(f"{dead:,}", "queues", tone="bad" if dead else "good"))]
+
+
+async def _with_dead_letters(view: View) -> Sequence[Block]:
+    """List the queues with dead letters, which may be on any page of the full list. The metrics report them first."""
+    rows: list[Sequence[Cell]] = []
+    for sample in await view.reach("metrics"):
+        if sample.name == "tauraft_queue_items" and sample.value and ("state", "dead") in sample.labels:
+            name = dict(sample.labels)["queue"]
+            rows.append((Link(name, "queues", {"name": name}), Badge(f"{sample.value:.0f}", "bad")))
+    return [Heading("Dead letters"), Grid(("queue", "dead"), rows), Heading("All queues")] if rows else []
 
 
 async def _one(view: View) -> Sequence[Block]:
@@ -127,7 +143,7 @@ async def resume(change: Change) -> str:
 
 
 PAGE: Final = ConsolePage(
-    "queues", "Queues", show, {"redrive": redrive, "pause": pause, "resume": resume}, is_open=True
+    "queues", "Queues", show, {"redrive": redrive, "pause": pause, "resume": resume}, is_open=True, summary=summary
 )
 
 

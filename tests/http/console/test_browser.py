@@ -308,6 +308,7 @@ def test_a_page_survives_a_leader_kill_and_reports_when_its_own_node_dies(browse
 
     wait_until(lambda: shows(f"at={then}", "after the leader"), "the past needs no leader", timeout_s=60)
     wait_until(lambda: shows("name=after+the+leader&part=history", "<rect"), "history needs no leader", timeout_s=60)
+    wait_until(lambda: "troubled jobs" in reader.ask("GET", "/console/")[1], "the counts need no leader", timeout_s=60)
     nodes.kill(here)
     page.get_by_text("This node does not answer").wait_for()
     page.context.close()

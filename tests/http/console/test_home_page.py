@@ -1,0 +1,106 @@
+"""Tests the counts of trouble at the top of the console's home page."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tauraft
+import tauraft.http
+from tauraft.console import Block, ConsolePage, View
+from tauraft.errors import Refused
+from tauraft_plugins.cron import doctor
+from tauraft_primitives.cron.messages import Begin, Finish, Register, Serve
+from tests.cluster.conftest import processes as processes
+from tests.cluster.harness import Processes
+from tests.cluster.release_trees import of_tree, tree_of
+from tests.http.console.visitors import Visitor
+
+pytestmark = pytest.mark.slow
+LABELS = ("troubled jobs", "runs in progress", "dead letters")
+
+
+def facts_of(page: str) -> dict[str, str]:
+    return {label: re.sub("<[^>]+>", "", value) for label, value in re.findall("<dt>(.*?)</dt><dd>(.*?)</dd>", page)}
+
+
+def check_counts(cluster: Any) -> None:
+    with tauraft.http.serve(cluster, "127.0.0.1:0") as server:
+        stranger = Visitor(server.address)
+        assert [*map(facts_of(stranger.see("cluster")).get, LABELS)] == ["0", "0", "0"]
+        cluster.submit(Register(("fails", "runs")))
+        for name in ("runs", "fails"):
+            cluster.schedules.put(name, "@yearly", run_now=True)
+            cluster.submit(Begin(token := cluster.submit(Serve()).token))
+        cluster.submit(Finish(token, "ValueError"))
+        for name in ("a", "b"):
+            cluster.schedules.put(name, "@yearly", function="gone")
+            cluster.queue(name).put(b"")
+            cluster.queue(name).claim().bury("no")
+        assert [*map(facts_of(stranger.see("cluster")).get, LABELS)] == ["3", "1", "2"]
+        assert "the function gone (2 schedules)" in stranger.see("cron")
+    named = [finding.text.partition(": ")[2] for finding in doctor.check(cluster)]
+    assert named == ["gone (2 schedules)", "fails (a run failed)"]
+
+
+@pytest.mark.parametrize("level", [4, 5])
+def test_the_home_page_counts_troubled_jobs_runs_and_dead_letters(level: int) -> None:
+    with tauraft.Cluster("/raft/home", storage="memory", max_level=level, timeout=60, session_ttl=600) as cluster:
+        check_counts(cluster)
+
+
+def test_the_counts_are_the_same_against_a_member_of_0_5_0(processes: Processes, tmp_path: Path) -> None:
+    (member,) = of_tree(processes, tree_of("d137f27", tmp_path / "release")).nodes(1, expect=1)
+    with tauraft.Client(
+        member.ask("cluster.namespace"), data_dir=tmp_path / "d0", timeout=60, session_ttl=600
+    ) as client:
+        check_counts(client)
+
+
+def test_queues_with_dead_letters_come_before_a_list_of_several_pages() -> None:
+    with (
+        tauraft.Cluster("/raft/home", storage="memory", timeout=60) as cluster,
+        tauraft.http.serve(cluster, "127.0.0.1:0") as server,
+    ):
+        for number in range(51):
+            cluster.queue(f"q{number:02}").put(b"")
+        cluster.queue("q50").claim().bury("no")
+        assert re.findall(r">(q\d+)<", Visitor(server.address).see("queues"))[:2] == ["q50", "q00"]
+
+
+def page_with(name: str, result: Any, *, is_open: bool = True) -> ConsolePage:
+    async def show(view: View) -> Sequence[Block]:
+        return []
+
+    async def summary(view: View) -> Any:
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    return ConsolePage(f"acme.{name}", name, show, is_open=is_open, summary=summary)
+
+
+class Summaries:
+    @tauraft.hookimpl
+    def tauraft_console_pages(self) -> list[ConsolePage]:
+        return [
+            page_with("closed", [("orders", "private")], is_open=False),
+            page_with("raises", KeyError("private")),
+            page_with("refused", Refused("no-such-table", "private")),
+            page_with("malformed", ["private"]),
+        ]
+
+
+def test_a_summary_neither_breaks_the_home_page_nor_shows_private_text_to_strangers() -> None:
+    with (
+        tauraft.Cluster("/raft/home", storage="memory", plugins=[Summaries()], timeout=60) as cluster,
+        tauraft.http.serve(cluster, "127.0.0.1:0") as server,
+    ):
+        stranger, reader = Visitor(server.address).see("cluster"), Visitor(server.address, cluster).see("cluster")
+    assert "private" not in stranger
+    assert re.findall(r"summary of the page (\w+) failed", stranger) == ["malformed", "raises"]
+    assert [*map(facts_of(reader).get, ("orders", "refused", "dead letters"))] == ["private", "unavailable", "0"]
