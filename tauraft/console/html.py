@@ -270,6 +270,7 @@ class Writer:
 
     def _time(self, moment: datetime) -> Markup:
         shown = f"{moment:%H:%M:%S}" if moment.date() == self.place.now.date() else f"{moment:%Y-%m-%d %H:%M:%S}"
+        shown = f"{shown}\N{NO-BREAK SPACE}{moment:%Z}".rstrip()
         return Markup('<time datetime="{}" title="{}">{}</time>').format(moment.isoformat(), _exact(moment), shown)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -186,6 +187,9 @@ def test_cron_commands_succeed_against_a_member_of_0_4_0(
         register(client, "job")
         assert told("list")["jobs"][0]["has_process"] is True
         assert findings(client) == []
+        client.schedules.trigger("job")
+        client.submit(Start(client.submit(Serve()).token))
+        assert told("list")["jobs"][0]["running"] == 1
 
 
 # ---- list, show, history and cancel ----
@@ -206,6 +210,22 @@ def test_list_pages_through_a_prefix_and_shows_the_problems(cluster: MemoryClust
     ]
     endings = [line.partition(" UTC")[2] for line in run("list", "r/").stdout.splitlines()]
     assert endings == ["", "  PROBLEM: a run failed (2 bad outcomes in a row)", "  NO PROCESS RUNS IT"]
+
+
+def test_list_shows_the_runs_that_have_started_and_not_ended(cluster: MemoryCluster) -> None:
+    cluster.schedules.put("job", YEARLY, overlap="allow")
+    register(cluster, "job")
+    finish(cluster, "job", None)
+    assert [(job["running"], job["running_since"]) for job in told("list")["jobs"]] == [(0, None)]
+    for is_started in (True, True, False):
+        cluster.advance(1)
+        cluster.schedules.trigger("job")
+        token = cluster.submit(Serve()).token
+        if is_started:
+            cluster.submit(Begin(token))
+    (job,) = told("list")["jobs"]
+    assert (job["running"], job["running_since"]) == (2, told("history", "job")["ticks"][2]["started"])
+    assert re.search(r"UTC  RUNNING for \d+ [smhd] \(2 runs\)$", run("list").stdout)
 
 
 def test_show_prints_every_option(cluster: MemoryCluster) -> None:

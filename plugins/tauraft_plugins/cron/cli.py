@@ -29,7 +29,15 @@ from tauraft_plugins.cron.doctor import MAX_LOOKUPS, read, served_by_processes
 from tauraft_plugins.cron.job_options import options_of
 from tauraft_plugins.cron.places import NO_PROCESS, declarer_of
 from tauraft_plugins.cron.put_cli import find, put, read_time
-from tauraft_plugins.cron.words import flag_of, in_utc, job_in_words, problem_in_words, tick_in_words, value_in_words
+from tauraft_plugins.cron.words import (
+    flag_of,
+    in_utc,
+    job_in_words,
+    problem_in_words,
+    running_in_words,
+    tick_in_words,
+    value_in_words,
+)
 
 if TYPE_CHECKING:
     from tauraft import Client
@@ -51,13 +59,18 @@ cron.add_command(crontab_cli.run)
 @click.argument("prefix", default="")
 @paginated
 def list_(client: Client, prefix: str) -> Listing[JobInfo]:
-    """List the jobs whose names begin with PREFIX, with their next runs and their problems."""
+    """List the jobs whose names begin with PREFIX, with their next runs, current runs and problems."""
     available = cache(lambda: served_by_processes(client))
     idle: dict[str, str] = {}  # the listed jobs that have no process, each with its declarer if that is known
+    started = cache(lambda: _started_runs(client))
+    running: dict[str, list[datetime]] = {}  # when each current run of a listed job started
 
     def page(after: str, most: int) -> Sequence[JobInfo]:
         jobs = client.schedules.list(prefix, after=after, limit=most)
         for job in jobs:
+            ticks = (tick for at in started().get(job.name, ()) for tick in read(client, "ticks", under=(job.name, at)))
+            if times := [tick["started"] for tick in ticks if tick["state"] == "RUNNING"]:
+                running[job.name] = times
             # A member that runs tauraft 0.4.0 or earlier reports neither options nor problems.
             if job.problem == NO_PROCESS or (job.options is None and (job.name, "") not in available()):
                 # Each declarer takes a call, so a long list names only the first ones.
@@ -66,15 +79,27 @@ def list_(client: Client, prefix: str) -> Listing[JobInfo]:
         return jobs
 
     def told(job: JobInfo) -> dict[str, Any]:
-        return {**to_json(job), "has_process": job.name not in idle}
+        times = running.get(job.name, [])
+        runs = {"running": len(times), "running_since": to_json(min(times, default=None))}
+        return {**to_json(job), "has_process": job.name not in idle, **runs}
 
     def in_words(job: JobInfo) -> str:
+        line = job_in_words(job) + (f"  {running_in_words(running[job.name])}" if job.name in running else "")
         if job.name in idle:
-            return f"{job_in_words(job)}  NO PROCESS RUNS IT" + (idle[job.name] and f"  declared by {idle[job.name]}")
-        return job_in_words(job) + (f"  PROBLEM: {problem_in_words(job)}" if job.problem else "")
+            return f"{line}  NO PROCESS RUNS IT" + (idle[job.name] and f"  declared by {idle[job.name]}")
+        return line + (f"  PROBLEM: {problem_in_words(job)}" if job.problem else "")
 
     empty = f"no job begins with {prefix!r}" if prefix else "there are no jobs"
     return Listing("jobs", fetch_by_name(page), told, in_words, empty)
+
+
+def _started_runs(client: Client) -> dict[str, list[datetime]]:
+    """Return the scheduled times of the runs that have started, by job. Every version of tauraft has this table."""
+    found: dict[str, list[datetime]] = {}
+    for run in read(client, "runs", None):
+        if run["is_started"]:
+            found.setdefault(run["job"], []).append(run["at"])
+    return found
 
 
 @cron.command()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final
 
 from tauraft.console import (
@@ -22,14 +22,15 @@ from tauraft.console import (
     Since,
     View,
     instant,
+    person,
 )
-from tauraft.types import Owner
 from tauraft_plugins.cron.page_reader import Reader
 from tauraft_plugins.cron.places import LONGEST, NO_PROCESS, Row, declarer_of, label_of
 from tauraft_primitives.cron.messages import Cancel, Pause, Trigger, Trouble
 
 _TONES: Final = {"OK": "good", "FAILED": "bad", "LOST": "bad", "SKIPPED": "warning"}
 MAX_PREVIEWED: Final = 10
+MAX_RUNS_SHOWN: Final = 20
 
 
 async def show(view: View) -> Sequence[Block]:
@@ -57,21 +58,25 @@ async def show(view: View) -> Sequence[Block]:
 
 
 async def summary(view: View) -> Sequence[tuple[str, Cell]]:
-    trouble = await Reader(view).trouble(0)
+    reader = Reader(view)
+    trouble = await reader.trouble(0)
     count = f"{trouble.count:,}"
     if not trouble.is_complete:
         count = f"at least {count}" if trouble.count else "none found"
     runs = sum(table.rows for table in await view.tables() if table.name == "tauraft_cron_runs")
-    return [
+    facts: list[tuple[str, Cell]] = [
         ("troubled jobs", Link(count, "cron", tone="bad" if trouble.count else "good")),
         ("runs in progress", Link(f"{runs:,}", "cron")),
     ]
+    if (oldest := await reader.row("runs")) and (started := await reader.running_since(oldest["job"])):
+        facts += [("oldest run", _link(oldest["job"])), ("running for", Since(started))]
+    return facts
 
 
 async def _overview(reader: Reader) -> Sequence[Block]:
-    """List the jobs that are not succeeding or have no process, and the functions that schedules share."""
+    """List the jobs that are not succeeding or have no process, the current runs, and the functions that schedules share."""
     trouble = await reader.trouble(MAX_PREVIEWED)
-    blocks = _problems(trouble)
+    blocks = [*_problems(trouble), *await _running(reader)]
     functions: list[Sequence[Cell]] = [
         (
             *(row[column] for column in ("key", "schedules", "succeeded", "total")),
@@ -107,6 +112,21 @@ def _problems(trouble: Trouble) -> list[Block]:
     return blocks
 
 
+async def _running(reader: Reader) -> list[Block]:
+    """List the oldest runs. A job with ``run_on="all"`` has one in each process."""
+    runs = await reader.rows("runs", limit=MAX_RUNS_SHOWN + 1)
+    rows: list[Sequence[Cell]] = []
+    for run in runs[:MAX_RUNS_SHOWN]:
+        if tick := await reader.row("ticks", run["job"], run["at"]):
+            owner = (await reader.row("runners", run["session"])).get("owner") if run["is_for_all"] else tick["runner"]
+            elapsed = _elapsed(reader.view, tick["started"]) if run["is_started"] else "starting"
+            rows.append((_link(run["job"]), elapsed, run["at"], person(owner) if owner else None))
+    blocks: list[Block] = [Heading("Running"), Grid(("job", "running for", "due", "process"), rows)] if rows else []
+    if len(runs) > MAX_RUNS_SHOWN:
+        blocks.append(Note("Only the oldest runs are shown.", advice="`tauraft cron list` shows every running job."))
+    return blocks
+
+
 async def _grid(reader: Reader, jobs: Sequence[Row], more: str | None, empty: str) -> Grid:
     rows: list[Sequence[Cell]] = []
     for job in jobs:
@@ -115,13 +135,16 @@ async def _grid(reader: Reader, jobs: Sequence[Row], more: str | None, empty: st
             (
                 _link(job["key"]),
                 job["schedule"]["text"],
+                job["schedule"]["timezone"],
                 _next(await reader.row("stands", job["key"])),
+                _elapsed(reader.view, await reader.running_since(job["key"])) if last else "",
                 _state(last["state"]) if last else None,
                 last.get("key_1"),
                 _problem(await reader.problem(job), job["policy"]["run_on"]),
             )
         )
-    return Grid(("job", "schedule", "next run", "last run", "at", "problem"), rows, more=more, empty=empty)
+    columns = ("job", "schedule", "time zone", "next run", "running for", "last run", "at", "problem")
+    return Grid(columns, rows, more=more, empty=empty)
 
 
 async def _one(reader: Reader, name: str) -> Sequence[Block]:
@@ -133,6 +156,7 @@ async def _one(reader: Reader, name: str) -> Sequence[Block]:
     unfinished = await reader.row("live", name) or await reader.row("pending", name)
     optional: list[tuple[str, Cell]] = [
         ("problem", _problem(await reader.problem(job), job["policy"]["run_on"])),
+        ("running for", _elapsed(view, await reader.running_since(name))),
         ("unfinished run", unfinished.get("value")),
         ("last success", (await reader.row("health", name)).get("succeeded")),
         ("function", plan.get("function")),
@@ -170,7 +194,7 @@ async def _runs(reader: Reader, name: str) -> Grid:
             tick["key_1"],
             _state(tick["state"]),
             tick["attempts"],
-            None if tick["runner"] is None else str(Owner(**tick["runner"])),
+            None if tick["runner"] is None else person(tick["runner"]),
             _seconds(tick["started"], tick["finished"]),
             tick["reason"] or "",
             (tick["error"] or "") if may_read else "",
@@ -206,6 +230,12 @@ def _next(stand: Row) -> Cell:
     if stand.get("is_paused"):
         return Badge("paused", "warning")
     return None if stand.get("next_us") is None else Since(instant(stand["next_us"] * 1_000))
+
+
+def _elapsed(view: View, started: datetime | None) -> Cell:
+    if started is None:
+        return ""
+    return Since(started) if view.at is None else timedelta(seconds=round((view.at - started).total_seconds()))
 
 
 def _state(state: str) -> Badge:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from datetime import datetime
 from typing import Any, Final, TypeVar
 
 from tauraft.console import View
@@ -71,6 +72,15 @@ class Reader:
         if (function, place_of(job["policy"]["run_on"])) not in await self._served():
             return NO_PROCESS
         return (await self.row("health", name)).get("problem")
+
+    async def running_since(self, job: str) -> datetime | None:
+        """Return when the job's oldest running tick started, or None if none is running."""
+        for live in await self.rows("live", job):
+            tick = await self.row("ticks", job, live["value"])
+            if tick.get("state") == "RUNNING":
+                started: datetime = tick["started"]
+                return started
+        return None
 
     async def _ask(self, query: Query[R]) -> R | None:
         """Return the answer, or None if the page shows the past or the member does not know the query."""

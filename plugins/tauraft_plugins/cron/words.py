@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
@@ -22,6 +23,13 @@ def job_in_words(job: JobInfo) -> str:
 def problem_in_words(job: JobInfo) -> str:
     """Return the job's problem, and how many of its runs have ended badly if there are several."""
     return f"{job.problem}" + (f" ({job.failures:,} bad outcomes in a row)" if job.failures > 1 else "")
+
+
+def running_in_words(started: Sequence[datetime]) -> str:
+    """Say for how long the oldest of a job's current runs has been running."""
+    from tauraft.handle import how_long_since
+
+    return f"RUNNING for {how_long_since(min(started))}" + (f" ({len(started):,} runs)" if len(started) > 1 else "")
 
 
 def flag_of(option: str) -> str:

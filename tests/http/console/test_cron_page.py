@@ -21,7 +21,7 @@ YEARLY = "0 0 1 1 *"
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[tauraft.Cluster]:
-    """Run a cluster with 60 schedules of one function, of which ``remind/59`` has failed."""
+    """Run a cluster with 60 schedules of one function, of which ``remind/59`` has failed. ``slow`` is running."""
     with tauraft.Cluster("/raft/cron", storage="memory", timeout=60, session_ttl=600) as cluster:
         cluster.sql("SELECT 1")  # with in-memory storage, history is recorded only from the first SQL query on
         cluster.submit(Register(("remind", "train"), Owner(0, "peer", "host", 1, "web")))
@@ -34,6 +34,9 @@ def cluster() -> Iterator[tauraft.Cluster]:
         token = cluster.submit(Serve()).token
         cluster.submit(Begin(token))
         cluster.submit(Finish(token, "ValueError", Output(3, "." * 2_000 + "password=1234")))
+        cluster.schedules.put("slow", YEARLY, function="remind", timezone="Asia/Tokyo", run_now=True)
+        cluster.submit(Begin(cluster.submit(Serve()).token))
+        cluster.schedules.trigger("slow")  # this tick is skipped, so the latest tick is not the running one
         yield cluster
 
 
@@ -55,6 +58,13 @@ def test_the_first_page_shows_every_kind_of_problem(address: str) -> None:
     assert "gone 1 none 0 no process runs it" in rows
     assert any(row.startswith("train ") and row.endswith("label 'gpu' runs it") for row in rows)
     assert any(row.startswith("remind/00 ") and row.endswith(" none") for row in rows)
+
+
+def test_a_running_job_is_listed_with_its_duration_and_its_time_zone(address: str) -> None:
+    first, found = Visitor(address).see("cron"), Visitor(address).see("cron", search="slow")
+    assert any(re.fullmatch(r"slow .* UTC web@host pid 1", row) for row in rows_of(first))
+    assert all(page.count('"running for"><time class="since"') == 1 for page in (first, found))
+    assert '"time zone">Asia/Tokyo<' in found
 
 
 def test_schedules_are_searched_and_listed_in_pages(address: str) -> None:

@@ -41,7 +41,7 @@ def check_counts(cluster: Any) -> None:
             cluster.schedules.put(name, "@yearly", function="gone")
             cluster.queue(name).put(b"")
             cluster.queue(name).claim().bury("no")
-        assert [*map(facts_of(stranger.see("cluster")).get, LABELS)] == ["3", "1", "2"]
+        assert [*map(facts_of(stranger.see("cluster")).get, (*LABELS, "oldest run"))] == ["3", "1", "2", "runs"]
         assert "the function gone (2 schedules)" in stranger.see("cron")
     named = [finding.text.partition(": ")[2] for finding in doctor.check(cluster)]
     assert named == ["gone (2 schedules)", "fails (a run failed)"]
