@@ -261,6 +261,8 @@ class Writer:
                 return Markup(_plain_number(cell))
             case bytes():
                 return _bytes(cell)
+            case str() if "\n" in cell:
+                return Markup("<pre>{}</pre>").format(cell[:LONGEST_CELL])
             case str():
                 return Markup("{}").format(cell[:LONGEST_CELL])
             case Decimal() | UUID() | date() | time() | timedelta():

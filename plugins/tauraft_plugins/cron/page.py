@@ -26,11 +26,12 @@ from tauraft.console import (
 )
 from tauraft_plugins.cron.page_reader import Reader
 from tauraft_plugins.cron.places import LONGEST, NO_PROCESS, Row, declarer_of, label_of
-from tauraft_primitives.cron.messages import Cancel, Pause, Trigger, Trouble
+from tauraft_primitives.cron.messages import LAST_MOMENT_US, Cancel, Pause, Trigger, Trouble, micros, moment
 
 _TONES: Final = {"OK": "good", "FAILED": "bad", "LOST": "bad", "SKIPPED": "warning"}
 MAX_PREVIEWED: Final = 10
 MAX_RUNS_SHOWN: Final = 20
+MAX_LINK_CHARACTERS: Final = 80
 
 
 async def show(view: View) -> Sequence[Block]:
@@ -151,7 +152,8 @@ async def _one(reader: Reader, name: str) -> Sequence[Block]:
     view, hidden = reader.view, {"name": name}
     job = await _job(reader, name)
     if not job:
-        return [Note(f"There is no job {name!r}.")]
+        history = await _runs(reader, name) if await reader.row("ticks", name) else []  # it outlives a deleted job
+        return [Note(f"There is no job {name!r}."), *history]
     stand, plan = await reader.row("stands", name), _plan(job)
     unfinished = await reader.row("live", name) or await reader.row("pending", name)
     optional: list[tuple[str, Cell]] = [
@@ -179,12 +181,11 @@ async def _one(reader: Reader, name: str) -> Sequence[Block]:
         Form("trigger", "Run now", hidden=hidden),
         Form("resume", "Resume", hidden=hidden) if stand.get("is_paused") else Form("pause", "Pause", hidden=hidden),
         *([Form("cancel", "Cancel", hidden=hidden, is_grave=True)] if unfinished else []),
-        Heading("Runs"),
-        await _runs(reader, name),
+        *await _runs(reader, name),
     ]
 
 
-async def _runs(reader: Reader, name: str) -> Grid:
+async def _runs(reader: Reader, name: str) -> list[Block]:
     # Errors and output may contain private data, so only visitors who have signed in see them.
     may_read = reader.view.has_signed_in
     ticks = await reader.view.rows("tauraft_cron_ticks", under=(name,), reverse=True)
@@ -199,13 +200,43 @@ async def _runs(reader: Reader, name: str) -> Grid:
             tick["reason"] or "",
             (tick["error"] or "") if may_read else "",
             output.get("exit_code"),
-            output.get("text", "") if may_read else "",
+            _run_link(reader.view, tick, output) if may_read else "",
         )
         for tick, output in zip(ticks, outputs, strict=True)
     ]
     columns = ("due", "state", "attempts", "process", "duration, s", "reason", "error", "exit code", "output")
-    shown = slice(None if any(outputs) else -2)
-    return Grid(columns[shown], [row[shown] for row in rows], more=ticks.more, empty="The job has not run yet.")
+    shown = slice(None if any(outputs) or any(tick["error"] for tick in ticks) else -2)
+    grid = Grid(columns[shown], [row[shown] for row in rows], more=ticks.more, empty="The job has not run yet.")
+    return [*await _chosen_run(reader, name, ticks), Heading("Runs"), grid]
+
+
+async def _chosen_run(reader: Reader, name: str, ticks: Sequence[Row]) -> list[Block]:
+    """Show the whole error and output of the run that the visitor chose, or else of the first failure in ``ticks``."""
+    chosen = reader.view.parameters.get("run")
+    if chosen:
+        at = moment(min(int(chosen[:18]), LAST_MOMENT_US)) if chosen.isdecimal() else None
+    elif (at := next((tick["key_1"] for tick in ticks if tick["error"]), None)) is None:
+        return []
+    if not reader.view.has_signed_in:
+        return [Note("Sign in to see the errors and the output of runs.")]
+    tick = {} if at is None else await reader.row("ticks", name, at)
+    if not tick:
+        return [Note("The history does not have this run.")]
+    output = await reader.row("outputs", tick["order"])
+    facts: list[tuple[str, Cell]] = [
+        ("due", at),
+        ("state", _state(tick["state"])),
+        ("exit code", output.get("exit_code")),
+        ("error", tick["error"]),
+        ("output", output.get("text") or None),
+    ]
+    return [Heading("Selected run" if chosen else "Failed run"), Facts([one for one in facts if one[1] is not None])]
+
+
+def _run_link(view: View, tick: Row, output: Row) -> Cell:
+    """Link to a run's details. The link shows the last line of the output, unless the row already has an error."""
+    text = "Show" if tick["error"] else output.get("text", "").strip().rpartition("\n")[2][:MAX_LINK_CHARACTERS]
+    return Link(text, "cron", {**view.parameters, "run": str(micros(tick["key_1"]))}) if text else ""
 
 
 async def _job(reader: Reader, name: str) -> Row:

@@ -86,6 +86,25 @@ def test_arguments_and_output_need_a_sign_in(address: str, cluster: tauraft.Clus
     assert "a run failed" in stranger and re.search('"exit code"[^>]*>3<', stranger)
 
 
+def test_each_run_links_to_its_whole_output_even_after_its_job_is_deleted(
+    address: str, cluster: tauraft.Cluster
+) -> None:
+    cluster.schedules.put("twice", YEARLY, function="remind")
+    for text in ("<older>", "<newer>"):
+        cluster.schedules.trigger("twice")
+        cluster.submit(Begin(token := cluster.submit(Serve()).token))
+        cluster.submit(Finish(token, "it failed", Output(1, f"one\n  {text}")))
+    cluster.schedules.delete("twice")
+    reader = Visitor(address, cluster)
+    page = reader.see("cron", name="twice")
+    assert "<pre>one\n  &lt;newer&gt;</pre>" in page
+    _, older = re.findall(r"run=(\d+)", page)
+    assert "&lt;older" in reader.see("cron", name="twice", run=older)
+    assert "&lt;older" not in Visitor(address).see("cron", name="twice", run=older)
+    for unknown in ("x", "9" * 30):
+        assert "does not have this run" in reader.see("cron", name="twice", run=unknown)
+
+
 def test_only_an_operator_cancels_and_only_a_job_with_an_unfinished_run_has_the_button(
     address: str, cluster: tauraft.Cluster
 ) -> None:
