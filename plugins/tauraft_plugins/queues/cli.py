@@ -177,7 +177,10 @@ def dead(client: Client, name: str, limit: int) -> Output:
 @click.argument("n", type=int, required=False)
 @pass_client
 def redrive(client: Client, name: str, n: int | None) -> Output:
-    """Requeue N dead-lettered items of the queue NAME, or all of them."""
+    """Requeue N dead-lettered items of the queue NAME, or all of them.
+
+    To requeue one item by its id, use `tauraft queue reschedule`.
+    """
     count = client.queue(name).redrive(n)
     return {"redriven": count}, str(count)
 

@@ -22,6 +22,7 @@ from tauraft.console import (
     Search,
     View,
 )
+from tauraft.errors import Refused
 from tauraft_plugins.queues.fsm import DEFAULT_ATTEMPTS, LIMITS_ATTEMPTS
 from tauraft_primitives.queues.messages import Pause
 
@@ -85,7 +86,7 @@ async def _one(view: View) -> Sequence[Block]:
     ]
     if not view.has_signed_in:  # the ids of items are often built from private data
         return [*blocks, Note("Sign in to see the claimed items and the dead letters.")]
-    dead = await view.rows("tauraft_queues_dead", under=(name,))
+    dead = await view.rows("tauraft_queues_dead", under=(name,), longest=None)
     blocks += [Heading("Claimed"), await _claims(view), Heading("Dead letters")]
     if dead:
         blocks.append(Form("redrive", "Retry all", hidden=hidden))
@@ -93,8 +94,9 @@ async def _one(view: View) -> Sequence[Block]:
     for place in dead:
         item = await view.row("tauraft_queues_items", name, place["value"])
         if item is not None:
-            rows.append((place["value"], item["attempts"], _why(item), await _body(view, name, place["value"])))
-    columns = ("item", "attempts", "reason", "body")
+            button = Form("retry", "Retry", hidden=hidden | {"revision": str(place["key_1"])})
+            rows.append((place["value"], item["attempts"], _why(item), await _body(view, name, place["value"]), button))
+    columns = ("item", "attempts", "reason", "body", "")
     return [*blocks, Grid(columns, rows, more=dead.more, empty="There are no dead letters.")]
 
 
@@ -132,6 +134,16 @@ async def redrive(change: Change) -> str:
     return f"Items requeued: {count}."
 
 
+async def retry(change: Change) -> str:
+    """Requeue one dead letter. The form names its revision, because its id may belong to another item by now."""
+    name, text = change.form["name"], change.form["revision"]
+    revision = int(text[:19]) if text.isdecimal() else 0
+    for place in await change.reach("browse", "tauraft_queues_dead", under=(name, revision), limit=1):
+        if await Reach(change.cluster.queue(name))("reschedule", place["value"], if_revision=revision):
+            return f"The item {place['value']!r} is requeued."
+    raise Refused("no-such-item", "this dead letter has already been retried or removed; nothing was done")
+
+
 async def pause(change: Change) -> str:
     await change.submit(Pause(change.form["name"], True))
     return "The queue is paused."
@@ -143,7 +155,12 @@ async def resume(change: Change) -> str:
 
 
 PAGE: Final = ConsolePage(
-    "queues", "Queues", show, {"redrive": redrive, "pause": pause, "resume": resume}, is_open=True, summary=summary
+    "queues",
+    "Queues",
+    show,
+    {"redrive": redrive, "retry": retry, "pause": pause, "resume": resume},
+    is_open=True,
+    summary=summary,
 )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
@@ -202,6 +203,22 @@ def test_a_refused_action_shows_its_reason_and_an_unknown_one_is_404(operator: V
     assert (status, "lacks" in text) == (409, True)
     assert operator.do("locks/nonsense")[0] == 404
     assert operator.ask("GET", "/console/nonsense")[0] == 404
+
+
+def test_a_retry_requeues_one_dead_letter_and_an_outdated_button_does_nothing(
+    operator: Visitor, cluster: tauraft.Cluster
+) -> None:
+    queue, awkward = cluster.queue("retried"), "x" * 300
+    for id_ in ("first", awkward):
+        queue.put(b"", id=id_)
+        queue.claim().bury("no")
+    _, revision = re.findall(r'name="revision" value="(\d+)"', operator.see("queues", name="retried"))
+    assert operator.do("queues/retry", name="retried", revision=revision)[0] == 200
+    assert [item.id for item in queue.dead()] == ["first"]
+    queue.claim().bury("again")
+    for outdated in (revision, "x", "9" * 30):
+        assert operator.do("queues/retry", name="retried", revision=outdated)[0] == 409
+    assert queue.stats().dead == 2
 
 
 def test_names_and_values_are_html_escaped_on_every_page(operator: Visitor, cluster: tauraft.Cluster) -> None:
