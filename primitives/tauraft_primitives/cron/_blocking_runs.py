@@ -60,6 +60,7 @@ from tauraft_primitives.cron.messages import (
     Stopped,
     Supervise,
 )
+from tauraft_primitives.cron.tracebacks import traceback_of
 
 logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
 MAX_AT_ONCE: Final = 1_000  # the runs of all functions together, without those that are left over
@@ -268,7 +269,7 @@ class Runs:
         except Exception as error:
             if not (isinstance(error, errors.LockLost) and error.token == assigned.token):
                 logger.error("job %r failed", assigned.job, exc_info=error)
-                return Outcome(in_words(error, MAX_ERROR_BYTES))
+                return Outcome(in_words(error, MAX_ERROR_BYTES), output=traceback_of(error))
             outcome = Outcome(_WAS_LOST)
         if not run.is_lost and outcome.error != _WAS_LOST:
             if outcome.error is not None:

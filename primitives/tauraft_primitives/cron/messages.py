@@ -104,7 +104,8 @@ class TickRow:
 
     The ``reason`` of a SKIPPED run is ``misfire``, ``overlap``, ``paused``, ``cancelled`` or ``deleted``. ``error``
     describes the exception of the last attempt. If that attempt ran in a child process, ``exit_code`` is the child's
-    exit code. For a line of a crontab, ``output`` has the last 2 KiB of what the command wrote.
+    exit code. For a line of a crontab, ``output`` has the last 2 KiB of what the command wrote. For a function that
+    raised an exception, it has up to 2 KiB of the traceback.
     """
 
     job: str

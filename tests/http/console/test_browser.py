@@ -230,6 +230,37 @@ def test_a_page_updates_live_without_disturbing_a_focused_input(
     page.context.close()
 
 
+def test_the_home_page_leads_to_a_traceback_with_line_breaks(
+    browser: Browser, address: str, cluster: tauraft.Cluster
+) -> None:
+    page = opened(browser, address, cluster, viewport=PHONE)
+    go(page, address, "cluster")
+    cluster.cron("@yearly", name="billing", run_now=True)(lambda tick: tick.args["x" * 150])
+    wait_until(lambda: any(row.error for row in cluster.schedules.history("billing")), "it has failed", timeout_s=60)
+    page.locator("dt:text('troubled jobs') + dd a.bad").click()
+    page.get_by_role("link", name="billing").first.click()
+    assert page.locator("pre").inner_text().startswith('Traceback (most recent call last):\n  File "')
+    assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
+    page.context.close()
+
+
+def test_the_home_page_leads_to_a_dead_letter_that_is_retried_alone(
+    browser: Browser, address: str, cluster: tauraft.Cluster
+) -> None:
+    refunds = cluster.queue("refunds")
+    for id_ in ("first", "second"):
+        refunds.put(b"", id=id_)
+        refunds.claim().bury("the bank is closed")
+    page = opened(browser, address, cluster)
+    go(page, address, "cluster")
+    page.locator("dt:text('dead letters') + dd a.bad").click()
+    page.get_by_role("link", name="refunds").click()
+    page.get_by_role("row", name="second").get_by_role("button", name="Retry").click()
+    page.get_by_text("The item 'second' is requeued.").wait_for()
+    assert [item.id for item in refunds.dead()] == ["first"]
+    page.context.close()
+
+
 def test_the_console_works_without_javascript(browser: Browser, address: str, cluster: tauraft.Cluster) -> None:
     page = opened(browser, address, cluster, java_script_enabled=False)
     go(page, address, "queues?name=mail")

@@ -1,0 +1,49 @@
+"""Fits the traceback of a failed run into the run's stored output. The process's log has the whole traceback.
+
+This works on text, because the traceback of a child process arrives as text.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from traceback import format_exception
+from typing import Final
+
+from tauraft_primitives.cron.messages import MAX_OUTPUT_BYTES
+
+_HEADER: Final = "Traceback (most recent call last):\n"
+_GAP: Final = "\n  [...]\n"
+_CARETS: Final = re.compile(r"^ +[~^]+\n", re.MULTILINE)
+# The frames through which the runner calls a job's function.
+_CALLERS: Final = re.compile(
+    f"(?<={re.escape(_HEADER)})"
+    r'(?:  File "(?:tauraft|tauraft_primitives|anyio|asyncio|concurrent|outcome|trio)[/\\].*\n(?:    .*\n)*)+'
+)
+
+
+def traceback_of(error: Exception) -> str:
+    """Return the shortened traceback of ``error``, or "" if the exception's own code keeps it from being formatted."""
+    try:
+        return shortened("".join(format_exception(error)))
+    except Exception:
+        return ""
+
+
+def shortened(trace: str) -> str:
+    """Return at most ``MAX_OUTPUT_BYTES`` of a traceback, with file names relative to ``sys.path``.
+
+    A traceback that is too long loses its chained causes first, and then its middle. That keeps both the job's own
+    frames and the exception.
+    """
+    for folder in sorted(map(str, filter(None, sys.path)), key=len, reverse=True):
+        trace = trace.replace(f'File "{os.path.join(folder, "")}', 'File "')
+    data = _CALLERS.sub("", _CARETS.sub("", trace)).rstrip().encode(errors="replace")
+    if len(data) > MAX_OUTPUT_BYTES:
+        data = data[data.rfind(f"\n{_HEADER}".encode()) + 1 :]
+    if len(data) > MAX_OUTPUT_BYTES:
+        half = (MAX_OUTPUT_BYTES - len(_GAP)) // 2
+        head, tail = data[:half], data[-half:]
+        data = (head.rpartition(b"\n")[0] or head) + _GAP.encode() + (tail.partition(b"\n")[2] or tail)
+    return data.decode(errors="ignore")
