@@ -66,6 +66,7 @@ def parse(content: bytes, *, has_users: bool) -> Crontab:
     crontab = Crontab()
     variables: dict[str, str] = {}
     timezone = "UTC"
+    unused: dict[str, int] = {}  # the lines of the variables that no command has followed yet
     for number, raw in enumerate(re.split(r"\r*\n|\r", _decode(content)), 1):
         line = _strip(raw)
         if not line or line.startswith("#"):
@@ -81,11 +82,16 @@ def parse(content: bytes, *, has_users: bool) -> Crontab:
                     timezone = value or "UTC"
                 warnings += _warnings_about(name, value, variables)
                 variables = {**variables, name: value}
+                unused[name] = number
             elif entry := _entry(number, line, has_users, timezone, variables, warnings):
                 crontab.entries.append(entry)
+                unused.clear()
         except (ValueError, InvalidArgument) as error:
             crontab.errors.append(Remark(number, str(error).removesuffix("; nothing was sent")))
         crontab.warnings.extend(Remark(number, text) for text in warnings)
+    for name, number in unused.items() if crontab.entries else ():
+        text = f"{name} has no effect, because it applies only to the commands below it; move it up"
+        crontab.warnings.append(Remark(number, text))
     if len(crontab.entries) > MAX_JOBS:
         text = f"a crontab can have {MAX_JOBS:,} commands at most; move the rest to another file"
         crontab.errors.append(Remark(crontab.entries[MAX_JOBS].line, text))
@@ -165,12 +171,24 @@ def _entry(
         )
     user = None
     if has_users:
-        user, rest = _split_word(rest)
+        user, rest = _split_word(_without_options(rest, warnings))
         if not re.fullmatch(r"\w[\w.@-]*\$?", user):
             raise ValueError("expected a user name after the schedule; pass --no-system if the file has no user column")
-    command, stdin = _split_input(rest)
+    command, stdin = _split_input(_without_options(rest, warnings))
     _check_command(command, stdin, warnings)
     return Entry(number, spec, timezone, user, command, stdin, variables)
+
+
+def _without_options(text: str, warnings: list[str]) -> str:
+    """Remove the options that cronie and the BSDs allow before a command, which the shell would take for its own."""
+    while text.startswith("-"):
+        option, text = _split_word(text)
+        if not re.fullmatch("-[nqs]+", option):
+            raise ValueError(f"expected a command, but found the option {option!r}; remove it")
+        warnings.append(
+            f"the option {option} is ignored; no mail is sent, every run is recorded, and --overlap applies"
+        )
+    return text
 
 
 def _split_input(text: str) -> tuple[str, str]:
