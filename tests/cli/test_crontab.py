@@ -137,6 +137,7 @@ WORD=" secret"
     first, second = map(runner.run, runner.jobs)
     assert (first.state, first.exit_code, first.output) == ("OK", 0, f"50%\n{tmp_path}| secret||/usr/bin:/bin|token\n")
     assert (second.state, second.exit_code) == ("FAILED", 3)
+    assert str(second.error).endswith("\n1999\n2000\n\ufffdend")
     assert str(second.output).endswith("\n2000\n\ufffdend") and len(str(second.output).encode()) == 2048
     assert runner.stdout.read_text() == first.output
     assert b"\n1\n2\n3\n" in runner.stderr.read_bytes()

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tauraft_plugins.cron.crontab import Entry, parse
+from tauraft_plugins.cron.crontab_commands import outcome_of_command
 from tauraft_plugins.cron.crontab_names import job_names
 
 SAMPLE = """\
@@ -196,3 +197,13 @@ def test_the_crontab_of_the_manual_has_no_error_or_warning() -> None:
     page = (Path(__file__).parents[2] / "docs/primitives/crontab.md").read_text(encoding="utf-8")
     crontab = parse(page.split("```ini\n")[1].split("```")[0].encode(), has_users=False)
     assert (len(crontab.entries), crontab.errors, crontab.warnings) == (2, [], [])
+
+
+@pytest.mark.parametrize(
+    ("output", "end"),
+    [("\n", ""), ("a\r\n\x1b[2J\tb\n", "\na\n\\x1b[2J\tb"), ("a\n" * 99, "\na" * 10), ("a" * 999, "\n" + "a" * 500)],
+    ids=["empty", "control-characters", "many-lines", "long-line"],
+)
+def test_the_error_of_a_failed_command_ends_with_its_last_lines(output: str, end: str) -> None:
+    assert outcome_of_command(3, output).error == f"the process exited with code 3{end}"
+    assert outcome_of_command(0, output).error is None

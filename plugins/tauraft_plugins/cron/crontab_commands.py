@@ -12,7 +12,7 @@ import re
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
@@ -22,6 +22,8 @@ from tauraft_primitives.cron.child import Child, InChild, Outcome, SupervisedChi
 from tauraft_primitives.cron.messages import MAX_OUTPUT_BYTES
 
 DEFAULTS: Final = {"SHELL": "/bin/sh", "PATH": "/usr/bin:/bin"}
+ERROR_LINES: Final = 10  # an error is also logged, so it repeats only this much of the output
+ERROR_CHARACTERS: Final = 500
 _SHELL_WORDS: Final = frozenset({
     "case", "cd", "command", "echo", "eval", "exec", "exit", "export", "false", "for", "if", "kill", "printf", "read",
     "set", "source", "test", "time", "trap", "true", "ulimit", "umask", "unset", "until", "while",
@@ -63,7 +65,17 @@ class ShellCommand(InChild):
             on_output=on_output,
         )
         text = tail.decode(errors="replace").replace("\0", "\ufffd")
-        return outcome_of_exit(code, text.encode()[-MAX_OUTPUT_BYTES:].decode(errors="ignore"))
+        return outcome_of_command(code, text.encode()[-MAX_OUTPUT_BYTES:].decode(errors="ignore"))
+
+
+def outcome_of_command(code: int, output: str) -> Outcome:
+    """Describe the end of a command. A failure's error ends with the last lines of ``output``, which often say why."""
+    outcome = outcome_of_exit(code, output)
+    if outcome.error is None or not output.strip():
+        return outcome
+    end = "\n".join(output.rstrip().splitlines()[-ERROR_LINES:])[-ERROR_CHARACTERS:]
+    printable = re.sub(r"[\0-\x08\x0b-\x1f\x7f-\x9f]", lambda found: f"\\x{ord(found[0]):02x}", end)
+    return replace(outcome, error=f"{outcome.error}\n{printable}")
 
 
 def own_environment() -> dict[str, str]:
