@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -17,12 +17,17 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def long_running(target: Target, label: str, **node_options: Any) -> Iterator[Cluster | Client]:
+def long_running(
+    target: Target, label: str, *, interrupt: Callable[[], object] | None = None, **node_options: Any
+) -> Iterator[Cluster | Client]:
     """Yield a cluster object for the ``with`` block to prepare and start, and then keep it open until SIGTERM or SIGINT.
 
     The object is a node with ``node_options``, as in `tauraft up`, or uses the node that runs on this host. It is a
     client if the user has passed ``--address``, or if ``tauraft.toml`` has ``addresses`` and nothing asks for a node.
     ``label`` applies unless the user has configured one. Use this in the main thread.
+
+    ``interrupt`` is called if work is still running after ``shutdown_timeout``. The session lasts until it returns, so it
+    can tell the work to stop and wait for its cleanup.
     """
     from tauraft.cli.signals import ended_by_signals
     from tauraft.cli.supervisor import supervised
@@ -31,7 +36,10 @@ def long_running(target: Target, label: str, **node_options: Any) -> Iterator[Cl
     with ended_by_signals():
         from tauraft.facade._blocking.cluster import Cluster
 
-        with closed_at_end(_cluster_object(target, label, node_options)) as cluster:
+        with (
+            closed_at_end(_cluster_object(target, label, node_options)) as cluster,
+            _interrupted_at_end(cluster, interrupt),
+        ):
             yield cluster
             if isinstance(cluster, Cluster):
                 with supervised(cluster.check_thread):
@@ -39,6 +47,18 @@ def long_running(target: Target, label: str, **node_options: Any) -> Iterator[Cl
             else:
                 with supervised(lambda: None):
                     threading.Event().wait()
+
+
+@contextmanager
+def _interrupted_at_end(cluster: Cluster | Client, interrupt: Callable[[], object] | None) -> Iterator[None]:
+    try:
+        yield
+    finally:
+        if interrupt is not None:
+            cluster._background.drain()
+            if not cluster._caller.rest(None):
+                cluster._caller.shutdown_timeout = 0  # the close that follows must not wait a second time
+                interrupt()
 
 
 def _cluster_object(target: Target, label: str, node_options: dict[str, Any]) -> Cluster | Client:

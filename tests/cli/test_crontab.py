@@ -79,12 +79,16 @@ def test_only_root_runs_the_commands_of_another_user(check: Check, monkeypatch: 
 class Runner:
     """A `tauraft cron run` process that uses the node of ``shell``, and a client of the same node."""
 
-    def __init__(self, shell: Shell, client: Client, file: Path, *options: str) -> None:
+    def __init__(self, shell: Shell, client: Client, file: Path, *options: str, shutdown_s: int) -> None:
         self.client = client
         entries = parse(file.read_bytes(), has_users="--system" in options).entries
         self.jobs = job_names(file.name, entries)
         self.stdout, self.stderr = file.parent / "stdout", file.parent / "stderr"
-        env = shell.environment | {"OUTER": "outer", "TAURAFT_PRESET": "local", "TAURAFT_SHUTDOWN_TIMEOUT": "30"}
+        env = shell.environment | {
+            "OUTER": "outer",
+            "TAURAFT_PRESET": "local",
+            "TAURAFT_SHUTDOWN_TIMEOUT": str(shutdown_s),
+        }
         with self.stdout.open("w") as stdout, self.stderr.open("w") as stderr:
             command = shell.command("cron", "run", str(file), *options)
             self.process = QuickPython(command, stdout=stdout, stderr=stderr, stdin=subprocess.DEVNULL, env=env)
@@ -108,11 +112,11 @@ Start = Callable[..., Runner]
 def start(shell: Shell, tmp_path: Path) -> Iterator[Start]:
     runners: list[Runner] = []
 
-    def start(text: str, *options: str, name: str = tmp_path.name) -> Runner:
+    def start(text: str, *options: str, name: str = tmp_path.name, shutdown_s: int = 30) -> Runner:
         file = tmp_path / f"host{len(runners)}" / name
         file.parent.mkdir()
         file.write_text(text)
-        runners.append(runner := Runner(shell, client, file, *options))
+        runners.append(runner := Runner(shell, client, file, *options, shutdown_s=shutdown_s))
         wait_until(
             lambda: "running" in runner.stderr.read_text() or runner.process.poll(), "it has started", timeout_s=60
         )
@@ -180,6 +184,17 @@ def test_sigterm_lets_a_running_command_finish(start: Start, tmp_path: Path) -> 
     (tmp_path / "go").touch()
     assert runner.process.wait(60) == 0
     assert idle.last_run(runner.jobs[0]).state == "OK"
+
+
+@pytest.mark.slow
+def test_a_command_that_outlasts_a_shutdown_cleans_up_and_counts_as_lost(start: Start) -> None:
+    line = "@yearly trap 'sleep 0.2; echo cleaned; exit 0' TERM; (echo begun; exec sleep 60) & wait\n"
+    runner = start(line, shutdown_s=0)
+    runner.client.schedules.trigger(runner.jobs[0])
+    wait_until(runner.stdout.read_text, "the command runs", timeout_s=60)
+    runner.process.terminate()
+    assert runner.process.wait(60) == 0
+    assert (runner.stdout.read_text(), runner.last_run(runner.jobs[0]).state) == ("begun\ncleaned\n", "LOST")
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from tauraft.cli import Seconds, Target, long_running, pass_target, print_notice
 
 if TYPE_CHECKING:
     from tauraft import Client, Cluster
-    from tauraft_plugins.cron.crontab_commands import ShellCommand
+    from tauraft_plugins.cron.crontab import Entry
 
 MAX_FILE_BYTES: Final = 1 << 20
 MAX_NAME_BYTES: Final = 255
@@ -40,10 +40,14 @@ def _file_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @pass_target
 def check(target: Target, file: Path, name: str | None, system: bool | None, keep_env: bool) -> None:
     """Check the crontab FILE and print its jobs, without a cluster and without running anything."""
-    jobs = _load(file, _name_of(file, name), system, keep_env, will_run=False)
+    from tauraft_plugins.cron.crontab_names import job_names
+
+    name = _name_of(file, name)
+    entries = _load(file, system, keep_env, will_run=False)
+    jobs = list(zip(job_names(name, entries), entries, strict=True))
     fields = ("line", "spec", "timezone", "user", "command", "stdin", "variables")
-    described = [{"name": job.name, **{field: getattr(job.entry, field) for field in fields}} for job in jobs]
-    target.show({"jobs": described}, "\n".join(map(_in_words, jobs)) or "the crontab has no jobs")
+    described = [{"name": job, **{field: getattr(entry, field) for field in fields}} for job, entry in jobs]
+    target.show({"jobs": described}, "\n".join(_in_words(*job) for job in jobs) or "the crontab has no jobs")
 
 
 @click.command()
@@ -71,13 +75,16 @@ def run(target: Target, /, file: Path, name: str | None, system: bool | None, ke
     The process is a node of the cluster, or uses the node that already runs on this host. With --address, it is a
     client. SIGTERM or SIGINT shuts it down gracefully.
     """
-    from tauraft_plugins.cron.crontab_names import prefix_of
+    from tauraft_plugins.cron.crontab_commands import RunningCommands, ShellCommand, own_environment
+    from tauraft_plugins.cron.crontab_names import job_names, prefix_of
 
     name = _name_of(file, name)
-    jobs = _load(file, name, system, keep_env, will_run=True)
+    entries = _load(file, system, keep_env, will_run=True)
+    inherited, running = own_environment() if keep_env else {}, RunningCommands()
+    jobs = [ShellCommand(*job, inherited, running) for job in zip(job_names(name, entries), entries, strict=True)]
     policy = {"delivery": options.pop("delivery"), "overlap": options.pop("overlap")}
     policy["timeout"] = options.pop("run_timeout")
-    with long_running(target, "tauraft cron run", **options) as cluster:
+    with long_running(target, "tauraft cron run", interrupt=running.terminate, **options) as cluster:
         for job in jobs:
             cluster.cron(job.entry.spec, name=job.name, timezone=job.entry.timezone, run_on="any", **policy)(job)
         cluster.start()
@@ -98,15 +105,14 @@ def _name_of(file: Path, name: str | None) -> str:
     return name
 
 
-def _load(file: Path, name: str, system: bool | None, keep_env: bool, *, will_run: bool) -> list[ShellCommand]:
-    """Read the crontab, print its warnings and return its jobs. Raise ``InvalidArgument`` with all its errors.
+def _load(file: Path, system: bool | None, keep_env: bool, *, will_run: bool) -> list[Entry]:
+    """Read the crontab, print its warnings and return its entries. Raise ``InvalidArgument`` with all its errors.
 
     If the jobs will not run, the file may be meant for other hosts, so a problem with this host is only a warning.
     """
     from tauraft.errors import InvalidArgument
     from tauraft_plugins.cron.crontab import Remark, parse
-    from tauraft_plugins.cron.crontab_commands import ShellCommand, host_problems, own_environment, possible_users
-    from tauraft_plugins.cron.crontab_names import job_names
+    from tauraft_plugins.cron.crontab_commands import host_problems, own_environment, possible_users
 
     with file.open("rb") as opened:
         content = opened.read(MAX_FILE_BYTES + 1)
@@ -131,7 +137,7 @@ def _load(file: Path, name: str, system: bool | None, keep_env: bool, *, will_ru
         raise InvalidArgument("\n".join([f"{file} cannot be used, and nothing was run:", *lines]), option="file")
     for warning in sorted(warnings):
         print_notice(f"{file}:{warning.line}: warning: {warning.text}")
-    return [ShellCommand(job, entry, inherited) for job, entry in zip(job_names(name, entries), entries, strict=True)]
+    return entries
 
 
 def _remove_other_jobs(cluster: Cluster | Client, prefix: str, file: Path, own: set[str]) -> None:
@@ -145,8 +151,7 @@ def _remove_other_jobs(cluster: Cluster | Client, prefix: str, file: Path, own: 
         cluster.schedules.prune(prefix)
 
 
-def _in_words(job: ShellCommand) -> str:
-    entry = job.entry
+def _in_words(job: str, entry: Entry) -> str:
     user = "" if entry.user is None else f", as {entry.user}"
     stdin = f"\n    with the input {entry.stdin!r}" if entry.stdin else ""
-    return f"{job.name}: line {entry.line}, {entry.spec} {entry.timezone}{user}\n    {entry.command}{stdin}"
+    return f"{job}: line {entry.line}, {entry.spec} {entry.timezone}{user}\n    {entry.command}{stdin}"

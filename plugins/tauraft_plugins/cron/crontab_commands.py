@@ -10,24 +10,58 @@ import os
 import pwd
 import re
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
-from tauraft.handle import Supervisor
+from tauraft.handle import Supervisor, Tasks
 from tauraft_plugins.cron.crontab import Entry, Remark
-from tauraft_primitives.cron.child import Child, InChild, Outcome, SupervisedChild, outcome_of_exit
+from tauraft_primitives.cron.child import STOP_S, Child, InChild, Outcome, SupervisedChild, outcome_of_exit
 from tauraft_primitives.cron.messages import MAX_OUTPUT_BYTES
 
 DEFAULTS: Final = {"SHELL": "/bin/sh", "PATH": "/usr/bin:/bin"}
 ERROR_LINES: Final = 10  # an error is also logged, so it repeats only this much of the output
 ERROR_CHARACTERS: Final = 500
+POLL_S: Final = 0.05
+KILL_S: Final = 1.0  # the time for SIGKILL to take effect
 _SHELL_WORDS: Final = frozenset({
     "case", "cd", "command", "echo", "eval", "exec", "exit", "export", "false", "for", "if", "kill", "printf", "read",
     "set", "source", "test", "time", "trap", "true", "ulimit", "umask", "unset", "until", "while",
 })  # fmt: skip
+
+
+class RunningCommands:
+    """The commands that this process is running, which a shutdown can terminate."""
+
+    def __init__(self) -> None:
+        self._supervisors: set[Supervisor] = set()
+        self._is_terminating = False
+
+    def run(self, command: Callable[[Any, Supervisor], Outcome], tick: Any, supervisor: Supervisor) -> Outcome:
+        """Call ``command``. If a shutdown terminates it, hold its outcome back until the run is lost.
+
+        The command has not finished its work, whatever its exit code is, and ``at_least_once`` repeats only lost runs.
+        """
+        self._supervisors.add(supervisor)
+        try:
+            if self._is_terminating:
+                supervisor.terminate()
+            return command(tick, supervisor)
+        finally:
+            self._supervisors.discard(supervisor)
+            if self._is_terminating:
+                tick.lost.wait()
+
+    def terminate(self) -> None:
+        """Send SIGTERM to all commands and SIGKILL after ``STOP_S``, and wait until they have ended."""
+        self._is_terminating = True
+        for supervisor in list(self._supervisors):
+            supervisor.terminate()
+        for _ in range(round((STOP_S + KILL_S) / POLL_S)):
+            if self._supervisors:
+                Tasks().pause(POLL_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,9 +71,10 @@ class ShellCommand(InChild):
     name: str
     entry: Entry
     inherited: Mapping[str, str]
+    running: RunningCommands
 
     def __call__(self, tick: Any) -> Child:
-        return SupervisedChild(self.name, partial(self._run, tick))
+        return SupervisedChild(self.name, partial(self.running.run, self._run, tick))
 
     def _run(self, tick: Any, supervisor: Supervisor) -> Outcome:
         entry, tail = self.entry, bytearray()
