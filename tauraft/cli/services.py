@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tauraft.cli.http_server import pop_http_options, served
+from tauraft.cli.output import print_notice
 from tauraft.cli.target import Target, data_directory_of
 
 if TYPE_CHECKING:
@@ -24,7 +26,8 @@ def long_running(
 
     The object is a node with ``node_options``, as in `tauraft up`, or uses the node that runs on this host. It is a
     client if the user has passed ``--address``, or if ``tauraft.toml`` has ``addresses`` and nothing asks for a node.
-    ``label`` applies unless the user has configured one. Use this in the main thread.
+    ``label`` applies unless the user has configured one. ``node_options`` may include the values of ``http_options``.
+    Use this in the main thread.
 
     ``interrupt`` is called if work is still running after ``shutdown_timeout``. The session lasts until it returns, so it
     can tell the work to stop and wait for its cleanup.
@@ -36,10 +39,11 @@ def long_running(
     with ended_by_signals():
         from tauraft.facade._blocking.cluster import Cluster
 
-        with (
-            closed_at_end(_cluster_object(target, label, node_options)) as cluster,
-            _interrupted_at_end(cluster, interrupt),
-        ):
+        http = pop_http_options(node_options)
+        cluster = _cluster_object(target, label, node_options)
+        with served(cluster, **http) as server, closed_at_end(cluster), _interrupted_at_end(cluster, interrupt):
+            if server is not None:
+                print_notice(f"tauraft: serving the console and /metrics at {server.url}")
             yield cluster
             if isinstance(cluster, Cluster):
                 with supervised(cluster.check_thread):

@@ -12,12 +12,13 @@ import logging
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from tauraft.cli import Target, pass_target
+from tauraft.cli.http_server import http_options, pop_http_options, served
 from tauraft.cli.output import discard_output
 from tauraft.cli.plugins import loaded, plugin_option
 from tauraft.cli.signals import ended_by_signals
@@ -26,7 +27,6 @@ from tauraft.limits import MIB
 
 if TYPE_CHECKING:
     from tauraft.facade._blocking.cluster import Client, Cluster
-    from tauraft.http.server import Server
 
 C = TypeVar("C", bound="Cluster | Client")
 
@@ -36,13 +36,6 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # constants fro
 # replica's time. Only this command changes it. Inside an application, a higher threshold would also delay freeing the
 # application's own cyclic garbage.
 COLLECT_AFTER = 10_000
-
-_HTTP_OPTIONS = {
-    "http_cert": "cert_file",
-    "http_key": "key_file",
-    "http_behind_proxy": "behind_proxy",
-    "http_connections": "max_connections",
-}
 
 
 @click.command()
@@ -71,28 +64,14 @@ _HTTP_OPTIONS = {
 @click.option("--label", help="A name for this member, shown in `members`, `doctor` and the console.")
 @click.option("--insecure", is_flag=True, help="Allow listening beyond loopback without a key.")
 @plugin_option
-@click.option(
-    "--http",
-    metavar="HOST:PORT",
-    help="Serve the JSON API, the console, /livez, /readyz and /metrics there. Needs the http extra.",
-)
-@click.option("--http-cert", metavar="FILE", help="Serve HTTPS with this certificate, in PEM format.")
-@click.option("--http-key", metavar="FILE", help="The private key of --http-cert, unless that file contains it.")
-@click.option(
-    "--http-behind-proxy", is_flag=True, help="Serve the JSON API beyond loopback without TLS, which a proxy provides."
-)
-@click.option("--http-connections", type=int, metavar="N", help="The limit on open HTTP connections. [256]")
+@http_options
 @pass_target
-def up(
-    target: Target, /, namespace_argument: str | None, plugins: tuple[str, ...], http: str | None, **options: Any
-) -> None:
+def up(target: Target, /, namespace_argument: str | None, plugins: tuple[str, ...], **options: Any) -> None:
     """Run a node of NAMESPACE.
 
     SIGTERM or SIGINT shuts it down gracefully. A second signal ends it at once.
     """
-    http_options = {name: options.pop(flag) for flag, name in _HTTP_OPTIONS.items()}
-    if http is None and any(http_options.values()):
-        raise click.UsageError("options that begin with --http- also need --http HOST:PORT")
+    http = pop_http_options(options)
     say_what_is_logged(target.as_json)
     give_back_freed_memory()
     # Startup creates little garbage, and collecting at the usual rate would take a tenth of the startup time.
@@ -112,7 +91,7 @@ def up(
             hide_libp2p_log()
         # A node that lacks a plugin, perhaps after a downgrade, keeps running, because the other members may need its
         # vote.
-        with served(made, http, **http_options) as server, closed_at_end(made.start(waits_for_plugins=True)) as cluster:
+        with served(made, **http) as server, closed_at_end(made.start(waits_for_plugins=True)) as cluster:
             ready = {
                 "event": "ready",
                 "namespace": cluster.namespace,
@@ -147,17 +126,6 @@ def closed_at_end(cluster: C) -> Iterator[C]:
         cluster.close()
         if (failure := cluster._caller.backup_failure) is not None:
             raise failure
-
-
-def served(cluster: Cluster, address: str | None, **options: Any) -> AbstractContextManager[Server | None]:
-    if address is None:
-        return nullcontext()
-    import tauraft.http
-
-    try:
-        return tauraft.http.serve(cluster, address, **options)
-    except ModuleNotFoundError as missing:
-        raise click.UsageError(str(missing)) from missing
 
 
 def give_back_freed_memory() -> None:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import os
 import pwd
+import re
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
+import httpx
 import pytest
 
 from tauraft import Client
@@ -195,6 +197,17 @@ def test_a_command_that_outlasts_a_shutdown_cleans_up_and_counts_as_lost(start: 
     runner.process.terminate()
     assert runner.process.wait(60) == 0
     assert (runner.stdout.read_text(), runner.last_run(runner.jobs[0]).state) == ("begun\ncleaned\n", "LOST")
+
+
+@pytest.mark.slow
+def test_http_serves_the_console_and_the_metrics_of_a_failing_line(start: Start) -> None:
+    runner = start("@yearly false\n", "--http", "127.0.0.1:0")
+    (url,) = re.findall(r"http://127\S+", runner.stderr.read_text())
+    runner.run(runner.jobs[0])
+    failing = re.compile(rf'tauraft_cron_failing_jobs\{{.*"{runner.jobs[0]}".*}} 1')
+    with httpx.Client(base_url=url, trust_env=False, follow_redirects=True, timeout=60) as http:
+        wait_until(lambda: failing.search(http.get("/metrics").text), "the metrics show the failure", timeout_s=30)
+        assert NAMESPACE in http.get("/").raise_for_status().text
 
 
 @pytest.mark.slow

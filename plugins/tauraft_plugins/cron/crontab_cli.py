@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from tauraft.cli import Seconds, Target, long_running, pass_target, print_notice
+from tauraft.cli import Seconds, Target, http_options, long_running, pass_target, print_notice
 
 if TYPE_CHECKING:
     from tauraft import Client, Cluster
@@ -68,6 +68,7 @@ def check(target: Target, file: Path, name: str | None, system: bool | None, kee
 @click.option("--listen", multiple=True, help="IP:PORT to listen on, as for `tauraft up`.")
 @click.option("--peer", "peers", multiple=True, help="HOST:PORT of another node; may be repeated.")
 @click.option("--expect", type=click.IntRange(1), help="The minimum number of nodes that form a new cluster.")
+@http_options
 @pass_target
 def run(target: Target, /, file: Path, name: str | None, system: bool | None, keep_env: bool, **options: Any) -> None:
     """Run the crontab FILE. If several hosts run it, each line runs on one of them.
