@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+from collections import ChainMap
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta, tzinfo
@@ -63,12 +64,13 @@ class Cron(BackgroundWork):
     def __init__(self, holder: Holder) -> None:
         super().__init__(holder)
         self.functions: dict[str, Callable[..., Any]] = {}
+        self._removed: dict[str, Callable[..., Any]] = {}  # kept for the runs that were assigned before the removal
         self._origins: dict[str, Callable[..., Any]] = {}  # the functions as they were passed, unless deleted
         self._declares: dict[str, Declare | None] = {}
         self._undeclared: dict[str, None] = {}
         self._unregistered: dict[str, None] = {}
         self._callbacks = Callbacks(self)
-        self._runs = Runs(holder, self.functions, self._callbacks, self.tasks)
+        self._runs = Runs(holder, ChainMap(self.functions, self._removed), self._callbacks, self.tasks)
         self._has_begun = False  # whether the cluster object has started
         self._serves = False
 
@@ -115,6 +117,20 @@ class Cron(BackgroundWork):
 
         return decorate
 
+    def replace_jobs(self, jobs: Sequence[tuple[Declare, Callable[..., Any]]]) -> None:
+        """Declare ``jobs``, and unregister this started process from all other jobs. Runs in progress continue."""
+        if self._runs.is_closing:
+            raise errors.Shutdown("the jobs were not replaced, because this process is closing its cluster object")
+        for name in self.functions.keys() - {declare.job for declare, _ in jobs}:
+            self._removed[name] = self.functions[name]
+            _set_all((self.functions, self._declares), name, [None, None])
+        for declare, function in jobs:
+            _set_all((self.functions, self._declares), declare.job, [function, declare])
+            self._unregistered[declare.job] = self._undeclared[declare.job] = None
+        self._join()
+        if self._removed and not self._runs.is_closing:
+            self._register_all()
+
     def was_deleted(self, name: str) -> None:
         """Record that the job ``name`` was deleted, so that any function may now take that name."""
         self._origins.pop(name, None)
@@ -135,7 +151,7 @@ class Cron(BackgroundWork):
         """Declare this process's cron jobs and start requesting runs. Raise an error if a declaration is refused."""
         self._has_begun = True
         if self._runs.is_closing:  # the cluster object is restarting after a close
-            self._runs = Runs(self.holder, self.functions, self._callbacks, self.tasks)
+            self._runs = Runs(self.holder, ChainMap(self.functions, self._removed), self._callbacks, self.tasks)
             self._callbacks.is_closing = self._serves = False
             self._undeclared, self._unregistered = dict.fromkeys(self.functions), dict.fromkeys(self.functions)
         if self.functions:
@@ -205,7 +221,7 @@ class Cron(BackgroundWork):
         self._register_all()
 
     def _register_all(self) -> None:
-        jobs: tuple[str, ...] = ()
+        jobs: tuple[str, ...] | None = None
         while jobs != tuple(sorted(self.functions)):  # a job may have been added during the call
             jobs = tuple(sorted(self.functions))
             self.holder.submit(Register(jobs, self.holder.whoami()))
@@ -213,7 +229,7 @@ class Cron(BackgroundWork):
     def _serve(self) -> None:
         has_joined = True
         while not self.tasks.is_closed:
-            if self._runs.is_full:
+            if self._runs.is_full or not self.functions:
                 self.tasks.pause(PAUSE_S)
                 continue
             try:
@@ -229,7 +245,8 @@ class Cron(BackgroundWork):
                 if self._runs.is_closing:
                     return
                 has_joined = False
-                logger.warning("could not request cron jobs to run, and will retry: %s", error)
+                if self.functions:
+                    logger.warning("could not request cron jobs to run, and will retry: %s", error)
                 self.tasks.pause(RETRY_S)
                 continue
             if not self._runs.start(assigned):

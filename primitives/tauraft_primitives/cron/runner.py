@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+from collections import ChainMap
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta, tzinfo
@@ -62,12 +63,13 @@ class AsyncCron(AsyncBackgroundWork):
     def __init__(self, holder: AsyncHolder) -> None:
         super().__init__(holder)
         self.functions: dict[str, Callable[..., Any]] = {}
+        self._removed: dict[str, Callable[..., Any]] = {}  # kept for the runs that were assigned before the removal
         self._origins: dict[str, Callable[..., Any]] = {}  # the functions as they were passed, unless deleted
         self._declares: dict[str, Declare | None] = {}
         self._undeclared: dict[str, None] = {}
         self._unregistered: dict[str, None] = {}
         self._callbacks = AsyncCallbacks(self)
-        self._runs = AsyncRuns(holder, self.functions, self._callbacks, self.tasks)
+        self._runs = AsyncRuns(holder, ChainMap(self.functions, self._removed), self._callbacks, self.tasks)
         self._has_begun = False  # whether the cluster object has started
         self._serves = False
 
@@ -114,6 +116,20 @@ class AsyncCron(AsyncBackgroundWork):
 
         return decorate
 
+    async def replace_jobs(self, jobs: Sequence[tuple[Declare, Callable[..., Any]]]) -> None:
+        """Declare ``jobs``, and unregister this started process from all other jobs. Runs in progress continue."""
+        if self._runs.is_closing:
+            raise errors.Shutdown("the jobs were not replaced, because this process is closing its cluster object")
+        for name in self.functions.keys() - {declare.job for declare, _ in jobs}:
+            self._removed[name] = self.functions[name]
+            _set_all((self.functions, self._declares), name, [None, None])
+        for declare, function in jobs:
+            _set_all((self.functions, self._declares), declare.job, [function, declare])
+            self._unregistered[declare.job] = self._undeclared[declare.job] = None
+        await self._join()
+        if self._removed and not self._runs.is_closing:
+            await self._register_all()
+
     def was_deleted(self, name: str) -> None:
         """Record that the job ``name`` was deleted, so that any function may now take that name."""
         self._origins.pop(name, None)
@@ -134,7 +150,7 @@ class AsyncCron(AsyncBackgroundWork):
         """Declare this process's cron jobs and start requesting runs. Raise an error if a declaration is refused."""
         self._has_begun = True
         if self._runs.is_closing:  # the cluster object is restarting after a close
-            self._runs = AsyncRuns(self.holder, self.functions, self._callbacks, self.tasks)
+            self._runs = AsyncRuns(self.holder, ChainMap(self.functions, self._removed), self._callbacks, self.tasks)
             self._callbacks.is_closing = self._serves = False
             self._undeclared, self._unregistered = dict.fromkeys(self.functions), dict.fromkeys(self.functions)
         if self.functions:
@@ -204,7 +220,7 @@ class AsyncCron(AsyncBackgroundWork):
         await self._register_all()
 
     async def _register_all(self) -> None:
-        jobs: tuple[str, ...] = ()
+        jobs: tuple[str, ...] | None = None
         while jobs != tuple(sorted(self.functions)):  # a job may have been added during the call
             jobs = tuple(sorted(self.functions))
             await self.holder.submit(Register(jobs, self.holder.whoami()))
@@ -212,7 +228,7 @@ class AsyncCron(AsyncBackgroundWork):
     async def _serve(self) -> None:
         has_joined = True
         while not self.tasks.is_closed:
-            if self._runs.is_full:
+            if self._runs.is_full or not self.functions:
                 await self.tasks.pause(PAUSE_S)
                 continue
             try:
@@ -228,7 +244,8 @@ class AsyncCron(AsyncBackgroundWork):
                 if self._runs.is_closing:
                     return
                 has_joined = False
-                logger.warning("could not request cron jobs to run, and will retry: %s", error)
+                if self.functions:
+                    logger.warning("could not request cron jobs to run, and will retry: %s", error)
                 await self.tasks.pause(RETRY_S)
                 continue
             if not self._runs.start(assigned):
