@@ -6,6 +6,7 @@ import json
 import os
 import pwd
 import re
+import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -78,11 +79,17 @@ def test_only_root_runs_the_commands_of_another_user(check: Check, monkeypatch: 
     assert code == 2 and "jobs:1: the command must run as 'root'" in errors
 
 
+def test_check_asks_for_names_where_only_a_hash_tells_jobs_apart(check: Check) -> None:
+    text = "@daily /bin/php artisan a\n@daily /bin/php artisan b\n# tauraft-name: c\n@daily /bin/php artisan c\n"
+    code, output, errors = check(text)
+    assert code == 0 and "crontab/jobs/c: line 4" in output and "the lines 1, 2 are all named php-<hash>" in errors
+
+
 class Runner:
     """A `tauraft cron run` process that uses the node of ``shell``, and a client of the same node."""
 
     def __init__(self, shell: Shell, client: Client, file: Path, *options: str, shutdown_s: int) -> None:
-        self.client = client
+        self.client, self.file = client, file
         entries = parse(file.read_bytes(), has_users="--system" in options).entries
         self.jobs = job_names(file.name, entries)
         self.stdout, self.stderr = file.parent / "stdout", file.parent / "stderr"
@@ -94,6 +101,12 @@ class Runner:
         with self.stdout.open("w") as stdout, self.stderr.open("w") as stderr:
             command = shell.command("cron", "run", str(file), *options)
             self.process = QuickPython(command, stdout=stdout, stderr=stderr, stdin=subprocess.DEVNULL, env=env)
+
+    def reload(self, text: str, expected: str = "reloaded") -> None:
+        seen = self.stderr.read_text().count(expected)
+        self.file.write_text(text)
+        self.process.send_signal(signal.SIGHUP)
+        wait_until(lambda: self.stderr.read_text().count(expected) > seen, f"it prints {expected}", timeout_s=60)
 
     def run(self, job: str) -> TickRow:
         self.client.schedules.trigger(job)
@@ -208,6 +221,44 @@ def test_http_serves_the_console_and_the_metrics_of_a_failing_line(start: Start)
     with httpx.Client(base_url=url, trust_env=False, follow_redirects=True, timeout=60) as http:
         wait_until(lambda: failing.search(http.get("/metrics").text), "the metrics show the failure", timeout_s=30)
         assert NAMESPACE in http.get("/").raise_for_status().text
+
+
+@pytest.mark.slow
+def test_sighup_applies_a_valid_file_and_leaves_running_commands_alone(start: Start, tmp_path: Path) -> None:
+    slow = f"@yearly echo begun; until [ -e {tmp_path}/go ]; do sleep 0.05; done\n"
+    named = "# tauraft-name: a\n@yearly echo"
+    runner = start(f"{slow}{named} old\n", name="edited")
+    runner.client.schedules.trigger(runner.jobs[0])
+    wait_until(runner.stdout.read_text, "the command runs", timeout_s=60)
+    runner.reload(f"{named} faulty\nnonsense\n", "edited:3: expected a comment")
+    assert runner.run("crontab/edited/a").output == "old\n"
+    runner.reload(f"# tauraft-name: slow\n{slow}{named} new\n")
+    assert runner.run("crontab/edited/a").output == "new\n"
+    assert "was not started" in str(runner.run("crontab/edited/slow").output)
+    runner.reload("")
+    assert not runner.client.schedules.list("crontab/edited/")
+    runner.reload(f"{named} again\n")
+    assert runner.run("crontab/edited/a").output == "again\n"
+    (tmp_path / "go").touch()
+    assert runner.last_run(runner.jobs[0]).state == "OK"
+
+
+@pytest.mark.slow
+def test_a_newly_named_line_keeps_its_pause_and_runs_once_beside_a_host_with_the_old_file(start: Start) -> None:
+    line, job = "@every 1s echo ran\n", "crontab/naming/a"
+    old = start(line, "--overlap", "allow", name="naming")
+    schedules = old.client.schedules
+    schedules.pause(old.jobs[0])
+    new = start(f"# tauraft-name: a\n{line}", "--overlap", "allow", name="naming")
+    assert [one.paused for one in schedules.list("crontab/naming/")] == [True, True]
+    schedules.resume(old.jobs[0])
+    schedules.resume(job)
+    wait_until(lambda: any(row.state == "OK" for row in schedules.history(job)), "a tick has ended", timeout_s=60)
+    old.process.kill()
+    wait_until(new.stdout.read_text, "the named job takes over", timeout_s=60)
+    schedules.pause(job)
+    begun = {row.scheduled_at for row in schedules.history(old.jobs[0]) if row.started}
+    assert not [row for row in schedules.history(job) if row.exit_code == 0 and row.scheduled_at in begun]
 
 
 @pytest.mark.slow

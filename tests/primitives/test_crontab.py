@@ -143,6 +143,8 @@ def test_each_bad_line_is_reported_with_its_cause(line: bytes, cause: str) -> No
         ("@daily -n x", "-n is ignored"),
         ("@daily x\nCRON_TZ=Asia/Tokyo", "CRON_TZ has no effect"),
         ("A=1\n@daily x\nPATH=/bin", "PATH has no effect"),
+        ("# tauraft-name: a\n#@daily a\n@daily b", "directly above a command"),
+        ("@daily a # tauraft-name: a\n@daily b", "on a line of its own"),
         ("@reboot x", "@reboot is not run"),
         ("@daily x $(date +%F)", "write \\%"),
         ("@daily echo '5% more'", "write \\%"),
@@ -207,3 +209,16 @@ def test_the_crontab_of_the_manual_has_no_error_or_warning() -> None:
 def test_the_error_of_a_failed_command_ends_with_its_last_lines(output: str, end: str) -> None:
     assert outcome_of_command(3, output).error == f"the process exited with code 3{end}"
     assert outcome_of_command(0, output).error is None
+
+
+@pytest.mark.parametrize(
+    "comment", ["# tauraft-name: db:dump", "#Tauraft_Name=db:dump\n", "#\xa0tauraft name :\tdb:dump "]
+)
+def test_a_comment_names_the_next_command_only(comment: str) -> None:
+    assert [entry.name for entry in entries_of(f"{comment}\n@daily a\n# name: b\n@daily b")] == ["db:dump", None]
+
+
+@pytest.mark.parametrize("name", ["", "two words", "a/b", "x" * 101, "taken"])
+def test_a_name_must_be_valid_and_unique(name: str) -> None:
+    text = f"# tauraft-name: taken\n@daily a\n# tauraft-name: {name}\n@daily b"
+    assert [error.line for error in parse(text.encode(), has_users=False).errors] == [3]

@@ -9,7 +9,8 @@ from __future__ import annotations
 import codecs
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from typing import Final
 
 from tauraft.errors import InvalidArgument
@@ -22,6 +23,7 @@ _BLANK: Final = r"[\s\u200b\u200e\u200f\u2060\ufeff]"  # includes what a browser
 _ODD_CHARACTER: Final = rf"(?![ \t]){_BLANK}|[\u2018\u2019\u201c\u201d\u201e\u2013\u2014]"
 _QUOTED: Final = r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\""""
 _VARIABLE: Final = re.compile(rf"""(?:([^\s='"*@\d][^\s=]*)|(['"])([^=]+?)\2){_BLANK}*={_BLANK}*(.*)""")
+_NAME: Final = re.compile(rf"#{_BLANK}*tauraft(?:[-_]|{_BLANK})name{_BLANK}*[:=]{_BLANK}*(.*)", re.IGNORECASE)
 _TIME_FIELD: Final = r"[\d*?][\d*,/-]*|\d+[smhd]|((SUN|MON|TUE|WED|THU|FRI|SAT)[-,]?)+"
 _BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark it begins with
@@ -33,7 +35,10 @@ _BYTE_ORDER_MARKS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A line with a schedule. ``variables`` are those set above it, and ``user`` is None unless it has a user column."""
+    """A line with a schedule.
+
+    ``variables`` are those set above it, and ``user`` is None unless it has a user column. ``name`` comes from a comment.
+    """
 
     line: int
     spec: str
@@ -42,6 +47,7 @@ class Entry:
     command: str
     stdin: str
     variables: Mapping[str, str]
+    name: str | None = None
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -67,9 +73,10 @@ def parse(content: bytes, *, has_users: bool) -> Crontab:
     variables: dict[str, str] = {}
     timezone = "UTC"
     unused: dict[str, int] = {}  # the lines of the variables that no command has followed yet
-    for number, raw in enumerate(re.split(r"\r*\n|\r", _decode(content)), 1):
-        line = _strip(raw)
-        if not line or line.startswith("#"):
+    stripped = map(_strip, re.split(r"\r*\n|\r", _decode(content)))
+    lines = [(number, line) for number, line in enumerate(stripped, 1) if line]
+    for number, line in lines:
+        if line.startswith("#"):
             continue
         warnings: list[str] = []
         try:
@@ -95,7 +102,31 @@ def parse(content: bytes, *, has_users: bool) -> Crontab:
     if len(crontab.entries) > MAX_JOBS:
         text = f"a crontab can have {MAX_JOBS:,} commands at most; move the rest to another file"
         crontab.errors.append(Remark(crontab.entries[MAX_JOBS].line, text))
+    _apply_names(lines, crontab)
     return crontab
+
+
+def _apply_names(lines: list[tuple[int, str]], crontab: Crontab) -> None:
+    """Give each entry the name from the comment directly above it.
+
+    A name reaches no further, or commenting out its command would hand the job to the next command.
+    """
+    places = {entry.line: place for place, entry in enumerate(crontab.entries)}
+    used: dict[str, int] = {}
+    for (number, line), (below, _) in pairwise([*lines, (0, "")]):
+        if (found := _NAME.search(line)) is None:
+            continue
+        name = found[1]
+        if found.start() or below not in places:
+            text = "the name has no effect; it must be on a line of its own, directly above a command"
+            crontab.warnings.append(Remark(number, text))
+        elif not re.fullmatch(r"\w[\w.:+-]{0,99}", name, re.ASCII):
+            text = f"expected a name of up to 100 ASCII letters, digits and _.:+-, such as db-backup, got {name!a:.120}"
+            crontab.errors.append(Remark(number, text))
+        elif used.setdefault(name, number) != number:
+            crontab.errors.append(Remark(number, f"line {used[name]} already has the name {name!r}; choose another"))
+        else:
+            crontab.entries[places[below]] = replace(crontab.entries[places[below]], name=name)
 
 
 def _decode(content: bytes) -> str:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
+from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -13,7 +15,6 @@ import click
 from tauraft.cli import Seconds, Target, http_options, long_running, pass_target, print_notice
 
 if TYPE_CHECKING:
-    from tauraft import Client, Cluster
     from tauraft_plugins.cron.crontab import Entry
 
 MAX_FILE_BYTES: Final = 1 << 20
@@ -40,11 +41,11 @@ def _file_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @pass_target
 def check(target: Target, file: Path, name: str | None, system: bool | None, keep_env: bool) -> None:
     """Check the crontab FILE and print its jobs, without a cluster and without running anything."""
-    from tauraft_plugins.cron.crontab_names import job_names
+    from tauraft_plugins.cron.crontab_matching import match_jobs
 
     name = _name_of(file, name)
     entries = _load(file, system, keep_env, will_run=False)
-    jobs = list(zip(job_names(name, entries), entries, strict=True))
+    jobs = [(match.name, match.entry) for match in match_jobs(name, entries)]
     fields = ("line", "spec", "timezone", "user", "command", "stdin", "variables")
     described = [{"name": job, **{field: getattr(entry, field) for field in fields}} for job, entry in jobs]
     target.show({"jobs": described}, "\n".join(_in_words(*job) for job in jobs) or "the crontab has no jobs")
@@ -74,22 +75,24 @@ def run(target: Target, /, file: Path, name: str | None, system: bool | None, ke
     """Run the crontab FILE. If several hosts run it, each line runs on one of them.
 
     The process is a node of the cluster, or uses the node that already runs on this host. With --address, it is a
-    client. SIGTERM or SIGINT shuts it down gracefully.
+    client. SIGHUP reloads the file. SIGTERM or SIGINT shuts it down gracefully.
     """
-    from tauraft_plugins.cron.crontab_commands import RunningCommands, ShellCommand, own_environment
-    from tauraft_plugins.cron.crontab_names import job_names, prefix_of
+    from tauraft.handle import Tasks
+    from tauraft_plugins.cron.crontab_commands import RunningCommands, own_environment
+    from tauraft_plugins.cron.crontab_jobs import CrontabJobs
+    from tauraft_plugins.cron.crontab_names import prefix_of
+    from tauraft_primitives.cron.messages import Policy
 
     name = _name_of(file, name)
     entries = _load(file, system, keep_env, will_run=True)
-    inherited, running = own_environment() if keep_env else {}, RunningCommands()
-    jobs = [ShellCommand(*job, inherited, running) for job in zip(job_names(name, entries), entries, strict=True)]
-    policy = {"delivery": options.pop("delivery"), "overlap": options.pop("overlap")}
-    policy["timeout"] = options.pop("run_timeout")
+    reloads = SimpleQueue[None]()  # its ``put`` is safe in a signal handler
+    signal.signal(signal.SIGHUP, lambda number, frame: reloads.put(None))
+    policy = Policy("any", options.pop("delivery"), overlap=options.pop("overlap"), timeout=options.pop("run_timeout"))
+    running = RunningCommands()
     with long_running(target, "tauraft cron run", interrupt=running.terminate, **options) as cluster:
-        for job in jobs:
-            cluster.cron(job.entry.spec, name=job.name, timezone=job.entry.timezone, run_on="any", **policy)(job)
-        cluster.start()
-        _remove_other_jobs(cluster, prefix_of(name), file, {job.name for job in jobs})
+        jobs = CrontabJobs(cluster.start(), name, file, policy, own_environment() if keep_env else {}, running)
+        jobs.apply(entries)
+        Tasks().start(jobs.follow, reloads, lambda: _reload(file, system, keep_env))
         members = len(cluster.status().members)
         where = "1 member" if members == 1 else f"{members} members"
         print_notice(f"tauraft: running {file} as {prefix_of(name)}* in {cluster.namespace}, which has {where}")
@@ -114,6 +117,7 @@ def _load(file: Path, system: bool | None, keep_env: bool, *, will_run: bool) ->
     from tauraft.errors import InvalidArgument
     from tauraft_plugins.cron.crontab import Remark, parse
     from tauraft_plugins.cron.crontab_commands import host_problems, own_environment, possible_users
+    from tauraft_plugins.cron.crontab_names import similar_names
 
     with file.open("rb") as opened:
         content = opened.read(MAX_FILE_BYTES + 1)
@@ -128,6 +132,7 @@ def _load(file: Path, system: bool | None, keep_env: bool, *, will_run: bool) ->
     (errors if will_run else warnings).extend(host_problems(entries))
     if system is None:
         errors.extend(possible_users(entries, inherited))
+    warnings.extend(similar_names(entries))
     unzoned = [entry.line for entry in entries if "CRON_TZ" not in entry.variables]
     if unzoned and any(datetime(2026, month, 1).astimezone().utcoffset() for month in (1, 7)):
         warnings.append(
@@ -135,21 +140,16 @@ def _load(file: Path, system: bool | None, keep_env: bool, *, will_run: bool) ->
         )
     if errors:
         lines = [f"{file}:{error.line}: {error.text}" for error in sorted(errors)]
-        raise InvalidArgument("\n".join([f"{file} cannot be used, and nothing was run:", *lines]), option="file")
+        raise InvalidArgument("\n".join([f"{file} cannot be used:", *lines]), option="file")
     for warning in sorted(warnings):
         print_notice(f"{file}:{warning.line}: warning: {warning.text}")
     return entries
 
 
-def _remove_other_jobs(cluster: Cluster | Client, prefix: str, file: Path, own: set[str]) -> None:
-    """Delete the jobs of lines that ``file`` no longer has, once the hosts with an older file have stopped."""
-    others = [job.name for job in cluster.schedules.list(prefix=prefix) if job.name not in own]
-    if others:
-        print_notice(
-            f"tauraft: these jobs are not in {file}, and are deleted when no host runs them: {', '.join(others)}. If "
-            "they belong to a different crontab, give each crontab its own --name"
-        )
-        cluster.schedules.prune(prefix)
+def _reload(file: Path, system: bool | None, keep_env: bool) -> list[Entry]:
+    if not file.is_file():  # a pipe would now be empty, which would delete all jobs
+        raise OSError(f"{file} is missing or is not a regular file")
+    return _load(file, system, keep_env, will_run=True)
 
 
 def _in_words(job: str, entry: Entry) -> str:

@@ -13,6 +13,7 @@ import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from datetime import datetime
 from functools import partial
 from typing import Any, Final
 
@@ -66,12 +67,16 @@ class RunningCommands:
 
 @dataclass(frozen=True, slots=True)
 class ShellCommand(InChild):
-    """The function of the job ``name``, which runs ``entry``. The entry's variables are added to ``inherited``."""
+    """The function of the job ``name``, which runs ``entry``. The entry's variables are added to ``inherited``.
+
+    ``taken_by`` gets the time of a tick, and returns the name of another job that runs the entry instead, or None.
+    """
 
     name: str
     entry: Entry
     inherited: Mapping[str, str]
     running: RunningCommands
+    taken_by: Callable[[datetime], str | None]
 
     def __call__(self, tick: Any) -> Child:
         return SupervisedChild(self.name, partial(self.running.run, self._run, tick))
@@ -80,6 +85,8 @@ class ShellCommand(InChild):
         entry, tail = self.entry, bytearray()
         if tick.job != self.name:
             return Outcome(f"{self.name!r} is a line of a crontab, and cannot be the function of another schedule")
+        if (other := self.taken_by(tick.scheduled_at)) is not None:
+            return Outcome(None, output=f"tauraft: the command was not started, because it runs as the job {other}\n")
 
         def on_output(descriptor: int, written: bytes) -> None:
             tail[:] = (tail + written)[-MAX_OUTPUT_BYTES:]

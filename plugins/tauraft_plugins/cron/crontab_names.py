@@ -1,11 +1,11 @@
-"""Derives the name of the job for each entry of a crontab, such as ``crontab/billing/backup.sh-3f2a9c1d``.
+"""Derives the name that a new job gets for an entry of a crontab, such as ``crontab/billing/backup.sh-3f2a9c1d``.
 
 Hosts agree on a job only through its name, so the same entry must get the same name in every version of tauraft. A
 change to this module would make old and new hosts both run each line.
 
 A name has the program, for people, and a hash of the user and the command. It has no arguments, because they may be
-secret. The schedule and the variables are left out, so that a job keeps its history when they change, and does not run
-twice while hosts have different versions of the file. They count only where they tell equal commands apart.
+secret. The schedule and the variables count only where they tell equal commands apart. ``crontab_matching`` decides
+whether an entry needs a new job at all.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ import hashlib
 import json
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
-from tauraft_plugins.cron.crontab import Entry
+from tauraft_plugins.cron.crontab import Entry, Remark
 
 _KEYWORDS: Final = frozenset({"if", "then", "elif", "else", "fi", "do", "done", "{", "!", "exec"})
 _PREPARATIONS: Final = frozenset({"[", "[[", ".", "test", "cd", "command", "export", "set", "sleep", "source", "umask"})
@@ -33,20 +33,45 @@ def prefix_of(crontab: str) -> str:
 
 
 def job_names(crontab: str, entries: Sequence[Entry]) -> list[str]:
-    """Return a distinct job name for each of ``entries``, in their order."""
-    details = [
-        ([entry.user, entry.command, entry.stdin], [entry.spec, entry.timezone], sorted(entry.variables.items()))
-        for entry in entries
-    ]
-    candidates = [[json.dumps(one[:length]) for length in (1, 2, 3)] for one in details]
+    """Return a distinct job name for each of ``entries``, in their order, without regard to names from comments."""
+    candidates = [_keys(entry) for entry in entries]
     uses = Counter(key for keys in candidates for key in keys)
     names, seen = [], Counter[str]()
     for entry, keys in zip(entries, candidates, strict=True):
         key = next((key for key in keys if uses[key] == uses[keys[-1]]), keys[-1])
-        name = f"{prefix_of(crontab)}{_program(entry.command)}-{hashlib.sha256(key.encode()).hexdigest()[:8]}"
+        name = _name(crontab, entry, key)
         seen[name] += 1
         names.append(name if seen[name] == 1 else f"{name}-{seen[name]}")
     return names
+
+
+def possible_names(crontab: str, entry: Entry) -> list[str]:
+    """Return the names that hash the entry's command, its command and schedule, and also its variables."""
+    return [_name(crontab, entry, key) for key in _keys(entry)]
+
+
+def similar_names(entries: Sequence[Entry]) -> Iterator[Remark]:
+    """Yield a warning for each group of entries whose names differ only in their hashes."""
+    groups: dict[str, list[int]] = {}
+    for entry in entries:
+        if entry.name is None:
+            groups.setdefault(_program(entry.command), []).append(entry.line)
+    for program, lines in groups.items():
+        if len(lines) > 1:
+            yield Remark(
+                lines[0],
+                f"the lines {', '.join(map(str, lines))} are all named {program}-<hash>; to tell their jobs apart, put "
+                "a comment such as '# tauraft-name: send-invoices' above each",
+            )
+
+
+def _keys(entry: Entry) -> list[str]:
+    details = [entry.user, entry.command, entry.stdin], [entry.spec, entry.timezone], sorted(entry.variables.items())
+    return [json.dumps(details[:length]) for length in (1, 2, 3)]
+
+
+def _name(crontab: str, entry: Entry, key: str) -> str:
+    return f"{prefix_of(crontab)}{_program(entry.command)}-{hashlib.sha256(key.encode()).hexdigest()[:8]}"
 
 
 def _program(command: str) -> str:

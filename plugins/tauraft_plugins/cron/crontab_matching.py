@@ -1,0 +1,152 @@
+"""Decides which of the cluster's jobs each entry of a crontab continues, and names the jobs of the other entries.
+
+An entry continues the stored job of the same command that resembles it most, whatever that job is called. Its job thus
+stays the same when other lines change. docs/internals/queues-and-cron.md has the reasons.
+
+Entries and stored jobs go in, and a ``Match`` for each entry comes out. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import chain, count
+from typing import Any, Final
+
+from tauraft_plugins.cron.crontab import Entry
+from tauraft_plugins.cron.crontab_names import job_names, possible_names, prefix_of
+from tauraft_primitives.cron.messages import JobInfo
+from tauraft_primitives.cron.specs import read_spec
+
+VARIABLES_DIGITS: Final = 4  # variables may be secret, so only this much of their hash is stored
+
+
+@dataclass(frozen=True, slots=True)
+class Match:
+    """The job of an entry.
+
+    - ``args``: What to store with the job so that it can be recognised, if its name is not enough.
+    - ``aliases``: The jobs as which other hosts may run the same entry. They have precedence.
+    - ``starts_paused``: Whether the job is new and succeeds a paused job.
+    """
+
+    entry: Entry
+    name: str
+    args: Mapping[str, Any] | None
+    aliases: tuple[str, ...]
+    starts_paused: bool
+
+
+@dataclass(frozen=True, slots=True)
+class _Line:
+    entry: Entry
+    given: str | None  # the job that a comment names
+    derived: str  # the name that tauraft 0.5.0 gives the entry in this file
+    by_command: str
+    by_schedule: str
+    by_variables: str
+    schedule: tuple[str | None, str]  # as the cluster stores it
+
+
+def match_jobs(
+    crontab: str, entries: Sequence[Entry], jobs: Sequence[JobInfo] = (), before: Sequence[Match] = ()
+) -> list[Match]:
+    """Return a distinct job for each of ``entries``. ``before`` is the result for the file that is being replaced."""
+    lines = [_line(crontab, *pair) for pair in zip(entries, job_names(crontab, entries), strict=True)]
+    stored = {job.name: job for job in jobs}
+    given = {line.given for line in lines if line.given}
+    continued = _pair(crontab, lines, stored, {match.name: match.entry for match in before})
+    taken, names = {*stored, *given}, []
+    for line, job in zip(lines, continued, strict=True):
+        names.append(line.given or job or next(name for name in _new_names(line) if name not in taken))
+        taken.add(names[-1])
+    copies, seen = Counter(line.by_schedule for line in lines), Counter[str]()
+    matches = []
+    for line, job, name in zip(lines, continued, names, strict=True):
+        seen[line.by_schedule] += 1
+        args = stored[name].args if name in stored else None
+        if line.given is None:
+            args = _args(line, name, args, seen[line.by_schedule], has_copies=copies[line.by_schedule] > 1)
+        aliases = [job] if job and job != name else []
+        if line.derived not in taken:
+            aliases.append(line.derived)
+        starts_paused = name not in stored and job is not None and stored[job].paused
+        matches.append(Match(line.entry, name, args, tuple(aliases), starts_paused))
+    return matches
+
+
+def _line(crontab: str, entry: Entry, derived: str) -> _Line:
+    given = None if entry.name is None else prefix_of(crontab) + entry.name
+    by_command, by_schedule, by_variables = possible_names(crontab, entry)
+    schedule = read_spec(entry.spec, entry.timezone)
+    return _Line(entry, given, derived, by_command, by_schedule, by_variables, (schedule.text, schedule.timezone))
+
+
+def _new_names(line: _Line) -> Iterator[str]:
+    return chain([line.derived, line.by_schedule], (f"{line.by_schedule}-{number}" for number in count(2)))
+
+
+def _args(
+    line: _Line, name: str, old: Mapping[str, Any] | None, copy: int, *, has_copies: bool
+) -> dict[str, Any] | None:
+    """Return what identifies the job besides its name. ``copy`` numbers the lines of one command and schedule."""
+    args = {"command": line.by_command[-8:]}
+    if has_copies or "variables" in (old or {}) or name == line.by_variables:
+        return {**args, "variables": line.by_variables[-VARIABLES_DIGITS:], "copy": copy}
+    return None if name in (line.by_command, line.by_schedule) else args
+
+
+def _pair(
+    crontab: str, lines: Sequence[_Line], stored: Mapping[str, JobInfo], before: Mapping[str, Entry]
+) -> list[str | None]:
+    """Return the stored job that each line continues, or that it had before a comment named it."""
+    known = {name: line.by_command for line in lines for name in (line.by_command, line.by_schedule, line.by_variables)}
+    commands: dict[str, list[int]] = {}
+    for place, line in enumerate(lines):
+        commands.setdefault(line.by_command, []).append(place)
+    examples = [lines[places[0]] for places in commands.values()]
+    ranked = []
+    for name in stored.keys() - {line.given for line in lines}:
+        if (found := re.fullmatch(r"(.*-[0-9a-f]{8})(-\d{1,4})?", name)) is None:
+            continue
+        job, base = stored[name], found[1]
+        for place in commands.get(known.get(base) or _command_of(crontab, job, base, examples), ()):
+            line = lines[place]
+            rank = (
+                line.given in stored,  # a line that has its named job gets only what the others leave
+                line.schedule != (job.spec, job.timezone),
+                -_same_variables(line, job, base, before.get(name)),
+                name != line.derived or job.args is not None,  # agree with 0.5.0, which stores no arguments
+                line.given is not None,
+                place,
+                str((job.args or {}).get("copy", "")).zfill(9),
+            )
+            ranked.append((rank, name, place))
+    paired: list[str | None] = [None] * len(lines)
+    unpaired = set(stored)
+    for _, name, place in sorted(ranked):
+        if paired[place] is None and name in unpaired:
+            paired[place] = name
+            unpaired.remove(name)
+    return paired
+
+
+def _command_of(crontab: str, job: JobInfo, base: str, lines: Sequence[_Line]) -> str:
+    """Return the ``by_command`` of the line that ``job`` ran with another schedule or other variables, or else ""."""
+    if job.args:
+        return f"{base[:-8]}{job.args.get('command')}"
+    for line in lines:
+        if line.by_command[:-8] == base[:-8]:
+            rescheduled = replace(line.entry, spec=job.spec or "", timezone=job.timezone)
+            if base in possible_names(crontab, rescheduled):
+                return line.by_command
+    return ""
+
+
+def _same_variables(line: _Line, job: JobInfo, base: str, before: Entry | None) -> int:
+    """Return how much evidence there is that ``job`` has the variables of ``line``."""
+    is_recorded = (job.args or {}).get("variables") == line.by_variables[-VARIABLES_DIGITS:]
+    is_remembered = before is not None and before.variables == line.entry.variables
+    return 2 if is_recorded else int(is_remembered or base == line.by_variables)

@@ -1,0 +1,95 @@
+"""Tests which stored job a line of a crontab continues after the file was edited."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import permutations
+
+import pytest
+
+from tauraft_plugins.cron.crontab import Entry, parse
+from tauraft_plugins.cron.crontab_matching import Match, match_jobs
+from tauraft_plugins.cron.crontab_names import job_names
+from tauraft_primitives.cron.messages import JobInfo
+
+A, B, HOURLY, WEEKLY = "DB=a\n@daily x", "DB=b\n@daily x", "DB=a\n@hourly x", "DB=a\n@weekly x"
+
+
+def entries_of(*lines: str) -> list[Entry]:
+    return parse("\n".join(lines).encode(), has_users=False).entries
+
+
+class Jobs:
+    """The jobs of a cluster in which tauraft 0.5.0 has run ``lines``. None is deleted, as if old hosts still ran."""
+
+    def __init__(self, *lines: str) -> None:
+        entries = entries_of(*lines)
+        self.first = job_names("app", entries)
+        self.stored = {
+            name: JobInfo(name, entry.spec, entry.timezone, False, None, 1)
+            for name, entry in zip(self.first, entries, strict=True)
+        }
+        self.matches: list[Match] = []
+
+    def load(self, *lines: str, reloads: bool = False) -> list[str]:
+        self.matches = match_jobs("app", entries_of(*lines), list(self.stored.values()), self.matches * reloads)
+        for one in self.matches:
+            self.stored[one.name] = JobInfo(one.name, one.entry.spec, one.entry.timezone, False, None, 1, args=one.args)
+        return [one.name for one in self.matches]
+
+
+def test_an_unchanged_file_has_the_names_of_0_5_0_whichever_version_starts_first() -> None:
+    lines = A, A, B, HOURLY, "@daily y"
+    jobs = Jobs(*lines)
+    assert jobs.load(*lines) == jobs.load(*lines) == Jobs().load(*lines) == jobs.first
+
+
+@pytest.mark.slow
+@pytest.mark.untimed
+@pytest.mark.parametrize(("pool", "reloads"), [((A, HOURLY, WEEKLY), False), ((A, B, HOURLY), True)])
+def test_a_line_keeps_its_job_when_others_are_added_removed_or_moved(pool: tuple[str, ...], reloads: bool) -> None:
+    files = [lines for length in (1, 2) for lines in permutations(pool, length)] + [pool]
+    for old, new in permutations(files, 2):
+        jobs = Jobs(*old)
+        jobs.load(*old)
+        names = jobs.load(*new, reloads=reloads)
+        assert len(set(names)) == len(new)
+        assert jobs.load(*new) == names, (old, new)
+        for line in set(old) & set(new):
+            assert names[new.index(line)] == jobs.first[old.index(line)], (old, new)
+
+
+def test_one_of_two_equal_commands_keeps_its_job_through_new_schedules() -> None:
+    jobs = Jobs(A, HOURLY)
+    assert jobs.load(A, WEEKLY) == jobs.load(A, "@yearly x") == jobs.load(A, HOURLY) == jobs.first
+
+
+@pytest.mark.parametrize("lines", [(A, B), (B, A)])
+def test_lines_that_differ_only_in_a_variable_keep_their_jobs_when_another_variable_changes(
+    lines: tuple[str, str],
+) -> None:
+    jobs = Jobs(*lines)
+    jobs.load(*lines)
+    assert jobs.load("PATH=/bin", *lines) == jobs.first
+    assert jobs.load("PATH=/bin", *lines[::-1]) == jobs.first[::-1]
+
+
+def test_a_line_yields_to_the_job_that_0_5_0_would_create_from_the_edited_file() -> None:
+    jobs = Jobs(A)
+    jobs.load(A, HOURLY)
+    assert [one.aliases for one in jobs.matches] == [(Jobs(A, HOURLY).first[0],), ()]
+
+
+def test_a_newly_named_line_inherits_the_pause_only_once() -> None:
+    jobs = Jobs("@daily x")
+    (old,) = jobs.first
+    jobs.stored[old] = replace(jobs.stored[old], paused=True)
+    for is_first in (True, False):
+        assert jobs.load("# tauraft-name: n\n@hourly x") == ["crontab/app/n"]
+        assert (jobs.matches[0].aliases, jobs.matches[0].starts_paused) == ((old,), is_first)
+
+
+def test_a_comment_with_the_present_name_keeps_the_job_for_another_command() -> None:
+    jobs = Jobs("@daily x")
+    other, kept = jobs.load("@daily x", f"# tauraft-name: {jobs.first[0].rpartition('/')[2]}\n@daily y")
+    assert other != kept == jobs.first[0]
