@@ -26,6 +26,7 @@ import threading
 from _thread import allocate_lock
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cache, partial
 from itertools import count
 from math import inf
@@ -34,7 +35,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from tauraft import errors, forks
 from tauraft.engine.background import asyncio_loop_here, close_connections, must_have_run, report_start
-from tauraft.engine.running_blocks import blocks_here
+from tauraft.engine.running_blocks import blocks_here, ending_waits
 from tauraft.logs import get_logger
 
 if TYPE_CHECKING:
@@ -675,6 +676,10 @@ class SignalState(OfThisProcess, Awaited):
             assert self._completions is not None
             self._completions.complete(waiter)
 
+    @property
+    def is_own(self) -> bool:
+        return self._completions is None or not self._completions.is_forked
+
     def must_be_own(self) -> None:
         if self._completions is not None and self._completions.is_forked:
             raise errors.ForkedProcess(
@@ -704,6 +709,58 @@ class SignalState(OfThisProcess, Awaited):
     def _register(self, waiter: Waiter) -> bool:
         self.must_be_own()
         return super()._register(waiter)
+
+
+class _Stoppable(Awaited):
+    """A condition whose waits raise when the cron run that encloses them is told to stop (SAFETY 81)."""
+
+    __slots__ = ()
+
+    async def wait(self, timeout: float | None) -> bool:
+        with self._until_stopped() as condition:
+            return await Awaited.wait(condition, timeout)
+
+    def wait_blocking(self, timeout: float | None) -> bool:
+        with self._until_stopped() as condition:
+            return Awaited.wait_blocking(condition, timeout)
+
+    @contextmanager
+    def _until_stopped(self) -> Iterator[Awaited]:
+        block = ending_waits(blocks_here())
+        yield self if block is None else _Either(self, block.tenure)
+        if block is not None and block.tenure.is_lost:
+            raise block.loss()
+
+
+class _Either(Awaited):
+    """A condition for a single wait, which holds when ``condition`` holds or ``flag`` is set."""
+
+    def __init__(self, condition: Awaited, flag: SignalState) -> None:
+        super().__init__()
+        self._condition, self._flag, self._completions = condition, flag, condition._completions
+
+    def _has_come(self) -> bool:
+        return self._flag.is_set or self._condition._has_come()
+
+    def _register(self, waiter: Waiter) -> bool:
+        self._waiter = waiter
+        self._flag._hooks[self._wake] = None  # ``add_hook`` might call it here, outside the engine
+        return self._condition._register(waiter) and not self._flag.is_set
+
+    def _unregister(self, waiter: Waiter) -> None:
+        self._flag.remove_hook(self._wake)
+        self._condition._unregister(waiter)
+
+    def _wake(self) -> None:
+        if self._condition._waiters.pop(self._waiter, False) is None:
+            assert self._flag._completions is not None
+            self._flag._completions.complete(self._waiter)
+
+
+class StoppableSignalState(_Stoppable, SignalState):
+    """A flag for which a stopped cron run cannot wait."""
+
+    __slots__ = ()
 
 
 class _SignalOfThreads(SignalState):
@@ -854,7 +911,7 @@ class InFlightWork:
                 rests.set()
 
 
-class Feed(Awaited):
+class Feed(_Stoppable):
     """An ordered queue of items that the engine produces and callers consume, until the engine ends it.
 
     The queue is unbounded, so the producer must limit how many items wait. ``put`` and ``end`` are called on the engine

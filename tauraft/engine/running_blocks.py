@@ -21,19 +21,24 @@ _enclosing: Final[ContextVar[tuple[ref[RunningBlock], ...]]] = ContextVar("taura
 class RunningBlock:
     """One ``with`` block of the hold ``tenure``. It encloses the code that creates it, until any thread sets ``has_ended``.
 
-    ``error`` builds the error with which the hold's ``check()`` reports a loss.
+    ``error`` builds the error with which the hold's ``check()`` reports a loss. With ``ends_waits``, the loss also ends the
+    block's waits, on every cluster object.
     """
 
-    __slots__ = ("__weakref__", "_error", "has_ended", "tenure")
+    __slots__ = ("__weakref__", "_error", "ends_waits", "has_ended", "tenure")
 
-    def __init__(self, tenure: Any, error: Callable[[], errors.TauraftError] | None) -> None:
+    def __init__(self, tenure: Any, error: Callable[[], errors.TauraftError] | None, ends_waits: bool = False) -> None:
         self.tenure = tenure
+        self.ends_waits = ends_waits
         self.has_ended = False
         self._error = error
         _enclosing.set(tuple(map(ref, (*blocks_here(), self))))
 
+    def loss(self) -> errors.TauraftError:
+        return errors.LockLost("this `with` block has lost its hold") if self._error is None else self._error()
+
     def refusal(self) -> errors.TauraftError:
-        error = errors.LockLost("this `with` block has lost its hold") if self._error is None else self._error()
+        error = self.loss()
         error.args = (f"{error}. Nothing was sent. Exit the block, and acquire it again",)
         return error
 
@@ -46,6 +51,14 @@ def blocks_here() -> Sequence[RunningBlock]:
         if block is not None and not block.has_ended:
             blocks.append(block)
     return blocks
+
+
+def ending_waits(blocks: Sequence[RunningBlock]) -> RunningBlock | None:
+    """Return the innermost of ``blocks`` whose loss ends its waits, or None."""
+    for block in reversed(blocks):
+        if block.ends_waits and block.tenure.is_own:  # a forked child cannot learn of the loss
+            return block
+    return None
 
 
 class despite_lost_holds:  # named like a function, as contextlib's classes are

@@ -43,14 +43,16 @@ from tauraft.engine.bridge import (
     Pending,
     Reply,
     SignalState,
+    StoppableSignalState,
 )
 from tauraft.engine.engine import Engine
-from tauraft.engine.running_blocks import RunningBlock, blocks_here
+from tauraft.engine.running_blocks import RunningBlock, blocks_here, ending_waits
 from tauraft.facade.background_commands import TEMPORARY_REFUSALS, BackgroundCommands
 from tauraft.facade.hold_commands import HoldChange, HoldCommands
 from tauraft.facade.hold_renewals import HoldRenewals
 from tauraft.facade.lifecycle import Lifecycle
 from tauraft.facade.reminders import reminders_of
+from tauraft.facade.stoppable_waits import StoppableWaits
 from tauraft.facade.tenure import EngineTenure, RecallListener
 from tauraft.fsm import Command, Query
 from tauraft.fsm.caller_types import Types, types_of
@@ -173,6 +175,7 @@ class CallerCore(OfThisProcess):
         self._takes_no_work = False
         # The calls that are waiting for work, such as a queue item. Their order keeps seeded runs reproducible.
         self._takers: dict[Reply, None] = {}
+        self._stoppable = StoppableWaits(self.post_if_open, self._abandon)
         self._starting = trio.CancelScope()  # cancels ``_say_what_it_waits_for``
         self.namespace = "the cluster"
         self._recall_listeners: dict[Any, RecallListener] = {}
@@ -433,6 +436,7 @@ class CallerCore(OfThisProcess):
 
     def _abandon(self, reply: Reply) -> None:
         self._takers.pop(reply, None)
+        self._stoppable.forget(reply)
         if isinstance(reply.held, Submission):
             reply.session.abandon(reply.held)
         elif isinstance(reply.held, Request):
@@ -564,7 +568,10 @@ class CallerCore(OfThisProcess):
         if (leader == here) != self._standing.leads:
             engine_ = self.lifecycle.engine
             assert engine_ is not None
-            before, self._standing = self._standing, RaftStanding(leader == here, SignalState(engine_.completions))
+            before, self._standing = (
+                self._standing,
+                RaftStanding(leader == here, StoppableSignalState(engine_.completions)),
+            )
             before.changed.set()
 
     def _session_was_lost(self) -> None:
@@ -612,6 +619,9 @@ class CallerCore(OfThisProcess):
 
         def ask(session: Session, reply: Reply) -> Submission:
             done: Callable[[Any, BaseException | None], object] = reply.complete
+            run = ending_waits(reply.blocks) if reply.blocks and waits is not False else None
+            if run is not None and run.tenure.is_lost:
+                raise run.refusal()
             if takes_work:
                 if self._takes_no_work:
                     raise self._no_more_work()
@@ -635,6 +645,8 @@ class CallerCore(OfThisProcess):
                 declares=command.declares,
                 types=types,
             )
+            if run is not None:
+                submit = partial(self._stoppable.send, run, reply, submit)
             return submit(done=done) if change is None else change.send(submit, done, self.now_ns())
 
         reply = kind(way, ask, self._abandon, None if waits is False else self._taken)
@@ -713,7 +725,7 @@ class CallerCore(OfThisProcess):
     def _prepare_start(self) -> None:
         completions = self.lifecycle.acquire_engine().completions
         self.life = Life(completions)
-        self._standing = RaftStanding(False, SignalState(completions))
+        self._standing = RaftStanding(False, StoppableSignalState(completions))
 
     def _resting(self) -> SignalState | None:
         """Stop accepting new work, such as queue items, and return a flag that is set when the work in progress ends.

@@ -248,9 +248,13 @@ class EngineTenure(SignalState):
         self._caller.bodies.end()
 
     def block_begins(
-        self, error: Callable[[], errors.TauraftError] | None = None, *, delays_close: bool = True
+        self,
+        error: Callable[[], errors.TauraftError] | None = None,
+        *,
+        delays_close: bool = True,
+        ends_waits: bool = False,
     ) -> None:
-        self._blocks[RunningBlock(self, error)] = self._caller.work.begin() if delays_close else None
+        self._blocks[RunningBlock(self, error, ends_waits)] = self._caller.work.begin() if delays_close else None
 
     def block_ended(self) -> None:
         # Several threads or tasks may be in blocks of one hold, so prefer the caller's own block. The caller has none
@@ -305,7 +309,8 @@ class EngineTenure(SignalState):
         self._life.renewals.look_at(self)
 
     def _lose(self, handover: bool = False) -> None:
-        if not self.has_ended:
+        # The thread of a cron run can outlive the task that has ended the run's hold.
+        if not self.has_ended or any(block.ends_waits for block in list(self._blocks)):
             if not handover:
                 self._is_forfeited = True
             self.set()

@@ -134,12 +134,19 @@ class Tenure(Protocol):
         """Record that the block passed to ``body_begins`` has ended, whether normally or by an exception."""
 
     def block_begins(
-        self, error: Callable[[], errors.TauraftError] | None = None, *, delays_close: bool = True
+        self,
+        error: Callable[[], errors.TauraftError] | None = None,
+        *,
+        delays_close: bool = True,
+        ends_waits: bool = False,
     ) -> None:
         """Record that the caller has entered a ``with`` block that is not cancelled if this hold is lost.
 
         From the loss until the end of the block, every call from the block to the cluster raises ``error()``, by
         default ``LockLost`` (SAFETY 81). With ``delays_close``, closing the cluster object waits for the block.
+
+        With ``ends_waits``, the block's current and later waits for locks, queues, watches and the like also raise that
+        error. This applies to all cluster objects, and even during a handover.
         """
 
     def block_ended(self) -> None:

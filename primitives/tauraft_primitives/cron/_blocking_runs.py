@@ -24,8 +24,8 @@ from __future__ import annotations
 import inspect
 import json
 import logging
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import wraps
 from typing import Any, Final
@@ -292,7 +292,7 @@ class Runs:
     def _call(self, run: _Run, function: Callable[..., Any], tick: Tick) -> None:
         self._must_have_room(run)
         run.tenure.state.add_hook(lambda: self._note_loss(run))
-        with LossGuard(run.tenure, error=tick._lost):
+        with LossGuard(run.tenure, error=tick._lost), _ending_waits(tick):
             Calls.in_background(_noting_thread(function, run), tick)
 
     def _note_loss(self, run: _Run) -> None:
@@ -356,6 +356,16 @@ class Runs:
             self._holder.submit_soon(finish)
 
 
+@contextmanager
+def _ending_waits(tick: Tick) -> Iterator[None]:
+    """Make the body's waits for the cluster raise ``LockLost`` once the run is lost (SAFETY 81)."""
+    tick._tenure.block_begins(tick._lost, delays_close=False, ends_waits=True)
+    try:
+        yield
+    finally:
+        tick._tenure.block_ended()
+
+
 def _noting_thread(function: Callable[..., Any], run: _Run) -> Callable[..., Any]:
     """Wrap a plain function so that ``run.is_in_thread`` is set while it runs, even if its task was cancelled."""
     if inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__):
@@ -365,7 +375,8 @@ def _noting_thread(function: Callable[..., Any], run: _Run) -> Callable[..., Any
     def call(tick: Tick) -> Any:
         run.is_in_thread = True
         try:
-            return function(tick)
+            with _ending_waits(tick):  # the block of a cancelled task ends before its thread does
+                return function(tick)
         finally:
             run.is_in_thread = False
 
