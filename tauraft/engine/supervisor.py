@@ -7,12 +7,16 @@ The supervisor forks a *guard* (``guard.py``), which forks the *worker*. The wor
 the command or calls the function (``forked_call.py``). Signals and the exit code travel through a socket to and from
 the guard. The supervisor therefore works even if the application ignores SIGCHLD or reaps all children itself.
 
+Python runs the application's finalizers and fork handlers inside ``os.fork``, where they can deadlock. A forked guard
+therefore reports that it is ready, and waits for the supervisor's consent. Until then, the supervisor kills it directly.
+
 These processes are out of reach:
 
 - a process that another service starts for the worker, as systemd and Docker do;
 - a process of a user whom this process may not signal, for which the supervisor waits;
 - a process outside the worker's process group, if the system is not Linux or if the guard itself gets SIGKILL;
-- every process but the worker, if the guard and this process both get SIGKILL.
+- every process but the worker, if the guard and this process both get SIGKILL;
+- a guard that has deadlocked in ``os.fork``, if this process gets SIGKILL before it has noticed that.
 """
 
 from __future__ import annotations
@@ -33,7 +37,7 @@ from functools import cache, partial
 from typing import Any, Final, NoReturn
 
 from tauraft import forks
-from tauraft.engine import forked_call, guard
+from tauraft.engine import forked_call, guard, job_process
 from tauraft.engine.bridge import SignalState
 from tauraft.engine.failures import in_words
 from tauraft.logs import get_logger
@@ -44,6 +48,7 @@ _log: Final = get_logger("tauraft.supervisor")
 NOT_RUN: Final = 127  # the exit code of a worker that did not get to its work, and so must never look successful
 GUARD_CODE: Final = 0  # an application that reaps the guard may interpret other codes: gunicorn shuts down on 3 and 4
 CHECK_GUARD_S: Final = 1.0
+READY_CHECKS: Final = 30  # a guard that is not ready after this many checks has deadlocked
 READ_BYTES: Final = 1 << 16
 PR_SET_PDEATHSIG: Final = 1
 PR_SET_CHILD_SUBREAPER: Final = 36
@@ -72,7 +77,13 @@ class Supervisor:
         self._link: socket.socket | None = None
         self._unsent: list[str] = []
         self._is_stopped = False
+        self._unready_guard: int | None = None
         self._reports: dict[str, Any] = {}
+
+    @staticmethod
+    def is_in_child() -> bool:
+        """Return whether this process runs a supervisor's function. Background work should then accept no work."""
+        return job_process.is_job()
 
     def run_command(
         self,
@@ -123,6 +134,7 @@ class Supervisor:
 
         def work(link: int, report: _Report) -> None:
             _die_with_parent(signal.SIGKILL)
+            job_process.is_forked_job = True
             report("result", forked_call.call(function, stopped, self._library))
 
         code = self._run(guard.WORKER, work, {})
@@ -152,11 +164,30 @@ class Supervisor:
             return  # the run belongs to the parent of this forked process
         with self._lock:
             self._unsent += lines
+            if self._is_stopped:
+                self._kill_unready_guard()
             if self._link is not None:
                 unsent, self._unsent = self._unsent, []
                 for line in unsent:
                     with suppress(OSError):  # the run is over
                         self._link.send(f"{line}\n".encode(), socket.MSG_DONTWAIT | getattr(socket, "MSG_NOSIGNAL", 0))
+
+    def _kill_unready_guard(self) -> None:
+        with self._lock:
+            pid, self._unready_guard = self._unready_guard, None
+            if pid is not None:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+                guard.send_to_group(pid, signal.SIGKILL)  # the worker may have deadlocked in the second fork
+
+    def _consent(self, link: socket.socket) -> None:
+        """Let the guard begin unless it has been killed, and leave all further signals to it."""
+        with self._lock:
+            pid, self._unready_guard = self._unready_guard, None
+            if pid is not None:
+                self._unsent.insert(0, "")
+                self._link = link
+                self._send()
 
     def _run(
         self, scope: str, work: Callable[[int, _Report], None], readers: Mapping[int, Callable[[bytes], object]]
@@ -177,10 +208,11 @@ class Supervisor:
                     link.close()
                     raise
         try:
-            self._link = link
+            self._unready_guard = pid
             self._send()
             self._listen(link, pid, readers)
         finally:
+            self._kill_unready_guard()
             with self._lock:
                 with suppress(OSError):
                     link.shutdown(socket.SHUT_RDWR)  # makes the guard kill the run if an exception has brought us here
@@ -197,7 +229,7 @@ class Supervisor:
         events = select.poll()
         for descriptor in (link.fileno(), *readers):
             events.register(descriptor, select.POLLIN)
-        unread, has_guard = b"", True
+        unread, has_guard, checks = b"", True, 0
         while "exit" not in self._reports:
             ready = [descriptor for descriptor, _ in events.poll(CHECK_GUARD_S * 1000 if has_guard else 0)]
             for descriptor in readers.keys() & ready:
@@ -213,10 +245,16 @@ class Supervisor:
                 for kind, _, value in (line.partition(b" ") for line in lines):
                     with suppress(ValueError):
                         self._reports[kind.decode()] = json.loads(value)
+                if self._reports.pop("ready", False):
+                    self._consent(link)
             elif not has_guard:
                 break
             else:
-                has_guard = _is_running(pid)
+                has_guard, checks = _is_running(pid), checks + 1
+                if not has_guard:
+                    self._unready_guard = None
+                elif checks >= READY_CHECKS and self._unready_guard is not None:
+                    raise OSError("the new process hangs, probably on a lock that another thread held at the fork")
         if "exit" not in self._reports and "worker" in self._reports:
             guard.send_to_group(self._reports["worker"], signal.SIGKILL)
         for descriptor, reader in readers.items():
@@ -227,6 +265,8 @@ class Supervisor:
     def _result(self) -> int:
         if "unstarted" in self._reports:
             raise OSError(*self._reports["unstarted"])
+        if self._is_stopped and self._link is None:
+            raise InterruptedError("the run was stopped before it began")
         if "daemons" in self._reports:
             _log.warning("%s left %d processes behind, which were terminated", self._name, self._reports["daemons"])
         if "exit" not in self._reports:
@@ -318,9 +358,13 @@ def _be_guard(scope: str, grace_s: float, owner: int, link: int, work: Callable[
         os.setsid()
         _forget_signal_handlers()
         _prctl()(PR_SET_CHILD_SUBREAPER, 1)
-        _die_with_parent(signal.SIGCHLD)  # this signal only wakes the guard
+        _die_with_parent(signal.SIGKILL)
         gate, opens_gate = os.pipe()
         worker = _fork(partial(reporting_errors, partial(be_worker, gate, opens_gate)), NOT_RUN)
+        report("ready", True)
+        if os.getppid() != owner or not os.read(link, 1):
+            return
+        _die_with_parent(signal.SIGCHLD)  # from now on, the parent's death only wakes the guard
         arguments = [scope, *map(str, (grace_s, owner, worker, link, opens_gate))]
         # A new interpreter frees the copy of the application's memory, and survives a `pkill` of the application. If
         # Python is embedded, as in uWSGI, there is no interpreter to start, and this copy does the work.

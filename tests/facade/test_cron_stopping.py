@@ -101,6 +101,22 @@ def test_a_replaced_child_process_is_not_logged_as_a_rejected_result(cluster, tm
     assert "rejected" not in caplog.text
 
 
+@pytest.mark.slow
+def test_a_forked_child_that_starts_the_cluster_takes_no_runs(tmp_path, monkeypatch):
+    """Covers: SAFETY 87."""
+    with tauraft.Cluster("/raft/test", data_dir=tmp_path, discovery=[], expect=1) as cluster:
+
+        @cluster.cron("@yearly", name="job", process=True, run_now=True)
+        def job(tick):
+            sent = []
+            before_submit(cluster, monkeypatch, sent.append)
+            cluster.start()
+            assert sent == []
+
+        wait_until(lambda: {"OK", "FAILED"} & set(states(cluster)), "it has ended")
+        assert states(cluster) == ["OK"]
+
+
 # ---- threads ----
 
 

@@ -202,6 +202,23 @@ os.kill(os.getpid(), signal.SIGKILL)
         os.kill(bystander, signal.SIGKILL)
 
 
+def test_a_process_that_deadlocks_in_the_fork_is_ended() -> None:
+    done = program("""
+from tauraft.engine import supervisor
+hangs, is_hanging = os.pipe()
+os.register_at_fork(after_in_child=lambda: (os.write(is_hanging, b"."), time.sleep(90)))
+for stop in ("terminate", "kill"):
+    one = Forked(print)(tick)
+    outcome = pool.submit(one.run)
+    os.read(hangs, 1)
+    getattr(one, stop)()
+    print(outcome.result().error)
+supervisor.CHECK_GUARD_S = 0.001
+print(start(print).result().error)
+""")
+    assert (done.stdout.count("stopped before it began"), done.stdout.count("process hangs")) == (2, 1), done.stderr
+
+
 def test_the_child_repeats_no_output_and_runs_no_handler_of_the_parent() -> None:
     done = program("""
 import logging.handlers

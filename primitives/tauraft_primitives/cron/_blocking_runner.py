@@ -26,6 +26,7 @@ from tauraft.handle import (
     BackgroundWork,
     Calls,
     Holder,
+    Supervisor,
     check_name,
 )
 from tauraft_primitives.cron._blocking_callbacks import Callbacks
@@ -173,6 +174,8 @@ class Cron(BackgroundWork):
 
     def _join(self) -> None:
         """Declare any new jobs, and register this process as a runner for all of its jobs."""
+        if Supervisor.is_in_child():
+            return  # other runs would die with this process (SAFETY 87)
         if only_reloads():
             return  # only the reloader's child process has the current code, so it runs the jobs
         declares = [one for name in _take_all(self._undeclared) if (one := self._declares.get(name))]
