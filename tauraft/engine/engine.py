@@ -519,7 +519,7 @@ def acquire(user: Any) -> Engine:
         engine.users.add(user)
         engine.start()
         _engine = engine
-        close_at_worker_exit(_at_exit)
+        close_at_worker_exit(close_all)
         return engine
 
 
@@ -553,7 +553,8 @@ def close_without_loop(users: Sequence[Any]) -> None:
             user.close_at_exit()
 
 
-def _at_exit() -> None:
+def close_all() -> None:
+    """Close every cluster object, because the process is about to exit."""
     forks.notice()
     # Close in reverse order, because a client needs the node that started before it in order to end its session.
     close_without_loop(list(_open)[::-1])
@@ -567,5 +568,5 @@ def _after_fork_in_child() -> None:
         inherited.poison()
 
 
-atexit.register(_at_exit)
+atexit.register(close_all)
 forks.in_child(_after_fork_in_child)

@@ -1,7 +1,7 @@
 """Calls a user's function in a process that ``Supervisor`` has just forked.
 
 The process is a copy of the application in which only one thread exists. This module gives it output streams of its
-own, turns SIGTERM into an exception or a cancellation, and describes how the function ended.
+own, turns SIGTERM into an exception or a cancellation, and describes how the function ended. ``spawned_call`` uses it too.
 """
 
 from __future__ import annotations

@@ -20,10 +20,15 @@ import select
 import signal
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 
 POLL_S = 0.2  # the interval for changes that no signal announces
 KILL_AGAIN_S = 0.02
+PR_SET_PDEATHSIG = 1
+PR_SET_CHILD_SUBREAPER = 36
+NOT_RUN = 127  # the exit code of a worker that did not get to its work, and so must never look successful
 
 # A run lasts as long as one of these scopes contains a process. With ``GROUP``, processes outside the scope are left
 # alone. With the other two, they get the same signals, and are terminated when the scope is empty.
@@ -176,9 +181,56 @@ def _processes_of_run(worker: int) -> list[tuple[int, int, int]] | None:
     return [process for pid, process in live.items() if pid in found or process[2] == worker]
 
 
+@cache
+def prctl() -> Callable[[int, int], object]:
+    """Return Linux's ``prctl``, or a function that does nothing where it is unavailable."""
+    try:
+        import ctypes
+
+        call = ctypes.CDLL(None).prctl
+    except (ImportError, OSError, AttributeError):
+        return lambda option, value: None
+    call.argtypes = [ctypes.c_int, *[ctypes.c_ulong] * 4]
+    return lambda option, value: call(option, value, 0, 0, 0)
+
+
+def report(link: int, kind: str, value: object) -> None:
+    """Send the supervisor a line with ``value`` as JSON."""
+    import json  # a forked process has it already, and most guards do not need it
+
+    line = f"\n{kind} {json.dumps(value)}\n".encode()
+    while line:
+        line = line[os.write(link, line) :]
+
+
+def spawn(grace_s: str, owner: str, link: str, *command: str) -> None:
+    """Start ``command`` as the worker, with all signals blocked, and guard it. No code of the application runs here."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    for number in (signal.SIGCHLD, signal.SIGTERM):
+        signal.signal(number, signal.SIG_DFL)  # the application may ignore them
+    prctl()(PR_SET_CHILD_SUBREAPER, 1)
+    prctl()(PR_SET_PDEATHSIG, signal.SIGCHLD)
+    gate, opens_gate = os.pipe()
+    worker = os.fork()
+    if worker == 0:
+        try:
+            os.close(opens_gate)
+            os.setsid()
+            prctl()(PR_SET_PDEATHSIG, signal.SIGKILL)
+            os.write(int(link), f"\nworker {os.getpid()}\n".encode())
+            if os.read(gate, 2):
+                os.execvp(command[0], command)
+        finally:
+            os._exit(NOT_RUN)
+    Guard(WORKER, float(grace_s), int(owner), worker, int(link)).run(opens_gate)
+
+
 def main(scope: str, grace_s: str, owner: str, worker: str, link: str, gate: str) -> None:
     Guard(scope, float(grace_s), int(owner), int(worker), int(link)).run(int(gate))
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    if sys.argv[1] == "spawn":
+        spawn(*sys.argv[2:])
+    else:
+        main(*sys.argv[1:])

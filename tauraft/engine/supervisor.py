@@ -9,6 +9,7 @@ the guard. The supervisor therefore works even if the application ignores SIGCHL
 
 Python runs the application's finalizers and fork handlers inside ``os.fork``, where they can deadlock. A forked guard
 therefore reports that it is ready, and waits for the supervisor's consent. Until then, the supervisor kills it directly.
+``spawn_function`` avoids ``os.fork`` in this process altogether: the guard and the worker are both fresh interpreters.
 
 These processes are out of reach:
 
@@ -33,11 +34,11 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from datetime import timedelta
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final, NoReturn
 
-from tauraft import forks
-from tauraft.engine import forked_call, guard, job_process
+from tauraft import errors, forks
+from tauraft.engine import child_logs, forked_call, guard, job_process
 from tauraft.engine.bridge import SignalState
 from tauraft.engine.failures import in_words
 from tauraft.logs import get_logger
@@ -45,13 +46,10 @@ from tauraft.types import as_seconds
 
 _log: Final = get_logger("tauraft.supervisor")
 
-NOT_RUN: Final = 127  # the exit code of a worker that did not get to its work, and so must never look successful
 GUARD_CODE: Final = 0  # an application that reaps the guard may interpret other codes: gunicorn shuts down on 3 and 4
 CHECK_GUARD_S: Final = 1.0
 READY_CHECKS: Final = 30  # a guard that is not ready after this many checks has deadlocked
 READ_BYTES: Final = 1 << 16
-PR_SET_PDEATHSIG: Final = 1
-PR_SET_CHILD_SUBREAPER: Final = 36
 
 _Report = Callable[[str, object], None]
 _forking = threading.Lock()  # keeps one run's guard from inheriting the socket of another run that is just starting
@@ -60,7 +58,7 @@ _forking = threading.Lock()  # keeps one run's guard from inheriting the socket 
 class Supervisor:
     """Runs one command or function in a child process, which is killed with its descendants if this process dies.
 
-    Call ``run_command`` or ``run_function`` once. Both block until no process of the run is left, and raise
+    Call one of ``run_command``, ``run_function`` and ``spawn_function`` once. They block until the run ends, and raise
     ``InterruptedError`` without starting anything if ``terminate`` or ``kill`` was called before. The other methods
     never block or raise, and may be called at any time from any thread or signal handler.
 
@@ -137,7 +135,42 @@ class Supervisor:
             job_process.is_forked_job = True
             report("result", forked_call.call(function, stopped, self._library))
 
-        code = self._run(guard.WORKER, work, {})
+        return self._outcome_of_function(self._run(guard.WORKER, work, {}))
+
+    def spawn_function(
+        self, load: Callable[[], Callable[[SignalState], object]], stopped: errors.TauraftError
+    ) -> tuple[int, str | None]:
+        """Do the same as ``run_function`` in a fresh interpreter, with the function that ``load()`` imports there.
+
+        Both arguments are pickled. Django is set up if this process uses it, and the child's log records go to this
+        process's handlers. The child's cluster objects connect as clients when they are first used.
+        """
+        import subprocess
+
+        from tauraft.engine import spawned_call
+        from tauraft.engine.interpreter import find_interpreter
+
+        if (python := find_interpreter()) is None:
+            raise OSError(
+                "this frozen program has no Python interpreter; name one with multiprocessing.set_executable()"
+            )
+        with ExitStack() as stack:
+            env = stack.enter_context(job_process.environment_for_job())
+            request = stack.enter_context(spawned_call.request_file(load, stopped, self._library))
+
+            def start(link: int) -> int:
+                command = [python, "-I", "-S", guard.__file__, "spawn", *map(str, (self._grace_s, self._owner, link))]
+                command += spawned_call.command(python, request, link)
+                process = subprocess.Popen(
+                    command, env=env, stdin=subprocess.DEVNULL, pass_fds=(request, link), start_new_session=True
+                )
+                process.returncode = GUARD_CODE  # ``_supervise`` reaps it
+                return process.pid
+
+            code = self._supervise(start, {}, is_ready=True)
+        return self._outcome_of_function(0 if "result" in self._reports else code)
+
+    def _outcome_of_function(self, code: int) -> tuple[int, str | None]:
         if code == 0 and "result" not in self._reports:
             return code, "the process exited before the function returned"
         error, trace = self._reports.get("result") or (None, None)
@@ -192,7 +225,17 @@ class Supervisor:
     def _run(
         self, scope: str, work: Callable[[int, _Report], None], readers: Mapping[int, Callable[[bytes], object]]
     ) -> int:
-        _prctl()  # load it now, because a forked child could deadlock in an import
+        guard.prctl()  # load it now, because a forked child could deadlock in an import
+
+        def start(link: int) -> int:
+            return _fork(partial(_be_guard, scope, self._grace_s, self._owner, link, work), GUARD_CODE)
+
+        return self._supervise(start, readers, is_ready=False)
+
+    def _supervise(
+        self, start: Callable[[int], int], readers: Mapping[int, Callable[[bytes], object]], *, is_ready: bool
+    ) -> int:
+        """Start the guard with ``start(its socket)``, which returns its process id, and return the worker's exit code."""
         with _forking:
             if self._is_stopped:
                 raise InterruptedError("the run was stopped before it began")
@@ -201,14 +244,12 @@ class Supervisor:
                 try:
                     for end in (forks.keep_from_children(link), theirs):
                         end.setblocking(True)  # the application may have set a default timeout
-                    pid = _fork(
-                        partial(_be_guard, scope, self._grace_s, self._owner, theirs.fileno(), work), GUARD_CODE
-                    )
+                    pid = start(theirs.fileno())
                 except BaseException:
                     link.close()
                     raise
         try:
-            self._unready_guard = pid
+            self._link, self._unready_guard = (link, None) if is_ready else (None, pid)
             self._send()
             self._listen(link, pid, readers)
         finally:
@@ -245,6 +286,8 @@ class Supervisor:
                 for kind, _, value in (line.partition(b" ") for line in lines):
                     with suppress(ValueError):
                         self._reports[kind.decode()] = json.loads(value)
+                    if "log" in self._reports:
+                        child_logs.handle(self._reports.pop("log"))
                 if self._reports.pop("ready", False):
                     self._consent(link)
             elif not has_guard:
@@ -330,10 +373,7 @@ def _fork(child: Callable[[], object], code: int) -> int:
 
 
 def _be_guard(scope: str, grace_s: float, owner: int, link: int, work: Callable[[int, _Report], None]) -> None:
-    def report(kind: str, value: object) -> None:
-        line = f"\n{kind} {json.dumps(value)}\n".encode()
-        while line:
-            line = line[os.write(link, line) :]
+    report = partial(guard.report, link)
 
     def reporting_errors(step: Callable[[], object]) -> None:
         try:
@@ -357,10 +397,10 @@ def _be_guard(scope: str, grace_s: float, owner: int, link: int, work: Callable[
         gc.freeze()  # the application's garbage may have finalizers that delete files or close shared connections
         os.setsid()
         _forget_signal_handlers()
-        _prctl()(PR_SET_CHILD_SUBREAPER, 1)
+        guard.prctl()(guard.PR_SET_CHILD_SUBREAPER, 1)
         _die_with_parent(signal.SIGKILL)
         gate, opens_gate = os.pipe()
-        worker = _fork(partial(reporting_errors, partial(be_worker, gate, opens_gate)), NOT_RUN)
+        worker = _fork(partial(reporting_errors, partial(be_worker, gate, opens_gate)), guard.NOT_RUN)
         report("ready", True)
         if os.getppid() != owner or not os.read(link, 1):
             return
@@ -417,20 +457,7 @@ def _execute(
 
 def _die_with_parent(number: int) -> None:
     """Ask Linux to send this process the signal ``number`` when its parent dies."""
-    _prctl()(PR_SET_PDEATHSIG, number)
-
-
-@cache
-def _prctl() -> Callable[[int, int], object]:
-    """Return Linux's ``prctl``, or a function that does nothing where it is unavailable."""
-    try:
-        import ctypes
-
-        prctl = ctypes.CDLL(None).prctl
-    except (ImportError, OSError, AttributeError):
-        return lambda option, value: None
-    prctl.argtypes = [ctypes.c_int, *[ctypes.c_ulong] * 4]
-    return lambda option, value: prctl(option, value, 0, 0, 0)
+    guard.prctl()(guard.PR_SET_PDEATHSIG, number)
 
 
 def _after_fork_in_child() -> None:

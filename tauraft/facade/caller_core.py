@@ -727,6 +727,20 @@ class CallerCore(OfThisProcess):
         self.life = Life(completions)
         self._standing = RaftStanding(False, StoppableSignalState(completions))
 
+    def start_without_loop(self) -> None:
+        """Start within ``timeout``, and block the thread meanwhile. Any event loop can use the object afterwards."""
+        self._prepare_start()
+        try:
+            reply = self.lifecycle.tell(Pending, self._begin_start)
+            if not reply.comes_within(self.timeout):
+                raise self._no_leader(self.timeout)
+            if reply.error is not None:
+                raise reply.error
+        except BaseException:
+            self.lifecycle.tell(Pending, self._begin_close).comes_within(CLOSE_TIMEOUT_S)
+            self.lifecycle.cancel_start()
+            raise
+
     def _resting(self) -> SignalState | None:
         """Stop accepting new work, such as queue items, and return a flag that is set when the work in progress ends.
 

@@ -35,6 +35,7 @@ from typing import Any, Final
 import msgpack
 
 from tauraft import errors
+from tauraft.engine.interpreter import find_interpreter
 from tauraft.limits import MAX_SQL_QUERIES
 from tauraft.records import dataclass
 from tauraft.sql.database import Cursor, Database, DatabaseGone, Question, Result, out_of_memory
@@ -127,27 +128,15 @@ class _Wire:
 
 
 def interpreter() -> str:
-    """Return the path of a Python interpreter that can run the child process.
-
-    ``sys.executable`` is not always one. In a server that embeds Python, such as uWSGI, it is the server. In a frozen
-    program it is the program itself, which would start again, run SQL again, and so on without end.
-    """
-    from multiprocessing.spawn import get_executable
-
-    named = os.fsdecode(get_executable() or "")
-    if named != sys.executable:  # it was set with multiprocessing.set_executable()
-        return named
-    if getattr(sys, "frozen", False):
+    """Return the path of a Python interpreter that can run the child process."""
+    python = find_interpreter()
+    if python is None:
         raise errors.Refused(
             "sql",
             "SQL needs a Python child process, but this frozen program has no interpreter to start; send the query "
             "to a member that runs on a regular Python installation",
         )
-    if os.path.basename(named).lower().startswith(("python", "pypy")):
-        return named
-    version = f"python{sys.version_info.major}.{sys.version_info.minor}"
-    places = [os.path.join(prefix, "bin", version) for prefix in (sys.prefix, sys.base_prefix)]
-    return next((place for place in places if os.access(place, os.X_OK)), named)
+    return python
 
 
 class DatabaseProcess:

@@ -115,7 +115,7 @@ def test_a_child_of_a_fork_in_c_can_start_its_own_cluster(cluster: Cluster) -> N
 @pytest.mark.slow
 def test_the_exit_handler_does_not_hang_in_a_child_of_a_fork_in_c(cluster: Cluster) -> None:
     def work() -> bool:
-        engine._at_exit()
+        engine.close_all()
         return True
 
     assert ends_well(work)

@@ -1,22 +1,28 @@
 """Runs a tick of a cron job in a child process, which can be stopped where a thread cannot.
 
-The runner recognises a job whose function is an ``InChild``, and gets a ``Child`` from it for each tick. ``Forked``
-wraps the function of a job with ``process=True``. `tauraft cron run` has another subclass for shell commands. Both
-leave the processes to ``tauraft.handle.Supervisor``.
+The runner recognises a job whose function is an ``InChild``, and gets a ``Child`` from it for each tick. ``Spawned``
+and ``Forked`` wrap the function of a job with the option ``process``. `tauraft cron run` has another subclass for shell
+commands. All leave the processes to ``tauraft.handle.Supervisor``.
 """
 
 from __future__ import annotations
 
+import logging
 import signal
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
+from types import SimpleNamespace
 from typing import Any, Final, Protocol
 
 from tauraft import errors
 from tauraft.handle import Supervisor, in_words
+from tauraft_primitives.cron.importing import Reference, note_declaration, reference_to
 from tauraft_primitives.cron.messages import MAX_ERROR_BYTES
 
+logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
 STOP_S: Final = 5.0  # between SIGTERM and SIGKILL
 
 
@@ -54,6 +60,43 @@ class InChild(ABC):
         """Return the run for ``tick``, without starting it. An async runner calls this in its event loop."""
 
 
+def in_process(process: object, holder: object, job: str, function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return ``function``, wrapped as the option ``process`` asks. The job's decorator must call this directly."""
+    if not process:
+        return function
+    if isinstance(process, str) and process != "spawn":
+        raise errors.InvalidArgument(f'process must be "spawn" or False, got {process!r:.50}', option="process")
+    key = getattr(holder, "namespace", ""), job
+    if Supervisor.is_in_child():  # this process takes no runs
+        note_declaration(key, function)
+        return function
+    if process == "spawn":
+        return Spawned(reference_to(key, function, sys._getframe(2)))
+    logger.warning(
+        "job %r has process=True, so each run forks this process and shares its database and network connections. That "
+        'can lose committed data, or give a run the answers of another. Use process="spawn" instead',
+        job,
+    )
+    return Forked(function)
+
+
+class Spawned(InChild):
+    """Imports and calls a function in a fresh interpreter, which inherits no connection, lock or thread."""
+
+    def __init__(self, reference: Reference) -> None:
+        self._reference = reference
+
+    def __call__(self, tick: Any) -> Child:
+        fields = {name: getattr(tick, name) for name in ("job", "scheduled_at", "token", "attempt", "args")}
+        load = partial(_load, self._reference, SimpleNamespace(**fields, lost=type(tick.lost)(None)))
+        return SupervisedChild(tick.job, lambda one: _outcome_of_call(*one.spawn_function(load, _stopped(tick))))
+
+
+def _load(reference: Reference, tick: Any) -> Callable[[Any], object]:
+    function = reference.load()
+    return lambda flag: function(_TickInChild(tick, flag))
+
+
 class Forked(InChild):
     """Calls ``function`` in a forked copy of this process, so that it needs no pickling and no importable name."""
 
@@ -64,13 +107,13 @@ class Forked(InChild):
         def call(flag: Any) -> object:
             return self._function(_TickInChild(tick, flag))
 
-        def run(supervisor: Supervisor) -> Outcome:
-            code, error = supervisor.run_function(call, _stopped(tick))
-            if error is not None:
-                return Outcome(error.encode()[:MAX_ERROR_BYTES].decode(errors="ignore"))
-            return outcome_of_exit(code) if code else Outcome(None)
+        return SupervisedChild(tick.job, lambda one: _outcome_of_call(*one.run_function(call, _stopped(tick))))
 
-        return SupervisedChild(tick.job, run)
+
+def _outcome_of_call(code: int, error: str | None) -> Outcome:
+    if error is not None:
+        return Outcome(error.encode()[:MAX_ERROR_BYTES].decode(errors="ignore"))
+    return outcome_of_exit(code) if code else Outcome(None)
 
 
 class SupervisedChild:
@@ -104,7 +147,7 @@ def outcome_of_exit(code: int, output: str = "") -> Outcome:
 
 
 class _TickInChild:
-    """The tick that a forked function gets. It is lost when the process gets SIGTERM."""
+    """The tick that a function gets in a child process. It is lost when the process gets SIGTERM."""
 
     def __init__(self, tick: Any, flag: Any) -> None:
         self._tick = tick

@@ -29,7 +29,7 @@ from tauraft.handle import (
     check_name,
 )
 from tauraft_primitives.cron.callbacks import AsyncCallbacks
-from tauraft_primitives.cron.child import Forked
+from tauraft_primitives.cron.child import in_process
 from tauraft_primitives.cron.messages import (
     MAX_JOBS,
     MAX_PAGE,
@@ -83,7 +83,7 @@ class AsyncCron(AsyncBackgroundWork):
         plan: Plan = NO_PLAN,
         *,
         run_now: bool = False,
-        process: bool = False,
+        process: bool | str = False,
         on_failure: Callable[[TickRow], object] | None = None,
     ) -> Callable[[F], F]:
         """Validate a job's options, and return the decorator for its function. This implements ``cluster.cron``."""
@@ -105,7 +105,7 @@ class AsyncCron(AsyncBackgroundWork):
                 self.functions, self._origins, self._declares, self._callbacks.of_function
             )  # fmt: skip
             before = [table.get(name) for table in tables]
-            _set_all(tables, name, [Forked(function) if process else function, function, declare, on_failure])
+            _set_all(tables, name, [in_process(process, self.holder, name, function), function, declare, on_failure])
             self._unregistered[name] = self._undeclared[name] = None
             if self._has_begun:
                 try:

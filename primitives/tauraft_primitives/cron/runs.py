@@ -338,7 +338,7 @@ class AsyncRuns:
                 raise RuntimeError(
                     f"the run was not started, because {len(left_over)} earlier runs of this {whose} were told to stop "
                     "and still hang in this process. Give the function's network calls a timeout, or declare it with "
-                    "process=True"
+                    'process="spawn"'
                 )
 
     async def _report(self, run: _Run, finish: Finish) -> None:

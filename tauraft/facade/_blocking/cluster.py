@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from datetime import timedelta
 from importlib import import_module
 from types import TracebackType
@@ -22,6 +23,7 @@ from typing import Any, Final, Literal, Protocol, Self, TypeAlias, TypeVar, cast
 
 from tauraft import config, errors
 from tauraft.doctor.findings import examination
+from tauraft.engine import job_process
 from tauraft.engine.engine import Engine
 from tauraft.facade._blocking.caller import Caller, HostKeeper
 from tauraft.facade.caller_core import Host, HostManager, OpenHost
@@ -485,18 +487,22 @@ class Cluster(Administration):
         _open_host: OpenHost | None = None,
     ) -> None:
         self.options = config.cluster_options(namespace, _given(locals()))
-        _prepare_mesh(self.options)
+        is_member = not job_process.is_spawned_job  # SAFETY 87
+        if is_member:
+            _prepare_mesh(self.options)
         caller = Caller(
-            _open_host or self._enter_node,
+            (_open_host or self._enter_node) if is_member else self._enter_as_job,
             timeout=self.options.timeout,
             session_ttl=self.options.session_ttl,
             shutdown_timeout=self.options.shutdown_timeout,
             label=self.options.label,
             switch_interval_s=self.options.switch_interval,
         )
-        caller.leaves = self.options.on_close == "leave"
-        caller.backs_up = self.options.backup_url is not None
+        caller.leaves = is_member and self.options.on_close == "leave"
+        caller.backs_up = is_member and self.options.backup_url is not None
         super().__init__(self.options.namespace, caller, on_session, signals)
+        if is_member:
+            job_process.members[id(self)] = self
 
     @property
     def _needs_sigterm(self) -> bool:
@@ -505,6 +511,16 @@ class Cluster(Administration):
     def _enter_node(self, engine: Engine) -> HostManager:
         opened: HostManager = import_module("tauraft.node.host").open_host(self.options, engine)
         return opened
+
+    def _enter_as_job(self, engine: Engine) -> HostManager:
+        from tauraft.facade.job_host import open_host
+
+        return open_host(self.options)
+
+    def _routes_for_job(self) -> AbstractContextManager[Mapping[str, str]]:
+        from tauraft.facade.job_host import routes_to
+
+        return routes_to(self._caller, self.options)
 
     @property
     def _host(self) -> ClusterHost | None:
@@ -572,6 +588,7 @@ class Cluster(Administration):
         commands. ``start`` does not wait for the plugin. It returns once this process's requests can be relayed to
         another member.
         """
+        self._skip_start_at_first_use()
         self._caller.waits_for_plugins = waits_for_plugins
         return super().start(timeout)
 
@@ -637,6 +654,8 @@ class Node:
         self._keeper = HostKeeper(self._enter)
 
     def _enter(self, engine: Engine) -> Any:
+        if job_process.is_spawned_job:
+            return import_module("tauraft.facade.job_host").open_node()
         return import_module("tauraft.node.host").open_node(self.options, engine)
 
     def start(self, timeout: float | timedelta | None = None) -> Self:

@@ -14,13 +14,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta, tzinfo
-from functools import partial
+from functools import cached_property, partial
 from types import TracebackType
 from typing import Any, Final, Literal, Self, TypeVar, overload
 
 import tauraft
 from tauraft import errors
 from tauraft.client.watch import Frame, State, watch_request
+from tauraft.engine import job_process
 from tauraft.engine.bridge import Work, run_callback_in_thread
 from tauraft.facade._blocking.background import Background
 from tauraft.facade._blocking.caller import Caller
@@ -133,7 +134,9 @@ class Primitives(With):
         if not isinstance(signals, bool):
             raise TypeError(f"signals must be a bool, not {type(signals).__name__}")
         self.namespace = caller.namespace = namespace
-        self._caller = caller
+        self._unused_caller = caller
+        if not job_process.is_spawned_job:
+            self._caller = caller
         if on_session is not None:
             check_callback(on_session, "on_session", ["session"])
             caller.on_session = lambda: run_callback_in_thread(lambda: on_session(self.session))
@@ -147,12 +150,31 @@ class Primitives(With):
 
     # ---- start and close ----
 
+    @cached_property
+    def _caller(self) -> Caller:
+        """Start the object at its first use in a spawned job, where the application's startup code does not run.
+
+        In any other process, the constructor sets an attribute that hides this property.
+        """
+        with job_process.starting:
+            if self._unused_caller.lifecycle.may_follow:
+                self._background.reset()
+                self._unused_caller = self._unused_caller.successor()
+            if not self._unused_caller.lifecycle.has_begun:
+                self._unused_caller.start_without_loop()
+            return self._unused_caller
+
+    def _skip_start_at_first_use(self) -> None:
+        if job_process.is_spawned_job:
+            vars(self).setdefault("_caller", self._unused_caller)
+
     def start(self, timeout: float | timedelta | None = None) -> Self:
         """Connect, and return once a leader is known and the session is open. Raises ``NoLeader`` after ``timeout``.
 
         An object that was closed or failed to start can be started again, and then has a new session. A forked child
         can also start an object that its parent had started, without affecting the parent.
         """
+        self._skip_start_at_first_use()
         if self._caller.is_forked:
             self.close()  # close only the forked child's copy of this object
         self._begin_anew()
@@ -169,7 +191,7 @@ class Primitives(With):
         if not self._caller.lifecycle.may_follow:
             return False
         self._background.reset()
-        self._caller = self._caller.successor()
+        self._caller = self._unused_caller = self._caller.successor()
         return True
 
     def close(self, timeout: float | timedelta | None = None) -> None:
@@ -181,6 +203,7 @@ class Primitives(With):
         work is set, and the cluster can grant its holds to other clients.
         """
         wait_timeout = check_patience(timeout)
+        self._skip_start_at_first_use()
         has_ended = False
         with despite_lost_holds():
             self._background.drain()
@@ -193,6 +216,8 @@ class Primitives(With):
                     wait_timeout if has_ended or wait_timeout is None else min(wait_timeout, CUT_OFF_S)
                 )
         self._background.wait(CUT_OFF_S if wait_timeout is None else min(wait_timeout, CUT_OFF_S))
+        if job_process.is_importing:
+            vars(self).pop("_caller", None)  # the module has only prepared something, and its job may need the object
 
     def _before_session_ends(self) -> None:
         """Let a subclass act during ``close()``, after running work has finished and before the session ends."""
@@ -474,7 +499,7 @@ class Primitives(With):
         start: datetime | None = None,
         end: datetime | None = None,
         run_now: bool = False,
-        process: bool = False,
+        process: bool | Literal["spawn"] = False,
         on_failure: Callable[[tauraft.TickRow], object] | None = None,
         run_on: str = "leader",
         delivery: tauraft.types.Delivery = "at_least_once",
@@ -510,8 +535,9 @@ class Primitives(With):
         - ``timezone`` is the zone of a cron line.
         - ``start`` and ``end`` limit when runs are scheduled, and an interval is counted from ``start``. ``run_now``
           adds one run when the job is first created. These three and ``on_failure`` need cluster level 4.
-        - ``process`` runs the function in a forked child process, which is ended together with its own children if the
-          run must stop.
+        - ``process="spawn"`` runs the function in a new Python process, which is ended together with its own children
+          if the run must stop. A function that cannot be imported raises ``InvalidArgument``. Avoid ``process=True``,
+          which forks the application and can corrupt the work of its database and network connections.
         - ``on_failure`` is called with a ``TickRow`` when a run finally fails, is cut off or is skipped, or when no
           process can run it. It is called at least once, in one of the processes that pass it.
         - ``gap`` applies when daylight saving time skips the scheduled time. ``"run_after"`` runs the job right after

@@ -1,0 +1,135 @@
+"""Calls a user's function in a fresh interpreter that ``Supervisor`` has started.
+
+The parent writes a request to a file without a name, because other users can read a command line. The child takes over
+the parent's import path and arguments, sets up Django, and then calls the function as ``forked_call`` does. It exits
+normally, so that the exit handlers of the modules that it has imported can flush their buffers.
+"""
+
+from __future__ import annotations
+
+import marshal
+import os
+import pickle
+import signal
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from copy import copy
+from dataclasses import dataclass
+from functools import partial
+from importlib import import_module
+from typing import IO, Final, TypeAlias
+
+from tauraft import errors
+from tauraft.engine import child_logs, engine, forked_call, guard, job_process
+from tauraft.engine.bridge import SignalState
+from tauraft.engine.running_blocks import RunningBlock
+
+Load: TypeAlias = Callable[[], Callable[[SignalState], object]]
+
+EXIT_S: Final = 5  # how long the child's threads and exit handlers may delay its exit
+_PROGRAM: Final = (
+    "import marshal, sys; file = open(int(sys.argv[1]), 'rb'); sys.path[:] = marshal.load(file); "
+    "from tauraft.engine.spawned_call import main; main(file, int(sys.argv[2]))"
+)
+_FLAGS: Final = {"optimize": "-O", "dont_write_bytecode": "-B", "ignore_environment": "-E", "no_user_site": "-s"}
+
+
+@dataclass(frozen=True, slots=True)
+class _Request:
+    load: Load
+    stopped: errors.TauraftError
+    library: str
+    argv: list[str]
+    log_levels: dict[str, int]
+    django_settings: str | None  # None without Django, and "" if the settings have no module of their own
+
+
+# ---- in the parent ----
+
+
+@contextmanager
+def request_file(load: Load, stopped: errors.TauraftError, library: str) -> Iterator[int]:
+    """Provide the descriptor of a file from which ``main`` reads what to call."""
+    # A file in memory also works in a container whose file system is read-only.
+    with open(os.memfd_create("job"), "w+b") if hasattr(os, "memfd_create") else tempfile.TemporaryFile() as file:
+        marshal.dump([str(entry) for entry in sys.path], file)
+        pickle.dump(_Request(load, stopped, library, sys.argv, child_logs.levels(), _django_settings()), file)
+        file.flush()
+        os.lseek(file.fileno(), 0, os.SEEK_SET)
+        yield file.fileno()
+
+
+def command(python: str, request: int, link: int) -> list[str]:
+    """Return the child's command line, for the descriptors of its request and of its socket to the supervisor."""
+    flags = [flag for name, flag in _FLAGS.items() for _ in range(getattr(sys.flags, name))]
+    return [python, *flags, f"-Xutf8={sys.flags.utf8_mode}", "-c", _PROGRAM, str(request), str(link)]
+
+
+def _django_settings() -> str | None:
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    if settings is None or not settings.configured:
+        return None
+    name = settings.SETTINGS_MODULE or os.environ.get("DJANGO_SETTINGS_MODULE", "")
+    return "" if name in ("__main__", child_logs.MAIN) else name
+
+
+# ---- in the child ----
+
+
+def main(file: IO[bytes], link: int) -> None:
+    """Carry out the request in ``file``, and report to the socket ``link``. All signals must be blocked."""
+    with file:
+        request: _Request = pickle.load(file)
+    os.set_inheritable(link, False)
+    sys.argv[:] = request.argv
+    forwarder = child_logs.Forwarder(partial(guard.report, link, "log"), request.log_levels)
+    blocks: list[RunningBlock] = []
+
+    def call(flag: SignalState) -> object:
+        function = _load(request, forwarder)
+        if flag.is_set:
+            raise request.stopped  # an import has swallowed the exception
+        blocks.append(RunningBlock(_UntilStopped(flag), partial(copy, request.stopped)))
+        return function(flag)
+
+    failure = forked_call.call(call, request.stopped, request.library)
+    blocks.clear()
+    engine.close_all()
+    with forwarder.lock or nullcontext():  # another thread's record must not land inside the report
+        guard.report(link, "result", failure)
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.alarm(EXIT_S)
+    if (database := sys.modules.get("django.db")) is not None:
+        with suppress(Exception):  # the settings may be missing or faulty
+            for connection in database.connections.all(initialized_only=True):
+                getattr(connection, "close_pool", lambda: None)()  # a pool's finalizer would wait for its threads
+
+
+def _load(request: _Request, forwarder: child_logs.Forwarder) -> Callable[[SignalState], object]:
+    """Import the function, and undo what the imports do to logging and to the handler of SIGTERM."""
+    stop = signal.getsignal(signal.SIGTERM)
+    job_process.is_importing = True
+    forwarder.install()
+    if request.django_settings:
+        os.environ["DJANGO_SETTINGS_MODULE"] = request.django_settings
+        import_module("django").setup()  # a module can import models only after this
+        forwarder.install()
+    function = request.load()
+    if request.django_settings == "" and _django_settings() is not None:
+        import_module("django").setup()
+    forwarder.install()
+    job_process.is_importing = False
+    signal.signal(signal.SIGTERM, stop)
+    return function
+
+
+@dataclass(frozen=True, slots=True)
+class _UntilStopped:
+    """Stands in for the run's hold, so that the function's calls to the cluster are refused after SIGTERM."""
+
+    flag: SignalState
+
+    def binds(self, caller: object) -> bool:
+        return self.flag.is_set
