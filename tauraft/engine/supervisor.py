@@ -64,9 +64,12 @@ class Supervisor:
 
     - ``name``: What the log calls this run.
     - ``grace``: The seconds between the SIGTERM of ``terminate`` and the SIGKILL that follows it.
+
+    If a function has raised an exception, ``traceback`` has its traceback as text.
     """
 
     def __init__(self, name: str, grace: float | timedelta) -> None:
+        self.traceback = ""
         self._name = name
         self._grace_s = as_seconds(grace)
         self._library = forked_call.async_library_here()
@@ -175,6 +178,7 @@ class Supervisor:
             return code, "the process exited before the function returned"
         error, trace = self._reports.get("result") or (None, None)
         if trace:
+            self.traceback = trace
             _log.error("%s raised an exception in its child process\n%s", self._name, trace)
         return code, error
 

@@ -93,11 +93,13 @@ def test_a_closure_runs_in_another_process_with_its_tick(tmp_path: Path) -> None
 def test_each_kind_of_child_failure_gives_its_error_text_and_exit_code(
     job: Callable[[Any], object], outcome: Outcome
 ) -> None:
-    assert run(job) == outcome
+    found = run(job)
+    assert (found.error, found.exit_code) == (outcome.error, outcome.exit_code)
+    assert found.output.endswith(str(found.error)) if "Error" in str(found.error) else found.output == ""
 
 
 def test_the_parent_logs_the_traceback(caplog: pytest.LogCaptureFixture) -> None:
-    run(lambda tick: 1 / 0)
+    assert "1 / 0" in run(lambda tick: 1 / 0).output
     assert "Traceback" in caplog.text and "1 / 0" in caplog.text
 
 

@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 from tauraft import errors
 from tauraft.handle import Supervisor, in_words
 from tauraft_primitives.cron.importing import Reference, note_declaration, reference_to
-from tauraft_primitives.cron.messages import MAX_ERROR_BYTES
+from tauraft_primitives.cron.messages import MAX_ERROR_BYTES, MAX_OUTPUT_BYTES
 
 logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
 STOP_S: Final = 5.0  # between SIGTERM and SIGKILL
@@ -89,7 +89,7 @@ class Spawned(InChild):
     def __call__(self, tick: Any) -> Child:
         fields = {name: getattr(tick, name) for name in ("job", "scheduled_at", "token", "attempt", "args")}
         load = partial(_load, self._reference, SimpleNamespace(**fields, lost=type(tick.lost)(None)))
-        return SupervisedChild(tick.job, lambda one: _outcome_of_call(*one.spawn_function(load, _stopped(tick))))
+        return SupervisedChild(tick.job, lambda one: _outcome_of_call(one, *one.spawn_function(load, _stopped(tick))))
 
 
 def _load(reference: Reference, tick: Any) -> Callable[[Any], object]:
@@ -107,12 +107,13 @@ class Forked(InChild):
         def call(flag: Any) -> object:
             return self._function(_TickInChild(tick, flag))
 
-        return SupervisedChild(tick.job, lambda one: _outcome_of_call(*one.run_function(call, _stopped(tick))))
+        return SupervisedChild(tick.job, lambda one: _outcome_of_call(one, *one.run_function(call, _stopped(tick))))
 
 
-def _outcome_of_call(code: int, error: str | None) -> Outcome:
+def _outcome_of_call(supervisor: Supervisor, code: int, error: str | None) -> Outcome:
     if error is not None:
-        return Outcome(error.encode()[:MAX_ERROR_BYTES].decode(errors="ignore"))
+        output = supervisor.traceback.encode(errors="replace")[-MAX_OUTPUT_BYTES:].decode(errors="ignore")
+        return Outcome(error.encode()[:MAX_ERROR_BYTES].decode(errors="ignore"), output=output)
     return outcome_of_exit(code) if code else Outcome(None)
 
 
