@@ -7,6 +7,7 @@ dead for a long time. This module does no I/O. The replica proposes the changes 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING, Final
 
 from tauraft.core import Member, Membership, MembershipChange, Step, StepKind
@@ -120,9 +121,9 @@ class MembershipUpkeep:
     def has_begun(self, due: DueChange, now_ns: int) -> None:
         if due.gone is not None:
             _log.warning(
-                "removed member %s, which was unreachable for %.0f hours; it will rejoin if it is restarted",
+                "removed member %s, which was unreachable for %s; it will rejoin if it is disposable or is restarted",
                 due.gone.peer_id,
-                self._forget_after_ns / SECOND_NS / 3600,
+                timedelta(seconds=self._forget_after_ns // SECOND_NS),
             )
         for member in due.demoted:
             _log.warning("voter %s is unreachable or stores nothing, so it becomes a learner", member.peer_id)
