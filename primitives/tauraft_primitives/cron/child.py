@@ -20,7 +20,8 @@ from typing import Any, Final, Protocol
 from tauraft import errors
 from tauraft.handle import Supervisor, in_words
 from tauraft_primitives.cron.importing import Reference, note_declaration, reference_to
-from tauraft_primitives.cron.messages import MAX_ERROR_BYTES, MAX_OUTPUT_BYTES
+from tauraft_primitives.cron.messages import MAX_ERROR_BYTES
+from tauraft_primitives.cron.tracebacks import shortened
 
 logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
 STOP_S: Final = 5.0  # between SIGTERM and SIGKILL
@@ -112,7 +113,7 @@ class Forked(InChild):
 
 def _outcome_of_call(supervisor: Supervisor, code: int, error: str | None) -> Outcome:
     if error is not None:
-        output = supervisor.traceback.encode(errors="replace")[-MAX_OUTPUT_BYTES:].decode(errors="ignore")
+        output = shortened(supervisor.traceback)
         return Outcome(error.encode()[:MAX_ERROR_BYTES].decode(errors="ignore"), output=output)
     return outcome_of_exit(code) if code else Outcome(None)
 
