@@ -40,6 +40,8 @@ def test_a_plugin_check_that_hangs_becomes_a_finding(monkeypatch: pytest.MonkeyP
             has_ended.wait()
             raise Unavailable
 
+        query = browse
+
     client: Any = Client()
     try:
         findings = doctor._plugin_findings(client)
