@@ -25,11 +25,12 @@ class RunningBlock:
     block's waits, on every cluster object.
     """
 
-    __slots__ = ("__weakref__", "_error", "ends_waits", "has_ended", "tenure")
+    __slots__ = ("__weakref__", "_error", "ends_waits", "has_ended", "tenure", "waiting_kinds")
 
     def __init__(self, tenure: Any, error: Callable[[], errors.TauraftError] | None, ends_waits: bool = False) -> None:
         self.tenure = tenure
         self.ends_waits = ends_waits
+        self.waiting_kinds: tuple[type, ...] = ()  # see ``note_wait``
         self.has_ended = False
         self._error = error
         _enclosing.set(tuple(map(ref, (*blocks_here(), self))))
@@ -59,6 +60,13 @@ def ending_waits(blocks: Sequence[RunningBlock]) -> RunningBlock | None:
         if block.ends_waits and block.tenure.is_own:  # a forked child cannot learn of the loss
             return block
     return None
+
+
+def note_wait(command: object) -> None:
+    """Record that the caller is about to wait with ``command``. Its class does not show that it differs from a write."""
+    block = ending_waits(blocks_here())
+    if block is not None and type(command) not in block.waiting_kinds:
+        block.waiting_kinds += (type(command),)
 
 
 class despite_lost_holds:  # named like a function, as contextlib's classes are

@@ -620,7 +620,8 @@ class CallerCore(OfThisProcess):
         def ask(session: Session, reply: Reply) -> Submission:
             done: Callable[[Any, BaseException | None], object] = reply.complete
             run = ending_waits(reply.blocks) if reply.blocks and waits is not False else None
-            if run is not None and run.tenure.is_lost:
+            is_wait = run is not None and (waits or command.takes_work or type(command) in run.waiting_kinds)
+            if run is not None and is_wait and run.tenure.is_lost:
                 raise run.refusal()
             if takes_work:
                 if self._takes_no_work:
@@ -646,7 +647,7 @@ class CallerCore(OfThisProcess):
                 types=types,
             )
             if run is not None:
-                submit = partial(self._stoppable.send, run, reply, submit)
+                submit = partial(self._stoppable.send, run, reply, submit, is_wait=is_wait)
             return submit(done=done) if change is None else change.send(submit, done, self.now_ns())
 
         reply = kind(way, ask, self._abandon, None if waits is False else self._taken)

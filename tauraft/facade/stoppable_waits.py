@@ -7,7 +7,6 @@ the same way as that of a cancelled task. ``engine.bridge`` ends the waits that 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from tauraft.client.waiters import Done, Submission
@@ -22,12 +21,23 @@ class StoppableWaits:
         self._post, self._abandon = post, abandon
         self._waits: dict[Reply, tuple[RunningBlock, Callable[[], object]]] = {}
 
-    def send(self, block: RunningBlock, reply: Reply, submit: Callable[..., Submission], done: Done) -> Submission:
-        """Call ``submit(done=...)``, and fail ``reply`` if ``block`` loses its hold before the answer arrives."""
-        stop = partial(self._post, self._stop, (reply,))
+    def send(
+        self, block: RunningBlock, reply: Reply, submit: Callable[..., Submission], done: Done, *, is_wait: bool
+    ) -> Submission:
+        """Call ``submit(done=...)``, and fail ``reply`` if ``block`` loses its hold before the answer arrives.
+
+        Without ``is_wait``, the command may be an ordinary write, and is withdrawn only if the cluster has queued it.
+        """
+
+        def is_waiting() -> bool:
+            return is_wait or (isinstance(reply.held, Submission) and reply.held.is_queued)
+
+        def stop() -> None:
+            if is_waiting():
+                self._post(self._stop, (reply,))
 
         def answered(data: Any, error: BaseException | None) -> None:
-            if error is None and block.tenure.is_lost:
+            if error is None and block.tenure.is_lost and is_waiting():
                 stop()  # the withdrawal undoes the grant
             else:
                 self.forget(reply)

@@ -64,6 +64,7 @@ from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Self, TypeVar, cast, overload
 
 from tauraft import errors, tracing
+from tauraft.engine.running_blocks import note_wait
 from tauraft.fsm import Command, Query
 from tauraft.fsm.holds import Grant, QueuePosition, WouldWait
 from tauraft.fsm.uncollected import never_collect
@@ -158,6 +159,7 @@ def acquire_hold(
             "that restart its ttl"
         )
     Here.raise_if_cancelled()
+    note_wait(command)
     reminder = None if ask is None else reminder_of(what, ask)
     began = holder.now()
     is_granted = False
@@ -228,6 +230,7 @@ def wait_for(
     When the wait ends with an exception, the command is withdrawn. The cluster may already have granted something by
     then, so pass a command that releases the grant as ``undo``.
     """
+    note_wait(command)
     is_answered = False
     try:
         Here.raise_if_cancelled()

@@ -13,6 +13,7 @@ from tauraft import errors
 from tauraft.testing import MemoryCluster
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.fencing.fsm import HOLDERS
+from tauraft_plugins.kv.fsm import KeyValue
 from tests.async_tests import on_both_backends
 from tests.facade.facades import awaited, blocking, end_session
 from tests.polling import wait_until
@@ -23,7 +24,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def host():
-    return MachineHost(list(dict.fromkeys([*HOLDERS, Cron])))
+    return MachineHost(list(dict.fromkeys([*HOLDERS, Cron, KeyValue])))
 
 
 def start_job(cluster, function, **options) -> Future:
@@ -91,6 +92,16 @@ def test_a_stopped_run_begins_no_wait_on_another_cluster_object(host):
         assert began.wait(30)
         cluster.schedules.cancel("job")
         assert "Nothing was sent" in str(outcome.exception(30))
+
+
+@pytest.mark.parametrize("stop", STOPS)
+def test_a_stopped_run_can_still_write_through_another_cluster_object(host, stop):
+    began = threading.Event()
+    with blocking(host) as cluster, blocking(host) as other:
+        outcome = start_job(cluster, lambda tick: (began.set(), tick.lost.wait(), other.kv.put("progress", b"7")))
+        assert began.wait(30)
+        STOPS[stop](host, cluster)
+        assert outcome.exception(30) is None and other.kv.get("progress").value == b"7"
 
 
 @on_both_backends
