@@ -13,6 +13,7 @@ from tauraft_plugins.cron.crontab_names import job_names
 from tauraft_primitives.cron.messages import JobInfo
 
 A, B, HOURLY, WEEKLY = "DB=a\n@daily x", "DB=b\n@daily x", "DB=a\n@hourly x", "DB=a\n@weekly x"
+NAMED_B = "DB=b\n# tauraft-name: n\n@daily x"
 
 
 def entries_of(*lines: str) -> list[Entry]:
@@ -93,3 +94,25 @@ def test_a_comment_with_the_present_name_keeps_the_job_for_another_command() -> 
     jobs = Jobs("@daily x")
     other, kept = jobs.load("@daily x", f"# tauraft-name: {jobs.first[0].rpartition('/')[2]}\n@daily y")
     assert other != kept == jobs.first[0]
+
+
+@pytest.mark.parametrize(
+    ("old", "reloads"),
+    [((A, NAMED_B), False), ((A,), True), (("DB=b\n@hourly x", NAMED_B), True)],
+    ids=["recorded variables", "remembered variables", "remembered line"],
+)
+def test_a_named_line_does_not_yield_to_the_job_of_a_removed_line(old: tuple[str, ...], reloads: bool) -> None:
+    jobs = Jobs()
+    removed = jobs.load(*old)[0]
+    for _ in range(2):
+        jobs.load(NAMED_B, reloads=reloads)
+        assert removed not in jobs.matches[0].aliases
+
+
+@pytest.mark.parametrize("reloads", [False, True])
+def test_a_named_line_yields_to_its_former_job_whatever_its_schedule(reloads: bool) -> None:
+    jobs = Jobs()
+    _, former = jobs.load(A, B)
+    for spec in ("@hourly", "@weekly"):
+        jobs.load(NAMED_B.replace("@daily", spec), reloads=reloads)
+        assert former in jobs.matches[0].aliases

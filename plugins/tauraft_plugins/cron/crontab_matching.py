@@ -47,6 +47,7 @@ class _Line:
     by_command: str
     by_schedule: str
     by_variables: str
+    variables: str  # a short hash that does not depend on the schedule
     schedule: tuple[str | None, str]  # as the cluster stores it
 
 
@@ -57,7 +58,7 @@ def match_jobs(
     lines = [_line(crontab, *pair) for pair in zip(entries, job_names(crontab, entries), strict=True)]
     stored = {job.name: job for job in jobs}
     given = {line.given for line in lines if line.given}
-    continued = _pair(crontab, lines, stored, {match.name: match.entry for match in before})
+    continued = _pair(crontab, lines, stored, {match.name: match for match in before})
     taken, names = {*stored, *given}, []
     for line, job in zip(lines, continued, strict=True):
         names.append(line.given or job or next(name for name in _new_names(line) if name not in taken))
@@ -80,8 +81,13 @@ def match_jobs(
 def _line(crontab: str, entry: Entry, derived: str) -> _Line:
     given = None if entry.name is None else prefix_of(crontab) + entry.name
     by_command, by_schedule, by_variables = possible_names(crontab, entry)
+    variables = possible_names(crontab, replace(entry, spec="", timezone=""))[-1][-VARIABLES_DIGITS:]
+    return _Line(entry, given, derived, by_command, by_schedule, by_variables, variables, _schedule(entry))
+
+
+def _schedule(entry: Entry) -> tuple[str | None, str]:
     schedule = read_spec(entry.spec, entry.timezone)
-    return _Line(entry, given, derived, by_command, by_schedule, by_variables, (schedule.text, schedule.timezone))
+    return schedule.text, schedule.timezone
 
 
 def _new_names(line: _Line) -> Iterator[str]:
@@ -94,12 +100,12 @@ def _args(
     """Return what identifies the job besides its name. ``copy`` numbers the lines of one command and schedule."""
     args = {"command": line.by_command[-8:]}
     if has_copies or "variables" in (old or {}) or name == line.by_variables:
-        return {**args, "variables": line.by_variables[-VARIABLES_DIGITS:], "copy": copy}
+        return {**args, "variables": line.variables, "copy": copy}
     return None if name in (line.by_command, line.by_schedule) else args
 
 
 def _pair(
-    crontab: str, lines: Sequence[_Line], stored: Mapping[str, JobInfo], before: Mapping[str, Entry]
+    crontab: str, lines: Sequence[_Line], stored: Mapping[str, JobInfo], before: Mapping[str, Match]
 ) -> list[str | None]:
     """Return the stored job that each line continues, or that it had before a comment named it."""
     known = {name: line.by_command for line in lines for name in (line.by_command, line.by_schedule, line.by_variables)}
@@ -114,6 +120,9 @@ def _pair(
         job, base = stored[name], found[1]
         for place in commands.get(known.get(base) or _command_of(crontab, job, base, examples), ()):
             line = lines[place]
+            differs = _has_other_variables(line, job, before.get(name))
+            if line.given and (differs or _was_no_alias(line, name, before.get(line.given))):
+                continue
             rank = (
                 line.given in stored,  # a line that has its named job gets only what the others leave
                 line.schedule != (job.spec, job.timezone),
@@ -145,8 +154,23 @@ def _command_of(crontab: str, job: JobInfo, base: str, lines: Sequence[_Line]) -
     return ""
 
 
-def _same_variables(line: _Line, job: JobInfo, base: str, before: Entry | None) -> int:
+def _was_no_alias(line: _Line, name: str, before: Match | None) -> bool:
+    """Return whether ``line`` had its name and command before the reload, and the job ``name`` was not its alias."""
+    return before is not None and before.entry.command == line.entry.command and name not in before.aliases
+
+
+def _has_other_variables(line: _Line, job: JobInfo, before: Match | None) -> bool:
+    """Return whether the variables of ``job`` are known, and differ from those of ``line``."""
+    if job.args and "variables" in job.args:
+        return bool(job.args["variables"] != line.variables)
+    # If another host has rescheduled the job, it may have given the job to another line.
+    if before is None or _schedule(before.entry) != (job.spec, job.timezone):
+        return False
+    return before.entry.variables != line.entry.variables
+
+
+def _same_variables(line: _Line, job: JobInfo, base: str, before: Match | None) -> int:
     """Return how much evidence there is that ``job`` has the variables of ``line``."""
-    is_recorded = (job.args or {}).get("variables") == line.by_variables[-VARIABLES_DIGITS:]
-    is_remembered = before is not None and before.variables == line.entry.variables
+    is_recorded = (job.args or {}).get("variables") == line.variables
+    is_remembered = before is not None and before.entry.variables == line.entry.variables
     return 2 if is_recorded else int(is_remembered or base == line.by_variables)
