@@ -116,3 +116,31 @@ def test_a_named_line_yields_to_its_former_job_whatever_its_schedule(reloads: bo
     for spec in ("@hourly", "@weekly"):
         jobs.load(NAMED_B.replace("@daily", spec), reloads=reloads)
         assert former in jobs.matches[0].aliases
+
+
+@pytest.mark.parametrize("reloads", [False, True])
+@pytest.mark.parametrize("hours", [(2, 3), (2, 2), (2, 1)])
+def test_a_line_keeps_its_job_at_the_former_time_of_a_line_with_other_variables(
+    hours: tuple[int, int], reloads: bool
+) -> None:
+    file = "DB=staging\n0 {} * * * x\nDB=prod\n0 {} * * * x"
+    jobs = Jobs(file.format(1, 2))
+    assert jobs.load(file.format(1, 2)) == jobs.first
+    assert jobs.load(file.format(*hours), reloads=reloads) == jobs.first
+
+
+def test_a_job_of_0_5_0_is_not_given_up_for_one_with_recorded_variables_and_another_schedule() -> None:
+    jobs = Jobs()
+    kept, _ = jobs.load(A, HOURLY)
+    jobs.stored[kept] = replace(jobs.stored[kept], args=None)
+    assert jobs.load(A) == [kept]
+
+
+@pytest.mark.parametrize("old", [A, HOURLY])
+def test_a_reloading_host_follows_a_restarted_one_that_has_rescheduled_the_job(old: str) -> None:
+    jobs, edited = Jobs(A, HOURLY), "DB=b\n@weekly x"
+    jobs.load(old)
+    before = jobs.matches
+    names = jobs.load(edited)
+    jobs.matches = before
+    assert jobs.load(edited, reloads=True) == names

@@ -63,13 +63,13 @@ def match_jobs(
     for line, job in zip(lines, continued, strict=True):
         names.append(line.given or job or next(name for name in _new_names(line) if name not in taken))
         taken.add(names[-1])
-    copies, seen = Counter(line.by_schedule for line in lines), Counter[str]()
+    uses, seen = Counter(line.by_command for line in lines), Counter[str]()
     matches = []
     for line, job, name in zip(lines, continued, names, strict=True):
         seen[line.by_schedule] += 1
         args = stored[name].args if name in stored else None
         if line.given is None:
-            args = _args(line, name, args, seen[line.by_schedule], has_copies=copies[line.by_schedule] > 1)
+            args = _args(line, name, args, seen[line.by_schedule], shares_command=uses[line.by_command] > 1)
         aliases = [job] if job and job != name else []
         if line.derived not in taken:
             aliases.append(line.derived)
@@ -95,11 +95,11 @@ def _new_names(line: _Line) -> Iterator[str]:
 
 
 def _args(
-    line: _Line, name: str, old: Mapping[str, Any] | None, copy: int, *, has_copies: bool
+    line: _Line, name: str, old: Mapping[str, Any] | None, copy: int, *, shares_command: bool
 ) -> dict[str, Any] | None:
     """Return what identifies the job besides its name. ``copy`` numbers the lines of one command and schedule."""
     args = {"command": line.by_command[-8:]}
-    if has_copies or "variables" in (old or {}) or name == line.by_variables:
+    if shares_command or "variables" in (old or {}) or name == line.by_variables:
         return {**args, "variables": line.variables, "copy": copy}
     return None if name in (line.by_command, line.by_schedule) else args
 
@@ -125,6 +125,7 @@ def _pair(
                 continue
             rank = (
                 line.given in stored,  # a line that has its named job gets only what the others leave
+                differs,
                 line.schedule != (job.spec, job.timezone),
                 -_same_variables(line, job, base, before.get(name)),
                 name != line.derived or job.args is not None,  # agree with 0.5.0, which stores no arguments
