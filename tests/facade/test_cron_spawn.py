@@ -106,6 +106,21 @@ def test_a_script_runs_the_declared_wrapper_without_a_fork_and_logs_once(tmp_pat
     assert done.stdout == "True ['word']\nOK False\n", done.stderr
 
 
+@pytest.mark.parametrize("declaration", ["@spawned\ndef job(tick): ...", soak("def job(tick): ...\nspawned(job)")])
+def test_the_child_enters_an_import_cycle_where_its_parent_did_and_imports_no_outer_module(
+    application, tmp_path, declaration
+):
+    (tmp_path / "spawned_app.py").write_text(source("from spawned_jobs import job", MEMORY))
+    (tmp_path / "spawned_jobs.py").write_text(f"from spawned_app import spawned\n{declaration}")
+    outer = f"assert os.getpid() == {os.getpid()}\nfrom spawned_app import cluster"
+    try:
+        with application(outer).cluster as cluster:
+            assert run(cluster) == ("OK", None)
+    finally:
+        for name in ("spawned_app", "spawned_jobs"):
+            sys.modules.pop(name, None)
+
+
 def test_a_cancelled_child_leaves_its_wait_and_begins_no_other(application, caplog):
     text = """
         @spawned

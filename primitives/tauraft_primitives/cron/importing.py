@@ -14,9 +14,12 @@ import io
 import os
 import pickle
 import sys
-from collections.abc import Callable
-from dataclasses import dataclass
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from importlib import import_module
+from importlib.util import resolve_name
 from pathlib import Path
 from types import FrameType, FunctionType, ModuleType
 from typing import Any, Final
@@ -36,11 +39,14 @@ class Reference:
     script: tuple[str, str | None] | None = None  # the main module's file and package, if the function needs it
     module: str = ""
     pickled: bytes = b""
+    first: str = ""  # the module to import first, if the function's module is part of an import cycle
 
     def load(self) -> Callable[..., Any]:
         """Import and return the function. Call this in the child."""
         if self.script is not None:
             _import_script(*self.script)
+        if self.first:
+            import_module(self.first)
         if self.pickled:
             function: Callable[..., Any] = pickle.loads(self.pickled)
             return function
@@ -62,12 +68,12 @@ def reference_to(job: tuple[str, str], function: Callable[..., Any], caller: Fra
     """Return how to find ``function``, which the frame ``caller`` declares. Raise ``InvalidArgument`` if there is no way."""
     try:
         try:
-            return _by_name(job, function)
+            return replace(_by_name(job, function), first=_start_of_cycle(getattr(function, "__module__", ""), caller))
         except _NotImportable:
             if (frame := _importing_frame(function, caller)) is None:
                 raise
             module = frame.f_globals.get("__name__", "")
-            return Reference(job, _check_module(module, frame.f_lineno), module)
+            return Reference(job, _check_module(module, frame.f_lineno), module, first=_start_of_cycle(module, caller))
     except _NotImportable as why:
         raise errors.InvalidArgument(
             f'job {job[1]!r} has process="spawn", but a new process cannot import its function: {why}', option="process"
@@ -111,6 +117,32 @@ def _importing_frame(function: Callable[..., Any], caller: FrameType) -> FrameTy
     if frame is None or frame is caller:
         return frame
     return frame if "<" not in name and function.__module__ == frame.f_globals.get("__name__") else None
+
+
+def _start_of_cycle(module: str, caller: FrameType) -> str:
+    """Return the outermost module that is importing ``module`` and that ``module`` imports in turn, or else "".
+
+    A cycle may work only when it is entered there. The child imports that module anyway, so only the order changes.
+    """
+    start, needed = module, {module}
+    for frame, _ in traceback.walk_stack(caller):
+        name = frame.f_globals.get("__name__", "")
+        if frame.f_code.co_name == "<module>" and name in needed and name not in _MAIN_NAMES:
+            start = name
+            needed.update(_unconditional_imports(frame))
+    return "" if start == module else start
+
+
+def _unconditional_imports(frame: FrameType) -> Iterator[str]:
+    """Yield the full names that the module of ``frame`` imports at its top level, if its source is available."""
+    with suppress(ImportError, OSError, SyntaxError, ValueError):
+        for node in ast.parse(Path(frame.f_code.co_filename).read_bytes()).body:
+            if isinstance(node, ast.Import):
+                yield from (alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom):
+                base = resolve_name("." * node.level + (node.module or ""), frame.f_globals.get("__package__"))
+                yield base
+                yield from (f"{base}.{alias.name}" for alias in node.names)
 
 
 def _check_module(name: str, line: int) -> tuple[str, str | None] | None:
