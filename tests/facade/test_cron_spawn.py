@@ -88,6 +88,7 @@ def test_a_script_runs_the_declared_wrapper_without_a_fork_and_logs_once(tmp_pat
     text = """
         log.addHandler(logging.StreamHandler(sys.stdout))
         log.propagate = False
+        log.addFilter(lambda record: print("filtered in", __name__) or True)
         def job(tick):
             log.debug("hidden")
             log.info("%s %s", cluster.lock("x").locked(), sys.argv[1:], extra={"odd": {(1, 2): threading.Lock()}})
@@ -103,7 +104,7 @@ def test_a_script_runs_the_declared_wrapper_without_a_fork_and_logs_once(tmp_pat
     """
     (script := tmp_path / "script.py").write_text(source(text, MEMORY))
     done = subprocess.run([sys.executable, script, "word"], capture_output=True, text=True, timeout=100)
-    assert done.stdout == "True ['word']\nOK False\n", done.stderr
+    assert done.stdout == "filtered in __main__\nTrue ['word']\nOK False\n", done.stderr
 
 
 @pytest.mark.parametrize("declaration", ["@spawned\ndef job(tick): ...", soak("def job(tick): ...\nspawned(job)")])
@@ -137,6 +138,8 @@ def test_a_cancelled_child_leaves_its_wait_and_begins_no_other(application, capl
         cluster.schedules.cancel("job")
         assert ended(cluster).state == "LOST"
     assert {"left x", "left free"} <= set(caplog.messages) and "Traceback" in caplog.text
+    record = caplog.records[caplog.messages.index("left x")]
+    assert record.exc_info is None and "LockLost" in record.exc_text
 
 
 @pytest.mark.parametrize("library", ["asyncio", soak("trio")])
