@@ -8,7 +8,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.untimed]
 
 
 @pytest.mark.parametrize(("nodes", "generations"), [(2, 3), pytest.param(3, 2, marks=pytest.mark.soak)])
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(2_400)  # three nodes take five minutes of processor time, and get only idle cores
 def test_the_rule_has_no_violation(nodes: int, generations: int) -> None:
     assert explore(nodes, generations)[1] == []
 
