@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 import pytest
 import trio
@@ -135,6 +136,8 @@ async def test_a_node_that_stops_during_its_turn_withdraws_its_bid(world: World)
 async def test_a_member_whose_log_is_ahead_of_the_stop_mark_keeps_its_data(world: World) -> None:
     deployment = Deployment(world)
     old = await stopped_pod(deployment, is_disposable=False)
+    # The voter was disposable when it stopped, and an operator has removed that option to start it during an outage.
+    deployment.storage.files[SIGN_FILE] = replace(deployment.sign, may_return=False).encode()
     deployment.storage.is_down = True
     deployment.restart([old])
     [new] = await add(deployment)
