@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-import httpx
+import httpx2
 import pytest
 
 from tauraft import Client
@@ -218,7 +218,7 @@ def test_http_serves_the_console_and_the_metrics_of_a_failing_line(start: Start)
     (url,) = re.findall(r"http://127\S+", runner.stderr.read_text())
     runner.run(runner.jobs[0])
     failing = re.compile(rf'tauraft_cron_failing_jobs\{{.*"{runner.jobs[0]}".*}} 1')
-    with httpx.Client(base_url=url, trust_env=False, follow_redirects=True, timeout=60) as http:
+    with httpx2.Client(base_url=url, trust_env=False, follow_redirects=True, timeout=60) as http:
         wait_until(lambda: failing.search(http.get("/metrics").text), "the metrics show the failure", timeout_s=30)
         assert NAMESPACE in http.get("/").raise_for_status().text
 
