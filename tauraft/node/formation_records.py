@@ -49,8 +49,7 @@ class Records:
         write_checked(self._files, self._genesis, encode_genesis(genesis))
 
     def delete_genesis(self) -> None:
-        self._files.unlink(self._genesis)
-        self._files.sync_directory(self._folder)
+        self._delete(self._genesis)
 
     def load_acceptor(self) -> AcceptorRecord:
         return self._read(self._acceptor, decode_acceptor) or AcceptorRecord()
@@ -66,8 +65,7 @@ class Records:
         write_checked(self._files, self._dissolved, encode_dissolved(clusters))
 
     def delete_dissolved(self) -> None:
-        self._files.unlink(self._dissolved)
-        self._files.sync_directory(self._folder)
+        self._delete(self._dissolved)
 
     def load_predecessors(self) -> tuple[str, ...]:
         """Return the ids of the clusters from which an operator has restored or recovered this one (SAFETY 84)."""
@@ -78,8 +76,11 @@ class Records:
 
     def delete_predecessors(self) -> None:
         if self._files.exists(self._predecessors):
-            self._files.unlink(self._predecessors)
-            self._files.sync_directory(self._folder)
+            self._delete(self._predecessors)
+
+    def _delete(self, path: str) -> None:
+        self._files.unlink(path)
+        self._files.sync_directory(self._folder)
 
     def _read(self, path: str, decode: Callable[[bytes], R]) -> R | None:
         if not self._files.exists(path):
