@@ -41,6 +41,13 @@ class Attempt:
         """The replica that answers. On a detour, this is not the node that the link names."""
         return self._welcomed_by if self.link is None or self.link.is_of_host else self.link.peer_id
 
+    def has_failed(self, successor: Attempt) -> bool:
+        """Return whether the replica seems to be down, now that the client has left it for ``successor``.
+
+        A replica that hangs closes no link, but it still names the leader that has since been replaced.
+        """
+        return self.is_closed or self.leader.peer_id not in ("", successor.leader.peer_id)
+
     def use(self) -> None:
         held, self._held, self.is_current = self._held or {}, None, True
         for message in held.values():

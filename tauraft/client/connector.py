@@ -370,7 +370,7 @@ class Connector:
         """Run the session on ``attempt`` until it must move, and return the spare link if there is one."""
         assert attempt.link is not None
         left, self._attempt = self._attempt, attempt
-        self._has_failed_over |= left is not None and left.is_closed
+        self._has_failed_over |= left is not None and left.has_failed(attempt)
         connect = partial(self._connect_spare, nursery=nursery)
         spare = Spare(
             attempt, left, connect, self._random, is_starting=not self._has_failed_over, slack_s=self._slack_s

@@ -67,7 +67,9 @@ class Spare:
         self._leader = current.leader.peer_id
         # The members are tried in the order of these numbers. A connection to the member that was left still exists,
         # unless that member has failed.
-        self._turns: dict[str, float] = {} if left is None else {left.peer_id: 1.0 if left.is_closed else -1.0}
+        self._turns: dict[str, float] = (
+            {} if left is None else {left.peer_id: 1.0 if left.has_failed(current) else -1.0}
+        )
         current.on_change = self._on_change
 
     @property

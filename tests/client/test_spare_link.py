@@ -9,8 +9,9 @@ import pytest
 import trio
 import trio.testing
 
-from tauraft.client.connector import Connector, LinkFailed
+from tauraft.client.connector import CONFIRM_S, Connector, LinkFailed
 from tauraft.client.session import Session, State
+from tauraft.client.spare import SPREAD_S
 from tauraft.protocol import (
     Alive,
     Attach,
@@ -183,6 +184,33 @@ async def test_many_clients_spread_their_spare_links_and_their_dials_after_a_fai
     assert {session.replica for session in sessions} == {"b"}
     assert max(Counter(int(at_s) for at_s, _ in cluster.dialled).values()) < 150
     assert "a" not in {member for _, member in cluster.dialled}
+
+
+async def crowd_after_a_freeze(nursery):
+    """Start 200 clients, and replace their leader, which hangs without closing its links."""
+    cluster = FakeCluster()
+    for seed in range(200):
+        start(nursery, cluster, seed)
+    await trio.sleep(2)
+    cluster.dialled.clear()
+    cluster.frozen.add("a")
+    cluster.report("b", "b", "c")
+    return cluster
+
+
+@pytest.mark.virtual_clock
+async def test_clients_that_left_a_frozen_leader_get_new_spare_links_without_dialling_it(nursery):
+    cluster = await crowd_after_a_freeze(nursery)
+    await trio.sleep(2 * (CONFIRM_S + SPREAD_S))
+    assert "a" not in {member for _, member in cluster.dialled}
+    assert Counter(cluster.linked()) == {"b": 200, "c": 200}
+
+
+@pytest.mark.virtual_clock
+async def test_clients_that_left_a_frozen_leader_spread_their_dials(nursery):
+    cluster = await crowd_after_a_freeze(nursery)
+    await trio.sleep(1)
+    assert len(cluster.dialled) < 50
 
 
 @pytest.mark.virtual_clock

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any
 
 import trio
 
+from tauraft.client.spare import SPREAD_S
 from tauraft.simulator.world import SimulatedClient
 from tauraft_primitives.kv.messages import Put
 from tests.simulator.chaos.checkers.exclusion import OneChecks
@@ -16,15 +18,16 @@ from tests.simulator.chaos.holders import _passes_check
 from tests.simulator.chaos.stopwatch import ReadTime
 
 
+def _linked(client: SimulatedClient) -> list[str]:
+    """Return the member that serves ``client``, and then the member of its spare link if it has one."""
+    attempt: Any = client.connector._attempt
+    return list(attempt.on_change.__self__._linked())  # only this callback refers to the ``Spare``
+
+
 async def _wait_for_spare(stage: Stage, client: SimulatedClient) -> str:
     """Wait until ``client`` uses the leader and has a spare link. Return the member to which that link leads."""
-
-    def linked() -> list[str]:
-        attempt: Any = client.connector._attempt
-        return list(attempt.on_change.__self__._linked())  # only this callback refers to the ``Spare``
-
-    await stage.world.wait_until(lambda: linked()[:-1] == [stage.leader.peer_id])
-    return linked()[-1]
+    await stage.world.wait_until(lambda: _linked(client)[:-1] == [stage.leader.peer_id])
+    return _linked(client)[-1]
 
 
 @forces("spare link used after a link closed")
@@ -36,11 +39,19 @@ async def kill_the_clients_member(stage: Stage) -> None:
 
 @forces("spare link used for its news of a leader")
 async def hide_a_new_leader(stage: Stage) -> None:
-    async with stage.client() as client:
-        await _wait_for_spare(stage, client)
-        stage.world.network.cut(client.name, stage.leader.peer_id)
-        await stage.elect(stage.followers[0])
+    """Replace a leader that has become silent, and check that its clients are soon ready for the next failure."""
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(stage.client()) for _ in range(12)]
+        spares = [await _wait_for_spare(stage, client) for client in clients]
+        successor = max(stage.followers, key=lambda node: spares.count(node.peer_id))
+        for client in clients:
+            stage.world.network.cut(client.name, stage.leader.peer_id)
+        await stage.elect(successor)
         await stage.reached()
+        await trio.sleep(SPREAD_S + 0.5)
+        for client, spare in zip(clients, spares, strict=True):
+            # The other clients move twice, and may still be waiting for their second dial.
+            assert spare != successor.peer_id or len(_linked(client)) == 2, f"{client.name} has no new spare link"
     stage.world.network.heal()
 
 
