@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from tauraft.core import EntryKind, Member, Raft
-from tauraft.errors import InvalidCommand, Overloaded, Refused
+from tauraft.errors import InvalidCommand, Refused
 from tauraft.fsm.payloads import encode_message
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
@@ -157,17 +157,24 @@ class Leadership:
 
         A rejected command is dropped. The forwarding replica retries it and answers its own client.
         """
+        admitted = []
         for item in items:
             try:
-                admitted = _without_rest(admission.admit_forwarded(sender, item))
-                self._proposer.queue.add([admitted])
-            except (InvalidCommand, Overloaded, Refused) as refused:
-                _log.warning("dropped a command that another member forwarded: %s", refused)
-            else:
-                # Unattended commands are sent periodically, and no caller waits for their result. The exception is
-                # a ``Tick``, for which a query is waiting.
-                if isinstance(admitted.message, Tick) or not isinstance(admitted.message, UNATTENDED):
-                    self._has_forwarded(sender, now_ns)
+                admitted.append(_without_rest(admission.admit_forwarded(sender, item)))
+            except (InvalidCommand, Refused) as error:
+                _log.warning("dropped a command that another member forwarded: %s", error)
+        if refused := self._proposer.queue.add(admitted):
+            _log.warning(
+                "dropped a command that another member forwarded: the command queue is too full for %d of %d commands",
+                len(refused),
+                len(admitted),
+            )
+        for item in admitted:
+            # Unattended commands are sent periodically, and no caller waits for their result. The exception is
+            # a ``Tick``, for which a query is waiting.
+            if isinstance(item.message, Tick) or not isinstance(item.message, UNATTENDED):
+                self._has_forwarded(sender, now_ns)
+                break
 
     def _has_forwarded(self, sender: str, now_ns: int) -> None:
         if sender not in self._forwarded_ns:

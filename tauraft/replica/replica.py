@@ -42,7 +42,7 @@ from tauraft.core import (
     Role,
     RoleChange,
 )
-from tauraft.errors import NoLeader, PluginMissing, TauraftError
+from tauraft.errors import NoLeader, Overloaded, PluginMissing, TauraftError
 from tauraft.fsm import Message
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
@@ -356,7 +356,7 @@ class Replica:
 
     # Commands and reads.
 
-    def propose(self, items: Sequence[Item]) -> None:
+    def propose(self, items: Sequence[Item]) -> list[Item]:
         admitted = list(map(self.admission.admit, items))
         suspension = self.suspension
         if suspension is not None:
@@ -369,15 +369,21 @@ class Replica:
                 "no leader is known at this moment, so nothing was sent; try again, or run `tauraft status` to see "
                 "which members are down"
             )
-        self.proposer.queue.add(admitted)
+        refused = self.proposer.queue.add(admitted)
         if leader == self.me:
             self._turn_now()
         else:
             self._forward(leader)
+        return refused
 
     def propose_system(self, message: Message[Any]) -> None:
-        """Propose a system command, which belongs to no client session."""
-        self.propose([Item(0, 0, 0, 0, self.registry.encode(message))])
+        """Propose a system command, which belongs to no client session. Raise ``Overloaded`` if the queue is full."""
+        if self.propose([Item(0, 0, 0, 0, self.registry.encode(message))]):
+            raise Overloaded(
+                f"the replica's command queue is too full ({len(self.proposer.queue):,} commands are waiting). The "
+                "command was not accepted; try again shortly",
+                retry_after=0.1,
+            )
 
     def read_index(self, done: Callable[[int | None], object]) -> None:
         if self.raft.leader is None or self.suspension is not None:

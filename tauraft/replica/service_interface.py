@@ -82,11 +82,11 @@ class ServedReplica(Protocol):
     def unavailable_reason(self) -> str:
         """Return a short explanation of why there is no leader, or "" if there is one or an election has just begun."""
 
-    def propose(self, items: Sequence[Item]) -> None:
+    def propose(self, items: Sequence[Item]) -> list[Item]:
         """Queue commands for the log, or forward them to the leader. They may be lost silently if the leader changes.
 
-        Raise ``Overloaded`` if the queue is full, ``InvalidCommand`` if a payload cannot be decoded, and ``NoLeader``
-        if no leader is known. In these cases none of the commands is accepted.
+        Return the commands that did not fit into the queue. Raise ``InvalidCommand`` if a payload cannot be decoded,
+        and ``NoLeader`` if no leader is known. After an error, none of the commands is accepted.
         """
 
     def stored(self, session: int, sequence: int) -> Outcome | StoredState:

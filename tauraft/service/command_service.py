@@ -78,7 +78,7 @@ from tauraft.protocol import (
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT, ACKNOWLEDGEMENT_ANSWER
 from tauraft.protocol.calls import CHECKS_ORDER, COMPARE_TYPES, RELAY_CALLS, is_served_while_suspended
 from tauraft.protocol.delegation import split_watcher
-from tauraft.replica import Authority, LeaderInfo, ServedReplica, Suspension, is_renewal, refusal, watch_refusal
+from tauraft.replica import Authority, LeaderInfo, ServedReplica, Suspension, refusal, watch_refusal
 from tauraft.service.connections import ClientConnection, LocalConnection, StreamConnection, failure
 from tauraft.service.dead_processes import DeadProcesses
 from tauraft.service.keepalives import KeepAlives
@@ -425,18 +425,9 @@ class CommandService:
 
     def _propose(self, items: list[Item]) -> None:
         try:
-            self._replica.propose(items)
-        except errors.Overloaded:
-            # Other sessions may still be within their quota, and each renewal may fit into the queue's reserve.
-            groups: dict[tuple[int, int], list[Item]] = {}
-            for item in items:
-                groups.setdefault((item.session, item.sequence if is_renewal(item) else 0), []).append(item)
-            if len(groups) > 1:
-                for some in groups.values():
-                    self._propose(some)
-                return
-            self._commands.not_proposed(items)
-            self._sweep_soon()
+            if refused := self._replica.propose(items):
+                self._commands.not_proposed(refused)
+                self._sweep_soon()
         except (errors.NoLeader, errors.Suspended):
             self._sweep_soon()  # the commands stay pending, and are proposed again later
         except errors.Refused as error:

@@ -97,7 +97,7 @@ async def test_closing_sends_the_held_back_commands_that_no_caller_waits_for() -
         )  # fmt: skip
         proposed: list[bytes] = []
         propose = shop.replica.propose
-        shop.replica.propose = lambda items: (proposed.extend(item.payload for item in items), propose(items))
+        shop.replica.propose = lambda items: proposed.extend(item.payload for item in items) or propose(items)
         await shop.close()
         assert encode_message(Book(2)) in proposed
 

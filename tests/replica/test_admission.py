@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tauraft.core.messages import EntryKind, Heartbeat
-from tauraft.errors import InvalidCommand
+from tauraft.errors import InvalidCommand, Overloaded
 from tauraft.fsm.payloads import encode_message
 from tauraft.machine.batch import Item, pack_item
-from tauraft.protocol.system import Barrier, KeepAlive, NoteAbsence, Retire, SetQuota, Transaction
+from tauraft.protocol.system import Barrier, KeepAlive, NoteAbsence, Retire, SetQuota, Tick, Transaction
 from tauraft.replica import wire
+from tauraft.replica.proposing import proposals
 from tauraft_primitives.kv.messages import Put
 from tauraft_primitives.queues.messages import Enqueue
 from tests.replica.cluster import Cluster
@@ -105,3 +106,19 @@ def test_a_reelected_leader_continues_from_the_last_timestamp_in_its_log() -> No
 
 def is_heartbeat(frame: bytes) -> bool:
     return frame[0] == wire.RAFT and isinstance(wire.decode_message(frame, "b", "a"), Heartbeat)
+
+
+def test_a_full_queue_reports_what_it_refuses(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster = Cluster("abc").start()
+    leader = cluster.elect("a")
+    cluster.tick(2)
+    monkeypatch.setattr(proposals, "MAX_QUEUED_ITEMS", 0)
+    items = [Item(0, 0, 0, 0, encode_message(message)) for message in (Tick(), KeepAlive(()))]
+    assert [item.message for item in leader.propose(items)] == [Tick()]
+    with pytest.raises(Overloaded):
+        leader.propose_system(Tick())
+    leader.frames_received("b", [wire.pack(wire.FORWARD, list(map(pack_item, items)))])
+    leader.turn()
+    assert "too full for 1 of 2 commands" in caplog.text

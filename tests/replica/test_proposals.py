@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 import pytest
 
-from tauraft.errors import Overloaded
-from tauraft.limits import BATCH_NS, BYTE_NS, MIB, SHARED_NS
+from tauraft.limits import BATCH_NS, BYTE_NS, MAX_PROPOSED_BYTES, MIB, SHARED_NS
 from tauraft.machine.batch import Item
 from tauraft.protocol.system import Barrier, KeepAlive, Tick
 from tauraft.replica.proposing.proposals import ITEMS_A_TURN, MAX_BATCH_ITEMS, ProposalQueue
@@ -320,6 +317,14 @@ def test_several_flooding_sessions_leave_queue_capacity_for_another(count: int, 
     queue = ProposalQueue()
     for session in range(1, 6):
         for number in range(1, count + 1):
-            with suppress(Overloaded):
-                queue.add([Item(session, number, 1, 0, bytes(size_bytes), Barrier())])
-    queue.add([Item(20, 1, 1, 0, bytes(100_000), Barrier())])
+            queue.add([Item(session, number, 1, 0, bytes(size_bytes), Barrier())])
+    assert not queue.add([Item(20, 1, 1, 0, bytes(100_000), Barrier())])
+
+
+def test_a_refused_command_holds_back_only_the_later_commands_of_its_own_session() -> None:
+    large = [Item(1, number, 1, 0, bytes(MIB), Barrier()) for number in range(1, 21)]
+    small = Item(1, 21, 1, 0, b"", Barrier())
+    queue = ProposalQueue()
+    refused = queue.add([*large, small, *items_of(Barrier(), session=2)])
+    assert refused == [*large[MAX_PROPOSED_BYTES // MIB // 2 :], small]
+    assert (len(queue), queue.lost) == (22 - len(refused), len(refused))

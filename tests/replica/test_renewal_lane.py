@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tauraft.errors import Overloaded
-from tauraft.limits import BATCH_BYTES, BATCH_NS, MAX_PROPOSED_BYTES, MIB, RENEWAL_RESERVE_BYTES
+from tauraft.limits import BATCH_BYTES, BATCH_NS, MAX_PROPOSED_BYTES, RENEWAL_RESERVE_BYTES
 from tauraft.machine.batch import Item
 from tauraft.protocol.order import RENEWAL_NS
-from tauraft.protocol.system import Barrier, KeepAlive
+from tauraft.protocol.system import Barrier, KeepAlive, Tick
 from tauraft.replica.proposing.proposals import MAX_QUEUED_ITEMS, RENEWAL_RESERVE_ITEMS, UNKNOWN_COST_NS, ProposalQueue
 from tauraft.replica.proposing.renewal_lane import MAX_BYTES, MAX_PER_SESSION, WEIGHT
+
+KEEPALIVE = Item(0, 0, 0, 0, b"keepalive", KeepAlive(((1, 1),)))
 
 
 def commands(session: int, count: int) -> list[Item]:
@@ -97,21 +98,32 @@ def test_renewals_go_first_while_another_plugin_is_throttled() -> None:
 
 def full_queue() -> ProposalQueue:
     queue = ProposalQueue()
-    queue.add([Item(1, 1, 1, 0, bytes(MIB), Barrier())] * (MAX_PROPOSED_BYTES // MIB))
+    assert not queue.add([Item(9, 1, 1, 0, bytes(MAX_PROPOSED_BYTES), Barrier())])
     return queue
 
 
-@pytest.mark.parametrize("item", [*renewals(1, 1), Item(0, 0, 0, 0, b"keepalive", KeepAlive(((1, 1),)))])
-def test_a_full_queue_accepts_a_renewal_or_a_keepalive(item: Item) -> None:
+@pytest.mark.parametrize("item", [*renewals(1, 1), KEEPALIVE], ids=["renewal", "keepalive"])
+@pytest.mark.parametrize(
+    "others",
+    [[], [Item(0, 0, 0, 0, b"tick", Tick())], *([Item(one, 1, 1, 0, b"write", Barrier())] for one in (1, 2))],
+    ids=["alone", "system command", "same session", "other session"],
+)
+def test_a_full_queue_accepts_a_renewal_or_a_keepalive_in_any_batch(item: Item, others: list[Item]) -> None:
     queue = full_queue()
-    queue.add([item])
+    assert queue.add([*others, item]) == others
     assert queue.take(0)[0] is item
 
 
-@pytest.mark.parametrize("items", [renewals(1, 1) + commands(2, 1), renewals(1, MAX_PER_SESSION + 1)])
-def test_commands_that_cannot_overtake_do_not_use_the_reserve(items: list[Item]) -> None:
-    with pytest.raises(Overloaded):
-        full_queue().add(items)
+def test_renewals_beyond_the_limit_do_not_use_the_reserve() -> None:
+    marked = [Item(1, number, 1, RENEWAL_NS, b"renew", Barrier()) for number in range(1, MAX_PER_SESSION + 2)]
+    assert full_queue().add(marked) == marked[-1:]
+
+
+def test_several_sessions_with_the_largest_renewals_leave_some_of_the_reserve_to_others() -> None:
+    queue, payload = full_queue(), bytes(MAX_BYTES)
+    for session in range(2, 7):
+        queue.add([Item(session, number, 1, RENEWAL_NS, payload, Barrier()) for number in range(1, 200)])
+    assert not queue.add([KEEPALIVE, Item(1, 1, 1, RENEWAL_NS, payload, Barrier())])
 
 
 @pytest.mark.parametrize(
@@ -123,6 +135,6 @@ def test_commands_that_cannot_overtake_do_not_use_the_reserve(items: list[Item])
 )
 def test_the_reserve_is_bounded(size_bytes: int, count: int) -> None:
     queue, keepalive = ProposalQueue(), Item(0, 0, 0, 0, bytes(size_bytes), KeepAlive(((1, 1),)))
-    queue.add([keepalive] * count)
-    with pytest.raises(Overloaded):
-        queue.add([keepalive])
+    assert not queue.add([keepalive] * count)
+    more = [keepalive, Item(1, 1, 1, RENEWAL_NS, bytes(size_bytes), Barrier())]
+    assert queue.add(more) == more

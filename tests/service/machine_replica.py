@@ -77,9 +77,10 @@ class MachineReplica:
                 self._log.append(self._system(Tick()))
             self._apply()
 
-    def propose(self, items: Sequence[Item]) -> None:
+    def propose(self, items: Sequence[Item]) -> list[Item]:
         self._log += items
         self._wake.set()
+        return []
 
     def _apply(self) -> None:
         items, self._log = self._log, []

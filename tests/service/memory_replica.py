@@ -107,15 +107,16 @@ class MemoryReplica:
             items, self._log = self._log, []
             self._apply(items)
 
-    def propose(self, items: Sequence[Item]) -> None:
+    def propose(self, items: Sequence[Item]) -> list[Item]:
         if self.leader is None:
             raise errors.NoLeader("none")
         if self.lose_proposals:
             self.lose_proposals -= 1
-            return
+            return []
         self.taken += items
         self._log += items
         self._wake.set()
+        return []
 
     def _apply(self, items: Sequence[Item]) -> None:
         self.applied_index += 1

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from hashlib import sha256
+
 import pytest
+import trio
 
 from tauraft import errors
 from tauraft.fsm.payloads import encode_message
 from tauraft.limits import SECOND_NS
+from tauraft.protocol import Attach, Failed, Open, Opened, Submit
+from tauraft.protocol.order import RENEWAL_NS
 from tauraft.replica import is_renewal
 from tauraft.service import pending_commands
 from tests.service.connected_session import Result, World, attached, world
-from tests.service.memory_replica import Add
+from tests.service.memory_replica import Add, Take
+from tests.service.recording_client import Heard
 
 pytestmark = pytest.mark.virtual_clock
 RENEWAL = encode_message(Add("renewals"))
@@ -45,16 +51,36 @@ async def test_renewals_beyond_their_quota_are_refused_until_others_are_answered
         assert await renew(here).value() == 2
 
 
-async def test_a_renewal_is_proposed_apart_from_writes_that_do_not_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_renewal_is_answered_although_the_writes_in_its_batch_do_not_fit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with world() as here:
         await attached(here)
         propose = here.replica.propose
 
         def propose_to_full_queue(items):
-            if not all(map(is_renewal, items)):
-                raise errors.Overloaded("the queue is full")
-            propose(items)
+            propose(list(filter(is_renewal, items)))
+            return [item for item in items if not is_renewal(item)]
 
         monkeypatch.setattr(here.replica, "propose", propose_to_full_queue)
         here.begin(Add("writes"))
+        assert await renew(here).value() == 1
+
+
+async def test_a_client_that_floods_renewals_gets_only_half_of_their_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Any command can be marked as a renewal, including one that waits for a lock and so is never answered."""
+    monkeypatch.setattr(pending_commands, "MAX_PENDING", 20)
+    async with world() as here:
+        await attached(here)
+        await here.do(Take("lock"))
+        greedy = Heard()
+        link = here.service.connect_local(greedy)
+        link.send(Open(b"greedy", sha256(b"secret").digest(), 10 * SECOND_NS))
+        await trio.sleep(0.1)
+        (session,) = [message.session for message in greedy.messages if isinstance(message, Opened)]
+        link.send(Attach(session, b"secret", 0))
+        for sequence in range(1, 101):
+            link.send(Submit(session, sequence, 1, RENEWAL_NS, encode_message(Take("lock"))))
+        await trio.sleep(1)
+        assert sum(isinstance(message, Failed) for message in greedy.messages) == 90
         assert await renew(here).value() == 1

@@ -615,10 +615,10 @@ async def test_an_overloaded_session_does_not_delay_another_sessions_command() -
         await trio.sleep(0.1)
         propose, may_come = here.replica.propose, False
 
-        def refuse(items: Sequence[Item]) -> None:
-            if not may_come and any(item.session == greedy for item in items):
-                raise errors.Overloaded("it has too many")
-            propose(items)
+        def refuse(items: Sequence[Item]) -> list[Item]:
+            refused = [item for item in items if not may_come and item.session == greedy]
+            propose([item for item in items if item not in refused])
+            return refused
 
         here.replica.propose = refuse  # type: ignore[method-assign]
         link.send(Submit(greedy, 1, 1, 0, encode_message(Add("a"))))

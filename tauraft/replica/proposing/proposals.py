@@ -1,9 +1,10 @@
 """The queue of commands waiting to be proposed or forwarded to the leader, and the sizing of each log entry.
 
-The queue is bounded in count and in bytes. When it is full, it rejects new commands with ``Overloaded``, and never
-drops a command that it has accepted. Clients do not see that error, because ``CommandService`` proposes their commands
-again. One session may use at most half of the space that the other sessions leave free, so a busy session cannot crowd
-them out. Each command has been validated before it is queued (SAFETY 29).
+The queue is bounded in count and in bytes. It refuses each command that does not fit, and never drops a command that it
+has accepted. Clients do not see a refusal, because ``CommandService`` proposes their commands again. One session may
+use at most half of the space that the other sessions leave free, so a busy session cannot crowd them out. Keepalives
+and renewals also have a reserve beyond the queue's limits. Each command has been validated before it is queued
+(SAFETY 29).
 
 **Entries are small enough not to delay heartbeats.** A replica does nothing else while it applies an entry. An entry
 therefore holds only as many commands as can be applied in ``BATCH_NS``. The time for a command is estimated from its
@@ -40,7 +41,6 @@ from itertools import chain
 from operator import attrgetter
 from typing import Any, TypeAlias
 
-from tauraft.errors import Overloaded
 from tauraft.fsm import Message
 from tauraft.limits import (
     BATCH_BYTES,
@@ -52,6 +52,7 @@ from tauraft.limits import (
     SHARED_NS,
 )
 from tauraft.machine import Item
+from tauraft.protocol.order import RENEWAL_NS
 from tauraft.protocol.system import KeepAlive
 from tauraft.replica.proposing.renewal_lane import RenewalLane
 
@@ -120,60 +121,50 @@ class ProposalQueue:
     def _items(self) -> Iterator[Item]:
         return chain(self._first, *self._renewals.sessions.values(), *self._sessions.values())
 
-    def add(self, items: Sequence[Item]) -> None:
-        """Queue all of ``items``, skipping any that are already queued.
+    def add(self, items: Sequence[Item]) -> list[Item]:
+        """Queue each of ``items`` that fits and is not already queued, and return those that do not fit.
 
-        Raise ``Overloaded``, and queue none of them, if they do not all fit. They may use the reserve beyond the
-        queue's limits only if all of them are keepalives or renewals.
+        Once a session's command is refused, so are its later commands in ``items``, which keeps them in order. Only
+        keepalives and renewals may still overtake it.
         """
-        sessions, sizes = self._sessions, self._bytes_of
-        for lane in (sessions, self._renewals.sessions):
-            if lane:
-                items = [item for item in items if not (item.session in lane and _waits(item, lane[item.session]))]
-        size = 0
+        sessions, sizes, lane = self._sessions, self._bytes_of, self._renewals
+        free, free_bytes = MAX_QUEUED_ITEMS - self.count, MAX_PROPOSED_BYTES - self._bytes
+        refused: list[Item] = []
+        refused_sessions: set[int] = set()
         for item in items:
-            size += len(item.payload)
-        free, free_bytes = MAX_QUEUED_ITEMS - self.count - len(items), MAX_PROPOSED_BYTES - self._bytes - size
-        has_too_much = sessions and any(
-            len(sessions[one]) > free or sizes[one] > free_bytes
-            for one in {item.session for item in items} & sizes.keys()
-        )
-        if (free < 0 or free_bytes < 0 or has_too_much) and not self._may_use_reserve(items, size):
-            error = Overloaded(
-                f"the replica's command queue is too full ({self.count:,} of {MAX_QUEUED_ITEMS:,} commands, "
-                f"{self._bytes >> 20} of {MAX_PROPOSED_BYTES >> 20} MiB; one session may use at most half of the "
-                "available space). The commands were not accepted; try again shortly"
-            )
-            error.retry_after = 0.1
-            self.lost += len(items)
-            raise error
-        for item in items:
-            if item.session and item.session != self._last_session:
-                self._has_changed, self._last_session = self._last_session != 0, item.session
-            if self._may_overtake(item):
-                self._renewals.add(item)
+            session, size = item.session, len(item.payload)
+            queue = sessions.get(session)
+            if queue and item.sequence <= queue[-1].sequence and _waits(item, queue):
                 continue
-            queue = sessions.get(item.session)
-            if queue is None:
-                queue = sessions[item.session] = deque()
-                sizes[item.session] = 0
-            queue.append(item)
-            sizes[item.session] += len(item.payload)
+            if session in lane.sessions and _waits(item, lane.sessions[session]):
+                continue
+            left, left_bytes = free - 1, free_bytes - size
+            if (
+                (not session or item.wait_ns == RENEWAL_NS)  # This spares other commands a call.
+                and lane.accepts(item, left + RENEWAL_RESERVE_ITEMS, left_bytes + RENEWAL_RESERVE_BYTES)
+                # A hold's renewal schedules a timer, so it must not bypass the throttling of plugins.
+                and not (self.closed and session and self._is_closed(item))
+            ):
+                lane.add(item)
+            elif session in refused_sessions or (
+                (len(queue) > left or sizes[session] > left_bytes) if queue else (left < 0 or left_bytes < 0)
+            ):
+                refused_sessions.add(session)
+                refused.append(item)
+                self.lost += 1
+                continue
+            elif queue:
+                queue.append(item)
+                sizes[session] += size
+            else:
+                sessions[session], sizes[session] = deque((item,)), size
+            free, free_bytes = left, left_bytes
+            if session and session != self._last_session:
+                self._has_changed, self._last_session = self._last_session != 0, session
         if len(sessions) - (0 in sessions) > 1:
             self._has_changed = True  # other sessions are still waiting, even if they wrote long ago
-        self.count += len(items)
-        self._bytes += size
-
-    def _may_overtake(self, item: Item, count: int = 1) -> bool:
-        # A hold's renewal schedules a timer, so it must not bypass the throttling of plugins.
-        return self._renewals.accepts(item, count) and not (self.closed and item.session and self._is_closed(item))
-
-    def _may_use_reserve(self, items: Sequence[Item], size_bytes: int) -> bool:
-        return (
-            self.count + len(items) <= MAX_QUEUED_ITEMS + RENEWAL_RESERVE_ITEMS
-            and self._bytes + size_bytes <= MAX_PROPOSED_BYTES + RENEWAL_RESERVE_BYTES
-            and all(self._may_overtake(item, len(items)) for item in items)
-        )
+        self.count, self._bytes = MAX_QUEUED_ITEMS - free, MAX_PROPOSED_BYTES - free_bytes
+        return refused
 
     def add_first(self, item: Item) -> None:
         """Put a command at the front of the queue, ignoring the queue's limits.

@@ -36,11 +36,16 @@ class RenewalLane:
         self._turn_ns = 0.0  # how much of its turn the first session has used
         self.owed_ns = 0.0  # how much time the waiting renewals get before they yield again
 
-    def accepts(self, item: Item, count: int) -> bool:
-        """Return whether ``item`` is a renewal whose session may queue ``count`` more of them."""
+    def accepts(self, item: Item, free: int, free_bytes: int) -> bool:
+        """Return whether ``item`` belongs in this lane, if that leaves ``free`` commands and ``free_bytes`` unused.
+
+        A session may use at most half of what the others leave free. Its waiting renewals count with the largest size
+        that they could have, so that their sizes need not be tracked.
+        """
         if not item.session:
-            return type(item.message) in _OF_SESSIONS
-        return is_renewal(item) and len(self.sessions.get(item.session, ())) + count <= MAX_PER_SESSION
+            return type(item.message) in _OF_SESSIONS and free >= 0 and free_bytes >= 0
+        waiting = len(self.sessions.get(item.session, ()))
+        return is_renewal(item) and waiting < MAX_PER_SESSION and waiting <= free and waiting * MAX_BYTES <= free_bytes
 
     def add(self, item: Item) -> None:
         self.sessions.setdefault(item.session, deque()).append(item)
