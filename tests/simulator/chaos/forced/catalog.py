@@ -84,6 +84,7 @@ _PLANS: Final = (
         _PLAIN,
         (holds.renew_a_lease_across_a_failover, holds.renew_a_lock_behind_a_backlog, holds.confirm_grants_slowly),
     ),
+    ForcedPlan("full-queues", _PLAIN, (holds.renew_while_other_commands_are_refused,)),
     ForcedPlan(
         "expiry",
         _PLAIN,

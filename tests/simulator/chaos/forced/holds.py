@@ -9,8 +9,11 @@ from unittest.mock import patch
 import trio
 
 from tauraft.limits import BATCH_NS, KIB
-from tauraft.machine import levels
+from tauraft.machine import Item, levels
+from tauraft.protocol.system import Tick
 from tauraft.replica.proposing import proposals
+from tauraft.service.command_service import CommandService
+from tauraft.service.session_changes import system_item
 from tauraft.simulator.world import NEAR_S
 from tauraft_primitives.locks.messages import LOCKS, Acquire, AwaitRecall, Break, Release
 from tests.simulator.chaos.dense.holds import passes
@@ -77,6 +80,38 @@ async def renew_a_lock_behind_a_backlog(stage: Stage) -> None:
         assert trio.current_time() - began_s > 2, "the backlog did not outlast the TTL"
         assert passes(hold), "a backlog of writes has cost a lock"
         await hold.release()
+
+
+@forces()
+@without_workload
+async def renew_while_other_commands_are_refused(stage: Stage) -> None:
+    """Check that sessions and locks outlast their TTLs while no replica's quota or queue has space for a write."""
+    propose = CommandService._propose
+
+    def propose_behind_others(service: CommandService, items: list[Item]) -> None:
+        propose(service, [system_item(Tick()), *service._commands.retry_all(), *items])
+
+    async with (
+        stage.program(ttl_s=4, host=stage.leader) as (_, at_leader),
+        stage.program(ttl_s=4, host=stage.followers[0]) as (_, at_follower),
+        trio.open_nursery() as writes,
+    ):
+        clusters = (at_leader, at_follower)
+        holds = [await cluster.lock(f"reserved-{number}", ttl=1.5).acquire() for number, cluster in enumerate(clusters)]
+        quotas = [node.service._commands._limit for node in stage.world.nodes]
+        with (
+            patch.object(proposals, "MAX_QUEUED_ITEMS", 0),
+            patch.object(CommandService, "_propose", propose_behind_others),
+        ):
+            for cluster in clusters:
+                writes.start_soon(cluster.kv.put, "refused", b"")
+            await trio.sleep(0.2)
+            assert all(quota.try_acquire(stage, quota._free_bytes) for quota in quotas)
+            await trio.sleep(4.5)
+            assert len(writes.child_tasks) == len(clusters), "a write has ended although the queues were full"
+            assert all(map(passes, holds)), "a full queue or quota has cost a lock"
+        for quota in quotas:
+            quota.release(stage, quota.bytes_of(stage))
 
 
 @forces()
