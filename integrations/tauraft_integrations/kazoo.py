@@ -291,7 +291,8 @@ class _Connection(ConnectionHandler):
         session.connect(self._cluster)
         if session.is_borrowed:
             self.logger.warning(
-                "The cluster is below level 5, so ephemeral znodes can disappear before the session's timeout; "
+                "The client has no ZooKeeper session. Either an authorization hook forbids its writes, or the cluster is "
+                "below level 5. In the latter case, ephemeral znodes can disappear before the session's timeout; "
                 "upgrade all members"
             )
         self.client._session_id, self.client._session_passwd = session.id, session.password

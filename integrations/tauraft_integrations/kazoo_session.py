@@ -5,7 +5,8 @@ cluster object's own session plays the role of ZooKeeper's TCP connection, so lo
 
 Below cluster level 5, the cluster has no ZooKeeper sessions. The cluster object's session is then *borrowed*, and owns
 the ephemeral znodes. The first renewal after the level has risen converts it to a ZooKeeper session with the same id.
-A client that an authorization hook keeps from writing also borrows the session, and has no ephemeral znodes to protect.
+A client that an authorization hook keeps from writing also borrows the session, but must convert it before it creates an
+ephemeral znode.
 """
 
 from __future__ import annotations
@@ -76,7 +77,8 @@ class KazooSession:
             return self._cluster.query(Look(path, with_children), timeout=timeout_s)
 
     def write(self, *changes: Change) -> tuple[Changed, ...]:
-        with self._request() as timeout_s:
+        must_convert = self.is_borrowed and any(change.ephemeral for change in changes)
+        with self._request(must_convert=must_convert) as timeout_s:
             return self._cluster.submit(Write(changes, 0 if self.is_borrowed else self.id), timeout=timeout_s)
 
     def close(self) -> None:
@@ -86,15 +88,16 @@ class KazooSession:
                 self._cluster.submit(CloseSession(self.id, self.password), timeout=self.read_timeout_s)
 
     @contextmanager
-    def _request(self) -> Iterator[float]:
+    def _request(self, *, must_convert: bool = False) -> Iterator[float]:
         """Make sure that the session lasts for its whole timeout from now on, and yield the request's timeout."""
         self._check_connection()
-        if self._clock() - self._renewed_s > RENEWAL_COVERS_S:
-            self._renew(self._time_left_s(self.read_timeout_s))
+        if must_convert or self._clock() - self._renewed_s > RENEWAL_COVERS_S:
+            self._renew(self._time_left_s(self.read_timeout_s), must_convert=must_convert)
         with _as_kazoo_errors():
             yield self._time_left_s(self.read_timeout_s)
 
-    def _renew(self, timeout_s: float) -> None:
+    def _renew(self, timeout_s: float, *, must_convert: bool = False) -> None:
+        """Open, convert or renew the session. With ``must_convert``, it stays borrowed only below cluster level 5."""
         sent_s = self._clock()
         command = Connect(self.id, self.password, self.timeout_s, converts=self.is_borrowed)
         with _as_kazoo_errors():
@@ -104,7 +107,7 @@ class KazooSession:
             except tauraft.Refused as error:
                 resumes = self.id and not self.is_borrowed
                 is_below_level_5 = isinstance(error, tauraft.InvalidCommand)
-                is_read_only = error.code == "not-authorized" and not resumes
+                is_read_only = error.code == "not-authorized" and not (resumes or must_convert)
                 if not (is_below_level_5 or is_read_only):
                     raise
                 if resumes:

@@ -137,6 +137,46 @@ def test_a_client_that_may_not_write_can_still_read() -> None:
         assert session.look("/").node is not None
 
 
+def test_a_hook_sees_the_same_action_and_names_for_sessions_as_for_writes() -> None:
+    asked = set[tuple[str, str | None, bool]]()
+
+    class Records:
+        @tauraft.hookimpl
+        def tauraft_authorize(self, action: str, name: str | None, is_prefix: bool) -> None:
+            if action.startswith("submit:"):
+                asked.add((action, name, is_prefix))
+
+    with MemoryCluster(plugins=[Records()]) as cluster:
+        leading(cluster).close()
+    assert asked == {("submit:tauraft.znodes/Write", "", True)}
+
+
+def test_a_client_that_is_allowed_to_write_later_gets_a_session_for_its_first_ephemeral_node() -> None:
+    with MemoryCluster(plugins=[hook := AllowsCommands()]) as cluster:
+        session = connected(cluster)
+        hook.actions = ("submit:tauraft.znodes/Write",)
+        assert session.write(CREATE)[0].node.owner == session.id
+        assert not session.is_borrowed
+
+
+def test_a_client_that_is_refused_a_session_creates_no_ephemeral_node() -> None:
+    class ChangesItsMind(AllowsCommands):
+        @tauraft.hookimpl
+        def tauraft_authorize(self, action: str) -> bool:
+            is_allowed = super().tauraft_authorize(action)
+            if not is_allowed:
+                self.actions = (action,)
+            return is_allowed
+
+    with MemoryCluster(plugins=[hook := ChangesItsMind()]) as cluster:
+        session = connected(cluster)
+        hook.actions = ()
+        cluster.advance(1)
+        with pytest.raises(tauraft.Refused, match="tauraft_authorize"):
+            session.write(CREATE)
+        assert session.look("/leader").node is None
+
+
 def test_a_refused_renewal_does_not_replace_an_open_session() -> None:
     with MemoryCluster(plugins=[hook := AllowsCommands("submit:tauraft.znodes/Write")]) as cluster:
         session = leading(cluster)
