@@ -156,6 +156,14 @@ class Message(Generic[R_co]):
     # The tag that ``tauraft_authorize`` sees, if tauraft sends this message in place of one that hooks already know.
     _authorized_as: ClassVar[str] = ""
 
+    def _also_authorized_as(self) -> Mapping[type[Message[Any]], Iterable[Touched]]:
+        """Return the other messages whose work this one does, with their names. A hook must allow them too."""
+        return {}
+
+    def _hides_a_name(self) -> bool:
+        """Return whether the message leaves out a name that hooks see in the message that it replaces."""
+        return False
+
     def __init_subclass__(
         cls,
         *,

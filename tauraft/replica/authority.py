@@ -14,7 +14,7 @@ from typing import Any, Protocol
 import msgpack
 
 from tauraft.errors import InvalidCommand, Refused
-from tauraft.fsm import Message
+from tauraft.fsm import Command, Message
 from tauraft.fsm.touches import Touched, touched_by, touched_by_watch
 from tauraft.keys import Rank
 from tauraft.limits import MAX_PART_DEPTH
@@ -100,9 +100,7 @@ def refusal(
     except InvalidCommand:
         return None  # the message is invalid, so validation rejects it later
     if message.fsm != SYSTEM or message.by_operator:
-        action = f"{verb}:{message.fsm}/{message._authorized_as or message.tag}"
-        found = authority(peer_id, rank, action, partial(touched_by, message))
-        if found is not None:
+        if (found := _own_refusal(authority, peer_id, rank, verb, message)) is not None:
             return found
     elif isinstance(message, Delegated):
         if (found := refused_to_delegate(rank)) is not None:
@@ -113,3 +111,31 @@ def refusal(
                 return found
     inner = (refusal(authority, decode, peer_id, rank, verb, part, depth + 1) for part in parts)
     return next(filter(None, inner), None)
+
+
+def _own_refusal(authority: Authority, peer_id: str, rank: Rank, verb: str, message: Message[Any]) -> Refused | None:
+    """Ask the plugins about ``message`` without its parts, and about each older message whose work it does.
+
+    A hook that was written before the message existed therefore allows no more than it did.
+    """
+    reads_names = False
+
+    def names() -> Iterable[Touched]:
+        nonlocal reads_names
+        reads_names = True
+        return touched_by(message)
+
+    action = f"{verb}:{message.fsm}/{message._authorized_as or message.tag}"
+    if (found := authority(peer_id, rank, action, names)) is not None:
+        return found
+    if reads_names and message._hides_a_name():
+        return Refused(
+            "not-authorized",
+            f"a plugin (tauraft_authorize) decides by names, but this {message.fsm}/{message.tag} does not state all "
+            "that it touches; nothing changed",
+        )
+    for kind, touched in message._also_authorized_as().items():
+        action = f"{'submit' if issubclass(kind, Command) else 'query'}:{kind.fsm}/{kind.tag}"
+        if (found := authority(peer_id, rank, action, partial(tuple, touched))) is not None:
+            return found
+    return None

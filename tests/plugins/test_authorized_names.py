@@ -139,3 +139,72 @@ def test_a_hook_that_forbids_a_cron_command_also_forbids_its_replacement(
         refused.add(f"submit:tauraft.cron/{forbidden}")
         with pytest.raises(Refused, match=f"tauraft_authorize.*/{forbidden} "):
             call(cluster)
+
+
+class DenyList:
+    """Refuses cron's messages by their tag, either for one name or, with None, for all names."""
+
+    def __init__(self) -> None:
+        self.refused: set[tuple[str, str | None]] = set()
+
+    @hookimpl
+    def tauraft_authorize(self, action: str, name: str | None) -> bool:
+        tag = action.partition("tauraft.cron/")[2]
+        return not self.refused & {(tag, name), (tag, None)}
+
+
+@pytest.fixture
+def deny_list() -> DenyList:
+    return DenyList()
+
+
+@pytest.fixture
+def payroll(deny_list: DenyList) -> Iterator[MemoryCluster]:
+    """A cluster whose session has registered the function "pay", for which a run of the job "payroll" waits."""
+    with MemoryCluster(plugins=[deny_list]) as cluster:
+        cluster.schedules.put("payroll", "@yearly", function="pay", args={"to": "ada"}, run_now=True)
+        cluster.submit(cron.Register(("pay",)))
+        yield cluster
+
+
+@pytest.mark.parametrize("refused", [("Register", "pay"), ("Serve", None), ("Begin", None)], ids=lambda one: one[0])
+def test_a_client_that_may_not_run_a_function_cannot_report_its_runs(
+    payroll: MemoryCluster, deny_list: DenyList, refused: tuple[str, str | None]
+) -> None:
+    """Covers: SAFETY 88."""
+    run = payroll.submit(cron.Take(1))[0].assigned
+    report = cron.Report((cron.Result(run.job, run.scheduled_at, run.token, function="pay"),))
+    deny_list.refused = {refused}
+    with pytest.raises(Refused, match="tauraft_authorize"):
+        payroll.submit(report)
+    deny_list.refused = {("Register", "other")}
+    assert payroll.submit(report) == ()
+
+
+@pytest.mark.parametrize(
+    ("refused", "call"),
+    [
+        (("Begin", None), lambda cluster: cluster.submit(cron.Take(1))),
+        (("FindJobs", "payroll"), lambda cluster: cluster.submit(cron.Update("payroll", (), is_limited=True))),
+        (("FindJobs", ""), lambda cluster: cluster.query(cron.FindTrouble(1, 1))),
+        (("Register", "pay"), lambda cluster: cluster.query(cron.GetFailureArgs(1, "pay"))),
+    ],
+    ids=["Take", "Update", "FindTrouble", "GetFailureArgs"],
+)
+def test_a_newer_cron_message_returns_nothing_that_a_hook_withholds(
+    payroll: MemoryCluster,
+    deny_list: DenyList,
+    refused: tuple[str, str | None],
+    call: Callable[[MemoryCluster], object],
+) -> None:
+    deny_list.refused = {refused}
+    with pytest.raises(Refused, match=f"tauraft_authorize.*/{refused[0]} "):
+        call(payroll)
+
+
+def test_a_hook_sees_the_function_of_a_schedule_that_is_updated(payroll: MemoryCluster, deny_list: DenyList) -> None:
+    deny_list.refused = {("Put", "pay")}
+    with pytest.raises(Refused, match="tauraft_authorize"):
+        payroll.schedules.update("payroll", args={"to": "bob"})
+    deny_list.refused = {("Put", "other")}
+    assert payroll.schedules.update("payroll", args={"to": "bob"}).args == {"to": "bob"}

@@ -36,8 +36,8 @@ def cut_off(**policy):
     return replica, run
 
 
-def counts(replica, run, *outcome, duration_s=0.0):
-    result = Result(run.job, run.scheduled_at, run.token, *outcome, duration_s=duration_s)
+def counts(replica, run, *outcome, duration_s=0.0, function="f"):
+    result = Result(run.job, run.scheduled_at, run.token, *outcome, duration_s=duration_s, function=function)
     return not done(replica.open().run(Report((result,))))
 
 
@@ -63,6 +63,15 @@ def test_a_late_result_is_rejected_once_a_repeat_has_begun():
     assert not counts(replica, run)
     other.session.end()
     assert not counts(replica, run)
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_result_counts_only_if_it_names_the_function_of_its_run(is_late):
+    """Covers: SAFETY 88."""
+    replica, runner, run = running()
+    if is_late:
+        runner.session.end()
+    assert [counts(replica, run, function=function) for function in ("other", "", "f")] == [False, False, True]
 
 
 def test_after_a_rejected_result_the_next_attempt_gets_time_for_its_own():

@@ -183,7 +183,7 @@ class RandomUse:
             return
         token, error = self.random.choice(tokens), self.random.choice((None, "no"))
         run = self.begun[token]
-        result = m.Result(run.job, run.at, token, error, duration_s=2.0)
+        result = m.Result(run.job, run.at, token, error, duration_s=2.0, function=run.function)
         rejected = self.send(self.random.choice(self.processes), m.Report((result, result)))
         assert rejected, "a result counted twice"
         if len(rejected) == 1 and run.is_for_all:

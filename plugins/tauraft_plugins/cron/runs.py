@@ -125,7 +125,7 @@ class Runs(Endings):
         rejected = []
         for result in command.results:
             run = self.runs.get(result.token)
-            if run is not None and run.is_started and (run.job, run.at) == (result.job, result.scheduled_at):
+            if run is not None and run.is_started and _matches(result, run):
                 self._finish(self._forget_run(result.token, context), result, context)
             elif not self._finish_late(result, context):
                 rejected.append(result.token)
@@ -197,7 +197,7 @@ class Runs(Endings):
         """Accept the result of a run whose session has ended, unless a repeat has begun. Return whether it counts."""
         job, at = key = result.job, result.scheduled_at
         silence = self.silences.get(self.ticks[key].order) if key in self.ticks else None
-        if silence is None:
+        if silence is None or not _matches(result, silence.run):
             return False
         run, order = silence.run, silence.run.order
         if silence.state != "awaited" or silence.tick.token != result.token:
@@ -307,3 +307,9 @@ class Runs(Endings):
                 )
             )
         return run
+
+
+def _matches(result: Result, run: Run) -> bool:
+    """Return whether ``result`` names the tick of ``run``, and also its function, which hooks decide by (SAFETY 88)."""
+    is_same_function = (result.function or result.job) == (run.function or run.job)
+    return is_same_function and (result.job, result.scheduled_at) == (run.job, run.at)

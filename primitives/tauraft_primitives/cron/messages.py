@@ -21,14 +21,14 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import field
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 
 from tauraft.errors import InvalidArgument, InvalidSpec, TooLarge
-from tauraft.fsm import Command, Prefix, Query, TableName
+from tauraft.fsm import Command, Message, Prefix, Query, TableName
 from tauraft.fsm.checks import (
     Checked,
     Name,
@@ -430,6 +430,14 @@ class Assigned:
     may_be_stopped: bool
 
 
+_Requests: TypeAlias = Mapping[type[Message[Any]], Iterable[str | Prefix]]
+
+
+def _to_run(functions: Iterable[str]) -> _Requests:
+    """Return the commands that a process needs to begin runs of ``functions``, with the names that each touches."""
+    return {Register: functions, Serve: [Prefix("")], Begin: [Prefix("")]}
+
+
 def _job_and_function(command: Declare | Put) -> list[str]:
     """Count the function as a name too, because a job with any name can run it, with any arguments."""
     return [command.job, command.plan.function or command.job]
@@ -494,8 +502,7 @@ class Updated:
 
 
 def _touched_by_update(command: Update) -> list[str | Prefix]:
-    is_named = command.is_limited or "function" in command.changes
-    return [command.job, (command.plan.function or command.job) if is_named else Prefix("")]
+    return [command.job, Prefix("") if command._hides_a_name() else command.plan.function or command.job]
 
 
 @dataclass(frozen=True, slots=True)
@@ -515,6 +522,12 @@ class Update(Checked, Command[Updated], fsm=CRON, level=5, touches=_touched_by_u
     policy: Policy = field(default_factory=Policy)
     plan: Plan = NO_PLAN
     is_limited: bool = False
+
+    def _also_authorized_as(self) -> _Requests:
+        return {FindJobs: [Prefix(self.job)]}  # the answer has the job's arguments
+
+    def _hides_a_name(self) -> bool:
+        return not self.is_limited and "function" not in self.changes
 
 
 @dataclass(frozen=True, slots=True)
@@ -603,6 +616,9 @@ class Take(Checked, Command[tuple[Taken, ...]], fsm=CRON, level=5, takes_work=Tr
     waits: ClassVar[bool] = True  # the caller needs the answer however long it takes
     most: Annotated[int, partial(check_count, most=MAX_BATCH)]
 
+    def _also_authorized_as(self) -> _Requests:
+        return {Begin: [Prefix("")]}
+
 
 @dataclass(frozen=True, slots=True)
 class Defer(Command[bool], fsm=CRON, level=5):
@@ -643,7 +659,10 @@ class Finish(Checked, Command[None], fsm=CRON):
 
 @dataclass(frozen=True, slots=True)
 class Result(Checked):
-    """The outcome of a function that has run to its own end after ``duration_s``."""
+    """The outcome of a function that has run to its own end after ``duration_s``.
+
+    The result counts only for a run of ``function``, which may be empty if it has the job's name (SAFETY 88).
+    """
 
     job: Job
     scheduled_at: datetime
@@ -651,6 +670,7 @@ class Result(Checked):
     error: Annotated[str, partial(check_text, most=MAX_ERROR_BYTES)] | None = None
     output: Output | None = None
     duration_s: Seconds = 0.0
+    function: NameOrEmpty = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -666,6 +686,9 @@ class Report(Command[tuple[int, ...]], fsm=CRON, level=5):
 
     def __post_init__(self) -> None:
         check_count(len(self.results), "results", MAX_BATCH)
+
+    def _also_authorized_as(self) -> _Requests:
+        return _to_run([one.function or one.job for one in self.results])
 
 
 @dataclass(frozen=True, slots=True)
@@ -743,6 +766,9 @@ class GetFailureArgs(Query[str], fsm=CRON, level=5, touches="function"):
 
     id: int
     function: str
+
+    def _also_authorized_as(self) -> _Requests:
+        return _to_run([self.function])  # ``Begin`` returns the same arguments
 
 
 @dataclass(frozen=True, slots=True)
@@ -857,6 +883,9 @@ class FindTrouble(Checked, Query[Trouble], fsm=CRON, level=5):
 
     limit: Annotated[int, partial(check_count, most=100, least=0)]
     examined: Annotated[int, partial(check_count, most=2 * MAX_PAGE)]
+
+    def _also_authorized_as(self) -> _Requests:
+        return {FindJobs: [Prefix("")]}
 
 
 @dataclass(frozen=True, slots=True)

@@ -185,7 +185,9 @@ class AsyncRuns:
                 self._results.finish(Finish(token, outcome.error, output))
                 return
             duration_s = min(holder.now() - started, MAX_DURATION_S)
-            self._results.add(Result(assigned.job, assigned.scheduled_at, token, outcome.error, output, duration_s))
+            self._results.add(
+                Result(assigned.job, assigned.scheduled_at, token, outcome.error, output, duration_s, begun.function)
+            )
         finally:
             del self._live[token]
             run.end()

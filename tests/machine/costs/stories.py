@@ -348,7 +348,7 @@ def late_cron_results(world: World) -> None:
     run = world.run(first, cron.Take(2))[0].assigned
     world.end(first)
     assert world.run(second, cron.Defer(world.run(second, cron.Serve()).token, is_running=True))
-    assert not world.run(second, cron.Report((cron.Result(run.job, run.scheduled_at, run.token),)))
+    assert not world.run(second, cron.Report((cron.Result(run.job, run.scheduled_at, run.token, function="limited"),)))
     world.run(second, cron.Delete("late", with_history=True))
     world.end(second)
 
