@@ -312,6 +312,15 @@ def test_a_retried_proposal_is_not_queued_twice() -> None:
     assert len(queue) == 5_002, "this one says which answers are still wanted"
 
 
+def test_a_retry_that_begins_with_a_command_in_flight_does_not_queue_the_others_twice() -> None:
+    items = large_items(6, session=1)
+    queue = ProposalQueue()
+    queue.add(items)
+    assert queue.take(0) == items[:1]
+    queue.add(items)
+    assert len(queue) == len(items)
+
+
 @pytest.mark.parametrize(("count", "size_bytes"), [(10_000, 0), (8, MIB)])
 def test_several_flooding_sessions_leave_queue_capacity_for_another(count: int, size_bytes: int) -> None:
     queue = ProposalQueue()

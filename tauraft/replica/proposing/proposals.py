@@ -128,16 +128,16 @@ class ProposalQueue:
         keepalives and renewals may still overtake it.
         """
         sessions, sizes, lane = self._sessions, self._bytes_of, self._renewals
+        # A retry may begin with a command that is in flight. Queueing it first would hide the duplicates behind it.
+        for queues in (sessions, lane.sessions):
+            if queues:
+                items = [item for item in items if not (item.session in queues and _waits(item, queues[item.session]))]
         free, free_bytes = MAX_QUEUED_ITEMS - self.count, MAX_PROPOSED_BYTES - self._bytes
         refused: list[Item] = []
         refused_sessions: set[int] = set()
         for item in items:
             session, size = item.session, len(item.payload)
             queue = sessions.get(session)
-            if queue and item.sequence <= queue[-1].sequence and _waits(item, queue):
-                continue
-            if session in lane.sessions and _waits(item, lane.sessions[session]):
-                continue
             left, left_bytes = free - 1, free_bytes - size
             if (
                 (not session or item.wait_ns == RENEWAL_NS)  # This spares other commands a call.
