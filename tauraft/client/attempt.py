@@ -44,9 +44,9 @@ class Attempt:
     def has_failed(self, successor: Attempt) -> bool:
         """Return whether the replica seems to be down, now that the client has left it for ``successor``.
 
-        A replica that hangs closes no link, but it still names the leader that has since been replaced.
+        A replica that hangs or is cut off closes no link, but it does not learn of the new leader either.
         """
-        return self.is_closed or self.leader.peer_id not in ("", successor.leader.peer_id)
+        return self.is_closed or self.leader.peer_id != successor.leader.peer_id
 
     def use(self) -> None:
         held, self._held, self.is_current = self._held or {}, None, True

@@ -186,21 +186,24 @@ async def test_many_clients_spread_their_spare_links_and_their_dials_after_a_fai
     assert "a" not in {member for _, member in cluster.dialled}
 
 
-async def crowd_after_a_freeze(nursery):
+async def crowd_after_a_freeze(nursery, has_stepped_down=False):
     """Start 200 clients, and replace their leader, which hangs without closing its links."""
     cluster = FakeCluster()
     for seed in range(200):
         start(nursery, cluster, seed)
     await trio.sleep(2)
     cluster.dialled.clear()
+    if has_stepped_down:
+        cluster.report("", "a")
     cluster.frozen.add("a")
     cluster.report("b", "b", "c")
     return cluster
 
 
+@pytest.mark.parametrize("has_stepped_down", [False, True])
 @pytest.mark.virtual_clock
-async def test_clients_that_left_a_frozen_leader_get_new_spare_links_without_dialling_it(nursery):
-    cluster = await crowd_after_a_freeze(nursery)
+async def test_clients_that_left_a_frozen_leader_get_new_spare_links_without_dialling_it(nursery, has_stepped_down):
+    cluster = await crowd_after_a_freeze(nursery, has_stepped_down)
     await trio.sleep(2 * (CONFIRM_S + SPREAD_S))
     assert "a" not in {member for _, member in cluster.dialled}
     assert Counter(cluster.linked()) == {"b": 200, "c": 200}
