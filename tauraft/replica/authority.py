@@ -116,7 +116,7 @@ def refusal(
 def _own_refusal(authority: Authority, peer_id: str, rank: Rank, verb: str, message: Message[Any]) -> Refused | None:
     """Ask the plugins about ``message`` without its parts, and about each older message whose work it does.
 
-    A hook that was written before the message existed therefore allows no more than it did.
+    A hook that was written before the message existed therefore still decides about that work.
     """
     reads_names = False
 

@@ -169,12 +169,10 @@ class Leadership:
                 len(refused),
                 len(admitted),
             )
-        for item in admitted:
-            # Unattended commands are sent periodically, and no caller waits for their result. The exception is
-            # a ``Tick``, for which a query is waiting.
-            if isinstance(item.message, Tick) or not isinstance(item.message, UNATTENDED):
-                self._has_forwarded(sender, now_ns)
-                break
+        # Unattended commands are sent periodically, and no caller waits for their result. The exception is a ``Tick``,
+        # for which a query is waiting.
+        if any(isinstance(item.message, Tick) or not isinstance(item.message, UNATTENDED) for item in admitted):
+            self._has_forwarded(sender, now_ns)
 
     def _has_forwarded(self, sender: str, now_ns: int) -> None:
         if sender not in self._forwarded_ns:

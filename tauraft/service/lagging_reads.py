@@ -73,5 +73,5 @@ class LaggingReads(Generic[R]):
 
     def _propose(self) -> None:
         self._proposed_ns = self._replica.now_of_reads_ns(0)
-        with suppress(TauraftError):  # there is no leader, or the queue is full; the next sweep tries again
+        with suppress(TauraftError):  # if there is no leader, or the command does not fit, the next sweep tries again
             self._replica.propose([Item(0, 0, 0, 0, encode_message(Tick()))])
