@@ -382,6 +382,26 @@ def has_ended(sock: socket.socket) -> bool:
         return True
 
 
+async def test_a_full_backlog_is_accepted_one_connection_in_each_pass_of_the_loop() -> None:
+    """Otherwise the handshakes of many new clients would delay the renewals of the connected ones."""
+    taken: list[socket.socket] = []
+    listener = socket.create_server(("127.0.0.1", 0))
+    listener.setblocking(False)
+    calls = [socket.create_connection(listener.getsockname()) for _ in range(30)]
+    accepted_in_pass = []
+    with trio.fail_after(10):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(accept_each, listener, taken.append)
+            while (before := len(taken)) < len(calls):
+                await trio.lowlevel.checkpoint()
+                accepted_in_pass.append(len(taken) - before)
+            nursery.cancel_scope.cancel()
+    for sock in (*taken, *calls):
+        sock.close()
+    # trio runs the tasks of a pass in random order, so the listener may run twice between two turns of this task.
+    assert max(accepted_in_pass) <= 2
+
+
 async def test_connections_wait_for_a_free_descriptor_and_never_use_the_reserved_ones() -> None:
     taken: list[socket.socket] = []
     listener = socket.create_server(("127.0.0.1", 0))
