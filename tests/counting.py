@@ -8,6 +8,7 @@ instead, so a call that is added to both does not fail it.
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -56,7 +57,7 @@ class Counter:
         self.calls += is_ours
 
 
-class LineCounter:
+class _LineCounter:
     """Counts the executed lines of tauraft's functions, so that each round of a loop counts even if it makes no call.
 
     Pass an instance to ``sys.settrace``.
@@ -74,12 +75,18 @@ class LineCounter:
 
 
 def lines_of(*steps: Callable[[], object]) -> int:
-    """Call each of ``steps`` in this thread, and return how many lines of tauraft they executed."""
-    counter, tracer = LineCounter(), sys.gettrace()
+    """Call each of ``steps`` in this thread, and return how many lines of tauraft they executed.
+
+    The garbage collector is paused meanwhile, because it would run the finalizers of objects that earlier tests left.
+    """
+    counter, tracer, was_collecting = _LineCounter(), sys.gettrace(), gc.isenabled()
+    gc.disable()
     sys.settrace(counter)
     try:
         for step in steps:
             step()
     finally:
         sys.settrace(tracer)
+        if was_collecting:
+            gc.enable()
     return counter.lines

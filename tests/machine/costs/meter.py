@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -10,7 +9,7 @@ from tauraft.fsm import Command, Message, Query
 from tauraft.machine.handler_monitor import Handler
 from tauraft.plugin_finder import find_plugins
 from tauraft.protocol.system import Close, Tick, Withdraw
-from tests.counting import LineCounter
+from tests.counting import lines_of
 from tests.primitives.harness import SECOND_NS, Harness, Reply, SessionOf
 
 R = TypeVar("R")
@@ -52,18 +51,14 @@ class Meter(Harness):
             return act()
         if isinstance(what, Message):
             self.handled.add((what.fsm, what.tag))
-        tables, counter, tracer = list(self.machine.tables), LineCounter(), sys.gettrace()
+        tables, results = list(self.machine.tables), list[R]()
         self.machine.tables.size_bytes()  # like a checkpoint, this catches up with earlier commands
         visited = sum([table.visited for table in tables])
-        sys.settrace(counter)
-        try:
-            result = act()
-        finally:
-            sys.settrace(tracer)
+        lines = lines_of(lambda: results.append(act()))
         assert not self.errors
         name = f"{what.fsm}/{what.tag}" if isinstance(what, Message) else str(what)
-        self.costs.append(Cost(name, sum([table.visited for table in tables]) - visited, counter.lines))
-        return result
+        self.costs.append(Cost(name, sum([table.visited for table in tables]) - visited, lines))
+        return results[0]
 
     def run(self, session: SessionOf, command: Command[R]) -> R:
         """Run a command that must succeed at once."""
