@@ -4,7 +4,7 @@ Run it with ``python -m benchmarks.handshakes``, on Linux with at least two core
 processes that only compute. On another core, one client holds 100 locks with a TTL of 2 s, and writes 20 times a second.
 Beside it, 1,500 peers with the cluster's key connect to the leader and disconnect, as fast as they can.
 
-The exit code is 1 if a lock was lost.
+The exit code is 1 if a lock was lost, or if no handshake finished.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ BUSY_PROCESSES: Final = 4
 
 
 def compute(pipe: Connection) -> None:
-    while True:
-        pass
+    while not pipe.poll():  # the pipe becomes readable when the parent ends
+        sum(range(100_000))
 
 
 def flood(pipe: Connection, address: str, key: bytes, peers: int) -> None:
@@ -71,6 +71,12 @@ def time_writes(client: tauraft.Client, seconds: float) -> str:
     return f"a write takes {statistics.median(took_ms):.0f} ms, and at most {max(took_ms):.0f} ms"
 
 
+def leader_among(members: list[Child]) -> int:
+    while not any(leads := [one.ask()[0] for one in members]):
+        time.sleep(0.2)
+    return leads.index(True)
+
+
 def measure(directory: str, peers: int, seconds: float, children: list[Child]) -> int:
     """Return how many locks were lost. A child process inherits the core that is selected when it starts."""
     slow_core, other_core = sorted(os.sched_getaffinity(0))[:2]
@@ -78,20 +84,21 @@ def measure(directory: str, peers: int, seconds: float, children: list[Child]) -
     os.sched_setaffinity(0, {slow_core})
     members = [Child(member, f"{directory}/{n}", address, addresses, key) for n, address in enumerate(addresses)]
     children += members
-    while not any(leads := [one.ask()[0] for one in members]):
-        time.sleep(0.2)
+    leader_among(members)
     children += [Child(compute) for _ in range(BUSY_PROCESSES)]
     os.sched_setaffinity(0, {other_core})
     with tauraft.Client(NAMESPACE, addresses, encryption_key=key, timeout=60) as client:
         holds = [client.lock(str(number), ttl=2).acquire() for number in range(LOCKS)]
         print(f"before the flood, {time_writes(client, 3)}", flush=True)
-        children.append(flooding := Child(flood, addresses[leads.index(True)], key, peers))
+        children.append(flooding := Child(flood, addresses[leader_among(members)], key, peers))
         before = flooding.ask()
         print(f"during the flood, {time_writes(client, seconds)}")
         finished = flooding.ask() - before
         lost = sum(hold.lost.is_set() for hold in holds)
         flooding.end()
     print(f"{finished / seconds:.0f} handshakes finished per second, and {lost} of {LOCKS} locks were lost")
+    if not finished:
+        raise SystemExit("the leader finished no handshake during the flood")
     return lost
 
 

@@ -101,7 +101,7 @@ async def accept_each(listener: socket.socket, take: Callable[[socket.socket], o
 
     ``take`` must neither block nor raise. ``spare`` is the number of file descriptors to leave for other listeners.
 
-    Only one connection is accepted in each pass of the event loop, whereas every open connection is read. Accepting the
+    Only one connection is accepted in each pass of the event loop, whereas many open connections are read. Accepting the
     whole backlog would let a burst of handshakes delay the renewals of connected clients (docs/internals/fairness.md).
     """
     peer_log = PeerLog(log)
