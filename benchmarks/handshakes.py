@@ -11,10 +11,8 @@ from __future__ import annotations
 
 import argparse
 import os
-import resource
 import statistics
 import sys
-import tempfile
 import time
 from multiprocessing.connection import Connection
 from typing import Final
@@ -22,7 +20,7 @@ from typing import Final
 import trio
 
 import tauraft
-from benchmarks.many_clients import NAMESPACE, Child, free_address, member
+from benchmarks.many_clients import NAMESPACE, Child, free_address, member, workspace
 from tauraft.transport.libp2p.host import PeerHost
 from tauraft.transport.secure_frames import KeyRing
 from tauraft.transport.transport import PeerUnreachable
@@ -109,16 +107,8 @@ def main() -> int:
     arguments = parser.parse_args()
     if not hasattr(os, "sched_getaffinity") or len(os.sched_getaffinity(0)) < 2:
         parser.error("this benchmark needs Linux and at least two cores")
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(most, 16_384) if most > 0 else 16_384, most))
-    children: list[Child] = []
-    with tempfile.TemporaryDirectory(prefix="handshakes-") as directory:
-        os.environ["TAURAFT_STATE_DIR"] = directory
-        try:
-            return 1 if measure(directory, arguments.peers, arguments.seconds, children) else 0
-        finally:
-            for child in children:
-                child.end()
+    with workspace() as (directory, children):
+        return 1 if measure(directory, arguments.peers, arguments.seconds, children) else 0
 
 
 if __name__ == "__main__":

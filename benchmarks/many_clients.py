@@ -20,7 +20,8 @@ import socket
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from typing import Any, Final
 
@@ -92,6 +93,21 @@ class Child:
         self.process.join()
 
 
+@contextmanager
+def workspace() -> Iterator[tuple[str, list[Child]]]:
+    """Raise the limit on open files, and yield a temporary state directory and a list of children to end afterwards."""
+    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(most, 16_384) if most > 0 else 16_384, most))
+    children: list[Child] = []
+    with tempfile.TemporaryDirectory(prefix="many-clients-") as directory:
+        os.environ["TAURAFT_STATE_DIR"] = directory
+        try:
+            yield directory, children
+        finally:
+            for child in children:
+                child.end()
+
+
 def free_address() -> str:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         return f"/ip4/127.0.0.1/tcp/{listener.getsockname()[1]}"
@@ -143,16 +159,8 @@ def main() -> int:
     parser.add_argument("--clients", type=int, default=1_000)
     parser.add_argument("--rounds", type=int, default=10)
     arguments = parser.parse_args()
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(most, 16_384) if most > 0 else 16_384, most))
-    children: list[Child] = []
-    with tempfile.TemporaryDirectory(prefix="many-clients-") as directory:
-        os.environ["TAURAFT_STATE_DIR"] = directory
-        try:
-            return 1 if measure(directory, arguments.clients, arguments.rounds, children) else 0
-        finally:
-            for child in children:
-                child.end()
+    with workspace() as (directory, children):
+        return 1 if measure(directory, arguments.clients, arguments.rounds, children) else 0
 
 
 if __name__ == "__main__":
