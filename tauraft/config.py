@@ -31,7 +31,7 @@ from tauraft.errors import InvalidNamespace, InvalidOption
 from tauraft.keys import Invitation, Key, Rank, hide_secrets, parse_keys, read_key_file, shown_key_path
 from tauraft.limits import MAX_DURATION_S, MIN_SQL_MEMORY_BYTES, SQL_MEMORY_BYTES
 from tauraft.logs import get_logger
-from tauraft.names import is_plugin_name, meant_namespace
+from tauraft.names import is_bundled, is_plugin_name, meant_namespace
 from tauraft.peer_ids import meant_peer_id
 from tauraft.records import dataclass
 from tauraft.service_links import is_injected
@@ -823,7 +823,7 @@ def _max_versions(where: str, value: Any) -> tuple[tuple[str, int], ...]:
     if value not in (None, ()) and not isinstance(value, Mapping):
         raise TypeError(f"{where} must be a dict from plugin names to versions, got {type(value).__name__}")
     for name in value or ():
-        if not is_plugin_name(_text(where, name)) or name.startswith("tauraft."):
+        if not is_plugin_name(_text(where, name)) or is_bundled(name):
             raise _refuse(where, f'expected the name of one of your plugins, such as "acme.tally", got {name!r}')
     return tuple(sorted((name, _whole(0, 1 << 31)(where, version)) for name, version in (value or {}).items()))
 

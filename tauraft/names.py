@@ -75,6 +75,11 @@ def is_plugin_name(name: str) -> bool:
     return "." in name and all(part.isidentifier() for part in name.split("."))
 
 
+def is_bundled(name: str) -> bool:
+    """Return whether ``name`` is the name of a state machine that comes with tauraft, or of one of its tables."""
+    return name.startswith("tauraft.")
+
+
 def peer_id_named(name: str, aliases: Mapping[str, Collection[str]], shortest: int = SHORT_ID_LENGTH) -> str | None:
     """Return the peer id of the member that a user calls ``name``, or None if there is no such member.
 

@@ -16,6 +16,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeAlias, TypeVar, overload
 
 import tauraft
+from tauraft.names import is_bundled
 from tauraft.records import loads_old_pickles
 
 if TYPE_CHECKING:
@@ -159,7 +160,7 @@ class Status:
     @property
     def plugins_of_others(self) -> dict[str, int]:
         """The third-party entries of ``plugins``, sorted by name."""
-        return {name: version for name, version in sorted(self.plugins.items()) if not name.startswith("tauraft.")}
+        return {name: version for name, version in sorted(self.plugins.items()) if not is_bundled(name)}
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,6 +32,7 @@ from tauraft.administration.waiting import ask_while_leading, must_lead, wait_or
 from tauraft.errors import InvalidCommand, NoLeader, Refused, TauraftError
 from tauraft.limits import SQL_TIMEOUT_S
 from tauraft.machine import levels
+from tauraft.names import is_bundled
 from tauraft.peer_ids import meant_peer_id
 from tauraft.protocol import FORWARDED
 from tauraft.protocol.calls import CALLS, RunsOn, administration_rule
@@ -395,7 +396,7 @@ class Administration:
             raise Refused(
                 "older-members", f"cannot retire {name} yet, so nothing was done: {report.held_back(self._replica)}"
             )
-        if name.startswith("tauraft."):
+        if is_bundled(name):
             raise Refused("bundled", f"{name} comes with tauraft and cannot be retired; nothing was done")
         readers = [reader for reader, fsm in active.items() if any(read.fsm_name == name for read in type(fsm).reads)]
         if readers:

@@ -11,8 +11,9 @@ from typing import Any
 
 from tauraft import errors
 from tauraft.fsm import TableName
-from tauraft.fsm.caller_types import BUNDLED, difference, layout_of
+from tauraft.fsm.caller_types import difference, layout_of
 from tauraft.fsm.codec import compile_codec
+from tauraft.names import is_bundled
 from tauraft.protocol import TableLayouts
 
 
@@ -24,8 +25,7 @@ class RowReader:
         keys, rows = compile_codec(table.key, table.fsm), compile_codec(row, table.fsm)
         self.key_of = keys.decode
         self.row_of: Callable[[bytes], Any] = rows.decode if convert is None else lambda row: convert(rows.decode(row))
-        is_bundled = table.fsm.startswith(BUNDLED)
-        self.layouts = (b"", b"") if is_bundled else (layout_of(keys.schema), layout_of(rows.schema))
+        self.layouts = (b"", b"") if is_bundled(table.fsm) else (layout_of(keys.schema), layout_of(rows.schema))
 
     def difference(self, layouts: TableLayouts, *, is_strict: bool = False) -> str:
         """Name a difference between the replica's ``layouts`` and this reader's, or return ""."""

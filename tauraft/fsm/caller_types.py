@@ -20,8 +20,8 @@ from tauraft.fsm.codec import message_schema
 from tauraft.fsm.compatibility import Incompatible, Node, check_readable, describe, describe_message, merge
 from tauraft.fsm.packing import limit_elements, pack_bytes, unpack_bytes
 from tauraft.fsm.schema import HAS_ENUM, OneOf, Schema, Untyped, walk
+from tauraft.names import is_bundled
 
-BUNDLED: Final = "tauraft."  # the names of the bundled state machines begin with this
 ADVICE: Final = "Install the same release of the plugin in this process and on the members"
 
 Name: TypeAlias = tuple[str, str]  # the state machine's name and the tag of a message
@@ -81,7 +81,7 @@ def note_part(kind: Any) -> None:
 @_cached
 def own_types(kind: Any, reads_answer: bool) -> Types:
     """Return the types of the message class ``kind`` without those of its parts."""
-    return NO_TYPES if kind.fsm.startswith(BUNDLED) else {(kind.fsm, kind.tag): MessageTypes(kind, reads_answer)}
+    return NO_TYPES if is_bundled(kind.fsm) else {(kind.fsm, kind.tag): MessageTypes(kind, reads_answer)}
 
 
 def why_answer_is_unreadable(kind: Any, error: Exception) -> str:

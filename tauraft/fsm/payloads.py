@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 
 from tauraft import errors
 from tauraft.fsm import Command, Message, answer_schema
-from tauraft.fsm.caller_types import ADVICE, BUNDLED, note_part, why_answer_is_unreadable
+from tauraft.fsm.caller_types import ADVICE, note_part, why_answer_is_unreadable
 from tauraft.fsm.checks import plain
 from tauraft.fsm.codec import BAD_VALUE, ValueCodec, codec_of, message_codec, message_schema
 from tauraft.fsm.legacy import BELOW_LEVEL_3
@@ -21,6 +21,7 @@ from tauraft.fsm.packing import CodecError, is_same, limit_elements, pack_bytes,
 from tauraft.fsm.schema import HAS_CUSTOM, HAS_ENUM, MAY_ALTER
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_COMMAND_BYTES
+from tauraft.names import is_bundled
 
 # The class that this process has last encoded as a part of another message, by the state machine's name and the tag.
 _PART_KINDS: Final[dict[tuple[str, str], Any]] = {}
@@ -80,7 +81,7 @@ def encode_part(message: Message[Any]) -> bytes:
     Raises ``TypeError`` if a field does not have its declared type, and ``TooLarge`` if the message is too large.
     """
     payload = encode_message(message)
-    if not message.fsm.startswith(BUNDLED):
+    if not is_bundled(message.fsm):
         note_part(type(message))
     _PART_KINDS[message.fsm, message.tag] = type(message)
     return payload

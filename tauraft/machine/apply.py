@@ -72,7 +72,7 @@ from tauraft.machine.timers import MAX_FIRED_PER_ENTRY, TIMER_TABLES
 from tauraft.machine.tokens import Tokens
 from tauraft.machine.unknown import AWAITED, Unknown
 from tauraft.machine.withdrawals import Withdrawals
-from tauraft.names import SYSTEM
+from tauraft.names import SYSTEM, is_bundled
 from tauraft.protocol import AnswerKind, delegation
 from tauraft.protocol.operators import RevokeSession
 from tauraft.protocol.order import BACKGROUND_NS, FOLLOWS, TOO_EARLY
@@ -723,7 +723,7 @@ class Machine:
     def _clear_for_restore(self) -> None:
         for name, fsm in self._fsms.items():
             self.tables.writer = name
-            for table_name in getattr(fsm, "cleared_by_restore", ()) if name.startswith("tauraft.") else ():
+            for table_name in getattr(fsm, "cleared_by_restore", ()) if is_bundled(name) else ():
                 table = getattr(fsm, table_name)
                 for key in list(table):
                     del table[key]

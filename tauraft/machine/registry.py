@@ -28,7 +28,7 @@ from tauraft.machine import levels
 from tauraft.machine.edits import additions, differing_parts, reordering, schema_edits
 from tauraft.machine.plugin_schemas import after_describing, merged, query_schema_bytes, schema_bytes
 from tauraft.machine.tables import StoredSchema
-from tauraft.names import SYSTEM
+from tauraft.names import SYSTEM, is_bundled
 from tauraft.plugin_finder import find_plugins
 from tauraft.protocol.system import Describe
 
@@ -275,7 +275,7 @@ class Registry:
         if not self.has(name, version):
             return None
         schema = self._schema(name, version)
-        if level >= levels.ROLLS_BACK and not name.startswith("tauraft."):
+        if level >= levels.ROLLS_BACK and not is_bundled(name):
             schema = merged(schema, query_schema_bytes(self._fsms[name, version]))
         command = Describe(name, version, schema)
         return None if after_describing(stored, command) == stored else command
@@ -375,12 +375,12 @@ def _check_constructor(fsm: type[FSM]) -> None:
 
 def _is_added(kind: type[Message[Any]]) -> bool:
     """Return whether tauraft gained this message at a cluster level. Other plugins have versions instead."""
-    return kind._cluster_level > levels.OLDEST and kind.fsm.startswith("tauraft.")
+    return kind._cluster_level > levels.OLDEST and is_bundled(kind.fsm)
 
 
 def _added_tables(fsm: type[FSM]) -> Mapping[str, int]:
     """Return the tables that a bundled plugin gained at a cluster level, each with that level."""
-    return getattr(fsm, "added_at_level", {}) if fsm.fsm_name.startswith("tauraft.") else {}
+    return getattr(fsm, "added_at_level", {}) if is_bundled(fsm.fsm_name) else {}
 
 
 def _decides_results(fsm: type[FSM]) -> bytes:
@@ -419,9 +419,9 @@ def _declarations(fsm: type[FSM]) -> tuple[list[object], dict[str, str]]:
         if not _is_added(kind)
     )
     story += [*tables, *(line for line, _ in messages), f"teardown {fsm.teardown}"]
-    if issubclass(fsm, IssuesTokens) and not fsm.fsm_name.startswith("tauraft."):
+    if issubclass(fsm, IssuesTokens) and not is_bundled(fsm.fsm_name):
         story += ["issues tokens"]  # for bundled plugins, the cluster's level determines this
-    if not fsm.fsm_name.startswith("tauraft."):
+    if not is_bundled(fsm.fsm_name):
         story += sorted(f"{kind.tag} uses the reserve" for kind in reserve_commands(fsm))
         story += ["keeps history"] if issubclass(fsm, KeepsHistory) else []
     story += [str(item) for item in getattr(fsm, "decided_by", ())]

@@ -41,7 +41,7 @@ from tauraft.machine.successor import Successor
 from tauraft.machine.tables import QuotaRow, System
 from tauraft.machine.timers import Timers
 from tauraft.machine.whole_stack import follows_recursion_error, run_with_whole_stack
-from tauraft.names import SYSTEM
+from tauraft.names import SYSTEM, is_bundled
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.operators import ListSessions
 from tauraft.protocol.system import Barrier, Transaction
@@ -236,7 +236,7 @@ class Runner:
             if not isinstance(fsm, IssuesTokens):
                 continue
             if self.level < levels.FENCES_ANY_PLUGIN:
-                if not name.startswith("tauraft."):
+                if not is_bundled(name):
                     continue
             elif self.why_suspended(name) is not None:
                 continue  # a suspended plugin's rows may differ between replicas, so they must not affect this write

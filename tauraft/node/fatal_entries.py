@@ -24,6 +24,7 @@ from typing import Final
 
 from tauraft.errors import InvalidOption, Shutdown
 from tauraft.machine import Handler, Machine, handler_that_raised
+from tauraft.names import is_bundled
 from tauraft.records import dataclass
 
 MARKER_FILE: Final = "replaying"
@@ -108,7 +109,7 @@ class CrashMarker:
         machine = self._machine
         # Queries and metrics run outside the tables' write scope. They are not in the log, so a restart never repeats
         # them.
-        if machine is None or handler[0].startswith("tauraft.") or not machine.tables.in_scope:
+        if machine is None or is_bundled(handler[0]) or not machine.tables.in_scope:
             return
         index, last = machine.applied_index + 1, self.last_death
         self._write(FatalEntry(index, *handler, last.deaths + 1 if last and last.index == index else 1))

@@ -12,6 +12,7 @@ from __future__ import annotations
 from tauraft.errors import InvalidOption
 from tauraft.fsm.mistakes import mistakes_of
 from tauraft.logs import get_logger
+from tauraft.names import is_bundled
 from tauraft.replica import Replica, confirm_read
 
 _log = get_logger("tauraft.plugins")
@@ -25,7 +26,7 @@ async def check_flaws(replica: Replica) -> None:
     registry, machine = replica.registry, replica.machine
     newest = {name: version for name, version, _ in registry.supported()}
     for name, version in newest.items():
-        for mistake in () if name.startswith("tauraft.") else mistakes_of(registry.class_of(name, version)):
+        for mistake in () if is_bundled(name) else mistakes_of(registry.class_of(name, version)):
             machine.warn(f"{name} version {version}: {mistake}. If that version is active, correct it in a new one")
     if not registry.flaws:
         return

@@ -41,6 +41,7 @@ from tauraft.hookspecs import DiscoveryConfig, NodeInfo, TransportConfig
 from tauraft.keys import Key, Rank
 from tauraft.logs import get_logger
 from tauraft.machine import HandlerMonitor, MemoryRow, Registry, load_plugins
+from tauraft.names import is_bundled
 from tauraft.node import copies, directory_swap, join_tokens, needed, reach
 from tauraft.node.failures import only
 from tauraft.node.hook_calls import HookCalls
@@ -459,7 +460,7 @@ class NodeHost:
 
         tauraft's own plugins are trusted, so no thread is started if the node has no others.
         """
-        if all(name.startswith("tauraft.") for name, _, _ in self.registry.supported()):
+        if all(is_bundled(name) for name, _, _ in self.registry.supported()):
             return nullcontext()
         from tauraft.node.watchdog import Watchdog
 

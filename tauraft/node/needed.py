@@ -18,6 +18,7 @@ from typing import Final
 
 from tauraft.logs import get_logger
 from tauraft.machine import Registry
+from tauraft.names import is_bundled
 from tauraft.storage.file_system import RealFileSystem, read_whole, write_atomically
 
 _FILE: Final = "plugins"
@@ -27,7 +28,7 @@ _log = get_logger("tauraft.node")
 
 def remember(data_dir: str, plugins: Iterable[tuple[str, int]]) -> None:
     """Record the active ``plugins`` as (name, version) pairs. Only the process that runs the node calls this."""
-    needed = {(name, version) for name, version in plugins if not name.startswith("tauraft.")}
+    needed = {(name, version) for name, version in plugins if not is_bundled(name)}
     if needed == _remembered(data_dir):
         return
     lines = "".join(f"{name} {version}\n" for name, version in sorted(needed))

@@ -45,6 +45,7 @@ from tauraft.machine import (
     load_plugins,
     read_header,
 )
+from tauraft.names import is_bundled
 from tauraft.node import copies, directory_swap
 from tauraft.node.fatal_entries import OfflineReplay
 from tauraft.node.formation_records import Records, incarnation_of, open_log
@@ -226,7 +227,7 @@ async def apply_whole_log(
 
 def _machine(node: NodeHost, without: Collection[str], skip: Collection[tuple[int, str]] = ()) -> RecoveryMachine:
     for name in without:
-        if name.startswith("tauraft."):
+        if is_bundled(name):
             raise InvalidOption(f"{name} comes with tauraft and cannot be left out; nothing was done", option="without")
     return RecoveryMachine(node.registry, without, skip)
 

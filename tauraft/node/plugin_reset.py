@@ -30,7 +30,7 @@ from tauraft.fsm.packing import unpack_bytes
 from tauraft.fsm.payloads import encode_message
 from tauraft.logs import get_logger
 from tauraft.machine import Item, LenientRegistry, Machine, Registry, decode_batch, encode_batch, read_header
-from tauraft.names import SYSTEM
+from tauraft.names import SYSTEM, is_bundled
 from tauraft.node.formation_records import open_log
 from tauraft.node.replay_audit import ReplayAudit
 from tauraft.node.replay_check import SavedDigests, load_digests
@@ -70,10 +70,6 @@ def with_advice(missing: PluginMissing, registry: Registry, namespace: str, data
     if name is None:
         return missing
     return PluginMissing(f"{missing}. {advice(namespace, data_dir, name)}", package=missing.package)
-
-
-def is_bundled(name: str) -> bool:
-    return name.startswith("tauraft.")
 
 
 class PluginReset:

@@ -25,7 +25,7 @@ import trio
 from tauraft.fsm.codec import compile_codec
 from tauraft.logs import get_logger
 from tauraft.machine import Machine
-from tauraft.names import SYSTEM
+from tauraft.names import SYSTEM, is_bundled
 from tauraft.records import dataclass
 from tauraft.replica import Replica
 from tauraft.storage.file_system import FileSystem, read_checked, with_checksum
@@ -97,8 +97,8 @@ class ReplayCheck:
         differing = self.differing = differing_plugins(self._machine, self._saved)
         # Report the bundled plugins only if no other plugin differs. A third-party plugin that uses more or fewer
         # revisions also shifts the tokens in the bundled plugins' rows.
-        for name in [name for name in differing if not name.startswith("tauraft.")] or differing:
-            can_reset = len(self._machine.membership.all_members()) == 1 and not name.startswith("tauraft.")
+        for name in [name for name in differing if not is_bundled(name)] or differing:
+            can_reset = len(self._machine.membership.all_members()) == 1 and not is_bundled(name)
             warning = (
                 f"replaying the log gave {name} different rows than it had when this node last ran (at log entry "
                 f"{self._saved.index}). A handler was edited without a new version, or is not deterministic. To keep "

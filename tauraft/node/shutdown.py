@@ -22,7 +22,8 @@ from tauraft.client.departure import depart
 from tauraft.errors import Shutdown
 from tauraft.limits import STANDBYS_TIMEOUT_S
 from tauraft.logs import get_logger
-from tauraft.node.plugin_reset import PluginReset, is_bundled
+from tauraft.names import is_bundled
+from tauraft.node.plugin_reset import PluginReset
 from tauraft.node.replay_check import ReplayCheck
 from tauraft.protocol import Hello
 from tauraft.replica import Replica

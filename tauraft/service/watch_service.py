@@ -25,11 +25,12 @@ from typing import Any, Final, Protocol, TypeAlias
 import trio
 
 from tauraft import errors
-from tauraft.fsm.caller_types import BUNDLED, difference, layout_of
+from tauraft.fsm.caller_types import difference, layout_of
 from tauraft.fsm.codec import CodecError, ValueCodec, pack_bytes
 from tauraft.fsm.tables import ABSENT, Change, Table
 from tauraft.limits import MAX_EVENTS_BYTES, MAX_WATCHES
 from tauraft.machine import ChangeLog, RevisionChanges
+from tauraft.names import is_bundled
 from tauraft.protocol import (
     Credit,
     Events,
@@ -276,7 +277,7 @@ class WatchService:
         if watcher.index is None:
             watcher.index = self._indexes[message.table] = _TableIndex(table.key_codec)
         watcher.index.add(watcher, watcher.range)
-        if not message.table.startswith(BUNDLED):
+        if not is_bundled(message.table):
             layouts = pack_bytes([layout_of(codec.schema) for codec in codecs])
             watcher.link.end.deliver(Response(watcher.number, 0, layouts))
         return not watcher.is_over

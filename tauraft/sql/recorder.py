@@ -45,7 +45,7 @@ from tauraft.errors import Refused, TauraftError, Unavailable
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine import Machine, RevisionChanges, levels
-from tauraft.names import SYSTEM
+from tauraft.names import SYSTEM, is_bundled
 from tauraft.records import dataclass
 from tauraft.sql.columns import TableShape, describe_table
 from tauraft.sql.history import HistoryEnd, HistoryFiles
@@ -260,7 +260,7 @@ class Recorder:
 
         Bundled plugins come first, so that another plugin cannot take over a name such as ``kv`` or ``locks``.
         """
-        bundled_first = sorted(self._machine.active_fsms(), key=lambda fsm: not fsm.fsm_name.startswith("tauraft."))
+        bundled_first = sorted(self._machine.active_fsms(), key=lambda fsm: not is_bundled(fsm.fsm_name))
         return tuple(item for fsm in bundled_first for item in fsm.sql_views.items())
 
     async def flush(self, *, durable: bool = False) -> None:

@@ -334,7 +334,7 @@ def test_a_watch_with_only_the_new_type_gets_events_from_the_upgrade_on() -> Non
 def test_a_watch_with_several_row_types_does_not_guess_if_the_member_reports_none(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(watch_service, "BUNDLED", "")  # no table has layouts, as in tauraft 0.4.0
+    monkeypatch.setattr(watch_service, "is_bundled", lambda name: True)  # no table has layouts, as in tauraft 0.4.0
     with SimulatedCluster(replicas=1, plugins=[First]) as cluster:
         client = cluster.client()
         client.submit(Join(1))

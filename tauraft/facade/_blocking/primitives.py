@@ -48,6 +48,7 @@ from tauraft.handle import (
     despite_lost_holds,
 )
 from tauraft.limits import MAX_BROWSED_ROWS, MAX_ROW_BYTES
+from tauraft.names import is_bundled
 from tauraft.protocol.system import Barrier
 from tauraft.sql.values import to_wire, unpack_rows
 from tauraft.types import Bytes, Consistency, Member, Owner, Page, Rows, Sample, Status, TableInfo
@@ -847,7 +848,7 @@ class Primitives(With):
     def tables(self) -> tuple[TableInfo, ...]:
         """List the tables of all state machines on the connected node. Tables of third-party plugins come first."""
         told = self._caller.call("tables", {}, None)
-        told = sorted(told, key=lambda one: one["fsm"].startswith("tauraft."))
+        told = sorted(told, key=lambda one: is_bundled(one["fsm"]))
         return tuple(TableInfo(one["name"], one["fsm"], tuple(map(tuple, one["columns"])), one["rows"]) for one in told)
 
     def browse(

@@ -10,7 +10,7 @@ from tauraft.core import Member, Raft
 from tauraft.errors import InvalidOption
 from tauraft.limits import SECOND_NS
 from tauraft.machine import Machine, ReplicaRow
-from tauraft.names import SYSTEM
+from tauraft.names import SYSTEM, is_bundled
 from tauraft.replica.maintenance.absences import Absences
 
 DEAD_LEARNER_NS: Final = 30 * SECOND_NS  # This is longer than a restart, so that a rollout does not overlook a learner.
@@ -30,7 +30,7 @@ class Offers:
 
     def _check_names(self) -> None:
         """Refuse a hold on an unknown plugin if it may be a misspelling, which would let another plugin upgrade for good."""
-        installed = Counter(name for name, _, _ in self._registry.supported() if not name.startswith("tauraft."))
+        installed = Counter(name for name, _, _ in self._registry.supported() if not is_bundled(name))
         unknown = [name for name, version in self.max_versions.items() if version and name not in installed]
         free = [name for name, count in installed.items() if count > 1 and name not in self.max_versions]
         if unknown and free:

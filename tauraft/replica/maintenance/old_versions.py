@@ -23,6 +23,7 @@ import trio
 from tauraft.core import Index
 from tauraft.errors import TauraftError
 from tauraft.machine import Machine, read_header
+from tauraft.names import is_bundled
 from tauraft.replica.stored_log import StoredLog
 from tauraft.storage.snapshot_store import Manifest
 
@@ -38,7 +39,7 @@ def versions_of(machine: Machine) -> Versions:
     """Return the active version of each plugin, or ``RETIRED``. Bundled plugins never lose a class, and are left out."""
     system = machine.system
     found = dict.fromkeys(system.retired, RETIRED) | {name: row.version for name, row in system.manifest.items()}
-    return {name: version for name, version in found.items() if not name.startswith("tauraft.")}
+    return {name: version for name, version in found.items() if not is_bundled(name)}
 
 
 class OldVersions:
