@@ -310,10 +310,22 @@ def _of_upgrades(replica: Replica) -> list[str]:
     machine, system = replica.machine, replica.machine.system
     early = _pending_upgrades(replica) + [_of_trial(replica, name, trial) for name, trial in system.trials.items()]
     way_back = f". {CAN_ROLL_BACK}" if machine.level >= levels.ROLLS_BACK else ""
-    said = [text + way_back for text in early if text]
+    said = [text + way_back for text in early if text] + list(_late_holds(replica).values())
     return said + [
         _of_migration(replica, name, machine.conversion.progress(row)) for name, row in system.migrations.items()
     ]
+
+
+def _late_holds(replica: Replica) -> dict[str, str]:
+    """Return a message for each plugin whose active version is already above a member's ``max_versions``."""
+    system = replica.machine.system
+    return {
+        name: f"{system.why_held(name)}; that option asks for version {highest}, but you can no longer roll back to it, "
+        f"because version {active.version} is already active. Raise or remove the option, and {RESTART_SAFELY}"
+        for row in system.replicas.values()
+        for name, highest in row.max_versions
+        if (active := system.manifest.get(name)) is not None and highest < active.version
+    }
 
 
 def _pending_upgrades(replica: Replica) -> list[str]:
@@ -327,7 +339,7 @@ def _pending_upgrades(replica: Replica) -> list[str]:
     newest = {name: version for name, version, _ in sorted(set().union(*offers.values()))}
     said = []
     held = {name for row in system.replicas.values() for name, _ in row.max_versions}
-    for name in sorted({*newest, *held} - {SYSTEM, *system.retired}):
+    for name in sorted({*newest, *held} - {SYSTEM, *system.retired, *_late_holds(replica)}):
         version, active = newest.get(name, 0), system.manifest.get(name)
         if why := system.why_held(name):
             said.append(f"{why}; to upgrade it, remove that option and {RESTART_SAFELY}")

@@ -195,6 +195,14 @@ def test_a_canary_refuses_a_new_command_that_its_leader_does_not_know():
             cluster.client(replica=number).submit(Second.greet())
 
 
+def test_a_hold_after_the_switch_reports_that_a_rollback_is_impossible(cluster):
+    cluster.upgrade([First, Second])
+    install(cluster, First, Second, held=HELD)
+    cluster.advance(2)
+    assert "asks for version 1, but you can no longer roll back" in warnings_of(cluster)
+    assert "You can still roll back" not in warnings_of(cluster)
+
+
 def test_a_hold_does_not_undo_an_upgrade(cluster):
     cluster.upgrade([First, Second])
     install(cluster, First, Second, held=HELD)
