@@ -56,6 +56,7 @@ from tauraft.facade.lifecycle import Lifecycle
 from tauraft.facade.reminders import reminders_of
 from tauraft.facade.stoppable_waits import StoppableWaits
 from tauraft.facade.tenure import EngineTenure, RecallListener
+from tauraft.facade.version_checks import VersionChecks
 from tauraft.fsm import Command, Query
 from tauraft.fsm.caller_types import Types, types_of
 from tauraft.fsm.checks import one_of
@@ -115,6 +116,10 @@ class MemberHost(Host, Protocol):
     @property
     def shutdown(self) -> MemberShutdown: ...
 
+    @property
+    def later_versions(self) -> Mapping[str, int]:
+        """The newest version that this process has loaded of each plugin that has a version above 1."""
+
 
 class Background(Protocol):
     """The background work of a cluster object, as far as the exit of the process needs it."""
@@ -166,7 +171,8 @@ class CallerCore(OfThisProcess):
         self.only_reads = only_reads
         # If True, a node that lacks a plugin starts anyway and only votes, instead of raising ``PluginMissing``.
         self.waits_for_plugins = False
-        self.leaves = False  # if True, the host is a ``MemberHost``, and its member leaves when its last user closes
+        self.is_member = False  # if True, the host is a ``MemberHost``
+        self.leaves = False  # if True, the member leaves when its last user closes
         self.backs_up = False  # if True, closing the host may include a final backup
         self.host: Host | None = None
         self._open_host = open_host
@@ -186,6 +192,7 @@ class CallerCore(OfThisProcess):
         self._starting = trio.CancelScope()  # cancels ``_say_what_it_waits_for``
         self.namespace = "the cluster"
         self._recall_listeners: dict[Any, RecallListener] = {}
+        self._versions = VersionChecks(partial(self.post_if_open, self._check_version))
         self._plain_ns = int(timeout * 1e9)
         # The callbacks of ``Tenure.when_applied``, keyed by command class and then by command. Looking up the class
         # first avoids hashing commands that are not hashable.
@@ -227,7 +234,7 @@ class CallerCore(OfThisProcess):
         )
         made.background = self.background
         made.namespace, made.on_session, made.leaves = self.namespace, self.on_session, self.leaves
-        made.waits_for_plugins, made.backs_up = self.waits_for_plugins, self.backs_up
+        made.waits_for_plugins, made.backs_up, made.is_member = self.waits_for_plugins, self.backs_up, self.is_member
         made.lifecycle.own_engine = self.lifecycle.own_engine
         found: Self = self.__dict__.setdefault("_successor", made)
         return found
@@ -300,7 +307,9 @@ class CallerCore(OfThisProcess):
             self._refuse_if_lost(blocks_here() if change is None else change.unfenced(blocks_here()))
             if (run := ending_waits(blocks_here())) is not None:
                 run.tenure.unconfirmed.append(None)  # SAFETY 88
-            self.post_if_open(self._begin_soon, (payload, types_of(type(command), False), change, run))
+            if types := types_of(type(command), False):
+                self._versions.note_message(types, payload)
+            self.post_if_open(self._begin_soon, (payload, types, change, run))
 
     def _refuse_if_lost(self, blocks: Sequence[RunningBlock]) -> None:
         for block in blocks:
@@ -335,6 +344,10 @@ class CallerCore(OfThisProcess):
         return over
 
     # ---- in the engine's loop ----
+
+    def _check_version(self, expected: tuple[str, int]) -> None:
+        if self._session is not None:
+            self._versions.ask(self._session, self.namespace, *expected, self._plain_ns)
 
     def _must_repeat(self, life: Life, error: BaseException | None) -> bool:
         """Return whether the session of ``life`` has been replaced while a command may still be applied in it."""
@@ -629,6 +642,8 @@ class CallerCore(OfThisProcess):
         waits: bool | None = getattr(type(command), "waits", None)
         timeout_ns = None if timeout is None else int(timeout * 1e9)
         payload, types = encode_message(command), types_of(type(command))
+        if types:
+            self._versions.note_message(types, payload)
         # A close refuses calls that take new work. Exempt a call from work that is already in progress, because that
         # work may need the call in order to finish.
         takes_work = command.takes_work and not self.work.is_here()
@@ -686,6 +701,8 @@ class CallerCore(OfThisProcess):
         check_consistency(consistency, "consistency")
         timeout_ns = self._plain_ns if timeout is None else int(timeout * 1e9)
         payload, types = encode_message(query), types_of(type(query))
+        if types:
+            self._versions.note_message(types, payload)
         return kind(
             way,
             lambda session, reply: session.ask(

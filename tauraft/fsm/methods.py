@@ -27,6 +27,9 @@ OnInstance = TypeVar("OnInstance", covariant=True)
 # The derived classes with their definitions, by (state machine, tag). Versions of a plugin must share one class for
 # each tag, even if neither inherits from the other.
 _DERIVED: Final[dict[tuple[str, str], list[tuple[object, Any]]]] = {}
+# The version through whose class this process has last looked up each derived message, by (state machine, tag). The shared
+# class cannot tell. Another thread may overwrite an entry at any time, so use it only for warnings.
+named_versions: Final[dict[tuple[str, str], int]] = {}
 
 
 class MessageMethod(Generic[OnClass, OnInstance]):
@@ -50,7 +53,11 @@ class MessageMethod(Generic[OnClass, OnInstance]):
         if instance is not None:
             return self.function.__get__(instance, owner)
         derived = self._derived.get(getattr(owner, "fsm_name", ""))
-        return self._without_fsm if derived is None else derived[0]
+        if derived is None:
+            return self._without_fsm
+        kind = derived[0]
+        named_versions[kind.fsm, kind.tag] = getattr(owner, "version", 1)
+        return kind
 
     def derive(self, fsm_name: str, owner: type) -> tuple[Any, Callable[..., Any]]:
         """Return the message class and its handler. ``owner`` is the class that defines the method."""

@@ -149,6 +149,10 @@ class Namespace:
         return self.node.peer_id
 
     @property
+    def later_versions(self) -> dict[str, int]:
+        return self.node.registry.upgradable
+
+    @property
     def addresses(self) -> tuple[str, ...]:
         return self.node.addresses
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import field
 from enum import Enum, auto
 from types import UnionType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tauraft.errors import InvalidCommand
 from tauraft.records import dataclass
@@ -22,6 +22,15 @@ HOST_SESSIONS: Final = "relay_sessions"
 ACT_FOR_NODE: Final = "act_for_node"
 COMPARE_TYPES: Final = "compare_types"
 CHECKS_ORDER: Final = "checks_order"
+PLUGIN_VERSION: Final = "plugin_version"
+
+
+class VersionStanding(NamedTuple):
+    """The answer to ``PLUGIN_VERSION``."""
+
+    active: int = 0  # 0 if the plugin is not active, or if the replica cannot know
+    is_held: bool = False  # whether a member's ``max_versions`` keeps it at the active version
+    is_switching: bool = False  # whether a later version is on its way, without anything for an operator to do
 
 
 class Access(Enum):
@@ -151,6 +160,11 @@ CALLS: Final[Mapping[str, CallRule]] = {
     ),
     # The command service answers whether the cluster has the level at which it checks predecessors (SAFETY 82).
     CHECKS_ORDER: CallRule(Access.CLIENT, is_idempotent=True, is_alike_everywhere=True, is_served_while_suspended=True),
+    # The command service answers with the ``VersionStanding`` of the plugin ``name``. Programs do not make this call
+    # themselves, so hooks do not see it.
+    PLUGIN_VERSION: CallRule(
+        Access.CLIENT, is_idempotent=True, is_alike_everywhere=True, is_served_while_suspended=True
+    ),
     # Relaying.
     SET_PRESENCE: CallRule(Access.RELAYING_MEMBER),
     HOST_SESSIONS: CallRule(Access.RELAYING_MEMBER),
@@ -165,7 +179,7 @@ def administration_rule(method: str) -> CallRule:
     Raises ``InvalidCommand`` for any other name. Released clients and members take that error to mean that this node's
     version lacks the call, and some of them then fall back to another method.
     """
-    if method not in CALLS or method in RELAY_CALLS or method in (COMPARE_TYPES, CHECKS_ORDER):
+    if method not in CALLS or method in RELAY_CALLS or method in (COMPARE_TYPES, CHECKS_ORDER, PLUGIN_VERSION):
         raise InvalidCommand(f"this node does not know the administrative request {method}")
     return CALLS[method]
 

@@ -58,6 +58,7 @@ from tauraft.machine import (
     pack_item,
     unpack_items,
 )
+from tauraft.protocol.calls import VersionStanding
 from tauraft.replica import heartbeats, no_leader_reason, wire
 from tauraft.replica.applying import Applying
 from tauraft.replica.backup_report import BackupReport
@@ -309,6 +310,9 @@ class Replica:
             return self.upkeep.whereabouts.addresses
         row = self.machine.system.replicas.get(peer_id)
         return () if row is None else row.addresses
+
+    def version_standing(self, name: str) -> VersionStanding:
+        return VersionStanding() if self.stopped.is_set() else self.upgrades.standing(name)
 
     def message_classes(self) -> list[type[Message[Any]]]:
         registry = self.machine.registry

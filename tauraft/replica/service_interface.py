@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from tauraft.errors import Suspended
 from tauraft.fsm import Message, Query
 from tauraft.machine import ChangeLog, Item, Outcome, SessionEvent, StoredState
+from tauraft.protocol.calls import VersionStanding
 from tauraft.records import dataclass
 
 
@@ -143,6 +144,9 @@ class ServedReplica(Protocol):
     @property
     def level(self) -> int:
         """The cluster level in the applied state."""
+
+    def version_standing(self, name: str) -> VersionStanding:
+        """Return which version of a plugin is active, and whether a later one is on its way."""
 
     def awaits_upgrade(self, payload: bytes) -> bool:
         """Return whether an encoded message must wait, because it needs a plugin version that is on its way."""

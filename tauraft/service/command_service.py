@@ -76,7 +76,7 @@ from tauraft.protocol import (
     system as system,
 )
 from tauraft.protocol.acknowledged import ACKNOWLEDGEMENT, ACKNOWLEDGEMENT_ANSWER
-from tauraft.protocol.calls import CHECKS_ORDER, COMPARE_TYPES, RELAY_CALLS, is_served_while_suspended
+from tauraft.protocol.calls import CHECKS_ORDER, COMPARE_TYPES, PLUGIN_VERSION, RELAY_CALLS, is_served_while_suspended
 from tauraft.protocol.delegation import split_watcher
 from tauraft.replica import Authority, LeaderInfo, ServedReplica, Suspension, refusal, watch_refusal
 from tauraft.service.connections import ClientConnection, LocalConnection, StreamConnection, failure
@@ -647,6 +647,10 @@ class CommandService:
             end.deliver(self.relay.answer(end, call, self._changes.close_once))
         elif call.method == CHECKS_ORDER:
             end.deliver(Response(call.request, 0, pack_bytes(self._replica.level >= levels.CHECKS_ORDER)))
+        elif call.method == PLUGIN_VERSION:
+            name = call.arguments.get("name")
+            standing = self._replica.version_standing(name if isinstance(name, str) else "")
+            end.deliver(Response(call.request, 0, pack_bytes(list(standing))))
         elif call.method == COMPARE_TYPES:
             reply = compare_types(self._replica, end, call)
             if end in self._relayed:

@@ -6,6 +6,7 @@ import json
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 
 import pytest
@@ -31,6 +32,7 @@ class NodeHost(MachineHost):
     addresses = ("/memory/A",)
     state = "follower"
     leader = Member("B", (), "voter", "host2", True)
+    later_versions = MappingProxyType({})
 
 
 @pytest.fixture

@@ -20,6 +20,7 @@ from tauraft.machine.batch import Item, encode_batch
 from tauraft.machine.change_log import ChangeLog
 from tauraft.machine.registry import Registry
 from tauraft.machine.sessions import Outcome, StoredState
+from tauraft.protocol.calls import VersionStanding
 from tauraft.protocol.system import Activate, Tick
 from tauraft.replica.service_interface import LeaderInfo, ReplicaListener, Suspension
 from tauraft.service.command_service import CommandService
@@ -129,6 +130,9 @@ class MachineReplica:
     @property
     def level(self) -> int:
         return self.machine.level
+
+    def version_standing(self, name: str) -> VersionStanding:
+        return VersionStanding()
 
     def awaits_upgrade(self, payload: bytes) -> bool:
         return False

@@ -24,6 +24,7 @@ from tauraft.machine.change_log import ChangeLog
 from tauraft.machine.sessions import Outcome, SessionEvent, StoredState
 from tauraft.protocol import AnswerKind, LeaderIs, Link, LinkUser, ToClient, ToReplica, system as system
 from tauraft.protocol.acknowledged import Acknowledged
+from tauraft.protocol.calls import VersionStanding
 from tauraft.replica.service_interface import LeaderInfo, ReplicaListener, Suspension
 from tauraft.service.command_service import CommandService
 
@@ -262,6 +263,9 @@ class MemoryReplica:
     applied_now_ns = time_reads = read_lag_ns = 0  # its only query does not read the time
     paused_plugin = ""
     level = 1
+
+    def version_standing(self, name: str) -> VersionStanding:
+        return VersionStanding()
 
     def awaits_upgrade(self, payload: bytes) -> bool:
         return False

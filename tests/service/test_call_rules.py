@@ -12,7 +12,15 @@ import trio
 from tauraft import errors
 from tauraft.keys import Rank
 from tauraft.protocol import Call, Failed, Response, ToClient
-from tauraft.protocol.calls import CALLS, CHECKS_ORDER, COMPARE_TYPES, RELAY_CALLS, is_linearizable_read, is_relayed
+from tauraft.protocol.calls import (
+    CALLS,
+    CHECKS_ORDER,
+    COMPARE_TYPES,
+    PLUGIN_VERSION,
+    RELAY_CALLS,
+    is_linearizable_read,
+    is_relayed,
+)
 from tauraft.service.connections import LocalConnection
 from tauraft.simulator.world import World
 from tests.async_tests import run_on_virtual_clock
@@ -20,7 +28,7 @@ from tests.service.connected_session import Result, attached, world
 from tests.service.memory_replica import S
 from tests.service.recording_client import Heard
 
-ADMINISTRATION_CALLS = CALLS.keys() - RELAY_CALLS - {COMPARE_TYPES, CHECKS_ORDER}
+ADMINISTRATION_CALLS = CALLS.keys() - RELAY_CALLS - {COMPARE_TYPES, CHECKS_ORDER, PLUGIN_VERSION}
 
 
 def answers_to(methods: list[str], rank: Rank) -> dict[str, ToClient]:

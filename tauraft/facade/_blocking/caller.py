@@ -10,16 +10,18 @@ The sync version, ``tauraft/facade/_blocking/caller.py``, is generated from this
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from tauraft import errors
 from tauraft.client.watch import Subscription, WatchRequest
 from tauraft.engine.bridge import Pending
+from tauraft.facade import version_checks
 from tauraft.facade.caller_core import (
     CLOSE_TIMEOUT_S,
     CallerCore,
     Host,
     HostKeeperCore,
+    MemberHost,
     logger,
     transaction_of,
     unpacked,
@@ -27,6 +29,7 @@ from tauraft.facade.caller_core import (
 from tauraft.fsm import Command, Query
 from tauraft.fsm.payloads import decode_answer
 from tauraft.handle import Signal, Reminder
+from tauraft.protocol.calls import PLUGIN_VERSION, VersionStanding
 
 R = TypeVar("R")
 
@@ -42,13 +45,18 @@ class Caller(CallerCore):
     def start(self, timeout: float | None) -> None:
         self._prepare_start()
         try:
+            until_s = float("inf") if timeout is None else self.now_ns() / 1e9 + timeout
             reply = self.lifecycle.tell(Pending, self._begin_start)
             if not reply.comes_within(timeout):
                 raise self._no_leader(timeout)
             if reply.error is not None:
                 raise reply.error
+            if self.is_member and self.lifecycle.is_running:
+                self._await_versions(until_s)
             if self.lifecycle.has_ended:
-                raise errors.AlreadyClosed("this object was closed while it was starting; create a new one")
+                raise self.lifecycle.failure or errors.AlreadyClosed(
+                    "this object was closed while it was starting; create a new one"
+                )
         except BaseException:
             # The start was interrupted or has failed. Close the host before the exception propagates.
             if not self.lifecycle.has_ended:
@@ -57,6 +65,28 @@ class Caller(CallerCore):
                 )
             self.lifecycle.cancel_start()
             raise
+
+    def _await_versions(self, until_s: float) -> None:
+        """Wait briefly for the plugin versions that are about to become active, and warn of those that do not."""
+        until_s = min(until_s, self.now_ns() / 1e9 + version_checks.SWITCH_WAIT_S)
+        for name, expected in cast(MemberHost, self.host).later_versions.items():
+            standing = self._standing_of(name, until_s)
+            while standing and standing.is_switching and version_checks.is_behind(standing, expected):
+                if self.now_ns() / 1e9 >= until_s:
+                    break
+                if Signal(self.lifecycle.has_stopped).wait(version_checks.SWITCH_POLL_S):
+                    return
+                standing = self._standing_of(name, until_s) or standing
+            if standing:
+                self._versions.report(self.namespace, name, expected, standing)
+
+    def _standing_of(self, name: str, until_s: float) -> VersionStanding | None:
+        """Ask for a plugin's active version. Return None if the node is too old or too slow, or has stopped."""
+        timeout_s = max(until_s - self.now_ns() / 1e9, version_checks.MIN_ANSWER_S)
+        try:
+            return version_checks.standing_of(self.call(PLUGIN_VERSION, {"name": name}, timeout_s))
+        except errors.TauraftError:
+            return None
 
     def rest(self, timeout: float | None) -> bool:
         """Stop accepting work, and wait until the work in progress has finished and been reported to the cluster.

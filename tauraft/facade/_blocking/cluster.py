@@ -511,6 +511,7 @@ class Cluster(Administration):
             label=self.options.label,
             switch_interval_s=self.options.switch_interval,
         )
+        caller.is_member = is_member
         caller.leaves = is_member and self.options.on_close == "leave"
         caller.backs_up = is_member and self.options.backup_url is not None
         super().__init__(self.options.namespace, caller, on_session, signals)
@@ -596,6 +597,9 @@ class Cluster(Administration):
 
         By default there is no time limit. Raises ``NoLeader`` after ``timeout`` if you pass one, and ``PluginMissing``
         if this process lacks one of the cluster's plugins.
+
+        If all members have a later version of a plugin, this waits up to 3 s, within ``timeout``, until that version is
+        active. If an older version still runs and ``max_versions`` does not hold it, this logs a warning and returns.
 
         With ``waits_for_plugins``, a missing plugin is not an error: the node stays up and votes, but does not apply
         commands. ``start`` does not wait for the plugin. It returns once this process's requests can be relayed to

@@ -67,6 +67,13 @@ class Offers:
         rows = map(self.row_of, self._deciders(offer[0]) - {self._raft.me})
         return offer not in self.own() or any(row is not None and offer not in row.supported for row in rows)
 
+    def is_held(self, name: str) -> bool:
+        """Return whether a member's ``max_versions`` keeps a plugin at its active version."""
+        # This member's own row may be that of an earlier process.
+        rows = map(self.row_of, self._raft.membership.all_members() - {self._raft.me})
+        holds = [self.max_versions, *(dict(row.max_versions) for row in rows if row is not None)]
+        return any(name in hold and hold[name] <= self._active_version(name) for hold in holds)
+
     def candidates(self, name: str) -> list[tuple[int, bytes]]:
         """Return the (version, digest) pairs of a plugin that nobody has declined so far, in ascending order."""
         active = self._active_version(name)

@@ -23,6 +23,7 @@ from tauraft.machine import (
     may_pass_later,
     may_replace,
 )
+from tauraft.protocol.calls import VersionStanding
 from tauraft.protocol.system import AbandonUpgrade, Activate, BeginMigration, TryVersion
 from tauraft.replica.maintenance.offers import Offers
 
@@ -142,6 +143,15 @@ class Upgrades:
         if trial is None or (name, trial.version, trial.digest) not in self.offers.own():
             return bool(self.offers.candidates(name))
         return judge(trial, self.offers.voters) is not TrialState.FAILED or self._may_be_fixed(trial)
+
+    def standing(self, name: str) -> VersionStanding:
+        """Return which version of a plugin is active, and whether a start should wait for a later one."""
+        active = self._machine.system.manifest.get(name)
+        if active is None:
+            return VersionStanding()
+        # Until this process has caught up, it has not decided whether to repeat a failed trial.
+        is_switching = bool(self.offers.candidates(name)) and (self.caught_up_at < 0 or self.is_under_way(name))
+        return VersionStanding(active.version, self.offers.is_held(name), is_switching)
 
     def is_awaited_by(self, payload: bytes) -> bool:
         """Return whether a message, or a part of it, needs a plugin version that is about to become active."""
