@@ -47,6 +47,7 @@ from tauraft.node.failures import only
 from tauraft.node.hook_calls import HookCalls
 from tauraft.node.host_dialer import ASKED_OPTIONS, BACKUP_OPTIONS
 from tauraft.node.namespace import Namespace
+from tauraft.node.plugin_code import PluginCode
 from tauraft.node.redefined_plugins import noting_plugins
 from tauraft.replica import Clock, Coalescer, Timing
 from tauraft.storage import first_release, host_identity, pod_disk, presence
@@ -147,6 +148,7 @@ class NodeHost:
         # not be active, because a rolling upgrade may be under way. A standby sends this list to the process that runs
         # the node, and fails with ``PluginMissing`` if that process lacks one of the plugins.
         self.required_plugins = _names_of(options.plugins)
+        self.plugin_code = PluginCode(registry)
         self._directory: DataDirectory | None = None
         self.keys = options.encryption_key  # the member keys in use, or a join token
         self._has_saved_keys = trio.Event()  # set once the node has joined and received the member keys
@@ -539,6 +541,7 @@ class NodeHost:
                     self._local = LocalSocketServer(self._directory.socket_path, transport.peer_id)
                     self._local.serve_others(self._open_for_another)
                     self._local.refuse = self._refuse
+                    self._local.plugin_code = self.plugin_code.encoded
                     nursery.start_soon(self._local.run)
                     nursery.start_soon(self._follow_changes, transport)
                     node = OwnNode(

@@ -84,13 +84,15 @@ class HostDialer:
             self._refusal = None
             try:
                 with self.greetings.attempt():
-                    return await connect_local(node.socket_path, options.namespace, nursery, wants, node.presence)
+                    stream = await connect_local(node.socket_path, options.namespace, nursery, wants, node.presence)
             except PluginMissing as missing:
                 self._refusal = missing
                 raise PeerUnreachable(str(missing)) from missing
             except TauraftError as error:
                 namespace.fail(error)
                 raise PeerUnreachable(str(error)) from error
+            node.plugin_code.compare(stream.peer_plugin_code, stream.peer_pid, node.data_dir)
+            return stream
 
         observer = LinkObserver(user, namespace.seen)
         return await StreamDialer(open_stream, has_choice=False).dial(observer, None, nursery)

@@ -27,7 +27,9 @@ def noting_plugins(data_dir: str, registry: Registry) -> Iterator[None]:
         if earlier.has(name, version) and earlier.class_of(name, version) is not registry.class_of(name, version):
             _log.warning(
                 "%s was defined again, but this process still has %s open with the earlier class, which may go on "
-                "handling its commands; close the earlier cluster object first",
+                "handling its commands; close the earlier cluster object first. If no variable refers to it any more, as "
+                "after rerunning a notebook's cell, restart the kernel or the process. To avoid this, use "
+                "`with Cluster(...)`, or call close() before you rerun the cell",
                 name,
                 data_dir,
             )

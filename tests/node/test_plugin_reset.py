@@ -215,6 +215,7 @@ def test_opening_a_directory_again_with_a_redefined_plugin_warns_only_while_it_i
         assert "was defined again" not in caplog.text
         with developer.start(jobs()):
             assert caplog.text.count(f"{NAME} was defined again") == 1
+            assert "restart the kernel" in caplog.text
 
 
 def test_a_plugin_that_was_upgraded_before_a_crash_can_be_reset_to_its_first_version(developer):
