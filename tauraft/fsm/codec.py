@@ -84,25 +84,29 @@ def message_codec(kind: type) -> ValueCodec:
     return map_codec(schema, [codec_of(field.schema) for field in schema.fields])
 
 
-def codec_of(schema: Schema, *, freezes: bool = False, restores: bool = False) -> ValueCodec:
-    """Return the codec of a schema. The options affect decoding and validation, but never the encoded bytes.
+def codec_of(schema: Schema, *, freezes: bool = False, restores: bool = False, keeps_order: bool = False) -> ValueCodec:
+    """Return the codec of a schema. Of the options, only ``keeps_order`` affects the encoded bytes.
 
     Tables pass ``freezes=True``. Mappings are then decoded as ``FrozenMap`` instead of ``dict``, and values of
     registered types must be hashable.
 
     Clients pass ``restores=True`` to get an answer exactly as it was sent. If a ``__post_init__`` changes a field
     during decoding, the codec puts the decoded value back.
+
+    With ``keeps_order=True``, mappings are encoded in their own order, which every decoder preserves. Such bytes are
+    not canonical, so they must be neither stored nor replicated.
     """
     return _build(
         schema,
         freezes and bool(schema.traits & (HAS_MAPPING | HAS_CUSTOM)),
         restores and bool(schema.traits & MAY_ALTER),
+        keeps_order and bool(schema.traits & HAS_MAPPING),
     )
 
 
 @lru_cache(maxsize=8_192)
-def _build(schema: Schema, freezes: bool, restores: bool) -> ValueCodec:
-    parts = [codec_of(part, freezes=freezes, restores=restores) for part in schema.parts]
+def _build(schema: Schema, freezes: bool, restores: bool, keeps_order: bool) -> ValueCodec:
+    parts = [codec_of(part, freezes=freezes, restores=restores, keeps_order=keeps_order) for part in schema.parts]
     match schema:
         case Scalar():
             pack, unpack = scalar_functions(schema)
@@ -119,15 +123,15 @@ def _build(schema: Schema, freezes: bool, restores: bool) -> ValueCodec:
         case Repeated():
             return _sequence(schema, *parts)
         case Map(has_str_keys=True):
-            return _mapping_by_name(schema, parts[1], freezes)
+            return _mapping_by_name(schema, parts[1], freezes, keeps_order)
         case Map():
-            return _mapping_as_pairs(schema, parts[0], parts[1], freezes)
+            return _mapping_as_pairs(schema, parts[0], parts[1], freezes, keeps_order)
         case OneOf():
             return _literal(schema)
         case Enumeration():
             return _enum(schema)
         case Custom():
-            return _custom(schema, codec_of(schema.stored), freezes)
+            return _custom(schema, codec_of(schema.stored, keeps_order=keeps_order), freezes)
     return ValueCodec(schema, pack_any, unpack_any, pack_any)
 
 
@@ -221,12 +225,13 @@ def _set(schema: Repeated, item: ValueCodec) -> ValueCodec:
     return ValueCodec(schema, pack, unpack, pack)
 
 
-def _mapping_by_name(schema: Map, item: ValueCodec, freezes: bool) -> ValueCodec:
+def _mapping_by_name(schema: Map, item: ValueCodec, freezes: bool, keeps_order: bool) -> ValueCodec:
     def packer(pack_item: Function) -> Function:
         def pack(value: Any) -> Any:
             if not isinstance(value, Mapping):
                 raise wrong_type("a mapping", value)
-            return {name: pack_item(value[name]) for name in sorted(map(pack_str, value))}
+            names = map(pack_str, value)
+            return {name: pack_item(value[name]) for name in (names if keeps_order else sorted(names))}
 
         return pack
 
@@ -239,12 +244,12 @@ def _mapping_by_name(schema: Map, item: ValueCodec, freezes: bool) -> ValueCodec
     return ValueCodec(schema, packer(item.pack), unpack, packer(item.pack_accepted or item.pack))
 
 
-def _mapping_as_pairs(schema: Map, key: ValueCodec, item: ValueCodec, freezes: bool) -> ValueCodec:
+def _mapping_as_pairs(schema: Map, key: ValueCodec, item: ValueCodec, freezes: bool, keeps_order: bool) -> ValueCodec:
     def pack(value: Any) -> Any:
         if not isinstance(value, Mapping):
             raise wrong_type("a mapping", value)
         pairs = [[key.pack(name), item.pack(one)] for name, one in value.items()]
-        return sorted(pairs, key=lambda pair: _canonical(pair[0]))
+        return pairs if keeps_order else sorted(pairs, key=lambda pair: _canonical(pair[0]))
 
     def unpack(value: Any) -> Any:
         if type(value) is not list or any(type(pair) is not list or len(pair) != 2 for pair in value):

@@ -47,6 +47,12 @@ def _answers(kind: Any) -> ValueCodec:
     return codec_of(answer_schema(kind), restores=True)
 
 
+@lru_cache(maxsize=4096)
+def _direct_answers(kind: Any) -> ValueCodec:
+    # The callers of the bundled plugins rely on sorted mappings.
+    return codec_of(answer_schema(kind), restores=True, keeps_order=not is_bundled(kind.fsm))
+
+
 def encode_message(message: Message[Any]) -> bytes:
     """Encode a command or query, and return its payload.
 
@@ -152,6 +158,19 @@ def encode_answer(message: Message[Any], value: Any) -> bytes:
     """
     kind: Any = type(message)
     data = pack_bytes(_answers(kind).pack(value))
+    return data if len(data) <= MAX_ANSWER_BYTES else check_answer(data)
+
+
+def encode_direct_answer(query: Message[Any], value: Any) -> bytes:
+    """Encode an answer like ``encode_answer``, but keep the order of its mappings.
+
+    Use this only for a query that runs outside the log, whose answer is neither stored nor compared.
+    """
+    kind: Any = type(query)
+    try:
+        data = pack_bytes(_direct_answers(kind).pack(value))
+    except TypeError:  # a class that reorders its mapping survives the codec's round trip only in canonical order
+        return encode_answer(query, value)
     return data if len(data) <= MAX_ANSWER_BYTES else check_answer(data)
 
 

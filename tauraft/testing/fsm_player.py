@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 from tauraft import errors
 from tauraft.core import Entry, EntryKind, SnapshotMeta
 from tauraft.fsm import FSM, Command, Message, Query, Table
-from tauraft.fsm.payloads import decode_answer, encode_answer
+from tauraft.fsm.payloads import decode_answer, encode_answer, encode_direct_answer
 from tauraft.limits import SECOND_NS
 from tauraft.machine import (
     BETWEEN_PORTIONS_NS,
@@ -148,11 +148,11 @@ class Replica:
         self._has_read_past = False
         try:
             query: Any = self.machine.registry.decode(payload)
-            result = encode_answer(query, self.machine.answer(query))
+            value = self.machine.answer(query)
+            result, comparable = encode_direct_answer(query, value), repr(encode_answer(query, value))
         except Exception as error:
-            result = error
+            result, comparable = error, type(error).__name__
         self.inputs.append((True, payload))
-        comparable = repr(result) if isinstance(result, bytes) else type(result).__name__
         self.results.append("" if self._has_read_past else comparable)
         return result
 
