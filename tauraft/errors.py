@@ -32,6 +32,7 @@ _IS_REFUSED = "is_refused"
 _DETAILS = ".details"  # not an identifier, so no attribute has this name
 _SENT_TEXT = "_sent_text"
 _HIDDEN_TEXT = "_hidden_text"
+_PUBLIC_TEXT = "_public_text"
 _LONGEST_TEXT = 10_000  # when an error is too large, its code and message are cut to this many characters
 _LARGEST_DATA = MAX_ERROR_BYTES - 10 * _LONGEST_TEXT  # leaves space for a code and a message that were cut
 
@@ -241,7 +242,10 @@ class QuotaExceeded(_Coded):
 
 
 class CommandFailed(TauraftError):
-    """A plugin's handler raised an unexpected exception. The command was rolled back on every replica."""
+    """A plugin's handler raised an unexpected exception. The command was rolled back on every replica.
+
+    The message includes the exception's text only if the caller's own process runs the node.
+    """
 
 
 class WaitTimeout(TauraftError, TimeoutError):
@@ -367,7 +371,7 @@ def to_wire(error: TauraftError) -> tuple[str, str, str, dict[str, Any]]:
     # must write the same bytes.
     if isinstance(error, Refused) and not issubclass(kind, Refused) and kind.__module__ == __name__:
         attributes[_IS_REFUSED] = True
-    return error.code, str(error), error.outcome, attributes
+    return error.code, public_text(error), error.outcome, attributes
 
 
 def from_wire(code: str, message: str, outcome: str, attributes: dict[str, Any]) -> TauraftError:
@@ -446,6 +450,17 @@ def data_of(attributes: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in attributes.items() if name != _DETAILS and not isinstance(value, str)}
 
 
+def add_local_text(error: TauraftError, text: str) -> None:
+    """Append a sentence to the message of ``error`` that only this process may see."""
+    vars(error)[_PUBLIC_TEXT] = str(error)
+    error.args = (f"{error}. {text}",)
+
+
+def public_text(error: BaseException) -> str:
+    """Return the message of ``error`` for another process, which lacks what ``add_local_text`` has appended."""
+    return (type(error) is CommandFailed and vars(error).get(_PUBLIC_TEXT)) or str(error)
+
+
 def hide_text(error: TauraftError) -> None:
     """Replace the message of ``error`` with its code, until the error is encoded."""
     state = vars(error)
@@ -495,7 +510,7 @@ def _add_details(packed: bytes, error: TauraftError) -> bytes:
     kinds = [kind for kind in type(error).__mro__ if issubclass(kind, TauraftError)]
     classes = [kind for kind in kinds if kind.__module__ != __name__]
     state = _state_of(error)
-    for name in ("code", "outcome", _SENT_TEXT, *(() if classes else error.wire_attributes)):
+    for name in ("code", "outcome", _SENT_TEXT, _PUBLIC_TEXT, *(() if classes else error.wire_attributes)):
         state.pop(name, None)
     if not classes and not state:
         return packed

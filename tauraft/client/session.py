@@ -49,6 +49,7 @@ from tauraft.client import causes
 from tauraft.client.acknowledging import Acknowledging, SeparateAcknowledgements
 from tauraft.client.declared import Declared, unanswered
 from tauraft.client.evidence import Evidence
+from tauraft.client.explanations import explained_error
 from tauraft.client.order import Order
 from tauraft.client.renewals import Renewals
 from tauraft.client.requests import Requests
@@ -747,7 +748,7 @@ class Session:
         may_not_have_run = submission.was_early and submission.step is Step.WITHDRAWING and not submission.is_queued
         self._done_with(submission)
         if answer.kind is AnswerKind.ERROR:
-            submission.finish(None, error_of(answer.data))
+            submission.finish(None, explained_error(answer.data, self._link))
         elif answer.kind is AnswerKind.STANDS:
             submission.finish(None if unreadable else answer.data, unreadable)
         else:
@@ -782,7 +783,7 @@ class Session:
                 self._run_out(submission, self._clock())
 
     def _failed(self, failed: Failed) -> None:
-        error = error_of(failed.error)
+        error = explained_error(failed.error, self._link)
         if not failed.request and not failed.session:
             if isinstance(error, errors.NoLeader):
                 self._why_leaderless = str(error)

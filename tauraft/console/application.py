@@ -30,7 +30,7 @@ from tauraft.console.html import ROOT, Place, Writer
 from tauraft.console.numbers import Numbers
 from tauraft.console.own_pages import OVERVIEW
 from tauraft.console.page import Answers, Change, ConsolePage, Reach, View
-from tauraft.errors import TauraftError
+from tauraft.errors import TauraftError, public_text
 from tauraft.plugin_finder import described
 from tauraft.types import Status
 from tauraft_primitives.console.messages import Enter, IsAdmitted, Leave, Visitor, WhoVisits, hash_of
@@ -121,7 +121,7 @@ class Console:
                     blocks[:0] = await self._summaries(view, writer, visitor)
             body = writer.blocks(blocks)
         except TauraftError as error:
-            body, code = writer.blocks([Note(str(error), "bad")]), 503
+            body, code = writer.blocks([Note(public_text(error), "bad")]), 503
         except (Exception, SystemExit) as error:  # a bug in the plugin's page
             body, code = writer.blocks([self._error_note(error, f"The page {page.title}", visitor)]), 500
         if not request.headers.get("X-Part"):
@@ -210,7 +210,7 @@ class Console:
                 "submit", Enter(code, hash_of(visit))
             )
         except TauraftError as error:
-            raise HTTPException(503, f"Signing in is not possible at the moment: {error}") from error
+            raise HTTPException(503, f"Signing in is not possible at the moment: {public_text(error)}") from error
         if not is_in:
             raise HTTPException(
                 403, "This link was used already, or is older than two minutes. Run `tauraft console` again."
@@ -228,7 +228,9 @@ class Console:
                 if await self._door("query", WhoVisits(hash_of(secret))) is not None:
                     await self._door("submit", Leave(secret))
             except TauraftError as error:
-                raise HTTPException(503, f"Signing out failed, so you are still signed in: {error}") from error
+                raise HTTPException(
+                    503, f"Signing out failed, so you are still signed in: {public_text(error)}"
+                ) from error
         response = RedirectResponse(ROOT, 303, HEADERS)
         response.delete_cookie(self._cookie, path=ROOT)
         return response
@@ -250,7 +252,7 @@ class Console:
             told: Block = Note(await action(Change(form, visitor.who, self._reach)), "good")
             code = 200
         except TauraftError as error:
-            told, code = Note(str(error), "bad"), 409
+            told, code = Note(public_text(error), "bad"), 409
         except (Exception, SystemExit) as error:  # a bug in the plugin's action
             told, code = self._error_note(error, f"The action {request.path_params['action']}", visitor), 500
         return await self._answer(request, page, parameters, [told], code)

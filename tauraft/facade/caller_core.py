@@ -60,6 +60,7 @@ from tauraft.facade.version_checks import VersionChecks
 from tauraft.fsm import Command, Query
 from tauraft.fsm.caller_types import Types, types_of
 from tauraft.fsm.checks import one_of
+from tauraft.fsm.misuse import wrong_message
 from tauraft.fsm.payloads import decode_answer, encode_message, encode_part
 from tauraft.handle import RaftStanding, Recall, Reminder
 from tauraft.limits import FINAL_BACKUP_S, MAX_COMMAND_BYTES, MAX_PARTS, STANDBYS_TIMEOUT_S
@@ -638,7 +639,7 @@ class CallerCore(OfThisProcess):
     def _submission(self, kind: type[P], command: Command[Any], timeout: float | None, reminder: Reminder | None) -> P:
         way = self._way_in()
         if not isinstance(command, Command):
-            raise TypeError(f"submit takes a Command, not {type(command).__name__}")
+            raise wrong_message("submit takes a Command", command)
         waits: bool | None = getattr(type(command), "waits", None)
         timeout_ns = None if timeout is None else int(timeout * 1e9)
         payload, types = encode_message(command), types_of(type(command))
@@ -697,7 +698,7 @@ class CallerCore(OfThisProcess):
     def _question(self, kind: type[P], query: Query[Any], consistency: str, timeout: float | None) -> P:
         way = self._way_in()
         if not isinstance(query, Query):
-            raise TypeError(f"query takes a Query, not {type(query).__name__}")
+            raise wrong_message("query takes a Query", query)
         check_consistency(consistency, "consistency")
         timeout_ns = self._plain_ns if timeout is None else int(timeout * 1e9)
         payload, types = encode_message(query), types_of(type(query))
@@ -818,7 +819,7 @@ def transaction_of(commands: Sequence[Command[Any]]) -> Transaction:
         )
     for command in commands:
         if not isinstance(command, Command):
-            raise TypeError(f"transaction takes Commands, not {type(command).__name__}")
+            raise wrong_message("transaction takes Commands", command)
     return Transaction(tuple(map(encode_part, commands)))
 
 

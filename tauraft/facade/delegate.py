@@ -22,6 +22,7 @@ from tauraft.facade.caller_core import CallerCore, transaction_of
 from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_count, check_id, check_seconds, check_text
 from tauraft.fsm.codec import INT_MAX
+from tauraft.fsm.misuse import wrong_message
 from tauraft.fsm.payloads import decode_answer, encode_part
 from tauraft.handle import AsyncWatch, check_timeout
 from tauraft.keys import Rank
@@ -129,7 +130,7 @@ class Delegate:
             Unavailable: There was no answer. The caller may retry with the same id at any member.
         """
         if not isinstance(command, Command):
-            raise TypeError(f"submit takes a Command, not {type(command).__name__}")
+            raise wrong_message("submit takes a Command", command)
         if request_id is not None:
             check_text(request_id, "request_id", most=MAX_REQUEST_ID_BYTES)
             if not request_id:
@@ -157,7 +158,7 @@ class Delegate:
     ) -> R:
         """Run a read-only query and return its answer."""
         if not isinstance(query, Query):
-            raise TypeError(f"query takes a Query, not {type(query).__name__}")
+            raise wrong_message("query takes a Query", query)
         data = await self._ask(AskFor(self.peer, self.rank, (encode_part(query),)), consistency, timeout)
         answer: R = decode_answer(query, data)
         return answer

@@ -63,10 +63,11 @@ from tauraft.fsm.attributes import (
 )
 from tauraft.fsm.codec import codec_of, message_schema, plugin_of
 from tauraft.fsm.frozen import FrozenMap
-from tauraft.fsm.hints import hint_of, own_annotations, parameters_of
+from tauraft.fsm.hints import BUNDLED_MODULES, hint_of, own_annotations, parameters_of
 from tauraft.fsm.indexes import DeclaredIndex, Index, IndexWriter, resolve_index
 from tauraft.fsm.methods import MessageMethod, is_derived
 from tauraft.fsm.migrations import migrates, migrations_of
+from tauraft.fsm.misuse import check_decorator
 from tauraft.fsm.registrations import note_module
 from tauraft.fsm.resolve import has_order, register_type, schema_of
 from tauraft.fsm.schema import MUTABLE, NONE, SINCE_LEVEL_3, Schema, walk
@@ -163,6 +164,21 @@ class Message(Generic[R_co]):
     def _hides_a_name(self) -> bool:
         """Return whether the message leaves out a name that hooks see in the message that it replaces."""
         return False
+
+    if not TYPE_CHECKING:  # Type checkers report the truth test of an object only if it has no ``__bool__``.
+
+        def __bool__(self):
+            # A message may have a truth value of its own, from a later base class or from its length.
+            if hasattr(super(), "__bool__"):
+                return super().__bool__()
+            if hasattr(type(self), "__len__"):
+                return len(self) > 0
+            caller = inspect.currentframe().f_back
+            if caller is not None and not str(caller.f_globals.get("__name__")).startswith(BUNDLED_MODULES):
+                from tauraft.fsm.unsent import check_truth_test
+
+                check_truth_test(type(self), isinstance(self, Query), caller)
+            return True
 
     def __init_subclass__(
         cls,
@@ -278,12 +294,11 @@ class applies(Generic[C]):
     def __new__(cls, kind: type[C], *, uses_reserve: bool = False) -> applies[C]: ...  # type: ignore[overload-overlap]
     @overload
     def __new__(cls, kind: Callable[Concatenate[Any, Context, P], R]) -> _CommandMethod[P, R]: ...
-    def __new__(cls, kind: Any, *, uses_reserve: bool = False) -> Any:
-        if isinstance(kind, type):
-            return super().__new__(cls)
-        if uses_reserve:
+    def __new__(cls, kind: Any = None, *, uses_reserve: bool = False, **options: object) -> Any:
+        if uses_reserve and not isinstance(kind, type):
             raise TypeError("uses_reserve needs a message class, as in @applies(Add, uses_reserve=True)")
-        return MessageMethod("applies", kind)
+        check_decorator("applies", kind, options)
+        return super().__new__(cls) if isinstance(kind, type) else MessageMethod("applies", kind)
 
     if not TYPE_CHECKING:  # mypy ignores ``__new__`` in a class that also has ``__init__``.
 
@@ -349,7 +364,8 @@ class answers(Generic[Q]):
     ) -> _QueryMethod[P, R, Callable[Concatenate[QueryContext, P], R]]: ...
     @overload
     def __new__(cls, kind: Callable[Concatenate[Any, P], R]) -> _QueryMethod[P, R, Callable[P, R]]: ...
-    def __new__(cls, kind: Any) -> Any:
+    def __new__(cls, kind: Any = None, **options: object) -> Any:
+        check_decorator("answers", kind, options)
         return super().__new__(cls) if isinstance(kind, type) else MessageMethod("answers", kind)
 
     if not TYPE_CHECKING:
@@ -481,7 +497,8 @@ class Context(Protocol):
 
         - A ``timedelta``, which counts from now on the cluster clock (``now_ns``).
         - A ``datetime`` with a time zone, which is a time on the wall clock (``wall_time``).
-        - An int, which is a time in nanoseconds on the cluster clock, or with ``clock="wall"`` on the wall clock.
+        - An int, which is a time in nanoseconds on the cluster clock, or with ``clock="wall"`` on the wall clock. A
+          number that seems to be a delay, or to have another unit or clock, causes a warning in the log.
 
         The first two need cluster level 4. They raise ``ValueError`` if ``clock`` names the other clock, if the
         ``datetime`` has no time zone, or if the time does not fit into 64 bits of nanoseconds (after the year 2262).
@@ -629,8 +646,8 @@ class FSM:
     If the type of a table's key or row changes, write the new version as a class of its own instead, because the old
     handlers do not fit the new type. Convert the rows with ``migrates``.
 
-    Keep all state in tables. A handler that sets any other attribute causes a warning in the log. Do not name a method
-    ``version``, because tauraft overwrites that attribute.
+    Keep all state in tables. A handler that changes any other attribute causes a warning in the log. Do not name a
+    method ``version``, because tauraft overwrites that attribute.
     """
 
     fsm_name: ClassVar[str] = ""

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
 
+from tauraft.fsm.hints import BUNDLED_MODULES
 from tauraft.fsm.indexes import DeclaredIndex, IndexWriter, TableIndexes
 from tauraft.fsm.legacy import BELOW_LEVEL_3
 from tauraft.fsm.migrations import DeclaredMigration
+from tauraft.fsm.mutations import MutationWatch
 from tauraft.fsm.tables import Table
 from tauraft.logs import get_logger
 
@@ -18,9 +23,11 @@ if TYPE_CHECKING:
 _TABLES: Final = "tauraft.tables"
 _INDEXES: Final = "tauraft.indexes"
 _WARNED: Final = "tauraft.warned"
+_MUTATIONS: Final = "tauraft.mutations"
 # Attributes of the class, for the same reason.
 _DECLARED_INDEXES: Final = "tauraft.declared_indexes"
 DECLARED_MIGRATIONS: Final = "tauraft.declared_migrations"
+_REPORTED: Final[WeakKeyDictionary[type, set[str]]] = WeakKeyDictionary()
 
 
 def declare(cls: type[FSM], indexes: dict[str, DeclaredIndex], migrations: tuple[DeclaredMigration, ...]) -> None:
@@ -72,8 +79,31 @@ def all_tables(fsm: FSM) -> list[Table[Any, Any]]:
 
 
 def watch_assignments(fsm: FSM) -> None:
-    """From now on, log a warning if the state machine sets an attribute. Call this after its ``__init__``."""
+    """From now on, log a warning if the state machine changes an attribute. Call this after its ``__init__``."""
+    from tauraft.fsm import FSM
+
     vars(fsm)[_WARNED] = set()
+    if not type(fsm).__module__.startswith(BUNDLED_MODULES):
+        with suppress(Exception):  # an unusual attribute must not prevent the activation
+            vars(fsm)[_MUTATIONS] = MutationWatch(fsm, FSM)
+
+
+def watching_mutations(fsm: FSM, handler: Callable[..., Any]) -> Callable[..., Any]:
+    """Return ``handler``, wrapped so that it warns of changed attributes if ``fsm`` has any that can change."""
+    watch: MutationWatch | None = vars(fsm).get(_MUTATIONS)
+    if watch is None or not watch.is_needed:
+        return handler
+
+    def watched(instance: FSM, message: object, context: object) -> Any:
+        try:
+            return handler(instance, message, context)
+        finally:
+            with suppress(Exception):  # the handler's result must not depend on this check
+                for name in watch.changed(instance):
+                    if name not in vars(instance)[_WARNED] and is_first_report(type(instance), f"self.{name}"):
+                        warn_of_state(instance, "changes", name)
+
+    return watched
 
 
 def check_assignment(fsm: FSM, name: str, value: Any) -> None:
@@ -93,9 +123,22 @@ def check_assignment(fsm: FSM, name: str, value: Any) -> None:
     warned = vars(fsm).get(_WARNED)
     if warned is not None and name not in warned:
         warned.add(name)
-        get_logger("tauraft.plugins").warning(
-            "%s assigns to self.%s while it runs. Such a value is not replicated, is not undone when a command fails, "
-            "and is lost at a restart; keep all state in tables",
-            kind.fsm_name,
-            name,
-        )
+        warn_of_state(fsm, "assigns to", name)
+
+
+def is_first_report(cls: type[FSM], mistake: str) -> bool:
+    """Record a mistake of a state machine, and return whether no replica in this process has reported it before."""
+    reported = _REPORTED.setdefault(cls, set())
+    is_first = mistake not in reported
+    reported.add(mistake)
+    return is_first
+
+
+def warn_of_state(fsm: FSM, verb: str, name: str) -> None:
+    get_logger("tauraft.plugins").warning(
+        "%s %s self.%s while it runs. Such a value is not replicated, is not undone when a command fails, and is lost "
+        "at a restart; keep all state in tables",
+        fsm.fsm_name,
+        verb,
+        name,
+    )

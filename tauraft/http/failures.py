@@ -76,4 +76,5 @@ def body_of(error: errors.TauraftError) -> dict[str, Any]:
     """
     names = [*error.wire_attributes, *(name for name in vars(error) if name[0] != "_" and name not in _INTERNAL)]
     details = write_untyped({name: getattr(error, name) for name in names}, ints_as_text=True)
-    return {"error": {"code": error.code, "message": str(error), "outcome": error.outcome, "details": details}}
+    message = errors.public_text(error)
+    return {"error": {"code": error.code, "message": message, "outcome": error.outcome, "details": details}}

@@ -12,7 +12,7 @@ from tauraft.machine.floors import BLIND_STEP, Floor, choose_floor
 from tauraft.machine.handler_monitor import Handler, HandlerMonitor, handler_that_raised
 from tauraft.machine.image import SESSIONS, ImageReader, PreparedState, hash_rows, is_digest, read_header
 from tauraft.machine.pending_work import NotYet
-from tauraft.machine.plugin_errors import PluginErrors
+from tauraft.machine.plugin_errors import Explanations, PluginErrors, explain
 from tauraft.machine.plugin_schemas import beyond_schema
 from tauraft.machine.quota import reserve_bytes
 from tauraft.machine.recovery import RecoveryMachine, certain_session_ids
@@ -22,6 +22,7 @@ from tauraft.machine.sessions import Outcome, SessionEvent, StoredState
 from tauraft.machine.skipped_versions import may_replace
 from tauraft.machine.stand_ins import LenientRegistry
 from tauraft.machine.tables import MemoryRow, Migration, ReplicaRow, Trial
+from tauraft.machine.timer_units import TimerUnits
 from tauraft.machine.timers import AT_ONCE, MAX_FIRED_PER_ENTRY
 from tauraft.machine.trials import RunInWorker, Trials, TrialState, judge, may_pass_later
 from tauraft.machine.unknown import AWAITED
@@ -30,13 +31,13 @@ from tauraft.machine.weights import weigh_value
 from tauraft.machine.whole_stack import has_spare_stack
 
 __all__ = [
-    "AT_ONCE", "AWAITED", "BETWEEN_WAITS_NS", "Batch", "BatchError", "ChangeLog", "Item", "Jury", "MAX_FIRED_PER_ENTRY", "Machine",
-    "Outcome", "PluginErrors", "PreparedState", "Registry", "ReplicaRow", "RevisionChanges", "RunInWorker", "SESSIONS", "SessionEvent",
-    "StoredState", "Trial", "TrialState", "Trials", "Verdict", "decode_batch", "decode_fields", "encode_batch", "encode_fields",
-    "has_spare_stack", "judge", "load_plugins", "pack_item", "read_header", "unpack_items", "unpack_parts", "weigh_value",
-    "BLIND_STEP", "Floor", "choose_floor",
-    "Handler", "HandlerMonitor", "handler_that_raised", "MemoryRow", "reserve_bytes",
-    "ImageReader", "hash_rows", "is_digest", "LenientRegistry", "may_pass_later", "may_replace", "Migration",
-    "BETWEEN_PORTIONS_NS", "NotYet", "migrations_from", "describe_rows", "has_fewer_rows",
-    "RecoveryMachine", "certain_session_ids", "ABANDONED", "beyond_schema",
+    "ABANDONED", "AT_ONCE", "AWAITED", "BETWEEN_PORTIONS_NS", "BETWEEN_WAITS_NS", "BLIND_STEP", "Batch", "BatchError",
+    "ChangeLog", "Explanations", "Floor", "Handler", "HandlerMonitor", "ImageReader", "Item", "Jury", "LenientRegistry",
+    "MAX_FIRED_PER_ENTRY", "Machine", "MemoryRow", "Migration", "NotYet", "Outcome", "PluginErrors", "PreparedState",
+    "RecoveryMachine", "Registry", "ReplicaRow", "RevisionChanges", "RunInWorker", "SESSIONS", "SessionEvent",
+    "StoredState", "TimerUnits", "Trial", "TrialState", "Trials", "Verdict", "beyond_schema", "certain_session_ids",
+    "choose_floor", "decode_batch", "decode_fields", "describe_rows", "encode_batch", "encode_fields", "explain",
+    "handler_that_raised", "has_fewer_rows", "has_spare_stack", "hash_rows", "is_digest", "judge", "load_plugins",
+    "may_pass_later", "may_replace", "migrations_from", "pack_item", "read_header", "reserve_bytes", "unpack_items",
+    "unpack_parts", "weigh_value",
 ]  # fmt: skip

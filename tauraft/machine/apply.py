@@ -48,6 +48,7 @@ from tauraft.machine.handler_monitor import HandlerMonitor
 from tauraft.machine.hold_off import HoldOff
 from tauraft.machine.image import MachineView, PreparedState, read_image
 from tauraft.machine.notifications import Notifications
+from tauraft.machine.plugin_errors import Explanations
 from tauraft.machine.plugin_schemas import after_describing, beyond_schema
 from tauraft.machine.postponed import PostponedWork
 from tauraft.machine.registry import Registry
@@ -150,6 +151,7 @@ class Machine:
     paused: str = _of_runner("paused")
     successor: Successor | None = _of_runner("successor")
     log_lines: list[tuple[str, int, str]] = _of_runner("log_lines")
+    explanations: Explanations = _of_runner("explanations")
     monitor: HandlerMonitor = _of_runner("monitor")
     on_plugin_error: Callable[[BaseException], object] = _of_runner("on_plugin_error")
     _fsms: dict[str, FSM] = _of_runner("fsms")
@@ -337,7 +339,7 @@ class Machine:
             if session:
                 self._run_of_session(session, sequence, acked_below, kept, wait_ns, payload, message)
             else:
-                self._run_of_system(message or self.registry.decode(payload))
+                self._run_of_system(self.registry.decode(payload) if message is None else message)
                 if self.ending is not None:
                     break
         self.applied_index, self.applied_term = entry.index, entry.term

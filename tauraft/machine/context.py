@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, overload
 from tauraft.errors import InvalidCommand, Refused, TauraftError, hide_text
 from tauraft.fsm import FSM, Command, Message, PastTable, Table, Ticket
 from tauraft.fsm.dates import datetime
+from tauraft.fsm.misuse import missing_call
 from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.fsm.wording import worded
 from tauraft.machine import levels
 from tauraft.machine.times import deadline_of, wall_time_of
-from tauraft.names import SYSTEM
+from tauraft.names import SYSTEM, is_bundled
 
 if TYPE_CHECKING:
     from tauraft.machine.runner import Runner
@@ -99,7 +100,12 @@ class CommandContext:
         *,
         clock: Literal["cluster", "wall"] | None = None,
     ) -> None:
-        payload = self._machine.registry.encode(command)
+        try:
+            payload = self._machine.registry.encode(command)
+        except TypeError as error:
+            if advice := missing_call(command):
+                error.add_note(advice)  # the text must stay: the handler may have stored it
+            raise
         if isinstance(at_ns, (timedelta, datetime)):
             if self.level < TYPED_ARGUMENTS:
                 # This is the error of released versions. Its text must stay, because the handler may have stored it.
@@ -109,6 +115,11 @@ class CommandContext:
                     error.add_note(self._needs_level("schedule", at_ns))
                     raise
             at_ns, clock = deadline_of(at_ns, clock, self.now_ns)
+        elif not is_bundled(self.fsm) and (fsm := self._machine.fsms.get(self.fsm)) is not None:
+            _, handler = self._machine.monitor.running or ("", "")
+            self._machine.timer_units.check(
+                type(fsm), handler, command.tag, at_ns, clock == "wall", self.now_ns, self.wall_ns
+            )
         clock_ns = self.wall_ns if clock == "wall" else self.now_ns
         if at_ns <= clock_ns:
             # Queue the overdue timer behind the timers that are already due. If a timer's command scheduled it, also
@@ -160,6 +171,8 @@ class CommandContext:
         except TypeError as error:
             if isinstance(part, Message) and self.level < TYPED_ARGUMENTS:
                 error.add_note(self._needs_level("run", part))  # the text must stay: the handler may have stored it
+            elif advice := missing_call(part):
+                error.add_note(advice)
             raise
         finally:
             self.fsm, self.message, self._random = kept

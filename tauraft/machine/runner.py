@@ -21,7 +21,7 @@ from typing import Any, Final, TypeAlias, TypeVar, cast
 from tauraft import errors
 from tauraft.errors import InvalidCommand, PluginSuspended, Refused, Suspended, TooLarge
 from tauraft.fsm import FSM, Message, Query, Ticket, reserve_commands
-from tauraft.fsm.attributes import all_tables
+from tauraft.fsm.attributes import all_tables, watching_mutations
 from tauraft.fsm.codec import INT_MAX, compile_codec, names_of
 from tauraft.fsm.history import KeepsHistory
 from tauraft.fsm.holds import IssuesTokens
@@ -35,10 +35,12 @@ from tauraft.machine.context import AnswerContext, CommandContext
 from tauraft.machine.decimals import standard_decimals
 from tauraft.machine.handler_monitor import HandlerMonitor, blame
 from tauraft.machine.lines import Lines
+from tauraft.machine.plugin_errors import Explanations
 from tauraft.machine.registry import Registry
 from tauraft.machine.sessions import Sessions
 from tauraft.machine.successor import Successor
 from tauraft.machine.tables import QuotaRow, System
+from tauraft.machine.timer_units import TimerUnits
 from tauraft.machine.timers import Timers
 from tauraft.machine.whole_stack import follows_recursion_error, run_with_whole_stack
 from tauraft.names import SYSTEM, is_bundled
@@ -97,6 +99,8 @@ class Runner:
         self.read_parts: dict[bytes, Message[Any]] = {}
         self._has_whole_stack = False
         self.monitor = HandlerMonitor()
+        self.explanations = Explanations()
+        self.timer_units = TimerUnits()
         self.leaving: FSM | None = None  # during an upgrade, the plugin's old version
         self.paused = ""  # the plugin in ``system.migrations``, whose handlers must not run (SAFETY 64)
         self.successor: Successor | None = None  # the next version of the paused plugin, while its rows are converted
@@ -135,6 +139,7 @@ class Runner:
             raise suspended
         if self.paused and self._must_wait_for(query.fsm):
             raise self._postpone()
+        handler = watching_mutations(fsm, handler)
         try:
             return self.monitor.call(query.fsm, query.tag, handler, fsm, query, self._reading(query.fsm, now_ns))
         except Exception:
@@ -371,7 +376,11 @@ class Runner:
             # A failed command always uses exactly one revision, so that later revisions do not depend on how far it
             # got.
             self.revision, self.user_commands = first, commands + (not message.declares)
-            return AnswerKind.ERROR, _failure(message, result.release(), self.level), False
+            answer = _failure(message, result.error, self.level)
+            if session_id is not None and not issubclass(type(result.error), (Refused, TooLarge, PluginSuspended)):
+                self.explanations.note(session_id, sequence, answer, result.error)
+            result.release()
+            return AnswerKind.ERROR, answer, False
         self.finish_scope(first, session_id)
         return result
 
@@ -622,7 +631,7 @@ class Runner:
                 )
             may_withdraw = fsm.withdraw_handler(type(message)) is not None
             uses_reserve = type(message) in reserve_commands(type(fsm))
-            found = self.handlers[type(message)] = (fsm, handler, may_withdraw, uses_reserve)
+            found = self.handlers[type(message)] = (fsm, watching_mutations(fsm, handler), may_withdraw, uses_reserve)
         fsm, handler, may_withdraw, uses_reserve = found
         self._uses_reserve &= uses_reserve
         self.context.enter(message.fsm, session_id, sequence, self.revision, message)

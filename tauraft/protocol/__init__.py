@@ -394,6 +394,18 @@ ToClient: TypeAlias = (
 )
 
 
+class ExplainedError(bytes):
+    """An encoded error for a client in the replica's own process. The ``explanation`` is not part of the bytes."""
+
+    explanation: str
+
+    @classmethod
+    def of(cls, data: bytes, explanation: str) -> ExplainedError:
+        explained = cls(data)
+        explained.explanation = explanation
+        return explained
+
+
 class LinkUser(Protocol):
     """The callbacks through which a client receives from a link.
 

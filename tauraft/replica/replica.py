@@ -350,6 +350,9 @@ class Replica:
     def time_reads(self) -> int:
         return self.machine.time_reads
 
+    def explained(self, outcome: Outcome) -> bytes:
+        return self.machine.explanations.added_to(outcome.session, outcome.sequence, outcome.data)
+
     def check_token(self, token_id: str) -> bool:
         self.machine.system.refuse_if_revoked(token_id)
         return self.machine.level >= levels.REVOKES_TOKENS

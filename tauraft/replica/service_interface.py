@@ -128,6 +128,9 @@ class ServedReplica(Protocol):
     def when_applied(self, index: int, done: Callable[[], object]) -> None:
         """Call ``done`` once this replica has applied entry ``index``, or immediately if it already has."""
 
+    def explained(self, outcome: Outcome) -> bytes:
+        """Return the data of a failed command's outcome for a caller in this process (``ExplainedError``)."""
+
     def check_token(self, token_id: str) -> bool:
         """Raise ``Refused`` if this API token is revoked. Return whether the cluster's level allows revocations."""
 

@@ -26,7 +26,7 @@ from tauraft.protocol import Answer, AnswerKind, Gone, Submit, Waiting, Withdraw
 from tauraft.protocol.order import BACKGROUND_NS
 from tauraft.records import dataclass
 from tauraft.replica import ServedReplica, is_renewal
-from tauraft.service.connections import ClientConnection, failure
+from tauraft.service.connections import ClientConnection, LocalConnection, failure
 from tauraft.service.fair_limit import FairLimit, too_many
 
 SWEEP_NS: Final = SECOND_NS // 10  # how often unanswered submissions are checked
@@ -116,7 +116,9 @@ class PendingCommands:
             self._drop(key)
             if last is not None:
                 last[0].deliver(last[1], is_followed=last[0] is pending.end)
-            last = pending.end, Answer(outcome.session, outcome.sequence, index, outcome.kind, outcome.data)
+            is_own_error = outcome.kind is AnswerKind.ERROR and type(pending.end) is LocalConnection
+            data = self._replica.explained(outcome) if is_own_error else outcome.data
+            last = pending.end, Answer(outcome.session, outcome.sequence, index, outcome.kind, data)
         if last is not None:
             last[0].deliver(last[1])
 

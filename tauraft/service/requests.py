@@ -20,17 +20,17 @@ import msgpack
 
 from tauraft import errors
 from tauraft.fsm import Query
-from tauraft.fsm.payloads import encode_answer
+from tauraft.fsm.payloads import encode_answer, encode_direct_answer
 from tauraft.keys import Rank
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_PENDING, MAX_PENDING_BYTES
-from tauraft.machine import PluginErrors
+from tauraft.machine import PluginErrors, explain
 from tauraft.names import SYSTEM
-from tauraft.protocol import ASKED_BY, FORWARDED, Ask, Call, Failed, Response
+from tauraft.protocol import ASKED_BY, FORWARDED, Ask, Call, ExplainedError, Failed, Response
 from tauraft.protocol.calls import Access, CallRule, administration_rule
 from tauraft.protocol.delegation import AskFor, CheckToken, DelegatedQuery
 from tauraft.records import transient
 from tauraft.replica import Authority, ServedReplica, Suspension, refusal, refused_to, refused_to_delegate
-from tauraft.service.connections import ClientConnection, failure
+from tauraft.service.connections import ClientConnection, LocalConnection, failure
 from tauraft.service.fair_limit import FairLimit, too_many
 from tauraft.service.lagging_reads import LaggingReads
 from tauraft.service.sql_limits import SqlLimits
@@ -210,9 +210,11 @@ class Requests:
         is_stale, time_reads = ask.consistency == "stale", replica.time_reads
         now_ns = replica.now_of_reads_ns(ask.seen_now_ns) if is_stale else replica.applied_now_ns
         reply: Response | Failed
+        is_own = type(end) is LocalConnection  # whether the caller is the program that runs this replica
         try:
             query, rank = replica.decode(ask.payload), end.rank
             if query.fsm == SYSTEM and isinstance(query, DelegatedQuery):
+                is_own = False
                 if (refused := refused_to_delegate(rank)) is not None:
                     raise refused
                 can_revoke = replica.check_token(query.token_id)
@@ -234,7 +236,7 @@ class Requests:
             refused = refused_to(rank, f"{query.fsm}/{query.tag}") if query.by_operator else None
             if refused is not None:
                 raise refused
-            data = encode_answer(query, replica.answer(query, now_ns))
+            data = encode_direct_answer(query, replica.answer(query, now_ns))
             # Report the time only if the query has seen it, because the client's later queries wait for that time.
             reply = Response(ask.request, index, data, now_ns if replica.time_reads != time_reads else 0)
         except Exception as error:  # a plugin's error must not stop the service
@@ -245,7 +247,7 @@ class Requests:
                 self._paused.append(_Waiting(end, len(ask.payload), again, refuse))
                 self._retry_soon()
                 return
-            reply = Failed(ask.request, 0, 0, self._failure_of_query(error))
+            reply = Failed(ask.request, 0, 0, self._failure_of_query(error, is_own))
         may_lag = replica.time_reads != time_reads and not is_stale and not has_lagged
         if not may_lag or (needed_ns := self._lagging.time_needed_ns(ask.seen_now_ns)) <= now_ns:
             end.deliver(reply)
@@ -256,14 +258,15 @@ class Requests:
         else:
             self.fail(end, ask.request, too_many(self._shares.of(end), "queries"))
 
-    def _failure_of_query(self, error: BaseException) -> bytes:
+    def _failure_of_query(self, error: BaseException, is_own: bool) -> bytes:
         if isinstance(error, errors.TauraftError):
             try:
                 return errors.encode(error, with_details=True)
             except BaseException as worse:  # encoding runs the plugin's ``__str__``
                 error = worse
         self._plugin_errors.tell(error, "a query failed")
-        return errors.encode(errors.CommandFailed(f"the query's handler raised {type(error).__name__}"))
+        data = errors.encode(errors.CommandFailed(f"the query's handler raised {type(error).__name__}"))
+        return ExplainedError.of(data, explain(error)) if is_own else data
 
     def fail(self, end: ClientConnection, request: int, error: errors.TauraftError) -> None:
         end.deliver(failure(request, 0, 0, error=error))

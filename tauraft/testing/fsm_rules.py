@@ -15,9 +15,10 @@ from functools import partial
 from typing import Any, Final
 
 from tauraft.fsm import FSM, Ticket
-from tauraft.fsm.attributes import check_assignment, declared_migrations, own_indexes
+from tauraft.fsm.attributes import declared_migrations, own_indexes, warn_of_state
 from tauraft.fsm.methods import functions_of
-from tauraft.machine import Registry
+from tauraft.fsm.unsent import check_truth_test
+from tauraft.machine import Registry, TimerUnits
 from tauraft.protocol import AnswerKind
 from tauraft.testing.fsm_player import Effects, Player, Replica, Step, Upgrade
 from tauraft.testing.fsm_values import facts_in
@@ -222,6 +223,7 @@ _CLOCKS = frozenset(
 )  # fmt: skip
 _IO_MODULES = frozenset({"_io", "posix", "nt", "_socket", "_thread", "_posixsubprocess", "select", "fcntl", "_sqlite3"})
 _HARMLESS = frozenset({"fspath", "get_ident", "allocate_lock", "RLock"})
+_WARNINGS: Final = (warn_of_state.__code__, check_truth_test.__code__, TimerUnits.check.__code__)
 _SHARED_RANDOM: Any = vars(random)["_inst"]  # the generator behind random.random() and its siblings
 
 
@@ -249,14 +251,14 @@ def _is_exempt(caller: types.FrameType) -> bool:
     - The apply engine (``tauraft.machine``) reads a clock to time the handler.
     - An import inside the handler reads files, possibly through hooks such as pytest's. This is harmless, because every
       replica gets the same module.
-    - The handler sets an attribute, and tauraft logs a warning about it. Logging makes forbidden calls, but the real
-      mistake is the assignment, which is reported separately as a ``state`` violation.
+    - tauraft looks for a likely mistake of the handler, or logs a warning about one. A changed attribute is reported
+      separately as a ``state`` violation.
     """
     if caller.f_globals.get("__name__", "").startswith("tauraft.machine."):
         return True
     frame: types.FrameType | None = caller
     while frame is not None and frame.f_code is not Referee.play.__code__:
-        if frame.f_code.co_filename.startswith("<frozen importlib") or frame.f_code is check_assignment.__code__:
+        if frame.f_code.co_filename.startswith("<frozen importlib") or frame.f_code in _WARNINGS:
             return True
         frame = frame.f_back
     return False

@@ -145,6 +145,9 @@ class MachineReplica:
     def time_reads(self) -> int:
         return self.machine.time_reads
 
+    def explained(self, outcome: Outcome) -> bytes:
+        return self.machine.explanations.added_to(outcome.session, outcome.sequence, outcome.data)
+
     def check_token(self, token_id: str) -> bool:
         return False
 

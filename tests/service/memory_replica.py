@@ -270,6 +270,9 @@ class MemoryReplica:
     def awaits_upgrade(self, payload: bytes) -> bool:
         return False
 
+    def explained(self, outcome: Outcome) -> bytes:
+        return outcome.data
+
     def check_token(self, token_id: str) -> bool:
         return False
 

@@ -167,7 +167,7 @@ def test_the_service_yields_to_the_event_loop_between_large_answers(
     reads_at_once: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a few clients that each request 200 MiB could block a leader until it loses its leadership."""
-    monkeypatch.setattr("tauraft.service.requests.encode_answer", lambda *arguments: bytes(1 << 20))
+    monkeypatch.setattr("tauraft.service.requests.encode_direct_answer", lambda *arguments: bytes(1 << 20))
 
     async def story() -> None:
         async with world() as here, trio.open_nursery() as nursery:

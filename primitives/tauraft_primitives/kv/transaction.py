@@ -43,6 +43,8 @@ class Transaction:
 def _part(given: Command[Any] | Query[Any] | Transaction) -> bytes:
     if isinstance(given, Transaction):
         return encode_part(given.command)
+    if isinstance(given, type) and issubclass(given, Command | Query):
+        raise TypeError(f"an operation must be a message, not a class; add parentheses: {given.__qualname__}()")
     if not isinstance(given, Command | Query):
         raise TypeError(
             f"each operation of a transaction must be a Command, Query or Transaction, not {type(given).__name__}"

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, Protocol, TypeVar
 
 from tauraft import errors
+from tauraft.errors import public_text
 from tauraft.fsm import Command, Query
 from tauraft.limits import PAGE_BYTES, SECOND_NS
 from tauraft.mesh.taubyte.wire import Body
@@ -139,7 +140,7 @@ def error_answer(error: errors.TauraftError) -> Body:
 
     Taubyte's client reads only ``error``. The other fields tell a program whether it can safely retry.
     """
-    return {"error": str(error), "code": error.code, "outcome": error.outcome}
+    return {"error": public_text(error), "code": error.code, "outcome": error.outcome}
 
 
 def _text(body: Body, field: str) -> str:

@@ -1,0 +1,33 @@
+"""Adds to a replica's error what only the caller's side knows or may see.
+
+The replica's own text can be part of the replicated state, so it cannot depend on who has called.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from tauraft import errors
+from tauraft.client.waiters import error_of
+from tauraft.protocol import ExplainedError, Link
+
+# The text of ``Registry.decode``, in which "this process" is the replica's.
+_UNKNOWN: Final = r"this process does not know the command or query (\S+); "
+
+
+def explained_error(data: bytes, link: Link | None) -> errors.TauraftError:
+    """Decode the error with which a command or query was answered over ``link``."""
+    error = error_of(data)
+    if isinstance(data, ExplainedError):
+        errors.add_local_text(error, data.explanation)
+    elif type(error) is errors.InvalidCommand and link is not None and (unknown := re.match(_UNKNOWN, str(error))):
+        if link.is_local:
+            who, cure = "the node", "Pass the plugin's current class in plugins= on every member"
+        elif link.is_of_host:
+            who = "the process that runs this host's node"
+            cure = "If you have added or edited the plugin since that process started, stop or restart that process"
+        else:
+            who, cure = "the member", "Install the caller's release of the plugin on the members, and restart them"
+        error.args = (f"{who} does not know the command or query {unknown[1]}; nothing changed. {cure}",)
+    return error
