@@ -105,7 +105,7 @@ class Engine:
         self._wakers: set[int] = set()  # threads that are about to wake the loop
         self._token: trio.lowlevel.TrioToken | None = None
         self._lane: lane.Lane | None = None
-        self._ringer = -1  # the eventfd that wakes the lane
+        self._ringer: _Ringer | None = None
         self._is_over = False
         self._is_flush_due = False
         self._flush = trio.Event()
@@ -251,11 +251,11 @@ class Engine:
         if self._lingers:
             self._bell.put(None)
             return
-        if self._ringer >= 0:
+        if (ringer := self._ringer) is not None:
             if self._is_over:
                 self._refuse_all()
             else:
-                os.eventfd_write(self._ringer, 1)
+                os.eventfd_write(ringer.descriptor, 1)
             return
         assert self._token is not None
         try:
@@ -427,7 +427,8 @@ class Engine:
         self.end_turn()
 
     def _ring(self) -> None:
-        os.eventfd_read(self._ringer)
+        assert self._ringer is not None
+        os.eventfd_read(self._ringer.descriptor)
         self._drain()
 
     def _main(self) -> None:
@@ -443,6 +444,7 @@ class Engine:
             logger.exception("tauraft's engine thread stopped after an error")
         finally:
             self._is_over = True  # set first, so that a thread that posts from now on fails its own post
+            self._ringer = None
             self._refuse_all()
             self._ready.set()
 
@@ -465,11 +467,8 @@ class Engine:
     def _begin_lane(self) -> None:
         self._lane = lane.begin()
         if self._lane is not None:
-            self._ringer = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-            # Close the descriptor only when the engine is garbage collected. Until then a thread may be about to write
-            # to it, and the descriptor number could by then belong to another file.
-            finalize(self, os.close, self._ringer).atexit = False
-            self._lane.add(self._ringer, self._ring)
+            self._ringer = _Ringer()
+            self._lane.add(self._ringer.descriptor, self._ring)
 
     async def _end_turns(self) -> None:
         """End a turn whenever ``_request_flush`` was called, until cancelled.
@@ -494,6 +493,17 @@ class Engine:
             # Let the measured lag decay over a few seconds, so that an occasional status check still shows a recent
             # stall.
             self.lag_s = late if late > self.lag_s else self.lag_s * LAG_KEPT_PER_S**interval
+
+
+class _Ringer:
+    """The eventfd that wakes the lane. It is closed when the last reference to this object is dropped.
+
+    A thread keeps a reference while it writes, because the number of a closed descriptor may belong to another file.
+    """
+
+    def __init__(self) -> None:
+        self.descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        finalize(self, os.close, self.descriptor).atexit = False
 
 
 def _only(error: BaseException) -> BaseException:

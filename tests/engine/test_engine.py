@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 import time
@@ -257,3 +258,12 @@ def test_start_reports_why_the_engine_cannot_run(monkeypatch: pytest.MonkeyPatch
     with pytest.raises(tauraft.Shutdown, match="needs real threads"):
         tauraft.Cluster("/raft/gevent", storage="memory").start(10)
     cluster.close()
+
+
+def test_a_stopped_engine_keeps_no_descriptor_open() -> None:
+    before = set(os.listdir("/dev/fd"))
+    stopped = Engine()
+    stopped.start()
+    stopped.stop()
+    stopped.post(lambda _: None, None)
+    assert len(os.listdir("/dev/fd")) <= len(before)
