@@ -6,6 +6,8 @@ earliest time at which the cluster can have received it.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from tauraft.client.waiters import NEVER
 from tauraft.limits import SECOND_NS
 
@@ -69,3 +71,19 @@ class Renewals:
 
     def stop(self) -> None:
         self.due_ns = NEVER
+
+
+class UnansweredRenewals:
+    """The commands in flight that renew holds with their own TTL. ``changed`` is called after each change."""
+
+    def __init__(self, changed: Callable[[], object]) -> None:
+        self.pending: list[tuple[int, int]] = []  # The send time and the shortest TTL of each command.
+        self._changed = changed
+
+    def add(self, sent_ns: int, ttl_ns: int) -> None:
+        self.pending.append((sent_ns, ttl_ns))
+        self._changed()
+
+    def remove(self, sent_ns: int, ttl_ns: int) -> None:
+        self.pending.remove((sent_ns, ttl_ns))
+        self._changed()

@@ -51,7 +51,7 @@ from tauraft.client.declared import Declared, unanswered
 from tauraft.client.evidence import Evidence
 from tauraft.client.explanations import explained_error
 from tauraft.client.order import Order
-from tauraft.client.renewals import Renewals
+from tauraft.client.renewals import Renewals, UnansweredRenewals
 from tauraft.client.requests import Requests
 from tauraft.client.type_checks import TypeChecks
 from tauraft.client.waiters import (
@@ -185,6 +185,7 @@ class Session:
         self._armed_ns = 0
         self._open_sent_ns: int | None = None
         self._renewals = Renewals(ttl_ns)
+        self.hold_renewals = UnansweredRenewals(reschedule)
         self._close_done: Callable[[], object] | None = None
         self._here = self._cluster = b""  # The cluster ids of the last replica that was reached, and of this session.
         self._has_moved = False  # True if the session's cluster was dissolved before anybody wrote to it.

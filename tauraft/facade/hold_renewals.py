@@ -71,7 +71,7 @@ class HoldRenewals:
         self._due: dict[type[Any], deque[EngineTenure]] = {}  # keyed by the class of the renewal command
         self._refused: deque[list[EngineTenure]] = deque()  # the halves of refused batches, to be resent
         self._fallback_until_ns: dict[type[Any], int] = {}  # keyed like ``_due``
-        self._under_way = 0
+        self._under_way = session.hold_renewals
         self._stirred: trio.Event | None = None  # None while the renewal task is not running
 
     def look_at(self, held: EngineTenure) -> None:
@@ -155,7 +155,7 @@ class HoldRenewals:
 
     def _send_next(self) -> bool:
         """Send one batch of renewals and return True. Return False if none is due or too many are in flight."""
-        if self._under_way >= MAX_UNDER_WAY:
+        if len(self._under_way.pending) >= MAX_UNDER_WAY:
             return False
         if self._refused:
             self._send(self._refused.popleft())
@@ -179,7 +179,7 @@ class HoldRenewals:
         is_merged = len(renewals) > 1 and type(command) is not Transaction
 
         def done(data: bytes | None, error: BaseException | None) -> None:
-            self._under_way -= 1
+            self._under_way.remove(sent_ns, least_ns)
             if is_merged and not isinstance(error, errors.NotHolder | errors.Unavailable | None):
                 self._fallback_until_ns[type(renewals[0])] = sent_ns + FALLBACK_NS
             if data is not None:
@@ -205,7 +205,7 @@ class HoldRenewals:
             held.renew_at_ns = sent_ns + ttl_ns // 3  # the time to retry if no answer has arrived by then
             self._push(held)
         least_ns = min(ttl_ns for _, _, ttl_ns in renewed)
-        self._under_way += 1
+        self._under_way.add(sent_ns, least_ns)
         try:
             self._session.submit(
                 encode_message(command),

@@ -298,3 +298,21 @@ def test_a_client_that_acts_for_a_node_cannot_close_the_sessions_of_that_node() 
     end = caller(Rank.MEMBER)
     assert isinstance(answer(end, ACT_FOR_NODE, node="a", presence=""), Response)
     assert isinstance(answer(end, HOST_SESSIONS, close=(1,)), Failed)
+
+
+@pytest.mark.simulation(seed=1)
+async def test_a_process_leaves_in_time_for_its_shortest_ttl(world: World) -> None:
+    _, here, _ = await start_members(world)
+    world.has_detours = True
+    lost = []
+
+    async def hold_locks(cluster: AsyncClient, random: Random) -> None:
+        holds = [await cluster.lock(str(ttl), ttl=ttl).acquire() for ttl in (60, 1)]
+        await trio.sleep(0.5)
+        here.pause()
+        await trio.sleep(2)
+        lost.extend(hold.lost.is_set() for hold in holds)
+        here.resume()
+
+    await Program(world, Random(1), [60], world.client(host=here)).run(hold_locks)
+    assert lost == [False, False]

@@ -32,6 +32,9 @@ OpenTransport: TypeAlias = "Callable[[Sequence[str], Random], AbstractAsyncConte
 # overdue a little after the earlier of the two.
 OVERDUE_NS: Final = 4 * SECOND_NS
 OVERDUE_TTL_PERCENT: Final = 55
+# A hold is renewed after at most half of its TTL. That renewal, and then a ping, each get this fraction of the TTL.
+ANSWERS_PER_TTL: Final = 20
+LONGEST_PING_S: Final = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +51,7 @@ class DetourConfig:
 
 
 class Detour:
-    """Starts a detour for the session of ``connector`` whenever its renewal is overdue, while ``run`` runs."""
+    """Starts a detour for the session of ``connector`` whenever a renewal is overdue, while ``run`` runs."""
 
     def __init__(self, connector: Connector, config: DetourConfig, clock: Callable[[], int], random: Random) -> None:
         self._connector, self._config, self._clock, self._random = connector, config, clock, random
@@ -56,13 +59,15 @@ class Detour:
         self._sleep = trio.CancelScope()
 
     def reschedule(self) -> None:
-        """Recompute when the renewal is overdue. Call this whenever the session's deadline may have changed."""
+        """Recompute when a renewal of the session or of a hold is overdue. Call this whenever that may have changed."""
         session, attempt = self._connector.session, self._connector.attempt
         if session.state is State.OPENING:
             pass  # The successor of a lost session stays overdue. A client that is starting waits for its own node.
         elif session.state in (State.OPEN, State.CLOSING) and session.deadline_ns != NEVER:
             renewed_ns = session.deadline_ns - session.ttl_ns + margin_ns(session.ttl_ns)
             self._overdue_ns = renewed_ns + min(OVERDUE_NS, session.ttl_ns * OVERDUE_TTL_PERCENT // 100)
+            for sent_ns, ttl_ns in session.hold_renewals.pending:
+                self._overdue_ns = min(self._overdue_ns, sent_ns + ttl_ns // ANSWERS_PER_TTL)
         else:
             self._overdue_ns = NEVER
         # A node names no members to a client in its own process, which would be frozen together with it.
@@ -76,7 +81,13 @@ class Detour:
                 await trio.sleep_forever()
             from tauraft.client.detour.route import DetourRoute
 
-            await DetourRoute(self._connector, self._config, self._random, self._is_overdue).run()
+            await DetourRoute(self._connector, self._config, self._random, self._is_overdue, self._answer_s).run()
+
+    def _answer_s(self) -> float:
+        """Return how long the node may take to answer a ping, which depends on the shortest TTL that is at stake."""
+        session = self._connector.session
+        shortest_ns = min([session.ttl_ns, *(ttl_ns for _, ttl_ns in session.hold_renewals.pending)])
+        return min(LONGEST_PING_S, shortest_ns / ANSWERS_PER_TTL / 1e9)
 
     def _is_overdue(self) -> bool:
         return self._clock() >= self._overdue_ns

@@ -1,6 +1,6 @@
 """Decides when a local client leaves its node for another member, and when it returns (SAFETY 97).
 
-The client leaves if its renewal is overdue, its node answers nothing, and another member can serve a linearizable read.
+The client leaves if a renewal is overdue, its node answers nothing, and another member can serve a linearizable read.
 A node that still answers relays its clients' requests by itself. The client returns once its node can serve such a read.
 
 All of these tests use links without a session. The ``Connector`` moves the session, as it does after any broken link.
@@ -26,8 +26,6 @@ from tauraft.protocol.probe import PROBE, PROBE_ANSWER
 
 logger = get_logger("tauraft.client")
 
-# The node gets this long to answer, and is asked again after the same time. A TTL below 10 s shortens it in proportion.
-ANSWER_S: Final = 0.5
 PROBE_TIMEOUT_S: Final = 3.0  # This includes the dial.
 LONGEST_PAUSE_S: Final = 8.0
 # A node answers this call without the leader. An older node refuses it, which is an answer too.
@@ -35,14 +33,19 @@ _PING: Final = Call(1, CHECKS_ORDER, {})
 
 
 class DetourRoute:
-    """One period in which the renewal of the session of ``connector`` is overdue, or the session is away."""
+    """One period in which a renewal in the session of ``connector`` is overdue, or the session is away."""
 
     def __init__(
-        self, connector: Connector, config: DetourConfig, random: Random, is_overdue: Callable[[], bool]
+        self,
+        connector: Connector,
+        config: DetourConfig,
+        random: Random,
+        is_overdue: Callable[[], bool],
+        answer_s: Callable[[], float],
     ) -> None:
         self._connector, self._config, self._random, self._is_overdue = connector, config, random, is_overdue
         self._home = connector.dialer
-        self._answer_s = min(ANSWER_S, connector.session.ttl_ns / 20e9)
+        self._answer_s = answer_s  # The node gets this long to answer, and is asked again after the same time.
 
     async def run(self) -> None:
         """Take a detour if one is needed. When this returns, the connector dials its own node."""
@@ -61,19 +64,19 @@ class DetourRoute:
 
     async def _answers_until_renewed(self) -> bool:
         """Ping the node while the renewal is overdue. Return False as soon as it does not answer in time."""
-        with trio.move_on_after(self._answer_s) as limit:
+        with trio.move_on_after(self._answer_s()) as limit:
             async with _probing(self._home) as probe:
                 while True:
                     await probe.ping()
-                    limit.deadline = trio.current_time() + 2 * self._answer_s
-                    await trio.sleep(self._answer_s)
+                    limit.deadline = trio.current_time() + 2 * self._answer_s()
+                    await trio.sleep(self._answer_s())
                     if not self._is_overdue():
                         break
         return not self._is_overdue()
 
     async def _until_node_is_back(self) -> None:
         while self._is_away or self._is_overdue():
-            await trio.sleep(self._answer_s * self._random.uniform(0.5, 1))
+            await trio.sleep(self._answer_s() * self._random.uniform(0.5, 1))
             with trio.move_on_after(PROBE_TIMEOUT_S):
                 async with _probing(self._home) as probe:
                     await probe.ping()
@@ -95,7 +98,7 @@ class DetourRoute:
                     return
                 host = AddressHost(transport, config.namespace, addresses, self._random, avoided=node)
                 dialer = DetourDialer(host.dialer, config, node, left.cluster_id)
-                pause_s = self._answer_s / 4
+                pause_s = self._answer_s() / 4
                 while not ((member := await _serving_member(dialer)) and self._is_overdue()):
                     if host.fatal_error is not None:
                         raise host.fatal_error

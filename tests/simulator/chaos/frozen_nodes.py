@@ -13,6 +13,7 @@ from tests.simulator.chaos.holders import _passes_check
 from tests.simulator.chaos.programs import Program
 
 TTL_S: Final = 10.0
+SHORT_TTL_S: Final = 2.0
 
 
 def can_spare_a_node(world: World) -> bool:
@@ -30,10 +31,15 @@ async def freeze_beside_a_holder(node: SimulatedNode, random: Random, *, is_kill
 
     async def hold_a_lock(cluster: AsyncClient, random: Random) -> None:
         hold = await cluster.lock(f"beside {program.name}").acquire()
+        # A short TTL need not outlast an election. Without one, the session's own renewal must cause the move.
+        ttl_s = None if node is world.leader else SHORT_TTL_S
+        short = await cluster.lock(f"briefly beside {program.name}", ttl=ttl_s).acquire()
         await trio.sleep(random.uniform(0, TTL_S / 3))
         node.pause()
         await trio.sleep(TTL_S + 1)
         assert _passes_check(hold), f"a standby of the frozen {node.peer_id} lost its lock beside a healthy majority"
+        assert _passes_check(short), f"a standby left the frozen {node.peer_id} too late for a TTL of {ttl_s} s"
+        await short.release()
         if is_killed:
             await node.kill()
             node.start()
