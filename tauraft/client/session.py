@@ -602,7 +602,8 @@ class Session:
         if self.order.marks and not self.order.may_send(submission):
             if self._link is not None and self._follows_command(submission):
                 self.order.ask(self._link, self._clock())
-            return False
+            if not self.order.join_if_repeated(submission):
+                return False
         return not self._sent_bytes or self._sent_bytes + len(submission.payload) <= MAX_UNANSWERED_BYTES
 
     def _send_unsent(self) -> None:
@@ -708,6 +709,11 @@ class Session:
         why = self._cause()
         if self._link is None or (self.leader is not None and not self.leader.peer_id):
             return errors.NoLeader(f"no leader could be reached in time{why}; {tail}", outcome=outcome)
+        if not why and self.order.cluster_checks is False and (count := self.order.count_round_trips()) > 1:
+            why = (
+                f" (calls wait for {count} earlier background commands, which take a round trip each below cluster level "
+                "5, and longer if their plugin is migrating; finish the upgrade, or use submit instead of submit_soon)"
+            )
         if not why and any(one.is_unwatched and one.mark for one in self._outstanding.values()):
             why = " (calls wait for earlier background commands, and one is unanswered; its plugin may be migrating)"
         return errors.Unavailable(f"there was no answer in time{why}; {tail}", outcome=outcome)
@@ -797,7 +803,7 @@ class Session:
             request = self._requests.take(failed.request)
             if request is not None:
                 request.finish(None, error)
-            else:
+            elif not self.order.answered(failed.request, None):
                 self._type_checks.refused(failed.request)
             return
         submission = self._outstanding.get(failed.sequence)
@@ -903,7 +909,7 @@ class Session:
         request = self._requests.take(response.request)
         if request is not None:
             request.finish(response.data, None)
-        elif self.order.answered(response):
+        elif self.order.answered(response.request, response.data):
             if self._attached:
                 self._send_unsent()
         elif not self._watches.described(response):

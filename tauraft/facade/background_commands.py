@@ -19,6 +19,7 @@ import trio
 from tauraft import errors
 from tauraft.client.session import Session
 from tauraft.client.waiters import NEVER, Done
+from tauraft.facade.backpressure import Backpressure
 from tauraft.fsm.caller_types import Types
 
 TEMPORARY_REFUSALS: Final = (errors.Overloaded, errors.Suspended, errors.QuotaExceeded)
@@ -36,6 +37,7 @@ class BackgroundCommands:
         self._retry_later = retry_later
         self._count = 0
         self.unfinished = 0
+        self.backpressure = Backpressure(session)
 
     def submit(
         self, payload: bytes, types: Types, done: Done, *, names_token: bool = False, takes_hold: bool = False

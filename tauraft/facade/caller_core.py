@@ -311,6 +311,9 @@ class CallerCore(OfThisProcess):
             if types := types_of(type(command), False):
                 self._versions.note_message(types, payload)
             self.post_if_open(self._begin_soon, (payload, types, change, run))
+            commands, engine_ = self.life.background, self.lifecycle.engine
+            if commands is not None and engine_ is not None and not self._takes_no_work:  # a close has its own timeout
+                commands.backpressure.pace(engine_)
 
     def _refuse_if_lost(self, blocks: Sequence[RunningBlock]) -> None:
         for block in blocks:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from tauraft import errors
 from tauraft.commands import Put
 from tauraft.machine import apply, levels
 from tauraft.testing import SimulatedCluster
+from tauraft_primitives.kv.messages import Get
 from tests.polling import wait_until
 
 pytestmark = pytest.mark.untimed
@@ -36,6 +39,18 @@ def after_a_lost_write(cluster):
     cluster.advance(0.05)
     cluster.heal()
     return program
+
+
+def submit_distinct(program, count):
+    for number in range(count):
+        program.submit_soon(Put("key", b"%d" % number))
+
+
+def submit_in_a_loop(program, count):
+    async def submit():
+        submit_distinct(program, count)
+
+    asyncio.run(submit())
 
 
 def test_a_write_waits_for_a_lost_background_write(cluster):
@@ -89,8 +104,7 @@ def test_a_write_that_the_quota_refused_delays_nothing_and_is_repeated_until_the
 @pytest.mark.slow
 def test_closing_waits_for_a_backlog_that_keeps_shrinking(cluster):
     program, _ = on_a_follower(cluster)
-    for _ in range(1_200):
-        program.submit_soon(Put("key", b""))
+    submit_in_a_loop(program, 1_200)
     program.close()
     assert cluster.client().kv.get("key").version == 1_200
 
@@ -102,3 +116,34 @@ def test_closing_reports_the_commands_that_it_could_not_deliver(cluster, caplog)
         program.submit_soon(Put("key", b""))
     program.close()
     wait_until(lambda: "before 20 background commands were confirmed" in caplog.text, "the warning is logged")
+
+
+def test_identical_commands_do_not_take_a_round_trip_each(cluster):
+    program, _ = on_a_follower(cluster)
+    began_s = program._caller.now()
+    for _ in range(200):
+        program.submit_soon(Put("key", b""))
+    assert program.kv.get("key").version == 200
+    assert program._caller.now() - began_s < 0.2
+
+
+@pytest.mark.slow
+def test_a_thread_cannot_build_a_backlog_that_stops_its_calls(cluster):
+    program = cluster.client()
+    submit_distinct(program, 500)
+    assert program.query(Get("key"), timeout=1).value == b"499"
+
+
+def test_an_event_loop_is_never_paused(cluster):
+    program, _ = on_a_follower(cluster)
+    began_s = program._caller.now()
+    submit_in_a_loop(program, 100)
+    assert program._caller.now() == began_s
+
+
+def test_an_outage_pauses_a_sender_once_and_only_below_level_5(cluster):
+    program, follower = on_a_follower(cluster)
+    cluster.partition({follower}, {(follower + 1) % 3})
+    began_s = program._caller.now()
+    submit_distinct(program, 100)
+    assert round(program._caller.now() - began_s) == (levels.NEWEST < levels.CHECKS_ORDER)

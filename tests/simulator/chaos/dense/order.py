@@ -19,7 +19,7 @@ from tauraft.machine import levels
 from tauraft_primitives.kv.transaction import Transaction
 from tests.simulator.chaos.dense.scene import Subject
 
-KINDS: Final = ("lock", "permit", "write", "read", "background write", "write under lock")
+KINDS: Final = ("lock", "permit", "write", "read", "background write", "repeated write", "write under lock")
 
 
 class Order(Subject):
@@ -96,6 +96,8 @@ async def _write(
     await trio.sleep(pause_s)
     if kind == "read":
         return b"first"
+    if kind == "repeated write":
+        cluster.submit_soon(Put(key, b"first"))
     if kind == "write":
         await cluster.kv.put(key, b"second")
     else:
