@@ -107,11 +107,11 @@ class KazooSession:
             except tauraft.Refused as error:
                 resumes = self.id and not self.is_borrowed
                 is_below_level_5 = isinstance(error, tauraft.InvalidCommand)
-                is_read_only = error.code == "not-authorized" and not (resumes or must_convert)
+                is_read_only = error.code == "not-authorized" and not must_convert
                 if not (is_below_level_5 or is_read_only):
                     raise
                 if resumes:
-                    raise SessionExpiredError(f"this cluster cannot resume a session: {error}") from error
+                    raise SessionExpiredError(f"the session cannot be renewed: {error}") from error
                 self._cluster.query(Look("/"), timeout=self._until_s(sent_s + timeout_s))
                 self.id, self.is_borrowed = self._connection.id, True
         self._renewed_s = sent_s

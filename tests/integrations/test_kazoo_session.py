@@ -177,13 +177,14 @@ def test_a_client_that_is_refused_a_session_creates_no_ephemeral_node() -> None:
         assert session.look("/leader").node is None
 
 
-def test_a_refused_renewal_does_not_replace_an_open_session() -> None:
+def test_a_refused_renewal_loses_the_session_and_a_new_one_can_read() -> None:
     with MemoryCluster(plugins=[hook := AllowsCommands("submit:tauraft.znodes/Write")]) as cluster:
         session = leading(cluster)
         hook.actions = ()
         cluster.advance(1)
-        with pytest.raises(tauraft.Refused, match="tauraft_authorize"):
+        with pytest.raises(SessionExpiredError, match="tauraft_authorize"):
             session.look("/")
+        assert connected(cluster).look("/leader").node.owner == session.id
 
 
 def test_a_session_from_below_level_5_gets_the_new_timing_when_the_level_rises(monkeypatch: pytest.MonkeyPatch) -> None:
