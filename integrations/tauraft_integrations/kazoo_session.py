@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Final
 
 from kazoo.exceptions import ConnectionDropped, SessionExpiredError
 
@@ -30,6 +31,8 @@ from tauraft_integrations.znodes import (
     Seen,
     Write,
 )
+
+_LONGEST_CALL_S: Final = 60.0  # a query accepts no longer timeout
 
 
 class KazooSession:
@@ -129,7 +132,7 @@ class KazooSession:
         left_s = deadline_s - self._clock()
         if left_s <= 0:
             raise ConnectionDropped("the session was not renewed in time, because the cluster or this process stalled")
-        return left_s
+        return min(left_s, _LONGEST_CALL_S)
 
 
 @contextmanager

@@ -202,3 +202,13 @@ def test_the_address_of_a_zookeeper_is_refused() -> None:
 @pytest.mark.untimed
 def test_the_znodes_state_machine_passes_check_fsm() -> None:
     check_fsm(Znodes, examples=40)
+
+
+def test_a_client_with_the_longest_timeout_can_write_and_read() -> None:
+    client = KazooClient("tauraft:///kazoo?storage=memory&expect=1", timeout=3_600)
+    client.start()
+    try:
+        assert client.exists(client.create("/leader", ephemeral=True))
+    finally:
+        client.stop()
+        client.close()
