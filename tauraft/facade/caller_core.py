@@ -61,6 +61,7 @@ from tauraft.fsm import Command, Query
 from tauraft.fsm.caller_types import Types, types_of
 from tauraft.fsm.checks import one_of
 from tauraft.fsm.misuse import wrong_message
+from tauraft.fsm.options import MessageOptions
 from tauraft.fsm.payloads import decode_answer, encode_message, encode_part
 from tauraft.handle import RaftStanding, Recall, Reminder
 from tauraft.limits import FINAL_BACKUP_S, MAX_COMMAND_BYTES, MAX_PARTS, STANDBYS_TIMEOUT_S
@@ -643,7 +644,8 @@ class CallerCore(OfThisProcess):
         way = self._way_in()
         if not isinstance(command, Command):
             raise wrong_message("submit takes a Command", command)
-        waits: bool | None = getattr(type(command), "waits", None)
+        options = MessageOptions(type(command))
+        waits, declares = options.waits, command.declares and options.is_redeclared(command)
         timeout_ns = None if timeout is None else int(timeout * 1e9)
         payload, types = encode_message(command), types_of(type(command))
         if types:
@@ -681,7 +683,7 @@ class CallerCore(OfThisProcess):
                     done=done,
                     remind=remind,
                     is_upkeep=type(command) is KeepAliveFor,
-                    declares=command.declares and command._is_redeclared,
+                    declares=declares,
                     types=types,
                 )
 

@@ -26,6 +26,7 @@ import trio
 from tauraft import errors
 from tauraft.fsm import Command
 from tauraft.fsm.caller_types import types_of
+from tauraft.fsm.options import MessageOptions
 from tauraft.fsm.payloads import decode_answer, encode_message, encode_part
 from tauraft.protocol.system import Transaction
 
@@ -224,7 +225,7 @@ class HoldRenewals:
         if len(renewals) == 1:
             return renewals[0]
         kind = type(renewals[0])
-        merge: Callable[[list[Command[Any]]], Command[None]] | None = getattr(kind, "_merge_renewals", None)
+        merge = MessageOptions(kind).merge_renewals
         # A hold may have been given another renewal command since it was queued.
         if merge and now_ns >= self._fallback_until_ns.get(kind, 0) and all(type(one) is kind for one in renewals):
             return merge(renewals)

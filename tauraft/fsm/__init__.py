@@ -62,6 +62,7 @@ from tauraft.fsm.attributes import (
     use_table,
 )
 from tauraft.fsm.codec import codec_of, message_schema, plugin_of
+from tauraft.fsm.collisions import warn_of_fsm_names, warn_of_message_names
 from tauraft.fsm.frozen import FrozenMap
 from tauraft.fsm.hints import BUNDLED_MODULES, hint_of, own_annotations, parameters_of
 from tauraft.fsm.indexes import DeclaredIndex, Index, IndexWriter, resolve_index
@@ -147,22 +148,18 @@ class Message(Generic[R_co]):
     # True if the command only waits for news about what its session holds, and is never granted anything. A session
     # that waits only for such commands still counts as idle (docs/internals/idle.md).
     only_listens: ClassVar[bool] = False
-    # These three are private, because the messages of existing plugins may have fields with the options' names.
+    # ``tauraft.fsm.options`` describes and reads the rest. The names are private, because the messages of existing
+    # plugins may have fields with the options' names. Every annotation here forbids a field of that name.
     _touches: ClassVar[Callable[[Any], Iterable[Touched]] | None] = None
     _only_reads: ClassVar[bool] = False
-    # The option ``level``, for tauraft's own messages: the lowest cluster level whose log may contain the message.
     _cluster_level: ClassVar[int] = 1
-    # Whether a client that moves to another cluster sends this declaration again (``client.declared``).
     _is_redeclared: ClassVar[bool] = True
-    # The tag that ``tauraft_authorize`` sees, if tauraft sends this message in place of one that hooks already know.
     _authorized_as: ClassVar[str] = ""
 
     def _also_authorized_as(self) -> Mapping[type[Message[Any]], Iterable[Touched]]:
-        """Return the other messages whose work this one does, with their names. A hook must allow them too."""
         return {}
 
     def _hides_a_name(self) -> bool:
-        """Return whether the message leaves out a name that hooks see in the message that it replaces."""
         return False
 
     if not TYPE_CHECKING:  # Type checkers report the truth test of an object only if it has no ``__bool__``.
@@ -198,6 +195,14 @@ class Message(Generic[R_co]):
         # dataclass(slots=True) creates the class twice, the second time without these keywords.
         if fsm is not None:
             note_module(fsm, cls.__module__)
+            warn_of_message_names(
+                cls,
+                by_timer=by_timer,
+                by_operator=by_operator,
+                declares=declares,
+                takes_work=takes_work,
+                only_listens=only_listens,
+            )
             cls.fsm, cls.tag = fsm, tag or cls.__name__
             cls.by_timer, cls.by_operator, cls.declares = by_timer, by_operator, declares
             cls.takes_work, cls.only_listens, cls._cluster_level = takes_work, only_listens, level
@@ -692,7 +697,9 @@ class FSM:
             raise TypeError(f"{cls.__name__}: drops={drops!r} must be a tuple of table names, like ('seen',)")
         _check_ancestors(cls, name, version)
         _check_names(cls)
-        cls._lost_methods = tuple([one for one in _OVERWRITTEN if inspect.isfunction(vars(cls).get(one))])
+        lost = tuple([one for one in _OVERWRITTEN if inspect.isfunction(vars(cls).get(one))])
+        warn_of_fsm_names(cls, version, FSM.__annotations__.keys() - lost, _RESERVED)
+        cls._lost_methods = lost
         cls.fsm_name, cls.version, cls.drops = name, version, drops
         cls.reads = cls.reads if reads is None else tuple(reads)
         note_module(name, cls.__module__)

@@ -79,7 +79,7 @@ def migrations_of(cls: type[FSM]) -> tuple[DeclaredMigration, ...]:
 
 def own_classes(cls: type[FSM]) -> list[type]:
     """Return the class and those of its bases that no earlier version has, with the bases first."""
-    versions = [base for base in cls.__mro__ if "table_hints" in vars(base)]
+    versions = [base for base in cls.__mro__ if isinstance(vars(base).get("table_hints"), dict)]
     earlier = {owner for base in versions if vars(base)["version"] < cls.version for owner in base.__mro__}
     return [owner for owner in reversed(cls.__mro__) if owner not in earlier]
 

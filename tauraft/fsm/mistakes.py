@@ -13,6 +13,7 @@ from typing import Final
 
 from tauraft.fsm import FSM, Index
 from tauraft.fsm.attributes import declared_indexes, declared_migrations
+from tauraft.fsm.collisions import is_handler
 from tauraft.fsm.function_bodies import has_no_output, has_same_body, is_empty, is_mentioned
 from tauraft.fsm.hints import method_hint, parameters_of, signature_of
 from tauraft.fsm.migrations import DeclaredMigration, marks_of, own_classes, written_migrations
@@ -44,7 +45,7 @@ def forgotten_returns(new: type[FSM], old: type[FSM], discarded: Collection[str]
 
 
 def _unused_upgrade(cls: type[FSM]) -> Iterator[str]:
-    if _is_handler(cls, "upgrade"):
+    if is_handler(cls, "upgrade"):
         return
     lazy_kinds = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
     if cls.version > 1 and any(is_kind(cls.upgrade) for is_kind in lazy_kinds):
@@ -71,7 +72,7 @@ def _unused_methods(cls: type[FSM]) -> Iterator[str]:
         return
     for name in dict.fromkeys(name for owner in own_classes(cls) for name in vars(owner)):
         method = inspect.getattr_static(cls, name, None)
-        if not inspect.isfunction(method) or name == "upgrade" or marks_of(method) or _is_handler(cls, name):
+        if not inspect.isfunction(method) or name == "upgrade" or marks_of(method) or is_handler(cls, name):
             continue
         if any(marks_of(vars(base).get(name)) for base in cls.__mro__):
             cure = "an override of a migration needs its own @migrates"
@@ -92,10 +93,6 @@ def _resembles_upgrade(name: str, parameters: tuple[str, ...]) -> bool:
 
 def _shortened(word: str) -> set[str]:
     return {word[:place] + word[place + 1 :] for place in range(len(word) + 1)}
-
-
-def _is_handler(cls: type[FSM], name: str) -> bool:
-    return any(hasattr(vars(owner).get(name), "__tauraft__") for owner in cls.__mro__)
 
 
 def _hidden_migrations(cls: type[FSM]) -> Iterator[str]:

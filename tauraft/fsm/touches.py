@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from tauraft.fsm.hints import own_annotations
+from tauraft.fsm.options import MessageOptions
 
 if TYPE_CHECKING:
     from tauraft.fsm import Message, Query
@@ -58,7 +59,7 @@ EVERYTHING: Final = Prefix("")
 
 def touched_by(message: Message[Any]) -> tuple[Touched, ...]:
     """Return what ``message`` itself touches, without the messages in its ``encoded_parts``."""
-    declared = type(message)._touches
+    declared = MessageOptions(type(message)).touches
     if declared is None:
         return (EVERYTHING,)
     found = declared(message)

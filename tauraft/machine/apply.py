@@ -31,6 +31,7 @@ from tauraft.fsm import FSM, Message
 from tauraft.fsm.attributes import own_tables, use_table
 from tauraft.fsm.codec import CodecError
 from tauraft.fsm.legacy import BELOW_LEVEL_3, BELOW_LEVEL_4, BELOW_LEVEL_5, at_level
+from tauraft.fsm.options import FsmOptions
 from tauraft.fsm.payloads import encode_answer
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_OUTSTANDING, MAX_PART_DEPTH, MAX_SESSION_BYTES
@@ -73,7 +74,7 @@ from tauraft.machine.timers import MAX_FIRED_PER_ENTRY, TIMER_TABLES
 from tauraft.machine.tokens import Tokens
 from tauraft.machine.unknown import AWAITED, Unknown
 from tauraft.machine.withdrawals import Withdrawals
-from tauraft.names import SYSTEM, is_bundled
+from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind, delegation
 from tauraft.protocol.operators import RevokeSession
 from tauraft.protocol.order import BACKGROUND_NS, FOLLOWS, TOO_EARLY
@@ -725,7 +726,7 @@ class Machine:
     def _clear_for_restore(self) -> None:
         for name, fsm in self._fsms.items():
             self.tables.writer = name
-            for table_name in getattr(fsm, "cleared_by_restore", ()) if is_bundled(name) else ():
+            for table_name in FsmOptions(type(fsm)).cleared_by_restore:
                 table = getattr(fsm, table_name)
                 for key in list(table):
                     del table[key]

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from tauraft.fsm import FSM, Message
 from tauraft.fsm.holds import IssuesTokens
+from tauraft.fsm.options import FsmOptions
 from tauraft.limits import SECOND_NS
 from tauraft.machine.postponed import PostponedWork
 from tauraft.machine.runner import Result, Runner
@@ -24,9 +25,6 @@ from tauraft.protocol.system import Tick
 # were opened after it, so the hold-off lasts this long even if the backup has no sessions.
 MIN_DEFAULT_NS: Final = 15 * SECOND_NS
 HOLD_OFF: Final = (SYSTEM, "hold-off")  # the owner and the key of the timer that ends the hold-off
-# These plugins register a session, which is not a hold, although their ``@session_ended`` handlers remove it. The console
-# has no holds, and each cron run has a fencing token.
-ONLY_REGISTER_SESSIONS: Final = frozenset({"tauraft.console", "tauraft.cron"})
 
 
 class HoldOff:
@@ -84,7 +82,8 @@ class HoldOff:
         return any(map(self._runner.is_held, range(first, self._runner.revision + 1)))
 
     def _may_hold(self, fsms: list[FSM], session_id: int) -> bool:
-        return self._runner.may_hold([fsm for fsm in fsms if fsm.fsm_name not in ONLY_REGISTER_SESSIONS], session_id)
+        granting = [fsm for fsm in fsms if not FsmOptions(type(fsm)).only_registers_sessions]
+        return self._runner.may_hold(granting, session_id)
 
 
 def _has_holds(fsm: FSM) -> bool:

@@ -7,7 +7,7 @@ are installed.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b, sha256
 from typing import Any, cast
 
@@ -20,6 +20,7 @@ from tauraft.fsm.flaws import flaws_of
 from tauraft.fsm.hints import BUNDLED_MODULES
 from tauraft.fsm.history import KeepsHistory
 from tauraft.fsm.holds import IssuesTokens
+from tauraft.fsm.options import FsmOptions, MessageOptions
 from tauraft.fsm.payloads import encode_message
 from tauraft.fsm.shapes import shape, view_name
 from tauraft.fsm.wording import worded
@@ -142,7 +143,7 @@ class Registry:
 
     def message_levels(self) -> dict[tuple[str, str], int]:
         """Return the level of each message that declares a cluster level, by (FSM name, message tag)."""
-        return {name: kind._cluster_level for name, kind in self._messages.items() if _is_added(kind)}
+        return {name: MessageOptions(kind).level for name, kind in self._messages.items() if _is_added(kind)}
 
     def check_parts(self, message: Message[Any]) -> Iterator[tuple[bytes, Message[Any]]]:
         """Yield (encoded bytes, decoded message) for each message nested in ``message``, such as a transaction's parts.
@@ -375,12 +376,7 @@ def _check_constructor(fsm: type[FSM]) -> None:
 
 def _is_added(kind: type[Message[Any]]) -> bool:
     """Return whether tauraft gained this message at a cluster level. Other plugins have versions instead."""
-    return kind._cluster_level > levels.OLDEST and is_bundled(kind.fsm)
-
-
-def _added_tables(fsm: type[FSM]) -> Mapping[str, int]:
-    """Return the tables that a bundled plugin gained at a cluster level, each with that level."""
-    return getattr(fsm, "added_at_level", {}) if is_bundled(fsm.fsm_name) else {}
+    return MessageOptions(kind).level > levels.OLDEST
 
 
 def _decides_results(fsm: type[FSM]) -> bytes:
@@ -399,7 +395,7 @@ def _digest_of(story: list[object]) -> bytes:
 
 def _declarations(fsm: type[FSM]) -> tuple[list[object], dict[str, str]]:
     """Return the lines that make up the digest of an FSM, and a name for each line that an author may have added."""
-    added = _added_tables(fsm)
+    added = FsmOptions(fsm).added_at_level
     story: list[object] = [DIGEST_FORM, fsm.fsm_name, fsm.version]
     tables = {
         f"{name}: {shape(key)} -> {shape(row)}": f"the table {name}"
@@ -424,7 +420,7 @@ def _declarations(fsm: type[FSM]) -> tuple[list[object], dict[str, str]]:
     if not is_bundled(fsm.fsm_name):
         story += sorted(f"{kind.tag} uses the reserve" for kind in reserve_commands(fsm))
         story += ["keeps history"] if issubclass(fsm, KeepsHistory) else []
-    story += [str(item) for item in getattr(fsm, "decided_by", ())]
+    story += FsmOptions(fsm).decided_by
     options = {f"{kind.tag} uses the reserve": f"uses_reserve of {kind.tag}" for kind in reserve_commands(fsm)}
     options |= {"issues tokens": "the base class IssuesTokens", "keeps history": "the base class KeepsHistory"}
     return story, tables | dict(messages) | {line: label for line, label in options.items() if line in story}

@@ -23,6 +23,7 @@ from tauraft.errors import InvalidCommand, PluginSuspended, Refused, Suspended, 
 from tauraft.fsm import FSM, Message, Query, Ticket, reserve_commands
 from tauraft.fsm.attributes import all_tables, watching_mutations
 from tauraft.fsm.codec import INT_MAX, compile_codec, names_of
+from tauraft.fsm.collisions import is_handler
 from tauraft.fsm.history import KeepsHistory
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.fsm.payloads import check_answer, encode_answer
@@ -706,6 +707,8 @@ class Raised:
 
 def _measure(fsm: FSM, context: AnswerContext) -> list[Sample]:
     """Collect a plugin's metrics, and convert them to plain values that are safe to sort, send and print."""
+    if is_handler(type(fsm), "measurements"):
+        return []
     found = []
     for sample in islice(fsm.measurements(context), MAX_MEASUREMENTS + 1):
         if not isinstance(sample, Sample):

@@ -15,6 +15,7 @@ import msgpack
 
 from tauraft.errors import InvalidCommand, Refused
 from tauraft.fsm import Command, Message
+from tauraft.fsm.options import MessageOptions
 from tauraft.fsm.touches import Touched, touched_by, touched_by_watch
 from tauraft.keys import Rank
 from tauraft.limits import MAX_PART_DEPTH
@@ -125,16 +126,17 @@ def _own_refusal(authority: Authority, peer_id: str, rank: Rank, verb: str, mess
         reads_names = True
         return touched_by(message)
 
-    action = f"{verb}:{message.fsm}/{message._authorized_as or message.tag}"
+    options = MessageOptions(type(message))
+    action = f"{verb}:{message.fsm}/{options.authorized_as(message)}"
     if (found := authority(peer_id, rank, action, names)) is not None:
         return found
-    if reads_names and message._hides_a_name():
+    if reads_names and options.hides_a_name(message):
         return Refused(
             "not-authorized",
             f"a plugin (tauraft_authorize) decides by names, but this {message.fsm}/{message.tag} does not state all "
             "that it touches; nothing changed",
         )
-    for kind, touched in message._also_authorized_as().items():
+    for kind, touched in options.also_authorized_as(message).items():
         action = f"{'submit' if issubclass(kind, Command) else 'query'}:{kind.fsm}/{kind.tag}"
         if (found := authority(peer_id, rank, action, partial(tuple, touched))) is not None:
             return found

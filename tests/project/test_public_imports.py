@@ -1,4 +1,4 @@
-"""The bundled primitives use only what every plugin gets.
+"""The bundled primitives import only what every plugin gets.
 
 The import contracts in pyproject.toml check this for modules. These tests check the names, too.
 """

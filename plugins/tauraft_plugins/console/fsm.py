@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Final
+from typing import ClassVar, Final
 
 from tauraft.fsm import FSM, Context, Table, answers, applies, session_ended
 from tauraft_primitives.console.messages import (
@@ -30,6 +30,7 @@ MOST: Final = 1_000
 
 
 class Console(FSM, name=CONSOLE, version=1):
+    only_registers_sessions: ClassVar[bool] = True  # serving the console is not a hold
     serving: Table[int, Serving]  # by session
     visitors: Table[str, Visitor]  # by the hash of a code or visit
     by_age: Table[tuple[bool, int, str], None]  # (is_operator, revision, hash)

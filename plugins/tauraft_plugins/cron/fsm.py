@@ -44,6 +44,7 @@ _TABLES_OF_LEVEL_5: Final = ("limits", "concurrency", "running", "silences")
 
 class Cron(IssuesTokens, KeepsHistory, Serving, Reports, FSM, name=CRON, version=1):
     teardown: ClassVar[int] = 20  # when a session ends, its runs are cleaned up at the same stage as its queue claims
+    only_registers_sessions: ClassVar[bool] = True  # a registration is not a hold, and each run has a fencing token
     sql_views: ClassVar[Mapping[str, str]] = {
         "cron_ticks": "SELECT key_0 AS job, key_1 AS scheduled_at, state FROM tauraft_cron_ticks"
     }

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from tauraft.errors import Refused
 from tauraft.fsm import Command, Lookup, Message, Prefix, Query, TableName
+from tauraft.fsm.options import MessageOptions
 from tauraft.fsm.payloads import decode_own_part
 from tauraft.fsm.touches import EVERYTHING, touched_by, touched_by_watch
 from tauraft.limits import MAX_PART_DEPTH
@@ -40,13 +41,14 @@ class Limits:
             return []
         ids: dict[Callable[[tuple[int, ...]], Query[tuple[str, ...]]], list[int]] = {}
         for message in _with_parts(whole):
-            if self.read_only and isinstance(message, Command) and not message._only_reads:
+            options = MessageOptions(type(message))
+            if self.read_only and isinstance(message, Command) and not options.only_reads:
                 raise _refused("is read-only, but the request would change something")
             for touched in touched_by(message) if self.prefixes else ():
                 if isinstance(touched, Lookup):
                     ids.setdefault(touched.query, []).extend(touched.ids)
                 else:
-                    is_declared = type(message)._touches is not None
+                    is_declared = options.touches is not None
                     self._check(touched, f"{message.fsm}/{message.tag}", takes_prefix=is_declared)
         return [query(tuple(found)) for query, found in ids.items()]
 
