@@ -21,16 +21,13 @@ _enclosing: Final[ContextVar[tuple[ref[RunningBlock], ...]]] = ContextVar("taura
 class RunningBlock:
     """One ``with`` block of the hold ``tenure``. It encloses the code that creates it, until any thread sets ``has_ended``.
 
-    ``error`` builds the error with which the hold's ``check()`` reports a loss. With ``ends_waits``, the loss also ends the
-    block's waits, on every cluster object.
+    ``error`` builds the error with which the hold's ``check()`` reports a loss.
     """
 
-    __slots__ = ("__weakref__", "_error", "ends_waits", "has_ended", "tenure", "waiting_kinds")
+    __slots__ = ("__weakref__", "_error", "has_ended", "tenure")
 
-    def __init__(self, tenure: Any, error: Callable[[], errors.TauraftError] | None, ends_waits: bool = False) -> None:
+    def __init__(self, tenure: Any, error: Callable[[], errors.TauraftError] | None) -> None:
         self.tenure = tenure
-        self.ends_waits = ends_waits
-        self.waiting_kinds: tuple[type, ...] = ()  # see ``note_wait``
         self.has_ended = False
         self._error = error
         _enclosing.set(tuple(map(ref, (*blocks_here(), self))))
@@ -46,6 +43,22 @@ class RunningBlock:
         return error
 
 
+class StoppableRun(RunningBlock):
+    """The block of a cron run, whose loss also ends its waits, on every cluster object.
+
+    It records what decides whether the run's result still counts after a lost session (SAFETY 88).
+    """
+
+    __slots__ = ("has_seen_loss", "unconfirmed", "waiting_kinds")
+
+    def __init__(self, tenure: Any, error: Callable[[], errors.TauraftError] | None) -> None:
+        self.has_seen_loss = False
+        # An item for each unanswered ``submit_soon``. Unlike a counter, a list needs no lock between threads.
+        self.unconfirmed: list[None] = []
+        self.waiting_kinds: tuple[type, ...] = ()  # see ``note_wait``
+        super().__init__(tenure, error)
+
+
 def blocks_here() -> Sequence[RunningBlock]:
     """Return the blocks that enclose the calling code, outermost first."""
     blocks = []
@@ -56,22 +69,19 @@ def blocks_here() -> Sequence[RunningBlock]:
     return blocks
 
 
-def ending_waits(blocks: Sequence[RunningBlock]) -> RunningBlock | None:
+def ending_waits(blocks: Sequence[RunningBlock]) -> StoppableRun | None:
     """Return the innermost of ``blocks`` whose loss ends its waits, or None."""
     for block in reversed(blocks):
-        if block.ends_waits and block.tenure.is_own:  # a forked child cannot learn of the loss
+        if isinstance(block, StoppableRun) and block.tenure.is_own:  # a forked child cannot learn of the loss
             return block
     return None
 
 
 def note_loss_seen(blocks: Sequence[RunningBlock]) -> None:
-    """Record that the code in ``blocks`` has seen a failure, which may come from the loss of its cron run (SAFETY 88).
-
-    A run counts as told of its loss once its error has been built, so this builds the error.
-    """
-    block = ending_waits(blocks)
-    if block is not None and block.tenure.refuses_calls:
-        block.loss()
+    """Record that the code in ``blocks`` has seen a failure, which may come from its run's loss (SAFETY 88)."""
+    run = ending_waits(blocks)
+    if run is not None and run.tenure.refuses_calls:
+        run.has_seen_loss = True
 
 
 def note_wait(command: object) -> None:

@@ -47,7 +47,7 @@ from tauraft.engine.bridge import (
     StoppableSignalState,
 )
 from tauraft.engine.engine import Engine
-from tauraft.engine.running_blocks import RunningBlock, blocks_here, ending_waits
+from tauraft.engine.running_blocks import RunningBlock, StoppableRun, blocks_here, ending_waits
 from tauraft.facade.background_commands import TEMPORARY_REFUSALS, BackgroundCommands
 from tauraft.facade.hold_commands import HoldChange, HoldCommands
 from tauraft.facade.hold_renewals import HoldRenewals
@@ -308,7 +308,7 @@ class CallerCore(OfThisProcess):
             change = self.life.commands.find(command, payload)
             self._refuse_if_lost(blocks_here() if change is None else change.unfenced(blocks_here()))
             if (run := ending_waits(blocks_here())) is not None:
-                run.tenure.unconfirmed.append(None)  # SAFETY 88
+                run.unconfirmed.append(None)  # SAFETY 88
             if types := types_of(type(command), False):
                 self._versions.note_message(types, payload)
             self.post_if_open(self._begin_soon, (payload, types, change, run))
@@ -361,7 +361,7 @@ class CallerCore(OfThisProcess):
     def send_without_waiting(self, command: Command[Any]) -> None:
         self._begin_unwatched(encode_message(command), types_of(type(command), False))
 
-    def _begin_soon(self, encoded: tuple[bytes, Types, HoldChange | None, RunningBlock | None]) -> None:
+    def _begin_soon(self, encoded: tuple[bytes, Types, HoldChange | None, StoppableRun | None]) -> None:
         payload, types, change, run = encoded
         if change is not None:
             change.begin(self.now_ns())  # it is never settled, because the command may be retried after a refusal
@@ -370,12 +370,12 @@ class CallerCore(OfThisProcess):
         self.lifecycle.engine.expect_successor()
         self._begin_unwatched(payload, types, run)
 
-    def _begin_unwatched(self, payload: bytes, types: Types, run: RunningBlock | None = None) -> None:
+    def _begin_unwatched(self, payload: bytes, types: Types, run: StoppableRun | None = None) -> None:
         """Submit a command without waiting, and retry until it is accepted or the session ends."""
 
         def done(data: bytes | None, error: BaseException | None) -> None:
             if run is not None and not isinstance(error, errors.SessionLost | errors.Shutdown):
-                run.tenure.unconfirmed.pop()
+                run.unconfirmed.pop()
             if isinstance(error, errors.InvalidCommand) and types:
                 logger.warning("%s: %s", self.namespace, error)
 

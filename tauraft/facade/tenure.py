@@ -3,7 +3,7 @@
 ``EngineTenure`` knows until when a hold may be relied on, and declares it lost before the cluster can grant it to
 someone else. ``hold_renewals.py`` renews it. ``RecallListener`` learns from the cluster which holds an operator has
 taken away. Both run in the engine, so they work even while the caller's own thread or event loop is busy.
-``tauraft.handle.Tenure`` documents the guarantees for the authors of handles.
+``hold_state.py`` names a hold's states, and ``tauraft.handle.Tenure`` documents the guarantees for authors of handles.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from tauraft.client.renewals import margin_ns
 from tauraft.client.session import State
 from tauraft.client.waiters import NEVER, Submission
 from tauraft.engine.bridge import SignalState, Work, thread_number
-from tauraft.engine.running_blocks import RunningBlock, blocks_here, ending_waits, note_loss_seen
+from tauraft.engine.running_blocks import RunningBlock, StoppableRun, blocks_here, ending_waits, note_loss_seen
+from tauraft.facade.hold_state import HoldState, state_of
 from tauraft.fsm import Command
 from tauraft.fsm.caller_types import types_of
 from tauraft.fsm.payloads import decode_answer, encode_message
@@ -76,7 +77,6 @@ class EngineTenure(SignalState):
         "release",
         "renew_at_ns",
         "thread",
-        "unconfirmed",
         "was_given_up",
     )  # fmt: skip
 
@@ -118,7 +118,6 @@ class EngineTenure(SignalState):
         self._shortest_ttl_ns = 0  # of all renewals since the last time that none was in flight
         self._blocks: dict[RunningBlock, Work | None] = {}
         self._run = ending_waits(blocks_here())  # the cron run that has acquired this hold
-        self.unconfirmed: list[None] | None = None  # for a cron run, an item for each unanswered ``submit_soon``
         # The next four serve only to report a loss, or a hold that has been left behind (``incidents.py``).
         self._cause: causes.Cause | None = None
         self.release: bytes | None = None  # the first command of ``declare_end``, encoded to spare the collector
@@ -149,13 +148,27 @@ class EngineTenure(SignalState):
     def deadline(self) -> float:
         return self.deadline_ns / 1e9
 
+    @property
+    def hold_state(self) -> HoldState:
+        return self._state_if(has_expired=self._caller.now_ns() >= self.deadline_ns)
+
+    def _state_if(self, *, has_expired: bool) -> HoldState:
+        return state_of(
+            was_given_up=self.was_given_up,
+            is_forfeited=self._is_forfeited,
+            has_ended=self.has_ended,
+            has_expired=has_expired,
+            must_stop=self.is_set,
+            may_end=self.possible_ends > 0,
+        )
+
     def remaining(self) -> float:
         self.must_be_own()
         left = (self.deadline_ns - self._caller.now_ns()) / 1e9
         if left <= 0:
             self._note_loss_seen()
         self.is_unattended = False
-        return min(0.0, left) if self.is_set or self.has_ended or self.possible_ends else left
+        return left if self._state_if(has_expired=left <= 0) is HoldState.HELD else min(0.0, left)
 
     @property
     def is_lost(self) -> bool:
@@ -177,16 +190,17 @@ class EngineTenure(SignalState):
 
     @property
     def why_lost(self) -> str:
-        if self.is_own and not (self._find_loss() or self._cause or self.has_ended or self.possible_ends):
-            return ""
+        if self.is_own:
+            if self.hold_state is HoldState.HELD and self._cause is None:
+                return ""
+            self._find_loss()  # records the cause of an expiry
         return str(causes.RELEASED if self.was_given_up or self._cause is None else self._cause)
 
     @property
     def lasts_until_released(self) -> bool:
         """Whether neither a TTL nor the end of a ``with`` block is going to end this hold."""
-        return not (self.has_ended or self.is_set or self._blocks) and (
-            self._ttl_ns is None or self._renewal is not None
-        )
+        never_expires = self._ttl_ns is None or self._renewal is not None
+        return never_expires and not self._blocks and self.hold_state in (HoldState.HELD, HoldState.ENDING)
 
     def _why_expired(self, *, in_engine: bool) -> causes.Cause:
         session = self._session
@@ -316,10 +330,10 @@ class EngineTenure(SignalState):
         *,
         delays_close: bool = True,
         ends_waits: bool = False,
-    ) -> None:
-        if ends_waits and self.unconfirmed is None:
-            self.unconfirmed = []  # unlike a counter, a list needs no lock between threads
-        self._blocks[RunningBlock(self, error, ends_waits)] = self._caller.work.begin() if delays_close else None
+    ) -> StoppableRun | None:
+        run = StoppableRun(self, error) if ends_waits else None
+        self._blocks[run or RunningBlock(self, error)] = self._caller.work.begin() if delays_close else None
+        return run
 
     def block_ended(self) -> None:
         # Several threads or tasks may be in blocks of one hold, so prefer the caller's own block. The caller has none
@@ -337,9 +351,7 @@ class EngineTenure(SignalState):
 
     @property
     def refuses_calls(self) -> bool:
-        if self.was_given_up:
-            return False  # the cluster may have refused a renewal since, but that is no loss
-        return self._is_forfeited or (not self.has_ended and self._caller.now_ns() >= self.deadline_ns)
+        return self.hold_state is HoldState.LOST
 
     def _await(self, payload: bytes, handover: bool) -> None:
         if self.has_ended or self.is_set:
@@ -377,7 +389,7 @@ class EngineTenure(SignalState):
 
     def _lose(self, handover: bool = False) -> None:
         # The thread of a cron run can outlive the task that has ended the run's hold.
-        if not self.has_ended or any(block.ends_waits for block in list(self._blocks)):
+        if not self.has_ended or any(isinstance(block, StoppableRun) for block in list(self._blocks)):
             if not handover:
                 self._is_forfeited = True
             if self._run is not None:

@@ -9,6 +9,7 @@ from typing import Any, Protocol, TypeVar
 from tauraft import errors
 from tauraft.engine import bridge
 from tauraft.engine.bridge import Work
+from tauraft.engine.running_blocks import StoppableRun as StoppableRun
 from tauraft.fsm import Command
 
 A = TypeVar("A")
@@ -143,14 +144,14 @@ class Tenure(Protocol):
         *,
         delays_close: bool = True,
         ends_waits: bool = False,
-    ) -> None:
+    ) -> StoppableRun | None:
         """Record that the caller has entered a ``with`` block that is not cancelled if this hold is lost.
 
         From the loss until the end of the block, every call from the block to the cluster raises ``error()``, by
         default ``LockLost`` (SAFETY 81). With ``delays_close``, closing the cluster object waits for the block.
 
         With ``ends_waits``, the block's current and later waits for locks, queues, watches and the like also raise that
-        error. This applies to all cluster objects, and even during a handover.
+        error. This applies to all cluster objects, and even during a handover. The result is for tauraft's own use.
         """
 
     def block_ended(self) -> None:

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import wraps
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from tauraft import errors, tracing
 from tauraft.handle import (
@@ -36,6 +36,7 @@ from tauraft.handle import (
     Tenure,
     in_words,
 )
+from tauraft.handle.tenure import StoppableRun
 from tauraft_primitives.cron.child import STOP_S, Child, InChild, Outcome
 from tauraft_primitives.cron.messages import MAX_ERROR_BYTES, Assigned, AwaitCancel, AwaitStop, Begun, Stopped
 from tauraft_primitives.cron.tracebacks import traceback_of
@@ -120,6 +121,7 @@ class AsyncAttempt:
             self._limit.lose_when(AwaitStop(token))
         self.where = AsyncHere.scope()  # the task or thread that waits for the function
         self.is_in_thread = False
+        self._blocks: list[StoppableRun] = []  # that of the waiting task, and that of a plain function's thread
         self._child: Child | None = None
         self._unaware: AsyncTick | None = (
             None  # set once the function is called in this process, unless it is cancelled
@@ -135,14 +137,14 @@ class AsyncAttempt:
     def may_count_late(self) -> bool:
         """Whether the session has been lost without the function's knowledge."""
         tick = self._unaware
-        return (
-            tick is not None and not tick._loss.was_seen and not self._tasks.is_closed and not self._has_its_session()
-        )
+        if tick is None or tick._loss.was_seen or any(block.has_seen_loss for block in self._blocks):
+            return False
+        return not self._tasks.is_closed and not self._has_its_session()
 
     @property
     def has_unconfirmed_writes(self) -> bool:
         """Whether a command that the function passed to ``submit_soon`` may be lost with the session."""
-        return bool(cast(Any, self.tenure).unconfirmed)
+        return any(block.unconfirmed for block in self._blocks)
 
     @property
     def is_overdue(self) -> bool:
@@ -209,7 +211,7 @@ class AsyncAttempt:
         self._unaware = tick
         guard = AsyncLossGuard(self.tenure, error=tick._lost)
         try:
-            with guard, _ending_waits(tick):
+            with guard, self._ending_waits(tick):
                 await AsyncCalls.in_background(self._noting_thread(function), tick)
             # The cancellation of this task does not reach a thread, which may still have a result.
             while self.is_in_thread and self.may_count_late and not self.is_overdue:
@@ -230,7 +232,7 @@ class AsyncAttempt:
         def call(tick: AsyncTick) -> Any:
             self.is_in_thread = True
             try:
-                with _ending_waits(tick):  # the block of a cancelled task ends before its thread does
+                with self._ending_waits(tick):  # the block of a cancelled task ends before its thread does
                     result = function(tick)
                 # If the result is an awaitable or a future, the work goes on.
                 self._has_returned = not (inspect.isawaitable(result) or hasattr(result, "add_done_callback"))
@@ -257,15 +259,15 @@ class AsyncAttempt:
             raise
         return outcomes[0]
 
-
-@contextmanager
-def _ending_waits(tick: AsyncTick) -> Iterator[None]:
-    """Make the body's waits for the cluster raise ``LockLost`` once the run is lost (SAFETY 81)."""
-    tick._tenure.block_begins(tick._lost, delays_close=False, ends_waits=True)
-    try:
-        yield
-    finally:
-        tick._tenure.block_ended()
+    @contextmanager
+    def _ending_waits(self, tick: AsyncTick) -> Iterator[None]:
+        """Make the body's waits for the cluster raise ``LockLost`` once the run is lost (SAFETY 81)."""
+        if block := self.tenure.block_begins(tick._lost, delays_close=False, ends_waits=True):
+            self._blocks.append(block)
+        try:
+            yield
+        finally:
+            self.tenure.block_ended()
 
 
 def with_time_to_stop(timeout: float | None) -> float | None:
