@@ -42,11 +42,15 @@ class TauraftError(Exception):
 
     ``code`` identifies the kind of error. ``outcome`` is "not-applied" if the command had no effect, and "unknown" if
     it may have had one. ``retry_after`` is the number of seconds after which a retry makes sense, or None.
+
+    ``is_local_refusal`` is true if a call was not sent because an enclosing ``with`` block has lost its hold. The error
+    then describes that hold, and says nothing about the subject of the call.
     """
 
     code: str = "tauraft-error"
     outcome: Outcome = "not-applied"
     retry_after: float | None = None
+    is_local_refusal: bool = False
     wire_attributes: ClassVar[tuple[str, ...]] = ()  # the attributes that every tauraft version sends and reads
 
     def __init_subclass__(cls) -> None:

@@ -470,7 +470,9 @@ class Reply(Waiter):
     request or to acknowledge its answer. The result itself arrives in ``data`` or ``error``.
     """
 
-    __slots__ = ("_abandon", "_is_given_up", "_taken", "_way", "ask", "blocks", "data", "error", "held", "session")
+    __slots__ = (
+        "_abandon", "_is_given_up", "_taken", "_way", "ask", "blocks", "change", "data", "error", "held", "session",
+    )  # fmt: skip
 
     def __init__(self, way: EnginePort, ask: Any, abandon: Call, taken: Call | None = None) -> None:
         super().__init__(self._mailbox())
@@ -484,6 +486,7 @@ class Reply(Waiter):
         self.held: Any = None
         self.session: Any = None
         self.blocks = blocks_here()
+        self.change: Any = None  # the ``HoldChange`` of a command that concerns this process's holds
 
     @staticmethod
     def _mailbox() -> Mailbox | None:

@@ -21,13 +21,18 @@ _enclosing: Final[ContextVar[tuple[ref[RunningBlock], ...]]] = ContextVar("taura
 class RunningBlock:
     """One ``with`` block of the hold ``tenure``. It encloses the code that creates it, until any thread sets ``has_ended``.
 
-    ``error`` builds the error with which the hold's ``check()`` reports a loss.
+    ``error`` builds the error with which the hold's ``check()`` reports a loss. The block also encloses the tasks that
+    it starts, unless ``is_here()`` returns False in them.
     """
 
-    __slots__ = ("__weakref__", "_error", "has_ended", "tenure")
+    __slots__ = ("__weakref__", "_error", "has_ended", "is_here", "tenure", "was_disrupted")
 
-    def __init__(self, tenure: Any, error: Callable[[], errors.TauraftError] | None) -> None:
+    def __init__(
+        self, tenure: Any, error: Callable[[], errors.TauraftError] | None, is_here: Callable[[], bool] | None = None
+    ) -> None:
         self.tenure = tenure
+        self.is_here = is_here
+        self.was_disrupted = False  # a call from this block was refused because another hold, a claim, was lost
         self.has_ended = False
         self._error = error
         _enclosing.set(tuple(map(ref, (*blocks_here(), self))))
@@ -39,7 +44,11 @@ class RunningBlock:
 
     def refusal(self) -> errors.TauraftError:
         error = self.loss()
-        error.args = (f"{error}. Nothing was sent. Exit the block, and acquire it again",)
+        error.args = (
+            f"{error}. Nothing was sent. Exit the block, and acquire it again. To clean up deliberately, make the call "
+            "inside `with tauraft.handle.despite_lost_holds():`",
+        )
+        error.is_local_refusal = True
         return error
 
 
@@ -64,9 +73,20 @@ def blocks_here() -> Sequence[RunningBlock]:
     blocks = []
     for reference in _enclosing.get():
         block = reference()
-        if block is not None and not block.has_ended:
+        if block is not None and not block.has_ended and (block.is_here is None or block.is_here()):
             blocks.append(block)
     return blocks
+
+
+def refuse_if_lost(blocks: Sequence[RunningBlock], caller: object, change: object) -> None:
+    """Raise the error of the outermost of ``blocks`` that forbids a call. ``EngineTenure.binds`` has the arguments."""
+    refusing = [block for block in blocks if block.tenure.binds(caller, change)]
+    if refusing:
+        claims = [block.tenure for block in refusing if block.tenure.kind == "claim"]
+        for block in blocks:
+            if any(claim is not block.tenure for claim in claims):
+                block.was_disrupted = True
+        raise refusing[0].refusal()
 
 
 def ending_waits(blocks: Sequence[RunningBlock]) -> StoppableRun | None:
@@ -94,7 +114,7 @@ def note_wait(command: object) -> None:
 class despite_lost_holds:  # named like a function, as contextlib's classes are
     """A context manager whose body may call the cluster even if an enclosing ``with`` block has lost its hold.
 
-    A handle uses this to release or undo something. ``AsyncHold``, ``acquire_hold`` and ``wait_for`` already do.
+    A handle uses this to renew, release or undo something. ``AsyncHold``, ``acquire_hold`` and ``wait_for`` already do.
     """
 
     __slots__ = ("_token",)
@@ -106,3 +126,5 @@ class despite_lost_holds:  # named like a function, as contextlib's classes are
         if self._token is not None:
             with suppress(ValueError):  # the garbage collector closes an abandoned coroutine in another context
                 _enclosing.reset(self._token)
+            if any(isinstance(item, errors.TauraftError) for item in exc):
+                note_loss_seen(blocks_here())  # the call that failed could not see its run

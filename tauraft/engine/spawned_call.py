@@ -130,6 +130,7 @@ class _UntilStopped:
     """Stands in for the run's hold, so that the function's calls to the cluster are refused after SIGTERM."""
 
     flag: SignalState
+    kind = "lock"
 
-    def binds(self, caller: object) -> bool:
+    def binds(self, caller: object, change: object) -> bool:
         return self.flag.is_set

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, TypeVar
 
 from tauraft import errors
 from tauraft.engine.failures import AsException
-from tauraft.handle import AsyncBackgroundWork, AsyncHolder, AsyncTasks
+from tauraft.handle import AsyncBackgroundWork, AsyncHolder, AsyncTasks, despite_lost_holds
 from tauraft.logs import get_logger
 
 W = TypeVar("W", bound=AsyncBackgroundWork)
@@ -121,7 +121,7 @@ class AsyncBackground:
 def _call_logged(hook: Callable[[], None]) -> None:
     """Call a hook and log any exception, so that a failure cannot prevent the cluster object from closing."""
     try:
-        with AsException():
+        with AsException(), despite_lost_holds():
             hook()
     except errors.Shutdown:
         pass  # the cluster object has already stopped, or this is a forked child

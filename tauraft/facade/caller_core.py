@@ -47,7 +47,7 @@ from tauraft.engine.bridge import (
     StoppableSignalState,
 )
 from tauraft.engine.engine import Engine
-from tauraft.engine.running_blocks import RunningBlock, StoppableRun, blocks_here, ending_waits
+from tauraft.engine.running_blocks import StoppableRun, blocks_here, ending_waits, refuse_if_lost
 from tauraft.facade.background_commands import TEMPORARY_REFUSALS, BackgroundCommands
 from tauraft.facade.hold_commands import HoldChange, HoldCommands
 from tauraft.facade.hold_renewals import HoldRenewals
@@ -180,6 +180,7 @@ class CallerCore(OfThisProcess):
         self._open_host = open_host
         self._hello = Hello(PROTOCOLS[0], label or "", socket.gethostname(), os.getpid())
         self.life = Life(None)
+        self.lineage = object()  # shared with each ``successor``, so that it identifies the cluster object
         self.incidents = Incidents(self, f"pid {os.getpid()} on {self._hello.host}" + (f" ({label})" if label else ""))
         # Called in the engine when a session has taken the place of a lost one.
         self.on_session: Callable[[], object] | None = None
@@ -234,7 +235,7 @@ class CallerCore(OfThisProcess):
             shutdown_timeout=self.shutdown_timeout,
             only_reads=self.only_reads,
         )
-        made.background = self.background
+        made.background, made.lineage = self.background, self.lineage
         made.namespace, made.on_session, made.leaves = self.namespace, self.on_session, self.leaves
         made.waits_for_plugins, made.backs_up, made.is_member = self.waits_for_plugins, self.backs_up, self.is_member
         made.lifecycle.own_engine = self.lifecycle.own_engine
@@ -299,14 +300,15 @@ class CallerCore(OfThisProcess):
         return EngineTenure(self, None if ttl is None else int(ttl * 1e9), int(started * 1e9), renewal, recall)
 
     def recall_listener(self, recall: Recall) -> RecallListener:
-        return self._recall_listeners.setdefault(recall.listen, RecallListener(self, recall))
+        listeners = self._recall_listeners
+        return listeners.get(recall.listen) or listeners.setdefault(recall.listen, RecallListener(self, recall))
 
     def submit_soon(self, command: Command[Any]) -> None:
         if self.lifecycle.is_running:
             self.lifecycle.must_be_own()
             payload = encode_message(command)
             change = self.life.commands.find(command, payload)
-            self._refuse_if_lost(blocks_here() if change is None else change.unfenced(blocks_here()))
+            refuse_if_lost(blocks_here(), self, change)
             if (run := ending_waits(blocks_here())) is not None:
                 run.unconfirmed.append(None)  # SAFETY 88
             if types := types_of(type(command), False):
@@ -315,11 +317,6 @@ class CallerCore(OfThisProcess):
             commands, engine_ = self.life.background, self.lifecycle.engine
             if commands is not None and engine_ is not None and not self._takes_no_work:  # a close has its own timeout
                 commands.backpressure.pace(engine_)
-
-    def _refuse_if_lost(self, blocks: Sequence[RunningBlock]) -> None:
-        for block in blocks:
-            if block.tenure.binds(self):
-                raise block.refusal()
 
     def end_hold(self, life: Life, command: Command[Any], what: str) -> SignalState:
         """Submit a background command that ends a hold of ``life``. Return a flag that is set at its outcome (SAFETY 78).
@@ -364,16 +361,20 @@ class CallerCore(OfThisProcess):
     def _begin_soon(self, encoded: tuple[bytes, Types, HoldChange | None, StoppableRun | None]) -> None:
         payload, types, change, run = encoded
         if change is not None:
-            change.begin(self.now_ns())  # it is never settled, because the command may be retried after a refusal
+            change.begin(self.now_ns())
         assert self.lifecycle.engine is not None
         # Use ``lifecycle.engine``, because the ``engine`` property raises if this object has been closed meanwhile.
         self.lifecycle.engine.expect_successor()
-        self._begin_unwatched(payload, types, run)
+        self._begin_unwatched(payload, types, run, change)
 
-    def _begin_unwatched(self, payload: bytes, types: Types, run: StoppableRun | None = None) -> None:
+    def _begin_unwatched(
+        self, payload: bytes, types: Types, run: StoppableRun | None = None, change: HoldChange | None = None
+    ) -> None:
         """Submit a command without waiting, and retry until it is accepted or the session ends."""
 
         def done(data: bytes | None, error: BaseException | None) -> None:
+            if change is not None:
+                change.settle(data, error)
             if run is not None and not isinstance(error, errors.SessionLost | errors.Shutdown):
                 run.unconfirmed.pop()
             if isinstance(error, errors.InvalidCommand) and types:
@@ -424,7 +425,7 @@ class CallerCore(OfThisProcess):
         assert session is not None
         try:
             if reply.blocks:
-                self._refuse_if_lost(reply.blocks)
+                refuse_if_lost(reply.blocks, self, reply.change)
             reply.held = reply.ask(session, reply)
         except errors.TauraftError as error:
             if not isinstance(error, errors.SessionLost):
@@ -691,8 +692,7 @@ class CallerCore(OfThisProcess):
             return send(done=done) if change is None else change.send(send, done, self.now_ns())
 
         reply = kind(way, ask, self._abandon, None if waits is False else self._taken)
-        if change is not None:
-            reply.blocks = change.unfenced(reply.blocks)
+        reply.change = change
         return reply
 
     def _was_applied(self, command: Command[Any]) -> None:

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 from tauraft import errors
 from tauraft.client.waiters import Done, Submission
-from tauraft.engine.running_blocks import RunningBlock
+from tauraft.facade.command_paths import Part, may_write_without, outcomes, parse, payloads_in
 from tauraft.fsm import Command
 from tauraft.fsm.payloads import decode_answer
 
@@ -26,39 +27,57 @@ class HoldCommands:
         self.holds: dict[bytes, EngineTenure] = {}
         # The commands that set a TTL, with that TTL in ns. All others end their hold.
         self.renewals: dict[bytes, tuple[Command[Any], int]] = {}
+        # The commands that end lost holds. The cluster may still accept them, but a program need never send them.
+        self._lost: WeakValueDictionary[bytes, EngineTenure] = WeakValueDictionary()
 
     def forget(self, payloads: Sequence[bytes]) -> None:
         for payload in payloads:
+            if self.holds.pop(payload, None) is None:
+                self._lost.pop(payload, None)
+            self.renewals.pop(payload, None)
+
+    def weaken(self, payloads: Sequence[bytes]) -> None:
+        """Keep the commands of a lost hold only for as long as the program keeps the hold."""
+        for payload in payloads:
+            if (hold := self.holds.get(payload)) is not None and payload not in self.renewals:
+                self._lost[payload] = hold
             self.holds.pop(payload, None)
             self.renewals.pop(payload, None)
 
     def find(self, command: Command[Any], payload: bytes) -> HoldChange | None:
         """Return what ``command`` and its parts may do to the holds, or None if they concern none."""
-        if not self.holds or not (command.encoded_parts or payload in self.holds):
+        if not self.holds and not self._lost:
             return None
-        change = HoldChange()
-        for part in (payload, *(part for field in command.encoded_parts for part in getattr(command, field))):
-            renewal, hold = self.renewals.get(part), self.holds.get(part)
+        if not command.encoded_parts and self._hold_of(payload) is None:
+            return None
+        change = HoldChange(whole := parse(command, payload))
+        for part in payloads_in(whole):
+            renewal, hold = self.renewals.get(part), self._hold_of(part)
             if hold is not None and renewal is None:
-                change.ended.append(hold)
+                change.ends[part] = hold
             elif hold is not None and renewal is not None:
                 change.renewed.append((hold, *renewal, part is payload))
-        return change
+        return change if change.ends or change.renewed else None
+
+    def _hold_of(self, payload: bytes) -> EngineTenure | None:
+        return self.holds.get(payload) or (self._lost.get(payload) if self._lost else None)
 
 
 class HoldChange:
     """What one submitted command may do to holds."""
 
-    def __init__(self) -> None:
-        self.ended: list[EngineTenure] = []
+    def __init__(self, whole: Part) -> None:
+        self.ends: dict[bytes, EngineTenure] = {}  # the parts that end a hold if they run
         # Each item has the hold, the renewal, its TTL in ns, and whether the renewal is the whole command.
         self.renewed: list[tuple[EngineTenure, Command[Any], int, bool]] = []
+        self._whole = whole
         self._sent_ns = 0
-        self._ended_in_time: list[EngineTenure] = []
+        self._sent_in_time: set[bytes] = set()
 
-    def unfenced(self, blocks: Sequence[RunningBlock]) -> Sequence[RunningBlock]:
-        """Leave out the blocks whose holds the command ends, because the cluster checks those tokens (SAFETY 81)."""
-        return [block for block in blocks if block.tenure not in self.ended]
+    def is_safe_without(self, lost: EngineTenure) -> bool:
+        """Return whether a block may send the command although it has lost the hold ``lost`` (SAFETY 81)."""
+        fences = {part for part, hold in self.ends.items() if hold is lost or hold.kind == lost.kind == "claim"}
+        return bool(self.ends) and not may_write_without(self._whole, fences, harmless=self.ends)
 
     # ---- in the engine ----
 
@@ -66,32 +85,34 @@ class HoldChange:
         """Send the command with ``submit(done=...)``, and tell the holds its outcome before ``done`` is called."""
 
         def settle(data: bytes | None, error: BaseException | None) -> None:
-            self._settle(data, error)
+            self.settle(data, error)
             done(data, error)
 
         self.begin(now_ns)
         try:
             return submit(done=settle)
         except errors.TauraftError as error:
-            self._settle(None, error)
+            self.settle(None, error)
             raise
 
     def begin(self, now_ns: int) -> None:
         """Tell the holds that the command is about to be sent."""
         self._sent_ns = now_ns
-        self._ended_in_time = [hold for hold in self.ended if not hold.refuses_calls]
-        for hold in self.ended:
+        self._sent_in_time = {part for part, hold in self.ends.items() if not hold.refuses_calls}
+        for hold in self.ends.values():
             hold.possible_ends += 1
         for hold, renewal, ttl_ns, _ in self.renewed:
             hold.change_ttl(renewal, ttl_ns, now_ns)
 
-    def _settle(self, data: bytes | None, error: BaseException | None) -> None:
-        if error is None:
-            for hold in self._ended_in_time:
-                hold.was_given_up = True
-        elif getattr(error, "outcome", None) == "not-applied":
-            for hold in self.ended:
-                hold.possible_ends -= 1
+    def settle(self, data: bytes | None, error: BaseException | None) -> None:
+        """Tell the holds the command's final outcome."""
+        if data is not None or getattr(error, "outcome", None) == "not-applied":
+            ran = set() if data is None else set(outcomes(self._whole, data))
+            for part, hold in self.ends.items():
+                if (part, True) in ran:
+                    hold.was_given_up |= part in self._sent_in_time
+                elif (part, False) not in ran:
+                    hold.possible_ends -= 1
         for hold, renewal, _, is_whole in self.renewed:
             if data is not None and is_whole:
                 hold.was_renewed(self._sent_ns, decode_answer(renewal, data))

@@ -36,7 +36,7 @@ def state_of(
       that it refuses afterwards is no loss.
     - ``is_forfeited``: A loss has been recorded. A later release does not free a block that is still running.
     - ``has_ended``: The handle has released the hold, so its deadline no longer matters.
-    - ``has_expired``: The deadline has passed, even if the engine has yet to notice.
+    - ``has_expired``: The deadline has passed, even if the engine has yet to notice, or the cluster object is closed.
     - ``must_stop``: The signal ``lost`` is set.
     - ``may_end``: A command that ends the hold was sent, and is not known to have had no effect.
     """

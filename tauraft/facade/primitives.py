@@ -180,7 +180,8 @@ class AsyncPrimitives(AsyncWith):
         self._begin_anew()
         await self._caller.start(check_patience(timeout))
         try:
-            await self._background.start()
+            with despite_lost_holds():
+                await self._background.start()
         except BaseException:
             await self.close()
             raise
@@ -893,7 +894,8 @@ class AsyncPrimitives(AsyncWith):
 
     async def status(self) -> Status:
         """Return what the connected replica knows about itself and its cluster."""
-        return status_of(await self._caller.call("status", {}, None))
+        with despite_lost_holds():
+            return status_of(await self._caller.call("status", {}, None))
 
     async def _stalled_voters(self) -> tuple[str, ...]:
         """Return the stalled voters because of which the quorum needs the connected replica. Cron calls this."""
@@ -906,7 +908,8 @@ class AsyncPrimitives(AsyncWith):
 
     async def metrics(self) -> tuple[Sample, ...]:
         """Return the connected node's metrics, as `/metrics` serves them. The node answers even without a leader."""
-        told = await self._caller.call("metrics", {}, None)
+        with despite_lost_holds():
+            told = await self._caller.call("metrics", {}, None)
         return tuple(Sample(name, kind, value, tuple(map(tuple, labels))) for name, kind, value, labels in told)
 
     async def check_thread(self, timeout: float | timedelta = 5) -> None:

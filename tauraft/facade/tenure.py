@@ -11,14 +11,15 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Literal, TypeVar
+from weakref import WeakValueDictionary
 
 from tauraft import errors
 from tauraft.client import causes
 from tauraft.client.renewals import margin_ns
 from tauraft.client.session import State
 from tauraft.client.waiters import NEVER, Submission
-from tauraft.engine.bridge import SignalState, Work, thread_number
+from tauraft.engine.bridge import SignalState, Work, scope_here, thread_number
 from tauraft.engine.running_blocks import RunningBlock, StoppableRun, blocks_here, ending_waits, note_loss_seen
 from tauraft.facade.hold_state import HoldState, state_of
 from tauraft.fsm import Command
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from tauraft.facade.caller_core import CallerCore
+    from tauraft.facade.hold_commands import HoldChange
 
 
 A = TypeVar("A")
@@ -71,6 +73,7 @@ class EngineTenure(SignalState):
         "_ttl_ns",
         "has_ended",
         "is_unattended",
+        "kind",
         "looked_at_ns",
         "possible_ends",
         "recall",
@@ -97,6 +100,7 @@ class EngineTenure(SignalState):
         super().__init__(caller.completions)
         self._caller = caller
         self._session = life.session
+        self.kind: Literal["lock", "lease", "claim"] = "lock"
         self._ttl_ns = ttl_ns
         self._deadline_ns = NEVER if ttl_ns is None else started_ns + ttl_ns - margin_ns(ttl_ns)
         self._renewal = renewal
@@ -157,7 +161,7 @@ class EngineTenure(SignalState):
             was_given_up=self.was_given_up,
             is_forfeited=self._is_forfeited,
             has_ended=self.has_ended,
-            has_expired=has_expired,
+            has_expired=has_expired or self._caller.lifecycle.may_follow,
             must_stop=self.is_set,
             may_end=self.possible_ends > 0,
         )
@@ -332,10 +336,11 @@ class EngineTenure(SignalState):
         ends_waits: bool = False,
     ) -> StoppableRun | None:
         run = StoppableRun(self, error) if ends_waits else None
-        self._blocks[run or RunningBlock(self, error)] = self._caller.work.begin() if delays_close else None
+        is_here = partial(_is_running_in, scope_here()) if self.kind == "lease" else None
+        self._blocks[run or RunningBlock(self, error, is_here)] = self._caller.work.begin() if delays_close else None
         return run
 
-    def block_ended(self) -> None:
+    def block_ended(self) -> bool:
         # Several threads or tasks may be in blocks of one hold, so prefer the caller's own block. The caller has none
         # if the block began in another thread or task.
         for block in reversed((*self._blocks, *blocks_here())):
@@ -343,11 +348,16 @@ class EngineTenure(SignalState):
                 block.has_ended = True
                 if (work := self._blocks.pop(block, None)) is not None:
                     work.ended()
-                return
+                return block.was_disrupted
+        return False
 
-    def binds(self, caller: CallerCore) -> bool:
-        """Return whether ``caller`` must refuse the calls from this hold's ``with`` blocks (SAFETY 81)."""
-        return caller is self._caller and self.refuses_calls
+    def binds(self, caller: CallerCore, change: HoldChange | None) -> bool:
+        """Return whether ``caller`` must refuse a call from this hold's ``with`` blocks (SAFETY 81).
+
+        ``change`` is what the call may do to holds. A forked child that starts the cluster object again is not bound.
+        """
+        is_same_object = caller is self._caller or (caller.lineage is self._caller.lineage and self.is_own)
+        return is_same_object and self.refuses_calls and not (change is not None and change.is_safe_without(self))
 
     @property
     def refuses_calls(self) -> bool:
@@ -394,7 +404,16 @@ class EngineTenure(SignalState):
                 self._is_forfeited = True
             if self._run is not None:
                 self._note_loss_seen()
+            if not handover and not self._life.holds_ended.is_set:
+                self._let_go()
             self.set()
+
+    def _let_go(self) -> None:
+        """Stop keeping this lost hold in memory, because the program may never call ``end``."""
+        self._life.holds_ended.remove_hook(self)
+        self._life.commands.weaken(self._declared)
+        if self.recall is not None:
+            self._caller.recall_listener(self.recall).weaken(self.recall)
 
     def __call__(self) -> None:
         if self._cause is None:
@@ -505,6 +524,8 @@ class RecallListener:
         self._caller = caller
         self._listen_for = recall.listen
         self._held: dict[int, EngineTenure] = {}
+        # The holds that this process counts as lost. The cluster may keep them a little longer, and recall them.
+        self._lost: WeakValueDictionary[int, EngineTenure] = WeakValueDictionary()
         self._recalled: tuple[int, ...] = ()
         self._is_listening = False
 
@@ -516,7 +537,15 @@ class RecallListener:
             self._caller.post_if_open(self._begin, None)
 
     def remove(self, recall: Recall) -> None:
-        self._held.pop(recall.token, None)
+        self._pop(recall.token)
+
+    def weaken(self, recall: Recall) -> None:
+        """Keep a lost hold only for as long as the program keeps it."""
+        if (tenure := self._held.pop(recall.token, None)) is not None:
+            self._lost[recall.token] = tenure
+
+    def _pop(self, token: int) -> EngineTenure | None:
+        return self._held.pop(token, None) or self._lost.pop(token, None)
 
     def _begin(self, _: None) -> None:
         self._count_out()
@@ -557,7 +586,7 @@ class RecallListener:
 
     def _count_out(self) -> None:
         for token in self._recalled:
-            tenure = self._held.pop(token, None)
+            tenure = self._pop(token)
             if tenure is not None:
                 tenure._report_loss(causes.REVOKED)
                 self._give_back(tenure)
@@ -580,6 +609,10 @@ class RecallListener:
         for tenure in held.values():
             tenure._report_loss(cause)
             self._give_back(tenure)
+
+
+def _is_running_in(scope: int) -> bool:
+    return scope_here() == scope
 
 
 def _cannot_listen(error: BaseException | None) -> causes.Cause:

@@ -82,6 +82,14 @@ class MessageOptions:
         """The keyword ``level``: the lowest cluster level whose log may contain the message."""
         return self._kind._cluster_level if is_bundled(self._kind.fsm) else 1
 
+    @property
+    def branch_taken(self) -> Callable[[Any], tuple[str, tuple[bytes, ...]]] | None:
+        """The static method ``_branch_taken`` of a command that runs exactly one field of its ``encoded_parts``, in full.
+
+        It takes the command's answer, and returns the name of that field and the encoded answers of its messages.
+        """
+        return self._method("_branch_taken") if is_bundled(self._kind.fsm) else None
+
     def _method(self, name: str) -> Callable[..., Any] | None:
         value = getattr(self._kind, name, None)
         return value if callable(value) and not self._is_field(name) else None

@@ -11,6 +11,8 @@ from dataclasses import fields as dataclass_fields, is_dataclass, replace
 from functools import lru_cache
 from typing import Any, Final, cast
 
+import msgpack
+
 from tauraft import errors
 from tauraft.fsm import Command, Message, answer_schema
 from tauraft.fsm.caller_types import ADVICE, note_part, why_answer_is_unreadable
@@ -25,6 +27,7 @@ from tauraft.names import is_bundled
 
 # The class that this process has last encoded as a part of another message, by the state machine's name and the tag.
 _PART_KINDS: Final[dict[tuple[str, str], Any]] = {}
+_HEAD_BYTES: Final = 4096  # the state machine's name and the tag are within this much of a payload
 
 
 @lru_cache(maxsize=4096)
@@ -91,6 +94,17 @@ def encode_part(message: Message[Any]) -> bytes:
         note_part(type(message))
     _PART_KINDS[message.fsm, message.tag] = type(message)
     return payload
+
+
+def kind_of_own_part(payload: bytes) -> type[Message[Any]] | None:
+    """Return the class of what ``decode_own_part`` would return, without decoding the fields."""
+    head = msgpack.Unpacker(max_buffer_size=_HEAD_BYTES)
+    head.feed(payload[:_HEAD_BYTES])
+    try:
+        head.read_array_header()
+        return _PART_KINDS.get((head.unpack(), head.unpack()))
+    except (msgpack.UnpackException, TypeError, ValueError):
+        return None
 
 
 def decode_own_part(payload: bytes) -> Message[Any] | None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from datetime import timedelta
-from typing import Any, Protocol, TypeVar
+from typing import Any, Literal, Protocol, TypeVar
 
 from tauraft import errors
 from tauraft.engine import bridge
 from tauraft.engine.bridge import Work
-from tauraft.engine.running_blocks import StoppableRun as StoppableRun
+from tauraft.engine.running_blocks import StoppableRun
 from tauraft.fsm import Command
 
 A = TypeVar("A")
@@ -19,7 +19,16 @@ class Tenure(Protocol):
     """Tracks until when this process may rely on a lock or other hold.
 
     Any thread can check it, without contacting the cluster.
+
+    ``kind`` says what a ``with`` block of the hold protects, and so which calls its loss refuses (SAFETY 81). A handle
+    may set it before the first block begins:
+
+    - ``"lock"``, the default, protects the block and the tasks that it starts.
+    - ``"lease"`` protects only the task or thread that has entered the block.
+    - ``"claim"`` is like ``"lock"``, but does not protect a transaction that ends another claim.
     """
+
+    kind: Literal["lock", "lease", "claim"]
 
     @property
     def deadline(self) -> float:
@@ -71,7 +80,8 @@ class Tenure(Protocol):
         """Declare that ``command`` ends the hold or gives it away (SAFETY 80).
 
         If this cluster object submits the command, alone or in a transaction, ``remaining()`` drops to zero before it
-        is sent. The hold can be relied on again only if the command is known to have had no effect.
+        is sent. The hold can be relied on again only if the command is known to have had no effect, for example
+        because its branch of a conditional transaction did not run.
 
         The command must name the hold's token, and the state machine must refuse it if that token is stale.
         """
@@ -154,8 +164,11 @@ class Tenure(Protocol):
         error. This applies to all cluster objects, and even during a handover. The result is for tauraft's own use.
         """
 
-    def block_ended(self) -> None:
-        """Record that the block reported to ``block_begins`` has ended, whether normally or by an exception."""
+    def block_ended(self) -> bool:
+        """Record that the block reported to ``block_begins`` has ended, whether normally or by an exception.
+
+        Return whether the loss of another hold of the kind ``"claim"`` has refused one of the block's calls.
+        """
 
     def leaving(self) -> Work:
         """Mark the hold as being released, so that a concurrent ``close()`` waits for the release.

@@ -188,7 +188,9 @@ def acquire_hold(
                         if is_overdue or holder.now() - started <= ttl / 2:
                             break
                 return build(grant, started)
-            except (errors.NotHolder, errors.SessionLost):
+            except (errors.NotHolder, errors.SessionLost) as error:
+                if error.is_local_refusal:
+                    raise
                 # The hold expired before it was confirmed, was broken, or ended with its session. Release whatever this
                 # attempt still holds, and ask again.
                 holder.submit(give_back)

@@ -388,6 +388,10 @@ class Transaction(Command[tuple[bytes, ...]], fsm=SYSTEM, touches=(), only_reads
     encoded_parts: ClassVar[tuple[str, ...]] = ("commands",)
     commands: tuple[bytes, ...]
 
+    @staticmethod
+    def _branch_taken(answer: tuple[bytes, ...]) -> tuple[str, tuple[bytes, ...]]:
+        return "commands", answer
+
 
 # The commands that replicas propose without a session.
 UNATTENDED = (

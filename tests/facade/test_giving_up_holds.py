@@ -9,6 +9,7 @@ from tauraft.commands import Ack, Put
 from tauraft_plugins.fencing.fsm import HOLDERS
 from tauraft_primitives.elections.messages import Transfer
 from tauraft_primitives.kv.messages import PutIf, TransferLease
+from tauraft_primitives.kv.transaction import Transaction
 from tauraft_primitives.locks.messages import Release
 from tauraft_primitives.once.messages import Finish
 from tauraft_primitives.queues.messages import Extend
@@ -95,9 +96,15 @@ def acknowledgement_in_a_transaction(rig):
     return job, Ack, lambda: rig.cluster.transaction(Ack(job.token))
 
 
+def acknowledgement_in_a_nested_branch(rig):
+    job = rig.claim()
+    return job, Ack, lambda: rig.cluster.kv.transaction(then=[Transaction(then=[Ack(job.token)])])
+
+
 @pytest.mark.parametrize(
     "case",
     [
+        acknowledgement_in_a_nested_branch,
         transfer_of_a_term,
         transfer_of_a_lease,
         release_in_a_transaction,
@@ -184,7 +191,7 @@ def test_a_longer_extension_does_not_count_beside_an_automatic_renewal(rig):
 def test_ended_holds_leave_no_commands_behind(rig):
     with rig.cluster.lock("x"), rig.cluster.lease(60), rig.claim() as job:
         job.extend(30)
-    assert vars(rig.cluster._caller.life.commands) == {"holds": {}, "renewals": {}}
+    assert vars(rig.cluster._caller.life.commands) == {"holds": {}, "renewals": {}, "_lost": {}}
 
 
 def test_an_unanswered_transfer_of_a_lease_stops_its_block_and_is_repeated(rig, monkeypatch):

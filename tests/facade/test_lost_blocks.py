@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from unittest.mock import Mock
+from weakref import WeakSet
 
 import anyio
 import pytest
@@ -11,7 +13,9 @@ import pytest
 from tauraft import errors
 from tauraft.commands import Ack, Put
 from tauraft.handle import LossGuard, despite_lost_holds
+from tauraft.testing import SimulatedCluster
 from tauraft_plugins.fencing.fsm import HOLDERS
+from tauraft_primitives.locks.handle import MAX_REMEMBERED
 from tests.async_tests import on_both_backends
 from tests.facade.concurrency import InThread
 from tests.facade.facades import awaited, blocking, end_session
@@ -54,9 +58,10 @@ def assert_is_refused(cluster, hold):
     with pytest.raises((errors.LockLost, errors.StaleClaim)) as checked:
         hold.check()
     for send in (cluster.submit, cluster.submit_soon, cluster.transaction):
-        with pytest.raises(checked.type, match="Exit the block") as refused:
+        with pytest.raises(checked.type, match=r"Exit the block.*despite_lost_holds") as refused:
             send(Put("k", b""))
-        assert vars(refused.value) == vars(checked.value)
+        assert vars(refused.value) == {**vars(checked.value), "is_local_refusal": True}
+    assert not checked.value.is_local_refusal
 
 
 CASES = {
@@ -204,3 +209,32 @@ def test_calls_work_again_if_the_exit_of_a_lost_block_is_interrupted(host, clust
     with pytest.raises(KeyboardInterrupt), cluster.lock("x") as hold:
         break_lock(host, cluster)
     assert hold.lost.is_set() and cluster.kv.put("k", b"")
+
+
+@pytest.mark.timeout(30)
+def test_a_partitioner_does_not_retry_a_refused_call(host, cluster):
+    with cluster.partitioner("p", 1) as worker, suppress(errors.StaleClaim), claim(cluster) as job:
+        end_session(host, cluster)
+        assert job.lost.wait(5)
+        with pytest.raises(errors.StaleClaim):
+            worker.next()
+
+
+def test_a_block_stays_lost_when_its_cluster_object_is_started_again(host, cluster):
+    with blocking(host) as restarted:
+        with suppress(errors.LockLost), restarted.lock("x") as hold:
+            restarted.close()
+            restarted.start(timeout=5)
+            assert_is_refused(restarted, hold)
+        assert restarted.kv.put("k", b"")
+
+
+@pytest.mark.parametrize("shares_handle", [False, True])
+def test_expired_locks_do_not_stay_in_memory(shares_handle):
+    with SimulatedCluster(replicas=1) as simulated:
+        make = partial(simulated.client().lock, "x", ttl=1, renew=False)
+        shared, tenures = make(), WeakSet()
+        for _ in range(MAX_REMEMBERED + 2):
+            tenures.add((shared if shares_handle else make()).acquire()._tenure)
+            simulated.advance(1.1)
+        assert len(tenures) == (MAX_REMEMBERED if shares_handle else 0)

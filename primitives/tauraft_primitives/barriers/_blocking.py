@@ -216,7 +216,7 @@ class DoubleBarrier:
             self._places.add(place, Here.scope())
             wait_for(self._holder, Leave(self.name, place, wait_timeout), wait_timeout)
         except BaseException as error:
-            if not isinstance(error, errors.Refused | errors.WaitTimeout):
+            if not _has_ended_wait(error):
                 with despite_lost_holds():
                     self._holder.submit_soon(Depart(self.name, place))
             self._places.discard(place)
@@ -332,11 +332,10 @@ class CyclicBarrier:
             if arrived.act:
                 self._act(arrived, give_up)
             return arrived.index
-        except (errors.Refused, errors.WaitTimeout):
-            raise  # the cluster has already ended this wait, so there is nothing to undo
-        except BaseException:
-            with despite_lost_holds():
-                self._holder.submit_soon(give_up)
+        except BaseException as error:
+            if not _has_ended_wait(error):
+                with despite_lost_holds():
+                    self._holder.submit_soon(give_up)
             raise
 
     def reset(self) -> None:
@@ -362,3 +361,8 @@ class CyclicBarrier:
                 self._holder.submit_soon(give_up)
             raise
         wait_for(self._holder, Acted(self.name, arrived.act), None, give_up)
+
+
+def _has_ended_wait(error: BaseException) -> bool:
+    """Return whether ``error`` shows that the cluster has ended a wait, so that there is nothing to undo."""
+    return isinstance(error, errors.Refused | errors.WaitTimeout) and not error.is_local_refusal

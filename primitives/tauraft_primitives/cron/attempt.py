@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import wraps
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from tauraft import errors, tracing
 from tauraft.handle import (
@@ -36,7 +36,6 @@ from tauraft.handle import (
     Tenure,
     in_words,
 )
-from tauraft.handle.tenure import StoppableRun
 from tauraft_primitives.cron.child import STOP_S, Child, InChild, Outcome
 from tauraft_primitives.cron.messages import MAX_ERROR_BYTES, Assigned, AwaitCancel, AwaitStop, Begun, Stopped
 from tauraft_primitives.cron.tracebacks import traceback_of
@@ -99,6 +98,13 @@ class _LossSignal(AsyncSignal):
         super().add_callback(call)
 
 
+class _RunRecord(Protocol):
+    """What ``Tenure.block_begins`` records about a block with ``ends_waits``."""
+
+    has_seen_loss: bool
+    unconfirmed: list[None]
+
+
 class AsyncAttempt:
     """A run whose start the cluster has confirmed. ``started`` is the time at which this process asked for that.
 
@@ -121,7 +127,7 @@ class AsyncAttempt:
             self._limit.lose_when(AwaitStop(token))
         self.where = AsyncHere.scope()  # the task or thread that waits for the function
         self.is_in_thread = False
-        self._blocks: list[StoppableRun] = []  # that of the waiting task, and that of a plain function's thread
+        self._blocks: list[_RunRecord] = []  # that of the waiting task, and that of a plain function's thread
         self._child: Child | None = None
         self._unaware: AsyncTick | None = (
             None  # set once the function is called in this process, unless it is cancelled

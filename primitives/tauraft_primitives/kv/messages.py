@@ -249,6 +249,10 @@ class Transact(Command[Transacted], fsm=KV, touches=lambda whole: [one.key for o
     then: tuple[bytes, ...]
     otherwise: tuple[bytes, ...]
 
+    @staticmethod
+    def _branch_taken(answer: Transacted) -> tuple[str, tuple[bytes, ...]]:
+        return "then" if answer.succeeded else "otherwise", answer.results
+
     def __post_init__(self) -> None:
         for compare in self.when:
             check_name(compare.key, "key")

@@ -40,6 +40,9 @@ class Lease:
 
     Used with ``with``, it is revoked when the block exits. Entering the block raises ``LockLost`` if the lease has
     already ended. Tasks and threads may share it.
+
+    If the lease is lost, the block is not cancelled, but its own calls to the cluster raise ``LockLost``. The tasks that
+    it has started go on. If their writes depend on the lease, they must use ``cluster.fenced(lease.token)``.
     """
 
     def __init__(self, holder: Holder, grant: LeaseGrant, ttl: float, tenure: Tenure) -> None:
@@ -49,6 +52,7 @@ class Lease:
         self._holder = holder
         self._tenure = tenure
         self._is_over = False
+        tenure.kind = "lease"
         tenure.declare_end(RevokeLease(self.id, self.token))
 
     @cached_property
@@ -97,7 +101,8 @@ class Lease:
         self.check()
         started = self._holder.now()
         try:
-            self._holder.submit(RenewLease(self.id, self.token))
+            with despite_lost_holds():
+                self._holder.submit(RenewLease(self.id, self.token))
         except errors.NotHolder:
             self._tenure.lose()
             raise self._lost() from None
@@ -193,7 +198,8 @@ def _renewed(holder: Holder, renewal: RenewLease, started: float) -> float:
     """Renew a new lease, and return the time from which its ttl counts. That stays ``started`` if the lease has ended."""
     sent = holder.now()
     try:
-        holder.submit(renewal)
+        with despite_lost_holds():
+            holder.submit(renewal)
     except errors.NotHolder:
         return started
     except BaseException:

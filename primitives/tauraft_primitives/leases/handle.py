@@ -39,6 +39,9 @@ class AsyncLease:
 
     Used with ``async with``, it is revoked when the block exits. Entering the block raises ``LockLost`` if the lease has
     already ended. Tasks and threads may share it.
+
+    If the lease is lost, the block is not cancelled, but its own calls to the cluster raise ``LockLost``. The tasks that
+    it has started go on. If their writes depend on the lease, they must use ``cluster.fenced(lease.token)``.
     """
 
     def __init__(self, holder: AsyncHolder, grant: LeaseGrant, ttl: float, tenure: Tenure) -> None:
@@ -48,6 +51,7 @@ class AsyncLease:
         self._holder = holder
         self._tenure = tenure
         self._is_over = False
+        tenure.kind = "lease"
         tenure.declare_end(RevokeLease(self.id, self.token))
 
     @cached_property
@@ -96,7 +100,8 @@ class AsyncLease:
         self.check()
         started = self._holder.now()
         try:
-            await self._holder.submit(RenewLease(self.id, self.token))
+            with despite_lost_holds():
+                await self._holder.submit(RenewLease(self.id, self.token))
         except errors.NotHolder:
             self._tenure.lose()
             raise self._lost() from None
@@ -192,7 +197,8 @@ async def _renewed(holder: AsyncHolder, renewal: RenewLease, started: float) -> 
     """Renew a new lease, and return the time from which its ttl counts. That stays ``started`` if the lease has ended."""
     sent = holder.now()
     try:
-        await holder.submit(renewal)
+        with despite_lost_holds():
+            await holder.submit(renewal)
     except errors.NotHolder:
         return started
     except BaseException:

@@ -17,7 +17,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from types import MappingProxyType
-from typing import Literal
+from typing import Final, Literal
 from weakref import WeakKeyDictionary
 
 from tauraft import errors
@@ -54,6 +54,9 @@ from tauraft_primitives.locks.messages import (
     Renew,
 )
 
+# A handle remembers this many lost holds, so that a late ``release()`` fails instead of releasing a newer hold.
+MAX_REMEMBERED: Final = 16
+
 # The reentrant holds of each cluster object, keyed by (name, kind of scope, scope). All handles for a name share them.
 _reentrant: WeakKeyDictionary[object, dict[tuple[str, str, object], Hold]] = WeakKeyDictionary()
 
@@ -66,7 +69,8 @@ class Lock(Acquirable[Hold]):
     released. Return a list instead.
 
     You cannot decorate a generator or a ``@contextmanager`` function. Use a ``with`` block inside its body instead.
-    That block works even if the generator is later resumed in another thread or task.
+    That block releases the lock even if the generator is later resumed in another thread or task. The resumed code is
+    not stopped by a loss, however, so it must write through ``cluster.fenced(hold.token)``.
 
     In an asynchronous generator that its caller may abandon, pass ``on_loss="signal"``. Otherwise, losing the lock
     cancels the task that started the generator.
@@ -201,6 +205,7 @@ class Lock(Acquirable[Hold]):
                 hold._guards_block = False
             if self._was_acquired:
                 self._forget_released()
+                self._forget_one_lost(caller)
             self._was_acquired = True
             self._held.add(hold, caller, here)
             if self._reentrant is not None:
@@ -222,6 +227,13 @@ class Lock(Acquirable[Hold]):
     def _forget_released(self) -> None:
         for hold in self._held:
             if hold._is_released:
+                self._held.discard(hold)
+
+    def _forget_one_lost(self, caller: int) -> None:
+        """Make room for a new hold of ``caller``, because a program need not release the holds that it lets expire."""
+        if len(list(self._held)) >= MAX_REMEMBERED:
+            hold = self._held.own(caller) or self._held.orphan()
+            if hold is not None and hold.lost.is_set():
                 self._held.discard(hold)
 
     def _key(self, scope: int) -> tuple[str, str, object]:

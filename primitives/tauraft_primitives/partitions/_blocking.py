@@ -241,9 +241,9 @@ class Partitioner:
             except (errors.SessionLost, errors.NoLeader):
                 if wait_timeout is not None:
                     raise
-            except errors.NotHolder:
+            except errors.NotHolder as error:
                 # If the session was lost just before this was sent, the cluster does not know the worker any more.
-                if not self._worker or (worker == self._worker and not self._is_lost()):
+                if error.is_local_refusal or not self._worker or (worker == self._worker and not self._is_lost()):
                     raise
 
     def _take(self, worker: int, wait_timeout: float | None) -> Partition:

@@ -20,7 +20,7 @@ The sync version, ``_blocking.py``, is generated from this file.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -37,6 +37,7 @@ from tauraft.handle import (
     AsyncHolder,
     AsyncOpen,
     AsyncOpening,
+    AsyncReturned,
     AsyncSignal,
     State,
     Tenure,
@@ -112,6 +113,9 @@ class AsyncClaim:
     returned to the queue (``nack``) with a delay, so that it does not hold up other items. The delay starts at one
     second and doubles with each attempt, up to ten minutes.
 
+    If the blocks of several claims enclose a call, and the call is refused because one of them is lost, the work of the
+    others may be incomplete. Their blocks then return the items to the queue, unless you acknowledge them explicitly.
+
     Entering the block raises ``StaleClaim`` if the claim has already ended or may have expired.
     """
 
@@ -127,6 +131,7 @@ class AsyncClaim:
         self._visibility = visibility
         self._in_hand = queue._holder.begin_work()
         tenure.state.add_hook(self._in_hand.ended)
+        tenure.kind = "claim"
         tenure.declare_end(Ack(self.token))
         self._is_over = False
         self._work: tracing.Work | None = None
@@ -181,7 +186,8 @@ class AsyncClaim:
         command = Extend((self.token,), seconds)
         self.check()
         self._tenure.declare_renewal(command, ttl=seconds)
-        await self._queue._holder.submit(command)
+        with despite_lost_holds():
+            await self._queue._holder.submit(command)
         self.check()
 
     async def __aenter__(self) -> Self:
@@ -204,15 +210,17 @@ class AsyncClaim:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool | None:
-        self._tenure.block_ended()
+        was_disrupted = self._tenure.block_ended()
         if self._work is not None:
             self._work.ended(error)
         if self._is_over:
             self._in_hand.ended()
             return None  # the claim was ended inside the block
         if kind is None:
-            if not (self._queue._background_ack and self._ack_in_background()):
-                await self._ack_unless_done()
+            if was_disrupted:  # SAFETY 81
+                await self._settle_unless_acked(self._return_unfinished)
+            elif not (self._queue._background_ack and self._ack_in_background()):
+                await self._settle_unless_acked(self.ack)
             return None
         try:
             # Cancellation and shutdown are not failures of the item, so they return it without a delay.
@@ -239,13 +247,20 @@ class AsyncClaim:
             self._in_hand.ended()  # only now, so that a concurrent ``close`` finds the acknowledgement
         return True
 
-    async def _ack_unless_done(self) -> None:
+    async def _return_unfinished(self) -> None:
+        reason = "a call from its block was refused because another claim was lost"
+        await self.nack(reason=reason)
+        logger.warning("item %r of queue %r was not acknowledged: %s", self.id, self._queue.name, reason)
+
+    async def _settle_unless_acked(self, settle: Callable[[], AsyncReturned[None]]) -> None:
         try:
-            await self.ack()
+            await settle()
         except errors.StaleClaim:
             # The item may already have been acknowledged with this token, either through another cluster object or by a
             # transaction whose answer was lost. That is not an error.
-            if await self._queue._holder.query(AckedBy(self._queue.name, self.id)) != self.token:
+            with despite_lost_holds():
+                acked_by = await self._queue._holder.query(AckedBy(self._queue.name, self.id))
+            if acked_by != self.token:
                 raise
 
     async def _end(self, command: Command[None]) -> None:

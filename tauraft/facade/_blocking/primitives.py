@@ -181,7 +181,8 @@ class Primitives(With):
         self._begin_anew()
         self._caller.start(check_patience(timeout))
         try:
-            self._background.start()
+            with despite_lost_holds():
+                self._background.start()
         except BaseException:
             self.close()
             raise
@@ -894,7 +895,8 @@ class Primitives(With):
 
     def status(self) -> Status:
         """Return what the connected replica knows about itself and its cluster."""
-        return status_of(self._caller.call("status", {}, None))
+        with despite_lost_holds():
+            return status_of(self._caller.call("status", {}, None))
 
     def _stalled_voters(self) -> tuple[str, ...]:
         """Return the stalled voters because of which the quorum needs the connected replica. Cron calls this."""
@@ -907,7 +909,8 @@ class Primitives(With):
 
     def metrics(self) -> tuple[Sample, ...]:
         """Return the connected node's metrics, as `/metrics` serves them. The node answers even without a leader."""
-        told = self._caller.call("metrics", {}, None)
+        with despite_lost_holds():
+            told = self._caller.call("metrics", {}, None)
         return tuple(Sample(name, kind, value, tuple(map(tuple, labels))) for name, kind, value, labels in told)
 
     def check_thread(self, timeout: float | timedelta = 5) -> None:

@@ -1,19 +1,24 @@
-"""The dense run of blocks that lose their hold, and then try to write. None of those writes may take effect."""
+"""The dense run of blocks that lose their hold, and then try to write. None of those writes may take effect.
+
+The loss must stop nothing else, and must not get an item acknowledged without its work (SAFETY 80 and 81).
+"""
 
 from __future__ import annotations
 
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from random import Random
 from typing import Final
 
 import trio
 
-from tauraft.commands import Put
+from tauraft import Compare, errors
+from tauraft.commands import Ack, Put
 from tauraft.facade.cluster import AsyncClient
 from tests.simulator.chaos.dense.holds import Checkable, passes
 from tests.simulator.chaos.dense.scene import Subject, tolerating_faults
 
 KINDS: Final = ("lock", "expiring lock", "permit", "write lock", "leadership", "lease", "claim")
+NEVER_TRUE: Final = (Compare("missing", "exists", "==", True),)
 
 
 class LostBlocks(Subject):
@@ -30,12 +35,16 @@ class LostBlocks(Subject):
                 await trio.sleep(0.5)
                 with self.scene.cut_off(holder.name):
                     await trio.sleep(2.1)
+            for is_explicit in (False, True):
+                await self._run_batch(operator.cluster, is_explicit)
             await self.inspect(operator.cluster)
 
     async def step(self, cluster: AsyncClient, random: Random) -> None:
         name = str(random.randrange(3))
         if random.random() < 0.2:
             await cluster.lock(f"lock/{name}").break_("chaos", timeout=0.5)
+        elif random.random() < 0.15:
+            await self._run_batch(cluster, random.random() < 0.5)
         else:
             await self._run_block(cluster, random.choice(KINDS), name, random.uniform(0, 2))
 
@@ -48,6 +57,35 @@ class LostBlocks(Subject):
                 finally:
                     if not passes(hold):
                         await _write_anyway(cluster, f"late/{name}")
+                        if kind == "lease":
+                            async with trio.open_nursery() as nursery:
+                                nursery.start_soon(self._serve_beside_lost_lease, cluster)
+
+    async def _run_batch(self, cluster: AsyncClient, is_explicit: bool) -> None:
+        """Work on two items at once, and lose the claim of the first."""
+        queue = cluster.queue(name := self.scene.unique("batch"))
+        await queue.put_many([b"", b""])
+        async with queue.claim(visibility=600) as lost, queue.claim(visibility=600) as live:
+            await cluster.kv.transaction(when=NEVER_TRUE, then=[Ack(live.token)])
+            self.require(passes(live) or not passes(lost), f"an Ack that did not run has ended a claim of {name}")
+            await queue.cancel(lost.id, interrupt=True)
+            with suppress(errors.StaleClaim):
+                await lost.extend(600)
+            with suppress(errors.StaleClaim):
+                late = Put(f"late/{name}", b"")
+                await cluster.kv.transaction(when=NEVER_TRUE, then=[Ack(lost.token)], otherwise=[late])
+            try:
+                await cluster.transaction(Put(name, b""), *([Ack(live.token)] if is_explicit else []))
+            except errors.StaleClaim as error:
+                is_wrong = is_explicit and error.is_local_refusal and passes(live)
+                self.require(not is_wrong, f"a lost claim has refused the Ack of a live one in {name}")
+        self.require(await queue.len() or await cluster.kv.get(name), f"{name} was acknowledged without its work")
+
+    async def _serve_beside_lost_lease(self, cluster: AsyncClient) -> None:
+        try:
+            await cluster.kv.get("missing")
+        except errors.TauraftError as error:
+            self.require(not error.is_local_refusal, "a lost lease has refused a task that its block had started")
 
     async def inspect(self, cluster: AsyncClient) -> None:
         keys = (await cluster.kv.keys("late/")).items
