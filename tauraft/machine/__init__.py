@@ -5,9 +5,19 @@ Everything in this package is deterministic, so all replicas reach the same stat
 
 from tauraft.machine.activation import ABANDONED, BETWEEN_PORTIONS_NS
 from tauraft.machine.apply import Machine
-from tauraft.machine.batch import Batch, BatchError, Item, decode_batch, encode_batch, pack_item, unpack_items
+from tauraft.machine.batch import (
+    Batch,
+    BatchError,
+    Item,
+    Receipt,
+    decode_batch,
+    encode_batch,
+    pack_item,
+    receipts_in,
+    unpack_items,
+)
 from tauraft.machine.change_log import ChangeLog, RevisionChanges
-from tauraft.machine.divergence import Jury, Verdict, unpack_parts
+from tauraft.machine.divergence import AGAIN_NS, Jury, Verdict, unpack_parts
 from tauraft.machine.floors import BLIND_STEP, Floor, choose_floor
 from tauraft.machine.handler_monitor import Handler, HandlerMonitor, handler_that_raised
 from tauraft.machine.image import SESSIONS, ImageReader, PreparedState, hash_rows, is_digest, read_header
@@ -15,7 +25,9 @@ from tauraft.machine.pending_work import NotYet
 from tauraft.machine.plugin_errors import Explanations, PluginErrors, explain
 from tauraft.machine.plugin_schemas import beyond_schema
 from tauraft.machine.quota import reserve_bytes
+from tauraft.machine.receipts import REVISIONS, Difference
 from tauraft.machine.recovery import RecoveryMachine, certain_session_ids
+from tauraft.machine.redeclaring import EditedRegistry, redeclare
 from tauraft.machine.registry import Registry, decode_fields, encode_fields, load_plugins
 from tauraft.machine.session_runner import BETWEEN_WAITS_NS
 from tauraft.machine.sessions import Outcome, SessionEvent, StoredState
@@ -26,18 +38,20 @@ from tauraft.machine.timer_units import TimerUnits
 from tauraft.machine.timers import AT_ONCE, MAX_FIRED_PER_ENTRY
 from tauraft.machine.trials import RunInWorker, Trials, TrialState, judge, may_pass_later
 from tauraft.machine.unknown import AWAITED
+from tauraft.machine.unopened_sessions import UnopenedSessions
 from tauraft.machine.upgrades import describe_rows, has_fewer_rows, migrations_from
 from tauraft.machine.weights import weigh_value
 from tauraft.machine.whole_stack import has_spare_stack
 
 __all__ = [
-    "ABANDONED", "AT_ONCE", "AWAITED", "BETWEEN_PORTIONS_NS", "BETWEEN_WAITS_NS", "BLIND_STEP", "Batch", "BatchError",
-    "ChangeLog", "Explanations", "Floor", "Handler", "HandlerMonitor", "ImageReader", "Item", "Jury", "LenientRegistry",
-    "MAX_FIRED_PER_ENTRY", "Machine", "MemoryRow", "Migration", "NotYet", "Outcome", "PluginErrors", "PreparedState",
-    "RecoveryMachine", "Registry", "ReplicaRow", "RevisionChanges", "RunInWorker", "SESSIONS", "SessionEvent",
-    "StoredState", "TimerUnits", "Trial", "TrialState", "Trials", "Verdict", "beyond_schema", "certain_session_ids",
-    "choose_floor", "decode_batch", "decode_fields", "describe_rows", "encode_batch", "encode_fields", "explain",
-    "handler_that_raised", "has_fewer_rows", "has_spare_stack", "hash_rows", "is_digest", "judge", "load_plugins",
-    "may_pass_later", "may_replace", "migrations_from", "pack_item", "read_header", "reserve_bytes", "unpack_items",
-    "unpack_parts", "weigh_value",
+    "ABANDONED", "AGAIN_NS", "AT_ONCE", "AWAITED", "BETWEEN_PORTIONS_NS", "BETWEEN_WAITS_NS", "BLIND_STEP", "Batch",
+    "BatchError", "ChangeLog", "Difference", "EditedRegistry", "Explanations", "Floor", "Handler", "HandlerMonitor",
+    "ImageReader", "Item", "Jury", "LenientRegistry", "MAX_FIRED_PER_ENTRY", "Machine", "MemoryRow", "Migration",
+    "NotYet", "Outcome", "PluginErrors", "PreparedState", "REVISIONS", "Receipt", "RecoveryMachine", "Registry",
+    "ReplicaRow", "RevisionChanges", "RunInWorker", "SESSIONS", "SessionEvent", "StoredState", "TimerUnits", "Trial",
+    "TrialState", "Trials", "UnopenedSessions", "Verdict", "beyond_schema", "certain_session_ids", "choose_floor",
+    "decode_batch", "decode_fields", "describe_rows", "encode_batch", "encode_fields", "explain", "handler_that_raised",
+    "has_fewer_rows", "has_spare_stack", "hash_rows", "is_digest", "judge", "load_plugins", "may_pass_later",
+    "may_replace", "migrations_from", "pack_item", "read_header", "receipts_in", "redeclare", "reserve_bytes",
+    "unpack_items", "unpack_parts", "weigh_value",
 ]  # fmt: skip

@@ -163,6 +163,7 @@ class Activation:
         active, old = self._system.manifest.get(name), runner.fsms.get(name)
         runner.revision += 1
         first = runner.revision
+        runner.trace.note_run(name)
         error = self.upgrade(name, command.version)
         if error is not None:
             # The exception's class may differ between Python versions and between releases of the plugin.

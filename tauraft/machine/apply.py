@@ -26,7 +26,7 @@ import msgpack
 
 from tauraft import errors
 from tauraft.core import Entry, EntryKind, Membership, SnapshotMeta
-from tauraft.errors import InvalidCommand, PluginMissing, TooManyOutstanding
+from tauraft.errors import InvalidCommand, PluginMissing, Suspended, TooManyOutstanding
 from tauraft.fsm import FSM, Message
 from tauraft.fsm.attributes import own_tables, use_table
 from tauraft.fsm.codec import CodecError
@@ -43,7 +43,7 @@ from tauraft.machine.batch import Batch, decode_batch
 from tauraft.machine.change_log import RevisionChanges
 from tauraft.machine.conversion import Conversion
 from tauraft.machine.delegation_runner import DelegationRunner
-from tauraft.machine.divergence import Parts, digest_of, pack_parts
+from tauraft.machine.divergence import SHARED, Parts, digest_of, pack_parts
 from tauraft.machine.eviction import MAX_EVICTED, Wanted, largest_first
 from tauraft.machine.handler_monitor import HandlerMonitor
 from tauraft.machine.hold_off import HoldOff
@@ -52,6 +52,7 @@ from tauraft.machine.notifications import Notifications
 from tauraft.machine.plugin_errors import Explanations
 from tauraft.machine.plugin_schemas import after_describing, beyond_schema
 from tauraft.machine.postponed import PostponedWork
+from tauraft.machine.receipts import Receipts
 from tauraft.machine.registry import Registry
 from tauraft.machine.request_ledger import RequestLedger
 from tauraft.machine.runner import NO_QUOTA, Runner
@@ -169,12 +170,13 @@ class Machine:
         self._delegation = DelegationRunner(runner, answers, self._session_runner, hold_off, self._scheduler)
         self.activation = Activation(runner, answers, notifications, self._scheduler)
         self.conversion = Conversion(runner, self.activation)
+        self.receipts = Receipts(runner)
         # These objects are never replaced, not even when a snapshot is loaded.
         self.registry, self.tables, self.system, self.timers = registry, runner.tables, runner.system, runner.timers
         self.sessions, self.change_log, self.checkpoints = runner.sessions, runner.change_log, answers.checkpoints
         # The methods of the parts that other packages call.
         self.answer, self.now_of_reads_ns = runner.answer, runner.now_of_reads_ns
-        self.measurements, self.must_have_rows = runner.measurements, runner.must_have_rows
+        self.measurements = runner.measurements
         self.stored, self.has_grants = answers.stored, answers.has_grants
         self.hold_off, self.needed_hold_off_ns = hold_off.begin, hold_off.needed_ns
         self.applied_index = 0
@@ -189,8 +191,6 @@ class Machine:
         # Called when a ``TryVersion`` command is applied.
         self.on_trial: Callable[[TryVersion], object] = lambda command: None
         self.warnings: list[str] = []  # warnings about this process's plugins, for the status; not replicated
-        self.watched_index = 0  # When this entry has been applied, ``on_watched_index`` is called.
-        self.on_watched_index: Callable[[], object] = lambda: None
         # Returns some log entries that follow an index. They may be uncommitted, so they only serve to word an error.
         self.entries_after: Callable[[int], Sequence[Entry]] = lambda index: ()
         self.applied_bytes = 0  # the total size of the applied entries, which estimates the size of their changes
@@ -240,6 +240,12 @@ class Machine:
         ending: Ending | None = self.system.endings.rows.get(0)
         return ending
 
+    def must_have_rows(self) -> None:
+        """Raise ``Suspended`` if this member has no rows at the moment, or has wrong ones."""
+        self._runner.must_have_rows()
+        if self.receipts.difference is not None:
+            raise Suspended("this member's state is wrong, and nothing was read; ask another member", retry_after=1.0)
+
     def active_fsms(self) -> list[FSM]:
         """Return the state machines of the active plugins, in the order of their activation."""
         return list(self._fsms.values())
@@ -269,8 +275,6 @@ class Machine:
         same.
         """
         self.applied_index, self.applied_term = index, term
-        if index == self.watched_index:
-            self.on_watched_index()
 
     def batch_of(self, entry: Entry) -> Batch:
         """Return the decoded commands of a BATCH entry, from the ``keep_batch`` cache if possible."""
@@ -329,10 +333,16 @@ class Machine:
         self._answers.outcomes, self._session_runner.events, runner.changes = [], [], []
         runner.log_lines.clear()
         self.tables.writer = SYSTEM
+        receipts = self.receipts
+        if batch.receipts:
+            receipts.compare(batch.receipts)
+        has_receipt = receipts.begin(entry.index)
         if passes_time and self.timers.is_any_due(runner.now_ns, runner.wall_ns):
             self._fire_timers()
             if runner.paused and MIGRATION_TIMER not in self.system.timer_places.rows:
                 self.activation.continue_migration()
+        if has_receipt:
+            receipts.end_step(False)
         if self._answers.requests.records:
             self._answers.requests.remove_expired(runner.now_ns)
         for place, (session, sequence, acked_below, wait_ns, payload, *kept) in enumerate(batch.items):
@@ -343,6 +353,8 @@ class Machine:
                 self._run_of_system(self.registry.decode(payload) if message is None else message)
                 if self.ending is not None:
                     break
+            if has_receipt:
+                receipts.end_step(session != 0)
         self.applied_index, self.applied_term = entry.index, entry.term
         self.applied_bytes += len(entry.data)
         runner.read_parts.clear()
@@ -362,9 +374,9 @@ class Machine:
         tables.rewritten_rows = tables.copied_rows = tables.hidden_rows = 0
         if self.checkpoints.is_due(runner.now_ns, changed_rows):
             self.checkpoints.add(entry.index, self.digests())
-        if entry.index == self.watched_index:
-            self.on_watched_index()
-        if runner.changes:
+        if has_receipt:
+            receipts.end(entry.index)
+        if runner.changes and receipts.difference is None:
             for listener in self.on_changes:
                 listener(runner.changes)
         return self._answers.outcomes, self._session_runner.events
@@ -381,15 +393,20 @@ class Machine:
     def digests(self) -> Parts:
         """Return the digests that replicas compare to detect divergence at the current log index.
 
-        There is one digest for each plugin's rows and answers, and one for the system's own state.
+        There is one digest for each plugin's rows and answers, and one for the system's own state. What
+        third-party plugins can change of the latter has a digest of its own.
         """
         runner = self._runner
         sums = self.row_digests()
-        counted = [runner.revision, runner.now_ns, runner.wall_ns, self.timers.order, runner.user_commands]
+        counted = {SYSTEM: [runner.revision, runner.now_ns, runner.wall_ns, self.timers.order, runner.user_commands]}
+        if runner.level >= levels.LOGS_RECEIPTS and self.receipts.third_party:
+            counted = {SYSTEM: [runner.now_ns, runner.wall_ns], SHARED: counted[SYSTEM]}
+            sums[SHARED] = sum(self.tables[name].digest for name in TIMER_TABLES)
+            sums[SYSTEM] -= sums[SHARED]
         answers = self.checkpoints.answers
         return {
             name: blake2b(
-                msgpack.packb([total.to_bytes(24, "big"), answers.get(name, 0), counted if name == SYSTEM else 0]),
+                msgpack.packb([total.to_bytes(24, "big"), answers.get(name, 0), counted.get(name, 0)]),
                 digest_size=8,
             ).digest()
             for name, total in sums.items()
@@ -956,6 +973,7 @@ class Machine:
         meta = state.meta
         self.applied_index, self.applied_term, self.membership = meta.index, meta.term, meta.membership
         self.generation += 1
+        self.receipts.restart(meta.index)
         self.change_log.restart(state.revision, state.now_ns)
         for warning in state.warnings:
             self.warn(warning)

@@ -6,16 +6,20 @@ follower. Followers store and apply exactly these bytes. See docs/internals/log-
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, TypeAlias
 
 import msgpack
 
+from tauraft.core import Entry, EntryKind
 from tauraft.fsm import Message
 from tauraft.fsm.codec import pack_bytes
 from tauraft.records import transient
 
 FORMAT = 1
+FORMAT_WITH_RECEIPTS = 2  # from cluster level 6 on
+_WITH_RECEIPTS = pack_bytes([FORMAT_WITH_RECEIPTS, 0, 0, "", [], []])[:2]  # how such an entry begins
+Receipt: TypeAlias = list[Any]  # see ``machine.receipts``
 
 
 @transient
@@ -47,15 +51,20 @@ class Batch:
 
     Each of the ``items`` is one command. It holds the fields of an ``Item`` as a flat sequence: (session, sequence,
     acked_below, wait_ns, payload, *kept). The client has acknowledged the answers to its commands below the sequence
-    number ``acked_below``, except those listed in ``kept``.
+    number ``acked_below``, except those listed in ``kept``. The ``receipts`` describe earlier entries.
     """
 
     now_ns: int
     wall_ns: int
     proposer: str
     items: Sequence[Sequence[Any]]
+    receipts: Sequence[Receipt] = ()
 
     def encode(self) -> bytes:
+        if self.receipts:
+            return pack_bytes(
+                [FORMAT_WITH_RECEIPTS, self.now_ns, self.wall_ns, self.proposer, self.items, self.receipts]
+            )
         return pack_bytes([FORMAT, self.now_ns, self.wall_ns, self.proposer, self.items])
 
 
@@ -70,12 +79,21 @@ def encode_batch(now_ns: int, wall_ns: int, proposer: str, items: Sequence[Item]
 def decode_batch(data: bytes) -> Batch:
     """Decode a BATCH log entry. Raises ``BatchError`` if it is malformed or has an unknown format."""
     try:
-        form, now_ns, wall_ns, proposer, items = msgpack.unpackb(data, strict_map_key=True, max_ext_len=0)
+        form, now_ns, wall_ns, proposer, items, *added = msgpack.unpackb(data, strict_map_key=True, max_ext_len=0)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise BatchError(f"a log entry cannot be decoded: {error}") from error
-    if form != FORMAT:
-        raise BatchError(f"a log entry has format {form!r}, but this version reads format {FORMAT}: update tauraft")
-    return Batch(now_ns, wall_ns, proposer, items)
+    if form != FORMAT + len(added) or form > FORMAT_WITH_RECEIPTS:
+        raise BatchError(
+            f"a log entry has format {form!r} and {5 + len(added)} fields, which this version cannot read: update tauraft"
+        )
+    return Batch(now_ns, wall_ns, proposer, items, *added)
+
+
+def receipts_in(entries: Iterable[Entry]) -> Iterator[Receipt]:
+    """Yield the receipts that these entries carry. Even an uncommitted entry describes only committed ones."""
+    for entry in entries:
+        if entry.kind is EntryKind.BATCH and entry.data[:2] == _WITH_RECEIPTS:
+            yield from decode_batch(entry.data).receipts
 
 
 def unpack_items(value: Any) -> list[Item]:

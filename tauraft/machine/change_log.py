@@ -8,7 +8,8 @@ newest dropped frame. Reading from an earlier revision raises ``Compacted``.
 
 History is also lost in these cases:
 
-- The process starts again. The change log is not stored, so it holds only the changes applied since the last snapshot.
+- The process starts again. The change log then holds the changes since the last snapshot, and earlier ones only if
+  ``node.recent_changes`` has stored them.
 - A snapshot is installed. The old frames no longer lead to the current state, so all of them are dropped.
 - A plugin is upgraded. Its older rows no longer fit its tables, so that plugin's history becomes unreadable.
   ``base_of`` returns the revision from which a plugin can still be read.
@@ -84,7 +85,7 @@ class ChangeLog:
         self._bytes = 0
         self._weighers: dict[str, tuple[Weigh | None, Weigh | None] | None] = {}
         self._pasts: dict[tuple[str, int], _Past] = {}
-        self._reshaped_at: dict[str, int] = {}  # by plugin: the revision of its last upgrade
+        self.reshaped_at: dict[str, int] = {}  # by plugin: the revision of its last upgrade
 
     # ---- writing ----
 
@@ -133,7 +134,7 @@ class ChangeLog:
 
         Their earlier changes can no longer be read, because the old rows do not fit the new tables.
         """
-        self._reshaped_at |= dict.fromkeys(plugins, self.revision)
+        self.reshaped_at |= dict.fromkeys(plugins, self.revision)
         self._pasts.clear()
         self._weighers.clear()
         self.restarts += 1
@@ -152,10 +153,18 @@ class ChangeLog:
         self._entries.clear()
         self._pasts.clear()
         self._weighers.clear()
-        self._reshaped_at.clear()
+        self.reshaped_at.clear()
         self.base = self.revision = revision
         self.now_ns = now_ns
         self.restarts += 1
+
+    def prepend(self, base: int, reshaped_at: dict[str, int], frames: Sequence[RevisionChanges]) -> None:
+        """Add the frames that lead from the revision ``base`` to a snapshot that has just been loaded."""
+        totals = self.total_bytes, self.replaced_bytes  # these measure new changes
+        self.base, self.reshaped_at = base, reshaped_at
+        for frame in frames:
+            self.record([frame])
+        self.total_bytes, self.replaced_bytes = totals
 
     def _evict(self) -> None:
         while self._bytes > self._max_bytes:
@@ -186,7 +195,7 @@ class ChangeLog:
 
     def base_of(self, table: str) -> int:
         """Return the oldest revision at which the table of this name can be read."""
-        return max(self.base, self._reshaped_at.get(table.partition("/")[0], 0))
+        return max(self.base, self.reshaped_at.get(table.partition("/")[0], 0))
 
     def number_after(self, revision: int) -> int:
         """Return the number of the first frame that ends after ``revision``. Requires ``revision >= self.base``."""

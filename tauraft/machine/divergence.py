@@ -15,6 +15,9 @@ the members. If a plugin's part differs:
   within an hour, the plugin is suspended: its rows stop changing, while the other plugins continue.
 - If there is no majority, the plugin is suspended at once, and all members adopt the leader's rows.
 
+A third-party plugin also changes the timers and the revision. From level 6 on, a cluster with such a plugin therefore
+has the part ``SHARED`` for them. A replica in the minority fetches the state, and without a majority the leader's counts.
+
 If only the system's part differs:
 
 - A replica in the minority halts permanently, because its disk or memory must be damaged.
@@ -46,6 +49,7 @@ from tauraft.records import dataclass
 
 # The digest of each plugin's part, and of the system's.
 Parts: TypeAlias = Mapping[str, bytes]
+SHARED: Final = "timers and revisions"  # the name of a part; no plugin can have it
 DIGEST_BYTES: Final = 16
 JURY_TIMEOUT_NS: Final = 3_000_000_000  # how long to wait for voters whose answers could decide
 # If a plugin's rows diverge a second time within an hour, assume that its code is the cause, not a hardware fault.
@@ -243,7 +247,7 @@ class Jury:
                 return  # too few have answered
             else:
                 contested.add(name)
-        plugins = contested - {SYSTEM}
+        plugins = contested - {SYSTEM, SHARED}
         for name in plugins - set(suspended):
             self.suspects[name] = "its rows or answers differ between members, and no majority agrees"
         if plugins <= set(suspended) and (plugins or suspended or SYSTEM not in contested):
@@ -260,7 +264,7 @@ class Jury:
     def _note_differing(self, said: Iterable[Parts], verdict: Verdict, suspended: Collection[str], now_ns: int) -> None:
         counts = unpack_parts(verdict.parts)
         differing = {name for parts in said for name in counts if parts.get(name, b"") != counts[name]}
-        for name in sorted(differing - {SYSTEM} - set(suspended)):
+        for name in sorted(differing - {SYSTEM, SHARED} - set(suspended)):
             index, at_ns = self._differed.get(name, (0, -AGAIN_NS))
             if index != verdict.index and now_ns - at_ns < AGAIN_NS:
                 self.suspects[name] = (

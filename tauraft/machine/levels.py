@@ -56,7 +56,8 @@ HIDES_UNCONVERTED: Final = 5  # a migration fails if it reads a table that is no
 POSTPONES_IN_ORDER: Final = 5  # the postponed timers and commands of a paused plugin share one queue
 READS_PAST_ENDS: Final = 5  # readers of a paused plugin do not wait for the end of a session that holds nothing there
 ROLLS_BACK: Final = 5  # the leader drives a migration, and no entry before the switch needs the new version
-NEWEST: Final = 5
+LOGS_RECEIPTS: Final = 6  # entries carry ``receipts``, and a checkpoint has a part that third-party plugins share
+NEWEST: Final = 6
 
 DIGEST: Final = b""  # levels have no digest, unlike plugin versions
 

@@ -117,6 +117,7 @@ class Notifications:
             runner.context.enter(fsm, session, sequence, runner.revision, None)
             return runner.monitor.call(fsm, "withdraws" if sequence else "session_ended", run)
 
+        runner.trace.note_run(fsm)
         returned = runner.attempt(react)
         if isinstance(returned, Raised):
             returned.release()

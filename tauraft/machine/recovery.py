@@ -124,7 +124,7 @@ class RecoveryMachine(Machine):
         if not isinstance(message, Open):
             super()._run_of_system(message)
             return
-        session_id, before = self.session_ids.get(message.nonce), self.revision
+        session_id, before = self.receipts.wanted_revision or self.session_ids.get(message.nonce), self.revision
         is_new = self.sessions.opened_by(message.nonce) is None
         if is_new and session_id is not None and self.sessions.get(session_id) is None:
             self.revision = session_id - 1

@@ -37,6 +37,7 @@ from tauraft.machine.decimals import standard_decimals
 from tauraft.machine.handler_monitor import HandlerMonitor, blame
 from tauraft.machine.lines import Lines
 from tauraft.machine.plugin_errors import Explanations
+from tauraft.machine.plugin_trace import PluginTrace
 from tauraft.machine.registry import Registry
 from tauraft.machine.sessions import Sessions
 from tauraft.machine.successor import Successor
@@ -88,7 +89,8 @@ class Runner:
         self.changes: list[RevisionChanges] = []
         # What handlers passed to ``context.log`` during the last entry, as (plugin, severity, message).
         self.log_lines: list[tuple[str, int, str]] = []
-        self.handlers: dict[type[Message[Any]], tuple[FSM, Callable[..., Any], bool, bool]] = {}
+        self.handlers: dict[type[Message[Any]], tuple[FSM, Callable[..., Any], bool, bool, bool]] = {}
+        self.trace = PluginTrace()
         self.quota_bytes = NO_QUOTA  # a cached copy of the size in ``system.quota``, because every command checks it
         self._uses_reserve = False  # whether the running command and all its parts may use the quota's reserve
         self.quota_refusals = 0  # counted by this process, for the metrics
@@ -254,6 +256,7 @@ class Runner:
             if answer and self.paused and self._must_wait_for(name):
                 must_wait = True
             elif answer:
+                self.trace.note_run(name)
                 return True
         if must_wait:
             raise self._postpone()
@@ -362,6 +365,8 @@ class Runner:
             blame(error, (message.fsm, message.tag))  # the error may also come from encoding the handler's result
             raise
         is_postponed, self._is_postponed = self._is_postponed, None
+        if self.trace.called:
+            self.trace.end_command(not isinstance(result, Raised))
         if is_postponed:
             if isinstance(result, Raised):
                 result.release()
@@ -552,6 +557,7 @@ class Runner:
             )
         message = self.decode_part(payload)
         if isinstance(message, Query):
+            self.trace.note_run(message.fsm)
             return self._counted(encode_answer(message, self.answer(message)))
         if self.withdraw_handler(message) is not None:
             # Refuse the command even if it could be granted at once. Inside a transaction, a grant cannot be withdrawn,
@@ -632,8 +638,11 @@ class Runner:
                 )
             may_withdraw = fsm.withdraw_handler(type(message)) is not None
             uses_reserve = type(message) in reserve_commands(type(fsm))
-            found = self.handlers[type(message)] = (fsm, watching_mutations(fsm, handler), may_withdraw, uses_reserve)
-        fsm, handler, may_withdraw, uses_reserve = found
+            handler = watching_mutations(fsm, handler)
+            found = self.handlers[type(message)] = (fsm, handler, may_withdraw, uses_reserve, is_bundled(message.fsm))
+        fsm, handler, may_withdraw, uses_reserve, is_ours = found
+        if not is_ours:
+            self.trace.called[message.fsm] = None
         self._uses_reserve &= uses_reserve
         self.context.enter(message.fsm, session_id, sequence, self.revision, message)
         self.user_commands += not message.declares

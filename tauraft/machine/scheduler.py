@@ -75,8 +75,10 @@ class Scheduler:
         """Run ``message``, the command of a plugin's timer that has just become due, or set the timer aside."""
         if self._runner.why_suspended(timer.fsm) is not None:
             self._postponed.park(timer)
-        elif message is not None and self._runner.execute(message, None, 0) is POSTPONED:
-            self._postponed.add_timer(timer)
+        elif message is not None:
+            self._runner.trace.note_timer(timer.fsm)
+            if self._runner.execute(message, None, 0) is POSTPONED:
+                self._postponed.add_timer(timer)
         self._answers.deliver_effects()
 
     def run_deferred(self, command: RunDeferred) -> None:

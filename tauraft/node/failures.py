@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 
 from tauraft.errors import DataDirectoryError, Shutdown, TauraftError
 from tauraft.storage.file_system import is_transient
@@ -43,3 +44,8 @@ def shown_error(error: BaseException) -> TauraftError:
         told = Shutdown(f"the replica stopped because of an internal error ({type(error).__name__}: {error})")
     told.__cause__ = error
     return told
+
+
+def command_line(namespace: str, data_dir: str, *arguments: str) -> str:
+    """Return the command that an error tells the user to run on a stopped node."""
+    return shlex.join(["tauraft", "-n", namespace, "--data-dir", data_dir, *arguments])

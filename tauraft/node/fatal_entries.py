@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -25,6 +24,7 @@ from typing import Final
 from tauraft.errors import InvalidOption, Shutdown
 from tauraft.machine import Handler, Machine, handler_that_raised
 from tauraft.names import is_bundled
+from tauraft.node.failures import command_line
 from tauraft.records import dataclass
 
 MARKER_FILE: Final = "replaying"
@@ -51,11 +51,11 @@ class FatalEntry:
         found = f"{what_happened} in the handler {self.plugin}/{self.handler} while applying log entry {self.index}."
         if data_dir is None:
             return found
-        recover = ["tauraft", "-n", namespace, "--data-dir", data_dir, "recover"]
+        recover = command_line(namespace, data_dir, "recover")
         return (
             f"{found} The entry is committed, so each start applies it again. Fix the cause and restart, or stop all "
             "members and begin a new cluster without this call: "
-            f"`{shlex.join(recover)} --skip-entry {self.index}:{self.plugin}`"
+            f"`{recover} --skip-entry {self.index}:{self.plugin}`"
         )
 
 

@@ -55,8 +55,9 @@ from tauraft.machine import read_header
 from tauraft.node import directory_swap
 from tauraft.node.assembly import assemble
 from tauraft.node.cluster_detector import ClusterDetector
+from tauraft.node.evidence_file import EvidenceFile
 from tauraft.node.facts import NodeFacts
-from tauraft.node.failures import only, shown_error
+from tauraft.node.failures import command_line, only, shown_error
 from tauraft.node.fatal_entries import CrashMarker, naming_out_of_memory
 from tauraft.node.formation_records import Records, incarnation_of, leave_cluster, open_log
 from tauraft.node.hook_calls import samples
@@ -64,6 +65,8 @@ from tauraft.node.host_dialer import HostDialer, detour_config
 from tauraft.node.joins import Joins
 from tauraft.node.live_recovery import LiveRecovery
 from tauraft.node.plugin_reset import PluginReset, advice, with_advice
+from tauraft.node.recent_changes import RecentChanges
+from tauraft.node.redeclaration import accept_edits
 from tauraft.node.rejoining import Rejoiner
 from tauraft.node.replay_check import ReplayCheck
 from tauraft.node.shutdown import ShutdownSequence
@@ -604,26 +607,36 @@ class Namespace:
             await_successor=lambda cluster_id: detector.await_successor(cluster_id),
         )
         reset = PluginReset(node, options, files, paths, record)
+        open_store = partial(open_log, node.hook_calls, options, files, paths, must_exist=True)
+        assemble_parts = partial(
+            assemble,
+            record,
+            open_store,
+            mover,
+            transport,
+            parts,
+            around,
+            members=[member.peer_id for member in formed.members],
+            at_end_of_turn=node.engine.at_end_of_turn,
+            has_ended=None if node.is_in_memory else node.has_ended,
+            before=[(one.cluster_id, one.had_data) for one in before],
+        )
         self._loading = mover
         try:
             await reset.carry_out()
-            assembly = await assemble(
-                record,
-                partial(open_log, node.hook_calls, options, files, paths, must_exist=True),
-                mover,
-                transport,
-                parts,
-                around,
-                members=[member.peer_id for member in formed.members],
-                at_end_of_turn=node.engine.at_end_of_turn,
-                has_ended=None if node.is_in_memory else node.has_ended,
-                before=[(one.cluster_id, one.had_data) for one in before],
-            )
+            try:
+                assembly = await assemble_parts()
+            except PluginMissing as missing:
+                await accept_edits(missing, options, node.registry, mover, open_store)
+                assembly = await assemble_parts()
         except PluginMissing as missing:  # only the sole voter of a cluster refuses to start
             raise self._with_advice(missing) from None
         finally:
             self._loading = None
         replica, administration, service = assembly.replica, assembly.administration, assembly.service
+        changes = RecentChanges(files, paths.path, record.cluster_id, replica.machine)
+        if replica.machine.receipts.third_party:
+            changes.load()
         if marker is not None:
             marker.watch(replica.machine)
             replica.when_applied(replica.raft.last_index, marker.finish)
@@ -637,7 +650,8 @@ class Namespace:
                 async with trio.open_nursery() as nursery:
                     if not node.is_in_memory:
                         how_to_reset = partial(advice, options.namespace, node.data_dir)
-                        check = ReplayCheck(replica, files, paths.path, how_to_reset)
+                        check = ReplayCheck(replica, EvidenceFile(files, paths.path, record.cluster_id), how_to_reset)
+                        replica.results.recover_command = command_line(options.namespace, node.data_dir, "recover")
                         self.shutdown.note_replica(replica, check, reset)
                         nursery.start_soon(check.run)
                     assembly.start(nursery, partial(self._stopped_applying, replica))
@@ -672,10 +686,16 @@ class Namespace:
                     nursery.cancel_scope.cancel()
         finally:
             if marker is not None:
+                if replica.machine.receipts.difference is not None:
+                    marker.finish()  # a refused start leaves no file behind
                 marker.close()
             self.replica = self.administration = self.service = None
             self.notify_changed()
-            await assembly.aclose()
+            assembly.stop_serving()
+            try:
+                await self.shutdown.take_closing_snapshot(replica, changes)
+            finally:
+                await assembly.aclose()
         return ended
 
     async def _report_last_death(self, marker: CrashMarker) -> None:

@@ -47,15 +47,15 @@ from tauraft.machine import (
 )
 from tauraft.names import is_bundled
 from tauraft.node import copies, directory_swap
+from tauraft.node.evidence_file import Evidence, EvidenceFile
 from tauraft.node.fatal_entries import OfflineReplay
 from tauraft.node.formation_records import Records, incarnation_of, open_log
 from tauraft.node.host import NodeHost
 from tauraft.node.replay_audit import ReplayAudit, commands_in
-from tauraft.node.replay_check import SavedDigests, load_digests
 from tauraft.node.restored_size import size_warnings
 from tauraft.protocol.system import Close
 from tauraft.records import dataclass
-from tauraft.replica import Progress, SnapshotMover, run_at_once
+from tauraft.replica import Progress, SnapshotMover, entries_after, run_at_once
 from tauraft.storage import first_release
 from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.data_dir import NamespacePaths, encode_namespace, folders_set_aside
@@ -65,8 +65,6 @@ from tauraft.storage.member_record import MEMBER_FILE, MemberRecord, read_record
 from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotStore
 
 SESSIONS_AT_ONCE: Final = 100
-MAX_READ_BYTES: Final = 4 << 20  # how much of the log is read at a time
-NO_DIGESTS: Final = SavedDigests(b"", 0, ())
 WRONG_CLOCK: Final = (
     "this host's clock is behind the old cluster's data, so one of the clocks is or was wrong. Fencing tokens and ids "
     "may repeat if the cluster was restored, recovered or healed after this data was written. In that case, run "
@@ -169,7 +167,7 @@ async def read_disk(
     try:
         mover = _mover(node, options, paths.snapshots)
         progress = Progress(node.clock.monotonic_ns, options.namespace, "applying the log", "entries")
-        saved = load_digests(_files, paths.path, record.cluster_id)
+        saved = EvidenceFile(_files, paths.path, record.cluster_id)
         old = await apply_whole_log(machine, log, mover, paths.path, progress, replay, saved)
     except PluginMissing as missing:
         raise PluginMissing(
@@ -190,7 +188,7 @@ async def apply_whole_log(
     path: str,
     progress: Progress,
     replay: OfflineReplay | None = None,
-    saved: SavedDigests = NO_DIGESTS,
+    saved: EvidenceFile | None = None,
 ) -> OldState:
     """Load the newest snapshot of the member in ``path``, and apply all later entries, committed or not.
 
@@ -201,7 +199,7 @@ async def apply_whole_log(
     meta = mover.restore_newest(machine, recovered.first_index - 1)
     if mover.missing is not None:
         raise mover.missing
-    audit, not_run = ReplayAudit(machine, saved, machine.without), 0
+    not_run, warnings = 0, []
     index, term = (0, 0) if meta is None else (meta.index, meta.term)
     if index < recovered.first_index - 1:
         raise DataDirectoryError(
@@ -211,7 +209,8 @@ async def apply_whole_log(
         )
     # If the log disagrees with the snapshot, the snapshot came from the leader and is newer, so the log is ignored.
     if index <= recovered.last_index and log.term(index) == term:
-        entries = partial(_entries, log, index, recovered.last_index)
+        entries = partial(entries_after, log, index)
+        audit = ReplayAudit(machine, Evidence() if saved is None else saved.load(log), machine.without, entries())
         if machine.without or machine.skipped:
             machine.session_ids = certain_session_ids(entries(), machine)
         with nullcontext() if replay is None else replay.watching():
@@ -221,8 +220,9 @@ async def apply_whole_log(
                 _change_membership(machine, entry)
                 not_run += _count_needing(machine, entry, machine.without)
                 progress.advance(entry.index - index, recovered.last_index - index)
+        warnings = audit.warnings()
     machine.drop_left_out()
-    return OldState(machine, "", (), recovered.is_tail_suspect, not_run, replay, tuple(audit.warnings()))
+    return OldState(machine, "", (), recovered.is_tail_suspect, not_run, replay, tuple(warnings))
 
 
 def _machine(node: NodeHost, without: Collection[str], skip: Collection[tuple[int, str]] = ()) -> RecoveryMachine:
@@ -230,13 +230,6 @@ def _machine(node: NodeHost, without: Collection[str], skip: Collection[tuple[in
         if is_bundled(name):
             raise InvalidOption(f"{name} comes with tauraft and cannot be left out; nothing was done", option="without")
     return RecoveryMachine(node.registry, without, skip)
-
-
-def _entries(log: LogStore, after: int, last: int) -> Iterator[Entry]:
-    while after < last:
-        for entry in log.read(after + 1, last + 1, MAX_READ_BYTES):
-            yield entry
-            after = entry.index
 
 
 def _change_membership(machine: Machine, entry: Entry) -> None:

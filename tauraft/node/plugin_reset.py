@@ -6,15 +6,15 @@ and stores the result as a snapshot beyond the end of the log. That snapshot app
 last, and repeating it changes nothing.
 
 The plugin's commands cannot simply be left out of the log: they may have changed other plugins' rows, and they have used
-revisions, which are also the ids of later sessions. The code that ran them is gone. A node that closes therefore keeps
-its *last state*, a snapshot that only a reset reads. After a crash, the entries that follow it are replayed with the
-edited code or with a stand-in, and the result is checked (docs/internals/plugin-reset.md).
+revisions, which are also the ids of later sessions. The code that ran them is gone. A node that closes therefore takes a
+snapshot. If a replay has changed the plugin's rows, it keeps its *last state* instead, which only a reset reads. After a
+crash, the later entries are replayed with the edited code or with a stand-in, and the result is checked
+(docs/internals/plugin-reset.md).
 """
 
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, suppress
 from functools import partial
@@ -31,11 +31,12 @@ from tauraft.fsm.payloads import encode_message
 from tauraft.logs import get_logger
 from tauraft.machine import Item, LenientRegistry, Machine, Registry, decode_batch, encode_batch, read_header
 from tauraft.names import SYSTEM, is_bundled
+from tauraft.node.evidence_file import EvidenceFile
+from tauraft.node.failures import command_line
 from tauraft.node.formation_records import open_log
 from tauraft.node.replay_audit import ReplayAudit
-from tauraft.node.replay_check import SavedDigests, load_digests
 from tauraft.protocol.system import Activate, Resume, Retire
-from tauraft.replica import SnapshotMover
+from tauraft.replica import SnapshotMover, entries_after
 from tauraft.storage.data_dir import NamespacePaths
 from tauraft.storage.file_system import FileSystem, read_whole, remove_tree, write_atomically
 from tauraft.storage.log_store import LogStore, StorageFailed, StorageFull
@@ -59,7 +60,7 @@ class _Inexact(Exception):
 
 def advice(namespace: str, data_dir: str, name: str) -> str:
     """Return the sentence with which an error or warning names the reset."""
-    command = shlex.join(["tauraft", "-n", namespace, "--data-dir", data_dir, "reset-plugin", name])
+    command = command_line(namespace, data_dir, "reset-plugin", name)
     return f"If you are developing {name}, you can delete its data and keep all other data with `{command}`"
 
 
@@ -162,7 +163,7 @@ class PluginReset:
         """Return the state at the end of the log, and whether the other plugins' rows are known to be right."""
         directory, newest = self._newest(log, [self._snapshots, self._last_state])
         membership = self._must_be_alone(log, newest)
-        saved = load_digests(self._files, self._folder, self._record.cluster_id)
+        saved = EvidenceFile(self._files, self._folder, self._record.cluster_id).load(log)
 
         async def replay(lenient: LenientRegistry) -> tuple[Machine, bool]:
             machine = Machine(lenient)
@@ -177,7 +178,8 @@ class PluginReset:
                     raise SnapshotCorrupt(f"the newest snapshot in {directory} has changed while it was read")
             if machine.successor is None and machine.paused in names:
                 machine.activation.abandon_migration(machine.paused)  # a stand-in cannot continue it
-            is_checked = await _replay(machine, lenient, _entries_after(log, newest), saved)
+            audit = ReplayAudit(machine, saved, names, _entries_after(log, newest))
+            is_checked = await _replay(audit, lenient, _entries_after(log, newest))
             if machine.conversion.lacks_rows:
                 machine.activation.abandon_migration(machine.paused)
             machine.membership = membership
@@ -235,9 +237,8 @@ class PluginReset:
         self._files.sync_directory(self._folder)  # otherwise a power cut could bring it back, and delete new rows
 
 
-async def _replay(machine: Machine, lenient: LenientRegistry, entries: Iterator[Entry], saved: SavedDigests) -> bool:
-    """Apply ``entries``, or raise ``_Inexact``. Return whether ``saved`` vouches for all that may have changed."""
-    audit = ReplayAudit(machine, saved, lenient.names)
+async def _replay(audit: ReplayAudit, lenient: LenientRegistry, entries: Iterator[Entry]) -> bool:
+    """Apply ``entries``, or raise ``_Inexact``. Return whether the evidence vouches for all that may have changed."""
     for entry in entries:
         audit.apply(entry)
         audit.check(has_other_code=lenient.decoded > 0)
@@ -245,6 +246,8 @@ async def _replay(machine: Machine, lenient: LenientRegistry, entries: Iterator[
             raise _Inexact("would lose the writes of a later session")
         if lenient.runs_edited and lenient.unreadable:
             raise _Inexact("meets a command that the edited code cannot read")
+        if audit.changed:
+            raise _Inexact(f"would change {audit.changed}")
         if audit.differing:
             raise _Inexact(f"would change the rows of {', '.join(audit.differing)}")
         await trio.lowlevel.checkpoint()
@@ -258,10 +261,7 @@ def _is_in(log: LogStore, meta: SnapshotMeta) -> bool:
 def _entries_after(log: LogStore, snapshot: Manifest | None) -> Iterator[Entry]:
     if snapshot is not None and not _is_in(log, snapshot.meta):
         return  # the snapshot has replaced the log
-    index = 0 if snapshot is None else snapshot.meta.index
-    while entries := _read_after(log, index):
-        yield from entries
-        index += len(entries)
+    yield from entries_after(log, 0 if snapshot is None else snapshot.meta.index)
 
 
 def _read_after(log: LogStore, index: int) -> Sequence[Entry]:

@@ -1,10 +1,10 @@
 """Shuts one namespace of one process down gracefully (docs/internals/automatic-backups.md).
 
-Real nodes and the pods of the chaos test call the same three steps of ``ShutdownSequence``:
+Real nodes and the pods of the chaos test call the same steps of ``ShutdownSequence``:
 
 1. ``leave``, with ``on_close="leave"``, for each cluster object that has ended its session.
 2. ``stop``, when the last cluster object of the process has closed.
-3. ``finish``, from the namespace's own task, once the replica has stopped.
+3. ``take_closing_snapshot`` and ``finish``, from the namespace's own task, once the replica has stopped.
 
 The node keeps the shares that show which processes use a namespace, and ``backups.writer`` uploads the backups.
 """
@@ -22,11 +22,13 @@ from tauraft.client.departure import depart
 from tauraft.errors import Shutdown
 from tauraft.limits import STANDBYS_TIMEOUT_S
 from tauraft.logs import get_logger
-from tauraft.names import is_bundled
-from tauraft.node.plugin_reset import PluginReset
+from tauraft.node.plugin_reset import MAX_LAST_STATE_BYTES, PluginReset
+from tauraft.node.recent_changes import RecentChanges
 from tauraft.node.replay_check import ReplayCheck
 from tauraft.protocol import Hello
-from tauraft.replica import Replica
+from tauraft.replica import LAST_S, Replica
+from tauraft.storage.log_store import StorageFailed, StorageFull
+from tauraft.storage.snapshot_store import SnapshotCorrupt
 
 if TYPE_CHECKING:
     from tauraft.node.backups.writer import BackupWriter
@@ -68,6 +70,7 @@ class ShutdownSequence:
         self.is_resuming = False  # whether a member with data still waits for the backup folder
         self._replay_check: ReplayCheck | None = None  # None if the node stores its data in memory
         self._last_replica: tuple[Replica, PluginReset] | None = None
+        self._owes_snapshot = False
 
     # The steps.
 
@@ -103,9 +106,25 @@ class ShutdownSequence:
             and self._replay_check is not None
             and not (self._has_differed or replica.applying.is_in_doubt)
         ):
-            await replica.compaction.take_last()
+            self._owes_snapshot = self._may_be_edited(replica)
+            if not self._owes_snapshot:
+                await replica.compaction.take_last()
         self._namespace.stop()
         await self._namespace.has_ended.wait()
+
+    async def take_closing_snapshot(self, replica: Replica, changes: RecentChanges) -> None:
+        """Leave the next start nothing to replay (SAFETY 100). Call this before the stopped replica's files are closed."""
+        if not self._owes_snapshot or not _is_whole(replica):
+            return
+        with trio.move_on_after(LAST_S) as limit:
+            limit.shield = True
+            try:
+                # Watches reach as far back as a replay would have let them.
+                revisions = replica.compaction.short_replay
+                await replica.compaction.take()
+                await self._node.run_in_thread(lambda: changes.save(revisions))
+            except (OSError, StorageFailed, StorageFull, SnapshotCorrupt) as error:
+                _log.warning("%s: could not save the state for the next start: %s", self._name, error)
 
     async def finish(self) -> None:
         """Save the state of the stopped replica, which acknowledges nothing more."""
@@ -136,6 +155,13 @@ class ShutdownSequence:
         while self._release_share_if_unused():
             await trio.sleep(self._namespace.options.timing.election_s)
         self.has_left = False
+
+    def _may_be_edited(self, replica: Replica) -> bool:
+        """Return whether this is a sole member with a third-party plugin, and its snapshot would keep nobody waiting."""
+        machine = replica.machine
+        if not machine.receipts.third_party or machine.membership.all_members() != {replica.me}:
+            return False
+        return not self._node.has_standbys(self._name) or machine.tables.size_bytes() <= MAX_LAST_STATE_BYTES
 
     def _release_share_if_unused(self) -> bool:
         """Release this process's share of the namespace if all of its cluster objects are closing.
@@ -199,13 +225,15 @@ class ShutdownSequence:
             )
 
     async def _keep_last_state(self) -> None:
-        """Keep the state for a later reset of a plugin, unless it is incomplete or a replay has damaged other data."""
-        if self._last_replica is None or self._replay_check is None:
-            return
-        replica, reset = self._last_replica
-        is_whole = replica.applying.missing_plugin is None and not replica.applying.is_in_doubt
-        if is_whole and not any(map(is_bundled, self._replay_check.differing)):
-            await reset.keep_last_state(replica.machine)
+        """Keep the state for a later reset of a plugin, if a replay has changed its rows and so prevented a snapshot."""
+        if self._last_replica is not None and self._has_differed:
+            replica, reset = self._last_replica
+            if _is_whole(replica):
+                await reset.keep_last_state(replica.machine)
+
+
+def _is_whole(replica: Replica) -> bool:
+    return replica.missing_plugin is None and not replica.applying.is_in_doubt and not replica.machine.tables.in_scope
 
 
 async def _cancel_when(event: trio.Event, scope: trio.CancelScope) -> None:

@@ -7,7 +7,7 @@ delegates to these packages and modules:
 - Scheduling the handling of events: ``turn_loop``, ``pacer``.
 - Saving work in idle namespaces: ``idle/``.
 - Turning commands into log entries: ``authority``, ``proposing/``.
-- Applying entries and serving reads: ``applying``, ``long_apply``, ``reads``.
+- Applying entries and serving reads: ``applying``, ``long_apply``, ``result_check``, ``reads``.
 - Messages between members: ``wire``.
 - The log and snapshots: ``stored_log``, ``snapshots/``.
 - The leader's work: ``leadership``, ``heartbeats``, ``clock``.
@@ -36,11 +36,13 @@ from tauraft.replica.replica import Replica
 from tauraft.replica.replica_config import ReplicaConfig
 from tauraft.replica.rival_clusters import Rival
 from tauraft.replica.service_interface import LeaderInfo, ServedReplica, Suspension
+from tauraft.replica.snapshots.compaction import LAST_S
 from tauraft.replica.snapshots.mover import SnapshotMover, run_at_once
 from tauraft.replica.snapshots.progress import Progress
+from tauraft.replica.stored_log import entries_after
 
 __all__ = [
     "Authority", "BackupReport", "Clock", "Coalescer", "HealthState", "LeaderInfo", "ObservedHealth", "Progress", "Replica", "ReplicaConfig", "Rival", "ServedReplica", "SnapshotMover", "Suspension", "Timing",
     "Whereabouts", "confirm_read", "is_renewal", "name_of", "open_replica", "refusal", "refused_to", "run_at_once", "spare_voters", "unavailable_reason", "voters_running",
-    "refused_to_delegate", "watch_refusal", "MAX_AUTOMATIC_BYTES", "capacity_bytes", "RETIRED", "versions_of",
+    "refused_to_delegate", "watch_refusal", "MAX_AUTOMATIC_BYTES", "capacity_bytes", "RETIRED", "versions_of", "entries_after", "LAST_S",
 ]  # fmt: skip

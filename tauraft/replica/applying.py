@@ -4,8 +4,8 @@ This module passes each entry's outcomes to the ``AppliedListener``, and runs th
 (``when_applied``). If an entry needs a plugin that this process lacks, applying stops permanently, but the replica
 still stores entries and votes (SAFETY 27).
 
-The module also replaces the whole state in two cases: when the leader sends a snapshot, and when this replica's rows of
-a plugin differ from the majority's rows (docs/internals/releases.md). While a large snapshot is being loaded, the state
+The module also replaces the whole state in two cases: when the leader sends a snapshot, and when this replica's
+results differ from the majority's or from the log's (``result_check``). While a large snapshot is being loaded, the state
 machine has no rows (``is_loading``). During that time the replica stores entries and votes, but does not lead, and
 committed entries wait in the log.
 
@@ -22,21 +22,21 @@ from tauraft.core import Entry, EntryKind, HardState, Index, Membership, Message
 from tauraft.errors import PluginMissing
 from tauraft.limits import BATCH_NS
 from tauraft.logs import get_logger
-from tauraft.machine import Machine, Outcome, SessionEvent, Verdict, unpack_parts
+from tauraft.machine import Difference, Machine, Outcome, SessionEvent, Verdict, unpack_parts
 from tauraft.names import SYSTEM
 from tauraft.replica.clock import Clock
 from tauraft.replica.disk_trust import MOVE_AWAY
 from tauraft.replica.long_apply import LongApply
 from tauraft.replica.proposing.proposer import NEVER_NS, Proposer
+from tauraft.replica.result_check import ResultCheck
 from tauraft.replica.snapshots.mover import SnapshotMover
 from tauraft.replica.snapshots.progress import Progress
-from tauraft.replica.stored_log import StoredLog
+from tauraft.replica.stored_log import MAX_READ_BYTES, StoredLog, entries_after
 
 _log = get_logger("tauraft.node")
 # Changed rows are added to the state digest when they reach this size, even if no checkpoint is due. Hashing them takes
 # about 50 ms, and frees the old rows that they replaced.
 MAX_UNHASHED_BYTES: Final = 32 << 20
-MAX_READ_BYTES: Final = 4 << 20  # how much of the log is read at a time
 LOOK_AHEAD_ENTRIES: Final = 64  # the leader stores a plugin's schema right after its activation
 LONG_BACKLOG: Final = 32  # progress is reported if more committed entries than this are waiting
 
@@ -64,6 +64,7 @@ class Applying:
         log: StoredLog,
         snapshots: SnapshotMover,
         proposer: Proposer,
+        results: ResultCheck,
         clock: Clock,
     ) -> None:
         self.missing_plugin: PluginMissing | None = None  # if set, nothing is applied any more
@@ -75,7 +76,7 @@ class Applying:
         self.portion_ns = 0  # how long the last portion of a migration took to apply
         self._listener, self._raft, self._machine, self._log = listener, raft, machine, log
         self._snapshots, self._proposer = snapshots, proposer
-        self._clock = clock
+        self._results, self._clock = results, clock
         self._committed: Index = machine.applied_index  # the last committed entry that the Raft core handed over
         self._waiting: list[tuple[Index, int, Callable[[], object]]] = []
         self._order = 0
@@ -89,23 +90,27 @@ class Applying:
     def is_in_doubt(self) -> bool:
         """Whether this replica's state cannot be trusted now.
 
-        This is True if a snapshot is loading, diverged rows are being replaced, the staged tables of a migration are
-        missing, or the replicas have different states and no majority agrees on one.
+        This is True if a replay is being checked, a snapshot is loading, diverged rows are being replaced, the staged
+        tables of a migration are missing, or the replicas have different states and no majority agrees on one.
 
         Do not take a final snapshot of such a state. Without that snapshot, the next start replays the log, which may
         produce the correct rows.
         """
+        if self._results.is_replaying:
+            return True
         return self.is_renewing or self.is_split or self.is_loading or self._machine.conversion.lacks_rows
 
     def when_applied(self, index: Index, done: Callable[[], object]) -> None:
         """Call ``done`` once ``index`` is applied, or immediately if it already is."""
-        if self._machine.applied_index >= index and not self.is_loading:
+        if self._machine.applied_index >= index and not self.is_loading and self._machine.receipts.difference is None:
             done()
             return
         self._order += 1
         heappush(self._waiting, (index, self._order, done))
 
     def _answer_waiting(self) -> None:
+        if self._machine.receipts.difference is not None:
+            return
         while self._waiting and self._waiting[0][0] <= self._machine.applied_index and not self.is_loading:
             heappop(self._waiting)[2]()
 
@@ -159,6 +164,12 @@ class Applying:
                 self._listener.membership_applied(membership)
             else:
                 machine.skip(entry.index, entry.term)
+            if self._results.replay_end:
+                self._results.replayed(outcomes, events)
+            if machine.receipts.difference is not None:
+                raft.applied(entry.index)
+                self._distrust(machine.receipts.difference)
+                continue
             if outcomes or entry.kind is not EntryKind.BATCH or not machine.only_renewed:
                 self.has_news = True
                 self.news_ns = self._clock.monotonic_ns()
@@ -213,7 +224,7 @@ class Applying:
         self.missing_plugin = missing
         self._raft.never_lead()
         self._raft.pause_applying(False)
-        self.is_loading = False
+        self.is_loading = self.is_renewing = False
         _log.error("%s", missing)
         self._listener.applying_stopped()
 
@@ -287,6 +298,25 @@ class Applying:
         self.is_renewing = True
         self._raft.never_lead()  # until the rows are replaced
 
+    def _distrust(self, difference: Difference) -> None:
+        """Stop using a state that does not match the log's first run, and wait for the leader's (SAFETY 99)."""
+        self._results.found(difference, self._clock.monotonic_ns())
+        self.is_renewing = True
+        self._raft.never_lead()
+        if self._results.is_from_replay and self._is_sole_voter():
+            self.stop(self._results.refusal(difference))
+        else:
+            _log.error(
+                "%s. This member serves again once it has the leader's state", self._results.describe(difference)
+            )
+
+    def _is_sole_voter(self) -> bool:
+        """Return whether this member is the only voter, and no later entry of its log could change that."""
+        later = entries_after(self._log.store, self._machine.applied_index)
+        return self._raft.membership.voters == {self._raft.me} and all(
+            one.kind is not EntryKind.CONFIG for one in later
+        )
+
     def take_renewed(self, meta: SnapshotMeta) -> bool:
         """Use a snapshot from the leader to repair this replica's diverged state.
 
@@ -327,6 +357,7 @@ class Applying:
         _log.warning(
             "there is no leader to copy the majority's rows from; this replica keeps its own rows until there is one"
         )
+        self._machine.receipts.restart(self._raft.last_index)
         self._resume()
 
     def _resume(self) -> None:
@@ -343,6 +374,9 @@ class Applying:
                         machine.apply(entry)
                     else:
                         machine.skip(entry.index, entry.term)
+                    if machine.receipts.difference is not None:
+                        self._distrust(machine.receipts.difference)
+                        return
         except PluginMissing as missing:
             self.stop(missing)
             return

@@ -25,7 +25,7 @@ from tauraft.replica.clock import ClusterClock
 from tauraft.replica.replica import Replica
 from tauraft.replica.replica_config import ReplicaConfig
 from tauraft.replica.snapshots.mover import SnapshotMover
-from tauraft.replica.stored_log import StoredLog
+from tauraft.replica.stored_log import StoredLog, entries_after
 from tauraft.sql.history import HistoryFiles, seal_lines
 from tauraft.sql.recorder import MAX_MEMORY_BYTES, Recorder
 from tauraft.storage.file_system import RealFileSystem
@@ -75,6 +75,7 @@ def open_replica(
     snapshot = snapshots.restore_newest(machine, recovered.first_index - 1) or founding
     if snapshots.missing is not None:
         if snapshot.membership.voters == {record.me}:
+            store.close()
             raise snapshots.missing
         machine.membership = snapshot.membership
     if snapshot.index < recovered.first_index - 1:
@@ -97,6 +98,8 @@ def open_replica(
             "Parquet files"
         )
     log = StoredLog(store, snapshot)
+    if machine.receipts.third_party and snapshot.membership.all_members() == {record.me}:
+        log.hidden_through = snapshot.index  # the plugin may have been edited since (SAFETY 100)
     config = RaftConfig(
         me=record.me,
         cluster_id=record.cluster_id,
@@ -128,8 +131,9 @@ def open_replica(
     sink.give_to(replica)
     if snapshot.membership.voters == {record.me}:
         # According to the snapshot, this member is the only voter, so it need not wait for another leader. (If the log
-        # contains a later membership change, this campaign fails because it lacks votes.)
-        raft.campaign()
+        # contains a later membership change, this campaign fails because it lacks votes.) A replay that may be
+        # refused comes first, so that the refusal leaves the log as it is.
+        replica.when_applied(min(raft.commit, replica.results.replay_end), raft.campaign)
     if snapshots.missing is not None:
         replica.applying.stop(
             snapshots.missing
@@ -160,10 +164,4 @@ def _recorder(machine: Machine, snapshots: SnapshotMover, record: MemberRecord, 
 
 def _has_changes(store: LogStore) -> bool:
     """Return whether the log contains a membership change, in which case other voters may exist."""
-    low = store.first_index
-    while low <= store.last_index:
-        entries = store.read(low, store.last_index + 1, 1 << 20)
-        if any(entry.kind is EntryKind.CONFIG for entry in entries):
-            return True
-        low += len(entries)
-    return False
+    return any(entry.kind is EntryKind.CONFIG for entry in entries_after(store, store.first_index - 1))

@@ -52,6 +52,7 @@ from tauraft.machine import (
     Machine,
     Outcome,
     SessionEvent,
+    StoredState,
     Trials,
     Verdict,
     levels,
@@ -88,6 +89,7 @@ from tauraft.replica.proposing.proposer import NEVER_NS, Proposer
 from tauraft.replica.reads import Reads, confirm_read
 from tauraft.replica.refused_peers import Refusals
 from tauraft.replica.replica_config import ReplicaConfig
+from tauraft.replica.result_check import ResultCheck
 from tauraft.replica.rival_clusters import Rivals
 from tauraft.replica.service_interface import LeaderInfo, ReplicaListener, Suspension
 from tauraft.replica.snapshots.compaction import Compaction
@@ -95,7 +97,7 @@ from tauraft.replica.snapshots.mover import SnapshotMover
 from tauraft.replica.stored_log import StoredLog
 from tauraft.replica.turn_loop import TurnLoop
 from tauraft.sql.recorder import Recorder
-from tauraft.storage.log_store import StorageFull
+from tauraft.storage.log_store import LogStore, StorageFull
 from tauraft.storage.member_record import halted
 from tauraft.transport.transport import Channel
 
@@ -157,8 +159,11 @@ class Replica:
         self._boot = random.getrandbits(63)
 
         self.proposer = Proposer(me.peer_id, raft, machine, clock, cluster_clock, self._pacer, parts.timing)
-        self.applying = Applying(self, raft, machine, log, snapshots, self.proposer, clock)
-        self.compaction = Compaction(raft, log, machine, snapshots, recorder, channel, parts.snapshot_commands)
+        self.results = ResultCheck(raft, machine, log.store)
+        self.applying = Applying(self, raft, machine, log, snapshots, self.proposer, self.results, clock)
+        self.compaction = Compaction(
+            raft, log, machine, snapshots, recorder, channel, parts.snapshot_commands, self.results
+        )
         self.trust = DiskTrust(me, raft.membership, is_tail_suspect=is_tail_suspect)
         self._lost_tail = LostTail(raft, log, self.trust, self.read_index)
         self.admission = Admission(machine, parts.authority)
@@ -186,7 +191,7 @@ class Replica:
             self._boot, has_work=self._has_work, wake=self.wake,
         )  # fmt: skip
         # These methods of ``ServedReplica`` are delegated to components.
-        self.stored, self.answer, self.decode = machine.stored, machine.answer, parts.registry.decode
+        self.answer, self.decode = machine.answer, parts.registry.decode
         self.has_grants, self.awaits_upgrade = machine.has_grants, self.upgrades.is_awaited_by
         self.when_applied, self.attend = self.applying.when_applied, self._withheld.attend
 
@@ -262,6 +267,10 @@ class Replica:
         return self.machine.applied_index
 
     @property
+    def log_store(self) -> LogStore:
+        return self._log.store
+
+    @property
     def is_leader(self) -> bool:
         return self.raft.is_leader
 
@@ -281,6 +290,8 @@ class Replica:
     def suspension(self) -> Suspension | None:
         if self._full:
             return Suspension.of_full_disk(self._full)
+        if (difference := self.machine.receipts.difference) is not None:
+            return Suspension(self.results.why_suspended(difference), serves_stale=False)
         return Suspension.of_split_state() if self.applying.is_split else None
 
     @property
@@ -327,6 +338,11 @@ class Replica:
         self._listeners.remove(listener)
 
     # Reading the state for clients.
+
+    def stored(self, session: int, sequence: int) -> Outcome | StoredState:
+        if self.machine.receipts.difference is not None:
+            return StoredState.UNKNOWN  # neither the answers nor the sessions of this state can be trusted
+        return self.machine.stored(session, sequence)
 
     def may_attach(self, session: int, secret: bytes, peer_id: str) -> bool:
         return self.machine.sessions.may_attach(session, secret, peer_id)
@@ -495,7 +511,12 @@ class Replica:
         queue = self.proposer.queue
         if self._leads():
             system = self.machine.system
-            if self.applying.is_split or system.endings.rows or (system.migrations.rows and self._migrator.step()):
+            if (
+                (self.results.replay_end and not self.results.may_propose)
+                or self.applying.is_split
+                or system.endings.rows
+                or (system.migrations.rows and self._migrator.step())
+            ):
                 self.proposer.propose_nothing()
             else:
                 self.proposer.propose(is_settled=self.upkeep.is_settled)
@@ -576,12 +597,7 @@ class Replica:
         self.upkeep.tick()
         asks_for_snapshot = self._ticks % WANT_SNAPSHOT_TICKS == 0
         if self.applying.is_renewing:
-            leaderless_ns = 0 if self._leader is not None else now - self.leaderless_since_ns
-            if leaderless_ns > LEADERLESS_ELECTIONS * self.timing.election_s * SECOND_NS:
-                self.applying.stop_renewing()
-                self.wake()
-            elif asks_for_snapshot:
-                self.compaction.ask_leader(above=self.machine.applied_index - 1, is_urgent=True)
+            self._tick_renewal(now, asks_for_snapshot)
         elif self.missing_plugin is None:
             self._propose_upkeep()
         else:
@@ -591,8 +607,29 @@ class Replica:
                 self.compaction.ask_leader(above=self._log.snapshot.index)
             self._propose_due(self.upkeep.commands_while_stopped())
 
+    def _tick_renewal(self, now: int, asks_for_snapshot: bool) -> None:
+        """Ask the leader for its state, or give up if there has been no leader for too long."""
+        results, difference = self.results, self.machine.receipts.difference
+        leaderless_ns = 0 if self._leader is not None else now - self.leaderless_since_ns
+        limit_ns = LEADERLESS_ELECTIONS * self.timing.election_s * SECOND_NS
+        if difference is not None and results.is_from_replay:
+            if min(leaderless_ns, results.all_reached_for_ns(self.is_connected, now)) > limit_ns:
+                self.applying.stop(results.refusal(difference))
+        elif leaderless_ns > limit_ns:
+            self.applying.stop_renewing()
+            if difference is not None:
+                self.compaction.request()  # a replay would find the difference again
+            self.wake()
+        if difference is None:
+            if asks_for_snapshot:
+                self.compaction.ask_leader(above=self.machine.applied_index - 1, is_urgent=True)
+        elif self.raft.leader is not None and results.wanted is not None:
+            for command in results.take_suspensions():
+                self.proposer.propose_first(command)
+            self.compaction.ask_leader(above=max(self.machine.applied_index, results.wanted[1]) - 1, is_urgent=True)
+
     def _propose_upkeep(self) -> None:
-        if self.raft.leader is None:
+        if self.raft.leader is None or not self.results.may_propose:
             return
         self._propose_due(self.upkeep.commands())
         if not self.is_leader:
@@ -957,6 +994,7 @@ class Replica:
         self._cluster_clock.saw(message.term, says.now_ns)
         self._act_on_verdict(Verdict(says.verdict, says.digest) if says.verdict else None)
         self.trust.leader_has(message.term, says.last_index)
+        self.results.heard_leader(message.term, says.last_index)
         self.health.heard_leader(says.last_index, self.clock.monotonic_ns())
         checkpoint, digest = (0, b"") if self.applying.is_renewing else self.machine.checkpoints.answer(says.asked)
         mine = MemberSays(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from tauraft.core import Compacted, Entry, SnapshotMeta
@@ -11,19 +11,29 @@ from tauraft.storage.log_store import Compacted as StoreCompacted, LogStore, Sto
 
 log = get_logger("tauraft.replica")
 SAMPLE_BYTES: Final = 64 << 10
+MAX_READ_BYTES: Final = 4 << 20  # how much of the log is read at a time
+
+
+def entries_after(store: LogStore, index: int) -> Iterator[Entry]:
+    """Yield all stored entries after ``index``."""
+    while index < store.last_index:
+        entries = store.read(index + 1, store.last_index + 1, MAX_READ_BYTES)
+        yield from entries
+        index += len(entries)
 
 
 class StoredLog:
     def __init__(self, store: LogStore, snapshot: SnapshotMeta) -> None:
         self.store = store
         self.snapshot = snapshot
+        self.hidden_through = 0  # Raft treats the entries up to here as compacted, so it sends a snapshot instead
         self._is_readable = True
         # A plugin's store may lack this method, because the first tauraft version did not require it.
         self.prepare: Callable[[], None] = getattr(store, "prepare", lambda: None)
         self._bytes_after: Callable[[int], int] = getattr(store, "bytes_after", self._estimate_bytes_after)
 
     def first_index(self) -> int:
-        return self.store.first_index
+        return max(self.store.first_index, self.hidden_through + 1)
 
     def last_index(self) -> int:
         return self.store.last_index

@@ -161,7 +161,7 @@ class Recorder:
 
         def look() -> int:
             stand = files.open()
-            if stand is None or stand.index < began_at.index:
+            if stand is None or (stand.index < began_at.index and stand.revision != began_at.revision):
                 # History ends before the snapshot, and the log no longer has the entries in between.
                 files.begin(began_at, continues=False)
             return files.stand.revision

@@ -1,4 +1,4 @@
-"""Tests the startup warnings about a plugin that was edited, or that an earlier version activated despite a flaw."""
+"""Tests the startup warnings about a plugin that was edited after a crash, or that was activated despite a flaw."""
 
 from enum import Enum
 from pathlib import Path
@@ -8,8 +8,9 @@ import pytest
 import tauraft
 from tauraft.fsm import FSM, Command, Table, applies
 from tauraft.machine import registry
-from tauraft.node.replay_check import FILE
+from tauraft.node.evidence_file import FILE
 from tests.fsm.plugins_of import NAME, message, plugin_of
+from tests.node.crashes import without_closing_snapshots
 
 Add = message("Add", Command[int], ("amount", int))
 
@@ -34,7 +35,8 @@ def run(tmp_path):
         with tauraft.Cluster("/raft/edited", plugins=[fsm], **options) as cluster:
             return cluster.submit(command), [text for text in cluster.status().warnings if NAME in text]
 
-    return run
+    with without_closing_snapshots():
+        yield run
 
 
 @pytest.mark.slow

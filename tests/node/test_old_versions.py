@@ -12,6 +12,7 @@ from tauraft.node.new_cluster import load_backup
 from tauraft.replica.maintenance.old_versions import OldVersions
 from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.snapshot_store import SnapshotStore
+from tests.node.crashes import without_closing_snapshots
 from tests.polling import wait_until
 from tests.simulator.plugin_upgrades import BOTH, NAME, Add, TallyV1, TallyV2
 
@@ -50,6 +51,7 @@ def test_a_graceful_shutdown_right_after_an_upgrade_leaves_a_snapshot_of_the_new
         assert cluster.submit(Add("a")) == 20
 
 
+@without_closing_snapshots()
 def test_an_upgrade_does_not_make_the_rows_of_an_edited_handler_permanent(start, tmp_path):
     class Edited(TallyV1, version=1):
         def add(self, command, context):

@@ -2,7 +2,6 @@
 
 import re
 import shlex
-import shutil
 from datetime import timedelta
 
 import pytest
@@ -12,10 +11,11 @@ from tauraft.cli.main import main
 from tauraft.commands import Add, Put
 from tauraft.fsm import FSM, Command, Query, Table, answers, applies, migrates
 from tauraft.node import plugin_reset
-from tauraft.node.replay_check import FILE as DIGESTS
+from tauraft.node.evidence_file import FILE as DIGESTS
 from tauraft.replica import SnapshotMover
 from tauraft.replica.maintenance.migrator import Migrator
 from tests.fsm.plugins_of import NAME, message, record
+from tests.node.crashes import without_closing_snapshots
 from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow
@@ -88,10 +88,9 @@ class Developer:
             cluster.browse("acme_notes_texts").items,
         )
 
-    def as_after_a_crash(self, *lost):
-        for name in (plugin_reset.LAST_STATE, *lost):
-            (path,) = self.state.rglob(name)
-            shutil.rmtree(path) if path.is_dir() else path.unlink()
+    def lose_digests(self):
+        (path,) = self.state.rglob(DIGESTS)
+        path.unlink()
 
     def run(self, *arguments):
         with pytest.raises(SystemExit) as exited:
@@ -138,6 +137,7 @@ def test_the_remedy_in_the_refusal_resets_the_plugin_and_keeps_its_writes_to_oth
     developer.assert_is_reset(jobs(**edit), others)
 
 
+@without_closing_snapshots()
 def test_the_remedy_in_the_edited_handler_warning_resets_the_plugin(developer):
     others = developer.work(jobs())
     with developer.start(jobs(factor=2)) as cluster:
@@ -147,21 +147,28 @@ def test_the_remedy_in_the_edited_handler_warning_resets_the_plugin(developer):
 
 
 @pytest.mark.parametrize(("edit", "counts"), [(NEW_ROW, True), (NEW_COMMAND, False)])
+@without_closing_snapshots()
 def test_a_reset_after_a_crash_keeps_other_data(developer, edit, counts):
     others = developer.work(jobs(counts=counts))
-    developer.as_after_a_crash()
     assert developer.reset()[0] == 0
     developer.assert_is_reset(jobs(counts=counts, **edit), others)
 
 
 @pytest.mark.parametrize(
-    ("snapshot", "lost", "text"),
-    [(True, (), "would change the rows of .*tauraft.counters"), (False, (DIGESTS,), "later session")],
-    ids=["digests", "sessions"],
+    ("level", "snapshot", "text"),
+    [
+        (5, True, "would change the rows of .*tauraft.counters"),
+        (5, False, "later session"),
+        (6, False, "would change the rows of tauraft.counters"),
+    ],
+    ids=["digests", "sessions", "receipts"],
 )
-def test_a_reset_after_a_crash_is_refused_if_other_data_would_change(developer, snapshot, lost, text):
+@without_closing_snapshots()
+def test_a_reset_after_a_crash_is_refused_if_other_data_would_change(developer, monkeypatch, level, snapshot, text):
+    monkeypatch.setenv("TAURAFT_MAX_LEVEL", str(level))
     others = developer.work(jobs(counts=True), snapshot=snapshot)
-    developer.as_after_a_crash(*lost)
+    if not snapshot:
+        developer.lose_digests()
     developer.reset()
     with pytest.raises(tauraft.DataDirectoryError, match=text), developer.start(jobs(**NEW_COMMAND)):
         pass
@@ -218,6 +225,7 @@ def test_opening_a_directory_again_with_a_redefined_plugin_warns_only_while_it_i
             assert "restart the kernel" in caplog.text
 
 
+@without_closing_snapshots()
 def test_a_plugin_that_was_upgraded_before_a_crash_can_be_reset_to_its_first_version(developer):
     first = jobs()
     developer.work(first, snapshot=True)
@@ -226,11 +234,11 @@ def test_a_plugin_that_was_upgraded_before_a_crash_can_be_reset_to_its_first_ver
         wait_until(lambda: cluster._host.replica.machine.system.manifest[NAME].version == 2, "the upgrade")
         cluster.kv.put("a", b"after the upgrade")
         others = developer.others(cluster)
-    developer.as_after_a_crash()
     developer.follow(developer.refusal(jobs(**NEW_COMMAND)))
     developer.assert_is_reset(jobs(**NEW_COMMAND), others)
 
 
+@without_closing_snapshots()
 def test_a_plugin_can_be_reset_in_the_middle_of_its_migration(developer, monkeypatch):
     first = jobs()
     developer.work(first)
@@ -247,6 +255,6 @@ def test_a_plugin_can_be_reset_in_the_middle_of_its_migration(developer, monkeyp
             cluster.snapshot()
             cluster.kv.put("a", b"during the migration")
             others = developer.others(cluster)
-    developer.as_after_a_crash(DIGESTS)
+    developer.lose_digests()
     developer.follow(developer.refusal(jobs(**NEW_ROW)))
     developer.assert_is_reset(jobs(**NEW_ROW), others)

@@ -9,8 +9,9 @@ import tauraft
 from tauraft.cli.main import root
 from tauraft.commands import Put
 from tauraft.fsm import FSM, Command, Query, Table, answers, applies, session_ended
-from tauraft.node.replay_check import FILE as DIGESTS
+from tauraft.node.evidence_file import FILE as DIGESTS
 from tests.fsm.plugins_of import NAME, message
+from tests.node.crashes import without_closing_snapshots
 from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow
@@ -49,9 +50,10 @@ class ThingsAgain(Things, name=NAME, version=2):
 class Operator:
     def __init__(self, directory):
         self.directory = directory
+        self.level = 5  # the log has no receipts, so a recovery must infer the revisions
 
     def start(self, *plugins):
-        options = {"preset": "local", "force_bootstrap": True, "discovery": []}
+        options = {"preset": "local", "force_bootstrap": True, "discovery": [], "max_level": self.level}
         return tauraft.Cluster(NAMESPACE, data_dir=self.directory, plugins=list(plugins), **options)
 
     def lose_digests(self):
@@ -73,7 +75,8 @@ class Operator:
 
 @pytest.fixture
 def operator(tmp_path):
-    return Operator(tmp_path / "node")
+    with without_closing_snapshots():
+        yield Operator(tmp_path / "node")
 
 
 def write_by_revision(cluster, key):
@@ -188,3 +191,16 @@ def test_a_plugin_that_the_command_lacks_learns_later_that_a_session_has_ended(o
     with operator.start(Things) as cluster:
         wait_until(lambda: not [text for text in cluster.status().warnings if "suspended" in text], "resumed")
         assert cluster.query(Rows()) == ("", "ended")
+
+
+@pytest.mark.parametrize("skips", [False, True], ids=["without", "skip-entry"])
+def test_receipts_keep_later_conditional_writes_and_name_the_write_that_is_lost(operator, skips):
+    operator.level = 6
+    with operator.start(Things) as cluster:
+        index = cluster.submit(Work(3, "nested"))
+        write_by_revision(cluster, "a")
+    operator.lose_digests()
+    told = operator.recover(*((*WITH, "--skip-entry", f"{index}:{NAME}") if skips else WITHOUT))
+    assert f"for the rows of tauraft.kv (1 in entry {index})." in told["warnings"][0]
+    with operator.start(Things) as cluster:
+        assert (cluster.kv.get("a").value, cluster.kv.get("nested")) == (b"2", None)

@@ -238,7 +238,8 @@ def has_halted(node: SimulatedNode) -> bool:
 def tampered(node: SimulatedNode) -> None:
     """Corrupt the node's system state, as a memory error would."""
     assert node.replica is not None
-    node.replica.machine.user_commands += 1 + int(node.peer_id[-1])
+    machine = node.replica.machine
+    machine._runner.in_own_scope(lambda: machine.system.lasting_learners.__setitem__("nobody", node.peer_id))
 
 
 @pytest.mark.slow

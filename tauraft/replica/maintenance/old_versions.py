@@ -51,7 +51,6 @@ class OldVersions:
     def __init__(self, replica: Replica, log: StoredLog) -> None:
         # The plugins that have been upgraded or retired, and for which this replica needs no other version any more.
         self.cleared: Versions = {}
-        self.has_replay_differed = False  # set by ``node.replay_check``
         self._replica, self._machine, self._log = replica, replica.machine, log
         self._generation = self._machine.generation
         self._rows: list[object] = []  # the system rows from which the next two attributes were derived
@@ -100,7 +99,7 @@ class OldVersions:
 
     def _update(self) -> None:
         """Publish which plugins are cleared, and start the background task if some are not."""
-        replica, first = self._replica, self._log.first_index()
+        replica, first = self._replica, self._log.store.first_index
         needed = self._needed_through = {name: last for name, last in self._needed_through.items() if last >= first}
         cleared = {name: version for name, version in self._versions.items() if version != 1 and name not in needed}
         replica.compaction.owed_index = max(needed.values(), default=0)
@@ -126,8 +125,8 @@ class OldVersions:
 
         It must not if a replay with an edited handler has changed them, or before that is known (``node.replay_check``).
         """
-        machine, applying = self._machine, self._replica.applying
-        is_checked = machine.applied_index >= machine.watched_index and not self.has_replay_differed
+        results, applying = self._replica.results, self._replica.applying
+        is_checked = results.may_propose and not results.has_own_rows_differed
         return is_checked and not applying.is_in_doubt and applying.missing_plugin is None
 
     async def _step(self, needed_through: Index) -> None:

@@ -9,15 +9,25 @@ of each entry are kept until it is applied, so that the leader does not decode t
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from operator import attrgetter
 from typing import Any, Final
 
 from tauraft.core import Entry, ProposalDropped, Raft
 from tauraft.fsm import Message
-from tauraft.limits import SECOND_NS
+from tauraft.limits import MAX_BATCH_BYTES, SECOND_NS
 from tauraft.logs import get_logger
-from tauraft.machine import AT_ONCE, MAX_FIRED_PER_ENTRY, Batch, Item, Machine, pack_item
-from tauraft.protocol.system import Activate, AdaptQuota, Announce, Describe, ReportMemory, Resume, SetWall, Suspend
+from tauraft.machine import AT_ONCE, MAX_FIRED_PER_ENTRY, Batch, Item, Machine, Receipt, pack_item
+from tauraft.protocol.system import (
+    Activate,
+    AdaptQuota,
+    Announce,
+    Describe,
+    ReportMemory,
+    Resume,
+    SetWall,
+    Suspend,
+)
 from tauraft.records import dataclass
 from tauraft.replica.clock import Clock, ClusterClock
 from tauraft.replica.pacer import Pacer, Timing
@@ -31,6 +41,7 @@ CLOSES_AFTER_NS: Final = SECOND_NS
 MAX_BACKLOG_NS: Final = 5 * SECOND_NS
 TIMER_NS: Final = 100_000  # a generous estimate of the time to run one timer
 MOST_AT_ONCE: Final = MAX_FIRED_PER_ENTRY - AT_ONCE
+RECEIPT_DELAY_NS: Final = 20_000_000  # how long the receipt for third-party code waits for another entry to carry it
 _log = get_logger("tauraft.plugins")
 _message_of = attrgetter("message")
 
@@ -74,6 +85,8 @@ class Proposer:
         # The timer deadlines from which ``no_timer_before_ns`` was computed.
         self._deadlines_ns: tuple[int | None, int | None] = (None, None)
         self._wall_settles_ns = 0
+        self._receipts_through = 0  # this term's entries carry the receipts up to this index
+        self._receipts_due_ns = NEVER_NS  # when an empty entry must carry the later ones
         self._backlog: _Backlog | None = None
         cluster_clock.hold_back = self._hold_back
 
@@ -90,7 +103,7 @@ class Proposer:
         self._end_backlog()
         self.queue.begin_term()
         self.forget_decoded()  # the queue counts only entries of this term
-        self.no_timer_before_ns = 0
+        self.no_timer_before_ns = self._receipts_through = 0
 
     def look_at_timers(self) -> None:
         """Force a new check for due timers. Call this when the cluster's clock has been updated."""
@@ -104,6 +117,9 @@ class Proposer:
         """
         if self._timers_wait or self._machine.timers.next_deadlines_ns() != self._deadlines_ns:
             self.no_timer_before_ns = 0
+        if self._machine.receipts.plugin_ran_at > self._receipts_through and self._receipts_due_ns == NEVER_NS:
+            self._receipts_due_ns = self._clock.monotonic_ns() + RECEIPT_DELAY_NS
+            self.no_timer_before_ns = min(self.no_timer_before_ns, self._receipts_due_ns)
 
     def next_deadline_ns(self, now_ns: int) -> int:
         """Return the time at which ``propose`` must be called again, unless another event comes first."""
@@ -114,10 +130,10 @@ class Proposer:
         return min(self.no_timer_before_ns, self._resumes_ns)
 
     def _look_for_timer(self, now_ns: int) -> bool:
-        """Return whether a timer is due now, and store the time of the next one in ``no_timer_before_ns``."""
+        """Return whether a timer or a receipt is due now, and store the time of the next one in ``no_timer_before_ns``."""
         delay = self._until_timer_ns()
-        self.no_timer_before_ns = NEVER_NS if delay is None else now_ns + delay
-        return delay == 0
+        self.no_timer_before_ns = min(NEVER_NS if delay is None else now_ns + delay, self._receipts_due_ns)
+        return self.no_timer_before_ns <= now_ns
 
     def propose(self, *, is_settled: bool) -> None:
         """Propose log entries for all queued commands and due timers that may be proposed now.
@@ -152,7 +168,11 @@ class Proposer:
             if not items and not (must_tick and self._tick_is_wanted()):
                 self._timers_wait = must_tick
                 return
-            batch = Batch(now_ns, wall_ns, self._peer_id, list(map(pack_item, items)))
+            receipts: Sequence[Receipt] = ()
+            # The largest commands fill an entry by themselves.
+            if self._machine.receipts.unlogged and not (items and len(items[0].payload) > MAX_BATCH_BYTES):
+                receipts = self._machine.receipts.to_log(self._receipts_through)
+            batch = Batch(now_ns, wall_ns, self._peer_id, list(map(pack_item, items)), receipts)
             data = batch.encode()
             try:
                 index, term = self._raft.propose(data)
@@ -162,6 +182,9 @@ class Proposer:
                 self._timers_wait = must_tick
                 return
             self._machine.keep_batch(data, batch)
+            self._receipts_due_ns = NEVER_NS
+            if receipts:
+                self._receipts_through = receipts[-1][0]
             self._decoded[index] = (term, list(map(_message_of, items)))
             if not queue.count:
                 self._timers_wait = must_tick  # this entry fires the timers

@@ -19,6 +19,7 @@ from tauraft.logs import get_logger
 from tauraft.machine import Machine
 from tauraft.records import dataclass
 from tauraft.replica import wire
+from tauraft.replica.result_check import ResultCheck
 from tauraft.replica.snapshots.mover import SnapshotMover
 from tauraft.replica.snapshots.retention import LogRetention
 from tauraft.replica.stored_log import StoredLog
@@ -95,13 +96,14 @@ class Compaction:
         recorder: Recorder,
         channel: Channel,
         snapshot_commands: int,
+        results: ResultCheck,
     ) -> None:
         """Set up compaction.
 
         ``snapshot_commands`` is roughly the number of commands between two snapshots. An expensive command counts as
         several.
         """
-        self._raft, self._log, self._machine = raft, log, machine
+        self._raft, self._log, self._machine, self._results = raft, log, machine, results
         self._snapshots, self._recorder, self._channel = snapshots, recorder, channel
         self.snapshot_commands = snapshot_commands
         self.owed_index: Index = 0  # a graceful shutdown leaves a snapshot that includes this entry (``old_versions``)
@@ -138,6 +140,9 @@ class Compaction:
         """
         machine = self._machine
         async with self._taking:
+            if self._results.is_replaying:  # the evidence against this state may be yet to come (SAFETY 99)
+                await trio.sleep(APPLIED_POLL_S)
+                return self._log.snapshot.index
             generation, begun = machine.generation, _Applied.by(machine)
             try:
                 meta = await self._snapshots.take(machine, lambda: machine.generation == generation)
@@ -150,6 +155,10 @@ class Compaction:
                 before, self._newest = self._newest, begun
                 self.cut(meta, (begun.index - before.index) // 4)
             return meta.index
+
+    def request(self) -> None:
+        """Request a snapshot from the background task."""
+        self._wanted.set()
 
     async def take_soon(self) -> None:
         """Request a snapshot from the background task, and wait until its current or next attempt has ended."""
@@ -184,10 +193,14 @@ class Compaction:
         if newest.commands_since(self._machine) >= min(most, FEW_COMMANDS + newest.snapshot_cost):
             self._wanted.set()
 
+    @property
+    def short_replay(self) -> int:
+        """The number of commands below which replaying the log is faster than taking a snapshot at shutdown."""
+        return max(self.snapshot_commands // LAST_PART, self._newest_applied().snapshot_cost)
+
     async def take_last(self) -> None:
         """Take a snapshot before shutdown to speed up the next start, unless replaying the log would be faster."""
-        newest = self._newest_applied()
-        is_long = newest.commands_since(self._machine) >= max(self.snapshot_commands // LAST_PART, newest.snapshot_cost)
+        is_long = self._newest_applied().commands_since(self._machine) >= self.short_replay
         if is_long or self._log.snapshot.index < self.owed_index:
             with trio.move_on_after(LAST_S):
                 await self.take_soon()

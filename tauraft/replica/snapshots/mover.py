@@ -278,6 +278,9 @@ class SnapshotMover:
         if machine.conversion.lacks_rows:  # SAFETY 94
             await trio.sleep(ABANDON_PAUSE_S)
             raise SnapshotNotFound("this member takes no snapshot until a migration has been abandoned; try again")
+        if machine.receipts.difference is not None:  # SAFETY 99
+            await trio.sleep(ABANDON_PAUSE_S)
+            raise SnapshotNotFound("this member takes no snapshot until it has fetched the leader's state; try again")
         view = machine.freeze()
         writer = self._store.begin(SnapshotMeta(view.index, view.term, view.membership))
         row_count = sum(map(len, machine.tables)) + len(machine.sessions) + len(machine.requests.records)

@@ -1,0 +1,133 @@
+"""Decides what a replica does when the log gives it other results than the log first had (SAFETY 99).
+
+The evidence comes from ``machine.receipts``, from sessions that a replay has not opened, and from the node's saved
+digests. ``applying`` replaces the state. docs/internals/replays.md has the design.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from tauraft.core import Index, Raft
+from tauraft.errors import PluginMissing
+from tauraft.machine import (
+    AGAIN_NS,
+    REVISIONS,
+    Difference,
+    Machine,
+    Outcome,
+    SessionEvent,
+    UnopenedSessions,
+    receipts_in,
+)
+from tauraft.names import is_bundled
+from tauraft.protocol.system import Suspend
+from tauraft.replica.stored_log import entries_after
+from tauraft.storage.log_store import LogStore
+
+DIFFERED_AGAIN: Final = "its effects on other data differed between members again, soon after they had been repaired"
+
+
+class ResultCheck:
+    """Checks the replay of one replica's log, and tracks a difference until the state has been replaced."""
+
+    def __init__(self, raft: Raft, machine: Machine, store: LogStore) -> None:
+        self.replay_end: Index = 0  # the log's last index at the start, or 0 if there is no replay to check any more
+        self.has_own_rows_differed = False  # set by ``node.replay_check``, like the next three attributes
+        self.check_saved: Callable[[], object] = lambda: None  # called after each replayed entry
+        self.revision_saved_at: Index = 0
+        self.recover_command = "tauraft recover"
+        self.is_from_replay = False  # whether the current difference was found in the replay
+        self.wanted: tuple[int, Index] | None = None  # a term, and an index that its leader's snapshot must include
+        self._raft, self._machine, self._receipts = raft, machine, machine.receipts
+        self._unopened, self._generation = UnopenedSessions(machine.revision), machine.generation
+        self._last: tuple[frozenset[str], int] = frozenset(), 0  # the suspects and the time of the last difference
+        self._suspensions: list[Suspend] = []
+        self._all_reached_ns: int | None = None
+        start = raft.log.applied
+        if store.last_index > start and not all(is_bundled(name) for name, *_ in machine.registry.supported()):
+            self.replay_end = store.last_index
+            self._receipts.expect(receipts_in(entries_after(store, start)), start)
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether committed entries of the replay are left, which may still show that the state is wrong."""
+        return self._machine.applied_index < min(self.replay_end, self._raft.commit)
+
+    @property
+    def may_propose(self) -> bool:
+        """Whether the replay has ended. A start that fails must not have announced or activated anything."""
+        return self._machine.applied_index >= min(self.replay_end, self._raft.last_index)
+
+    def replayed(self, outcomes: Sequence[Outcome], events: Sequence[SessionEvent]) -> None:
+        """Look for evidence in the entry that was just applied. Call this while ``replay_end`` is set."""
+        machine, receipts = self._machine, self._receipts
+        if machine.generation == self._generation and receipts.difference is None:
+            self.check_saved()
+            # The first run may have dropped these commands too, so better evidence takes precedence.
+            is_covered = bool(receipts.expected) or machine.applied_index <= self.revision_saved_at
+            if self._unopened.find(outcomes, events) and receipts.third_party and not is_covered:
+                receipts.difference = receipts.difference or Difference(machine.applied_index, REVISIONS)
+        if machine.applied_index >= self.replay_end and receipts.difference is None:
+            self.replay_end = 0
+
+    def found(self, difference: Difference, now_ns: int) -> None:
+        """Record that the replica has stopped applying because of ``difference``."""
+        self.is_from_replay, self.wanted = self._machine.applied_index <= self.replay_end, None
+        if self.is_from_replay:
+            return
+        earlier, at_ns = self._last
+        again = earlier & difference.suspects if now_ns - at_ns < AGAIN_NS else frozenset()
+        self._last = again or difference.suspects, now_ns
+        manifest = self._machine.system.manifest
+        if len(again) == 1:
+            self._suspensions = [
+                Suspend(one, manifest[one].version, DIFFERED_AGAIN) for one in again if one in manifest
+            ]
+
+    def take_suspensions(self) -> list[Suspend]:
+        due, self._suspensions = self._suspensions, []
+        return due
+
+    def heard_leader(self, term: int, last_index: Index) -> None:
+        """Want a snapshot of the leader's whole log, because this replica's code may get any of its entries wrong."""
+        if self.wanted is None or self.wanted[0] != term:
+            self.wanted = term, last_index
+
+    def all_reached_for_ns(self, is_connected: Callable[[str], bool], now_ns: int) -> int:
+        """Return the time since all other voters were first connected. Until then, a healthy one may yet start."""
+        others = self._raft.membership.voters - {self._raft.me}
+        if self._all_reached_ns is None and all(is_connected(voter.peer_id) for voter in others):
+            self._all_reached_ns = now_ns
+        return 0 if self._all_reached_ns is None else now_ns - self._all_reached_ns
+
+    def describe(self, difference: Difference) -> str:
+        return (
+            f"applying the log up to entry {difference.index} changed {difference.what} in another way than when "
+            f"those entries first ran. A handler of {' or '.join(self._suspects(difference))} was edited without a "
+            "new version, or is not deterministic"
+        )
+
+    def why_suspended(self, difference: Difference) -> str:
+        if self.is_from_replay and self._raft.leader is None:
+            return str(self.refusal(difference))
+        return f"this member is fetching the leader's state, because {self.describe(difference)}"
+
+    def refusal(self, difference: Difference) -> PluginMissing:
+        """Return the error for a replica that has found ``difference``, and cannot fetch another member's state."""
+        undo = (
+            "start and close the node once, and then repeat the edit"
+            if len(self._raft.membership.all_members()) == 1
+            else "and make the change in a new version"
+        )
+        return PluginMissing(
+            f"{self.describe(difference)}. No other member has supplied the right state, so this node does not serve; "
+            f"its data is unchanged. To keep all data, restore the earlier code, {undo}. Without that code, stop all "
+            f"members and accept the new results with `{self.recover_command} --plugin MODULE`, or delete the plugin's "
+            f"data by passing `--without {self._suspects(difference)[0]}` instead. Either can lose what the plugin "
+            "wrote to other plugins, and later writes that depend on it; the command lists them before it asks"
+        )
+
+    def _suspects(self, difference: Difference) -> list[str]:
+        return sorted(difference.suspects or [fsm.fsm_name for fsm in self._receipts.third_party]) or ["NAME"]

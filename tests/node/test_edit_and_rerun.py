@@ -1,0 +1,198 @@
+"""An author edits a plugin without a new version, and starts a cluster of one member again (SAFETY 99 and 100)."""
+
+import re
+import shlex
+import sys
+from types import ModuleType
+
+import pytest
+from click.testing import CliRunner
+
+import tauraft
+from tauraft.cli.main import root
+from tauraft.node import evidence_file, recent_changes
+from tests.node.crashes import without_closing_snapshots
+
+pytestmark = pytest.mark.slow
+SOURCE = """
+from dataclasses import dataclass
+from datetime import timedelta
+from tauraft.commands import Put
+from tauraft.fsm import FSM, Context, Index, Table, answers, applies
+
+@dataclass(frozen=True)
+class Seat:
+    price: int
+    row: int = 1
+
+class Seats(FSM, name="acme.seats"):
+    seats: Table[str, Seat]
+    by_row: Index[int, str, Seat] = Index("seats", lambda seat: seat.row)
+    log: Table[int, str]
+
+    @applies
+    def reserve(self, context: Context, name: str) -> int:
+        self.seats[name] = Seat(10)
+        self.log[context.new_revision()] = name
+        context.schedule(name, timedelta(hours=1), Seats.expire(name))
+        context.run(Put(name, b"reserved"))
+        return 0
+
+    @applies
+    def expire(self, context: Context, seat: str, fee: int = 0) -> None:
+        del self.seats[seat]
+
+    @answers
+    def prices(self) -> tuple[int, ...]:
+        return tuple(seat.price for seat in self.seats.values())
+"""
+LOG = "    log: Table[int, str]\n"
+NEW_PRICE, NEW_TABLE = ("Seat(10)", "Seat(20)"), (LOG, LOG + "    notes: Table[str, str]\n")
+ONE_MORE_REVISION = "return 0", "return context.new_revision()"
+
+
+class Author:
+    def __init__(self, directory, monkeypatch):
+        self.directory, self._monkeypatch = directory, monkeypatch
+
+    def start(self, old="", new="", *, folder="node", **options):
+        """Return a cluster object whose plugin has ``new`` in place of ``old``."""
+        assert old in SOURCE
+        module = ModuleType("acme_seats")
+        self._monkeypatch.setitem(sys.modules, "acme_seats", module)
+        exec(SOURCE.replace(old, new), vars(module))
+        self.seats = module.Seats
+        options = {"preset": "local", "expect": 1, "discovery": [], **options}
+        return tauraft.Cluster("/raft/seats", data_dir=self.directory / folder, plugins=[self.seats], **options)
+
+    def reserve(self, name, *edit, **options):
+        """Reserve a seat in a run of its own, and return the prices of all seats."""
+        with self.start(*edit, **options) as cluster:
+            cluster.submit(self.seats.reserve(name))
+            return cluster.query(self.seats.prices())
+
+    def refusal(self, *edit, **options):
+        with pytest.raises(tauraft.PluginMissing) as refused, self.start(*edit, **options):
+            pass
+        return str(refused.value)
+
+    def file(self, name):
+        (path,) = self.directory.rglob(name)
+        return path
+
+    def stored(self):
+        return {path: path.read_bytes() for path in self.file("raft-seats").rglob("*") if path.is_file()}
+
+
+@pytest.fixture
+def author(tmp_path, monkeypatch):
+    return Author(tmp_path, monkeypatch)
+
+
+def test_an_edited_body_applies_only_to_new_commands(author, caplog):
+    author.reserve("a")
+    assert author.reserve("b", *NEW_PRICE) == (10, 20)
+    assert author.reserve("c") == (10, 20, 10)
+    assert "acme.seats" not in caplog.text
+
+
+def test_edited_declarations_keep_the_rows_and_are_logged_once(author, caplog):
+    edits = [
+        NEW_TABLE,
+        ("    @answers", "    @answers\n    def count(self) -> int:\n        return 0\n    @answers"),
+        ("name: str) -> int", "name: str) -> int | None"),
+        ("name: str) -> int:", "title: str) -> int:\n        name = title"),
+        ("price: int", "price: int | None"),
+    ]
+    author.reserve("a")
+    for count, edit in enumerate(edits, 1):
+        assert author.reserve(str(count), *edit) == (10,) * (count + 1)
+    author.reserve("a", *edits[-1])
+    assert caplog.text.count("would need a new version") == len(edits)
+
+
+def test_an_edit_that_would_misread_data_is_refused(author):
+    author.reserve("a")
+    author.reserve("b")
+    before = author.stored()
+    for *edit, reason in [
+        ("expire", "lapse", "expire is still needed as it was, for timers"),
+        ("fee: int = 0", "fee: int = 5", "default of the pending command expire.fee"),
+        ("price: int", "cost: int", "was 'price' and is now 'cost'"),
+        ("row: int = 1", "row: int = 2", "was 1 and is now 2"),
+        (LOG, "", "would drop or change stored rows"),
+        ("seat.row)", "seat.row, unique=True)", "by_row does not fit"),
+        (LOG, LOG + '    by_name: Index[str, int, str] = Index("log", lambda name: name)\n', "by_name does not fit"),
+    ]:
+        assert reason in author.refusal(*edit)
+    assert author.stored() == before
+
+
+def test_edited_declarations_need_a_clean_close_and_no_expected_member(author):
+    author.reserve("a")
+    assert "expects other members" in author.refusal(*NEW_TABLE, expect=3)
+    with without_closing_snapshots():
+        author.reserve("b")
+    assert "only after a clean close" in author.refusal(*NEW_TABLE)
+    assert author.reserve("c") == (10, 10, 10)
+
+
+def test_history_and_watches_reach_back_across_edits(author):
+    with author.start() as cluster:
+        first = cluster.kv.put("a", b"free")
+    author.reserve("a", *NEW_PRICE)
+    author.reserve("b", *NEW_TABLE)
+    with author.start() as cluster, cluster.kv.watch(prefix="", since_revision=first) as watch:
+        assert [event.key for _, event in zip("ab", watch, strict=False)] == ["a", "b"]
+        assert cluster.kv.get("a", at_revision=first).value == b"free"
+        assert list(cluster.as_of(revision=first).sql("SELECT key FROM kv")) == [("a",)]
+
+
+def test_a_damaged_file_of_recent_changes_costs_only_the_earlier_revisions(author):
+    with author.start() as cluster:
+        first = cluster.kv.put("a", b"free")
+    author.file(recent_changes.FILE).write_bytes(b"damaged")
+    with author.start() as cluster:
+        assert cluster.kv.get("a").revision == first
+        with pytest.raises(tauraft.Compacted):
+            cluster.kv.get("a", at_revision=first - 1)
+
+
+def test_a_member_that_joins_after_an_edit_gets_the_rows_of_the_earlier_code(author, caplog):
+    author.reserve("a")
+    listen = ["127.0.0.1:0"]
+    with author.start(*NEW_PRICE, listen=listen) as first:
+        joining = {"folder": "second", "expect": None, "peers": list(first.addresses), "listen": listen}
+        assert author.reserve("b", *NEW_PRICE, on_close="leave", **joining) == (10, 20)
+    assert "acme.seats" not in caplog.text
+
+
+@without_closing_snapshots()
+def test_a_refused_replay_touches_nothing_and_names_a_way_to_accept_it(author):
+    with author.start() as cluster:
+        cluster.submit(author.seats.reserve("a"))
+        last = cluster.kv.put("later", b"2", if_revision=cluster.kv.put("later", b"1"))
+    author.file(evidence_file.FILE).unlink()
+    before, edit = author.stored(), ('b"reserved"', 'b"taken"')
+    refusal = author.refusal(*edit)
+    assert "the rows of tauraft.kv" in refusal and "A handler of acme.seats" in refusal
+    assert author.stored() == before
+    command = shlex.split(
+        re.search("`tauraft ([^`]* recover [^`]*)`", refusal)[1].replace("MODULE", "acme_seats:Seats")
+    )
+    assert "for the rows of tauraft.kv (1 in" in CliRunner().invoke(root, [*command, "--dry-run"]).stdout
+    assert CliRunner().invoke(root, [*command, "--yes", "--hold-off", "0"]).exit_code == 0
+    with author.start(*edit) as cluster:
+        assert (cluster.kv.get("a").value, cluster.kv.get("later").revision) == (b"taken", last)
+
+
+@pytest.mark.parametrize("has_digests", [True, False], ids=["digests", "sessions"])
+@without_closing_snapshots()
+def test_a_log_without_receipts_is_refused_if_its_revisions_shift(author, has_digests):
+    author.reserve("a", max_level=5)
+    author.reserve("b", max_level=5)
+    if not has_digests:
+        author.file(evidence_file.FILE).unlink()
+    assert "does not serve" in author.refusal(*ONE_MORE_REVISION)
+    with author.start(max_level=5) as cluster:
+        assert (cluster.query(author.seats.prices()), cluster.status().level) == ((10, 10), 5)
