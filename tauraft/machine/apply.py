@@ -337,8 +337,8 @@ class Machine:
         if batch.receipts:
             receipts.compare(batch.receipts)
         has_receipt = receipts.begin(entry.index)
-        if passes_time and self.timers.is_any_due(runner.now_ns, runner.wall_ns):
-            self._fire_timers()
+        if passes_time and not batch.skips_timers and self.timers.is_any_due(runner.now_ns, runner.wall_ns):
+            self._fire_timers(has_receipt)
             if runner.paused and MIGRATION_TIMER not in self.system.timer_places.rows:
                 self.activation.continue_migration()
         if has_receipt:
@@ -560,7 +560,7 @@ class Machine:
 
     # Timers.
 
-    def _fire_timers(self) -> None:
+    def _fire_timers(self, has_receipt: bool) -> None:
         runner = self._runner
         for _ in range(MAX_FIRED_PER_ENTRY):
             self.tables.begin()
@@ -570,6 +570,8 @@ class Machine:
             if found is None:
                 return
             timer = found[1]
+            if has_receipt:
+                self.receipts.begin_timer(timer.fsm, timer.key)
             message = runner.decode_stored(timer.payload)
             if message is not None and message.fsm == SYSTEM and runner.why_suspended(timer.fsm) is None:
                 self._run_of_system(message)

@@ -18,7 +18,7 @@ from tauraft.records import transient
 
 FORMAT = 1
 FORMAT_WITH_RECEIPTS = 2  # from cluster level 6 on
-_WITH_RECEIPTS = pack_bytes([FORMAT_WITH_RECEIPTS, 0, 0, "", [], []])[:2]  # how such an entry begins
+_WITH_RECEIPTS = pack_bytes([FORMAT_WITH_RECEIPTS, 0, 0, "", [], [], False])[:2]  # how such an entry begins
 Receipt: TypeAlias = list[Any]  # see ``machine.receipts``
 
 
@@ -51,7 +51,8 @@ class Batch:
 
     Each of the ``items`` is one command. It holds the fields of an ``Item`` as a flat sequence: (session, sequence,
     acked_below, wait_ns, payload, *kept). The client has acknowledged the answers to its commands below the sequence
-    number ``acked_below``, except those listed in ``kept``. The ``receipts`` describe earlier entries.
+    number ``acked_below``, except those listed in ``kept``. The ``receipts`` describe earlier entries. With
+    ``skips_timers``, the leader knew that no timer is due, so one that only edited code has set waits for a later entry.
     """
 
     now_ns: int
@@ -59,11 +60,20 @@ class Batch:
     proposer: str
     items: Sequence[Sequence[Any]]
     receipts: Sequence[Receipt] = ()
+    skips_timers: bool = False  # only in an entry with receipts
 
     def encode(self) -> bytes:
         if self.receipts:
             return pack_bytes(
-                [FORMAT_WITH_RECEIPTS, self.now_ns, self.wall_ns, self.proposer, self.items, self.receipts]
+                [
+                    FORMAT_WITH_RECEIPTS,
+                    self.now_ns,
+                    self.wall_ns,
+                    self.proposer,
+                    self.items,
+                    self.receipts,
+                    self.skips_timers,
+                ]
             )
         return pack_bytes([FORMAT, self.now_ns, self.wall_ns, self.proposer, self.items])
 
@@ -82,7 +92,7 @@ def decode_batch(data: bytes) -> Batch:
         form, now_ns, wall_ns, proposer, items, *added = msgpack.unpackb(data, strict_map_key=True, max_ext_len=0)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise BatchError(f"a log entry cannot be decoded: {error}") from error
-    if form != FORMAT + len(added) or form > FORMAT_WITH_RECEIPTS:
+    if (form, len(added)) != ((FORMAT_WITH_RECEIPTS, 2) if added else (FORMAT, 0)):
         raise BatchError(
             f"a log entry has format {form!r} and {5 + len(added)} fields, which this version cannot read: update tauraft"
         )

@@ -237,6 +237,8 @@ class ImageReader:
                     self._undecoded.append((fsm, table, keys, values))
                 elif table not in self._known and table.endswith(STAGED):
                     raise _other_migration(*self._header.active[-1][:2], self._header.active[-1][3])
+                elif table not in self._known and self._registry.rebuilds_indexes and "." in table.rpartition("/")[2]:
+                    self._hashes_left_out += rows_hash(table, keys, values)  # the entries of a removed index
                 elif table not in self._known:
                     raise SnapshotCorrupt(f"the snapshot has rows of an unknown table, {table}")
                 else:
@@ -253,10 +255,11 @@ class ImageReader:
                 owner.add(loaded, table, key, row)
         if not is_digest(loaded.digest + self._hashes_left_out, header.digest):
             raise SnapshotCorrupt("the rows of the snapshot do not match its digest")
+        warnings = () if self._registry.rebuilds_indexes else tuple(edited_indexes(self._fsms.values(), loaded))
         return PreparedState(
             self._meta, self._fsms, self._plugins_tables(), loaded, self._sessions,
             header.revision, header.now_ns, header.wall_ns, header.order, header.user_commands,
-            RequestLedger(self._requests), self._successor, tuple(edited_indexes(self._fsms.values(), loaded)),
+            RequestLedger(self._requests), self._successor, warnings,
         )  # fmt: skip
 
     def _plugins_tables(self) -> list[Table[Any, Any]]:

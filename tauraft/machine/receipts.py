@@ -1,11 +1,12 @@
 """Records what each log entry did outside third-party plugins, and holds later runs of that entry to it (SAFETY 99).
 
 An entry consists of *steps*: first all due timers, and then each command. Its *receipt* is the list
-``[index, steps, plugins]``, which is stored in the log:
+``[index, steps, plugins, timers]``, which is stored in the log:
 
 - ``steps`` has the revision before the entry, and then one item for each step. The item is the revision after the step,
   or ``[revision, {plugin: hash}]`` if the step has changed rows that must be checked.
 - ``plugins`` names the third-party plugins whose code ran. It is not compared.
+- ``timers`` has a pair for each timer that fired: a hash of its name, and the revision before it. It is not compared.
 
 On replicas that run the same deterministic code, nothing here changes the state. docs/internals/replays.md has the
 design, and ``replica.result_check`` acts on a difference.
@@ -16,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from itertools import zip_longest
 from typing import Any, Final
+from zlib import crc32
 
 from tauraft.fsm import FSM
 from tauraft.fsm.holds import IssuesTokens
@@ -49,7 +51,6 @@ class Receipts:
         self.unlogged: dict[int, Receipt] = {}  # this machine's receipts that no applied entry has carried yet
         self.difference: Difference | None = None  # the first one since the state was loaded
         self.plugin_ran_at = 0  # the newest entry in which third-party code ran, until the log has its receipt
-        self.ignored_through = 0  # the entries up to this index are not compared
         self.on_made: Callable[[Receipt], object] = lambda receipt: None  # called before any caller is answered
         self._runner, self._trace = runner, runner.trace
         self._fsms: dict[str, FSM] | None = None  # the active plugins for which the next attribute was computed
@@ -58,6 +59,7 @@ class Receipts:
         self._steps: list[Any] = []
         self._wanted: Receipt | None = None
         self._plugins: set[str] = set()
+        self._timers: list[list[int]] = []
         self._first_frame = 0
 
     @property
@@ -75,10 +77,10 @@ class Receipts:
                 self.expected.setdefault(receipt[0], receipt)
 
     def restart(self, index: int) -> None:
-        """Forget the entries up to ``index``, because the state at that index has been replaced or accepted."""
+        """Forget the entries up to ``index``, because a snapshot at that index has replaced the state."""
         self.expected = {later: receipt for later, receipt in self.expected.items() if later > index}
         self.unlogged.clear()
-        self.difference, self.ignored_through, self.plugin_ran_at = None, index, 0
+        self.difference, self.plugin_ran_at = None, 0
 
     def to_log(self, after: int) -> list[Receipt]:
         """Return the receipts for a leader's next entry. It has already proposed those up to the index ``after``."""
@@ -86,7 +88,7 @@ class Receipts:
         for index, receipt in self.unlogged.items():
             if index > after and steps < MAX_STEPS_LOGGED:
                 found.append(receipt)
-                steps += len(receipt[1])
+                steps += len(receipt[1]) + len(receipt[3])
         return found
 
     # Applying an entry.
@@ -105,7 +107,7 @@ class Receipts:
         runner = self._runner
         if not self.third_party or runner.level < levels.LOGS_RECEIPTS:
             return False
-        self._steps, self._first_frame = [runner.revision], 0
+        self._steps, self._timers, self._first_frame = [runner.revision], [], 0
         self._wanted = self.expected.pop(index, None)
         if self._trace.ran:  # for example in the leader's rehearsal of an upgrade
             self._trace.clear()
@@ -118,14 +120,24 @@ class Receipts:
             return None
         return _parts_of(self._wanted[1][len(self._steps)])[0]
 
+    def begin_timer(self, fsm: str, key: str) -> None:
+        """Let a timer begin at its original revision, whichever other timers have fired before it."""
+        name = crc32(f"{fsm} {key}".encode())
+        if self._wanted is not None:
+            starts = [revision for other, revision in self._wanted[3] if other == name]
+            if len(starts) == 1 and starts[0] != self._runner.revision:
+                self._move_to(starts[0], may_lower=not self._hash_changes(above=starts[0]), is_clients=False)
+        self._timers.append([name, self._runner.revision])
+
     def end_step(self, is_clients: bool) -> None:
         """Record a step, and give it its original number of revisions. Pass whether it was a client's command."""
         runner, ran = self._runner, self._trace.ran
         # A client's command that runs only bundled code depends only on what the earlier steps have checked.
         may_differ, frames = bool(ran) or not is_clients, len(runner.changes)
         hashes = self._hash_changes() if may_differ and frames > self._first_frame else None
-        if self._wanted is not None and may_differ:
-            self._restore_revision(self._wanted, hashes or {}, is_clients)
+        if self._wanted is not None and may_differ and len(self._steps) < len(self._wanted[1]):
+            revision, wanted = _parts_of(self._wanted[1][len(self._steps)])
+            self._move_to(revision, may_lower=wanted == (hashes or {}), is_clients=is_clients)
         self._steps.append([runner.revision, hashes] if hashes else runner.revision)
         self._first_frame = frames
         if ran:
@@ -133,12 +145,12 @@ class Receipts:
             self._trace.clear()
 
     def end(self, index: int) -> None:
-        receipt = [index, self._steps, sorted(self._plugins)]
+        receipt = [index, self._steps, sorted(self._plugins), self._timers]
         self._plugins.clear()
         wanted, self._wanted = self._wanted, None
         if wanted is not None and wanted[1] != self._steps:
             self._differ(receipt, wanted)
-        elif index > self.ignored_through:
+        else:
             self.unlogged[index] = receipt
             if receipt[2]:
                 self.plugin_ran_at = index
@@ -147,12 +159,12 @@ class Receipts:
         if self.difference is None:
             self.on_made(receipt)
 
-    def _hash_changes(self) -> dict[str, int]:
+    def _hash_changes(self, above: int = -1) -> dict[str, int]:
         """Return a hash of the step's changes to each bundled plugin, and to each that another plugin has reached."""
         runner, reached = self._runner, self._trace.reached
         hashes = dict.fromkeys(sorted(reached), 0)
         for frame in runner.changes[self._first_frame :]:
-            for name, key, _, row in frame.changes:
+            for name, key, _, row in frame.changes if frame.revision > above else ():
                 table = runner.tables.find(name)
                 if table is None or table.owner == SYSTEM or not (is_bundled(table.owner) or table.owner in reached):
                     continue
@@ -161,14 +173,12 @@ class Receipts:
                 hashes[table.owner] = (hashes.get(table.owner, 0) + change) % HASH_MODULUS
         return hashes
 
-    def _restore_revision(self, wanted: Receipt, hashes: dict[str, int], is_clients: bool) -> None:
-        runner, revision = self._runner, self.wanted_revision
-        if revision is None or revision == runner.revision:
-            return
+    def _move_to(self, revision: int, *, may_lower: bool, is_clients: bool) -> None:
+        runner = self._runner
         # Later steps use the surplus revisions again, so those must be neither tokens nor in another plugin's rows.
         if revision < runner.revision and (
             revision < _parts_of(self._steps[-1])[0]
-            or hashes != _parts_of(wanted[1][len(self._steps)])[1]
+            or not may_lower
             or any(isinstance(runner.fsms.get(name), IssuesTokens) for name in self._trace.ran)
         ):
             return

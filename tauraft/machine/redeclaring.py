@@ -7,18 +7,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import pairwise
 from typing import Any
 
 from tauraft.errors import InvalidCommand
 from tauraft.fsm import FSM
-from tauraft.fsm.attributes import declared_indexes, own_indexes
+from tauraft.fsm.attributes import own_indexes
 from tauraft.fsm.codec import names_of
-from tauraft.fsm.compatibility import Incompatible, merge
+from tauraft.fsm.compatibility import Incompatible, check_readable, merge
 from tauraft.fsm.packing import pack_bytes, unpack_bytes
+from tauraft.fsm.tables import ABSENT
 from tauraft.machine.apply import Machine
+from tauraft.machine.decimals import standard_decimals
+from tauraft.machine.image import PreparedState
 from tauraft.machine.pending_work import commands_of
-from tauraft.machine.plugin_schemas import merged, schema_bytes
+from tauraft.machine.plugin_schemas import schema_bytes
 from tauraft.machine.registry import Registry
 from tauraft.machine.tables import StoredSchema
 from tauraft.names import SYSTEM, is_bundled
@@ -30,6 +32,7 @@ class EditedRegistry(Registry):
 
     def __init__(self, registry: Registry) -> None:
         vars(self).update(vars(registry))
+        self.rebuilds_indexes = True
 
     def can_run(self, name: str, version: int, digest: bytes) -> bool:
         return super().can_run(name, version, digest) if is_bundled(name) else self.has(name, version)
@@ -39,62 +42,83 @@ class EditedRegistry(Registry):
         super().must_match(name, stored if is_bundled(name) else replace(stored, schema=pack_bytes(parts)))
 
 
-def redeclare(machine: Machine) -> list[str]:
-    """Store the installed digest and schema of each edited plugin, and return those plugins' names.
+def has_unnoticed_edits(state: PreparedState) -> bool:
+    """Return whether a snapshot has loaded although an index's function or a command's optional field was edited."""
+    schemas = state.loaded.rows[f"{SYSTEM}/schemas"]
+    plugins = [fsm for name, fsm in state.fsms.items() if name in schemas and not is_bundled(name)]
+    return bool(state.warnings) or not all(_reads_commands(fsm, schemas[fsm.fsm_name]) for fsm in plugins)
 
-    ``machine`` has loaded a snapshot with an ``EditedRegistry``. Raises ``Incompatible`` if an edit is not safe.
+
+def redeclare(machine: Machine) -> list[str]:
+    """Store the installed digest, schema and indexes of each edited plugin, and return those plugins' names.
+
+    ``machine`` has loaded a snapshot with an ``EditedRegistry``. Raises ``Incompatible`` if an edit is not safe. Nothing
+    is accepted during a migration, or below the level at which a cluster stores schemas.
     """
-    registry, system, edited = machine.registry, machine.system, []
-    for fsm in machine.receipts.third_party:
-        name, digest = fsm.fsm_name, registry.digest_of(fsm.fsm_name, fsm.version)
-        active, stored = system.manifest[name], system.schemas.get(name)
-        if digest == active.digest and (stored is None or _fits(stored, fsm)):
-            continue
-        if stored is None:
-            raise Incompatible(f"the cluster has not stored the schema of {name}")
-        if flaws := registry.flaws.get((name, fsm.version)):
-            raise Incompatible(flaws)
-        _check_indexes(fsm)
-        schema = _schema_after(stored, fsm, _pending_tags(machine, fsm))
-        machine.tables.begin()
-        machine.tables.writer = SYSTEM
-        system.manifest[name], system.schemas[name] = replace(active, digest=digest), replace(stored, schema=schema)
-        machine.tables.commit()
-        edited.append(name)
-    if machine.paused:
-        raise Incompatible(f"{machine.paused} is being upgraded")
+    edited = []
+    for fsm in () if machine.paused else machine.receipts.third_party:
+        stored = machine.system.schemas.get(fsm.fsm_name)
+        try:
+            if stored is not None and _redeclare(machine, fsm, stored):
+                edited.append(fsm.fsm_name)
+        except Incompatible as reason:
+            raise Incompatible(f"in {fsm.fsm_name}, {reason}") from None
     return edited
 
 
-def _fits(stored: StoredSchema, fsm: FSM) -> bool:
+def _redeclare(machine: Machine, fsm: FSM, stored: StoredSchema) -> bool:
+    registry, system, tables, name = machine.registry, machine.system, machine.tables, fsm.fsm_name
+    before, active, digest = tables.digest(), system.manifest[name], registry.digest_of(name, fsm.version)
+    if digest != active.digest and (flaws := registry.flaws.get((name, fsm.version))):
+        raise Incompatible(flaws)
+    tables.begin()
+    tables.writer = name
+    _rebuild_indexes(fsm)
+    tables.writer = SYSTEM
+    if digest != active.digest or not _reads_commands(fsm, stored):
+        system.manifest[name] = replace(active, digest=digest)
+        system.schemas[name] = replace(stored, schema=_schema_after(stored, fsm, _pending_tags(machine, fsm)))
+    tables.commit()
+    return tables.digest() != before
+
+
+def _reads_commands(fsm: FSM, stored: StoredSchema) -> bool:
+    """Return whether ``fsm`` reads every form that its commands have had."""
+    before: dict[str, Any] = unpack_bytes(stored.schema)
     try:
-        merged(stored.schema, schema_bytes(type(fsm)))
+        for part, node in unpack_bytes(schema_bytes(type(fsm))).items():
+            if part.startswith("command ") and part in before:
+                check_readable(before[part], node, part)
     except Incompatible:
         return False
     return True
 
 
 def _schema_after(stored: StoredSchema, fsm: FSM, pending: set[str]) -> bytes:
-    """Return the installed schema, together with what ``stored`` knows about its tables and pending commands."""
+    """Return the installed schema, together with what ``stored`` knows about its tables.
+
+    Raise ``Incompatible`` if it gives a table, or a command whose tag is ``pending``, another meaning.
+    """
     before: dict[str, Any] = unpack_bytes(stored.schema)
     after: dict[str, Any] = unpack_bytes(schema_bytes(type(fsm)))
     for part in sorted(before.keys() & after.keys()):
         if not part.startswith("command "):
             after[part] = merge(before[part], after[part], part)
         elif part.removeprefix("command ") in pending:
-            after[part] = merge(before[part], after[part], f"the pending {part}")
+            merge(before[part], after[part], f"the pending {part}")
     return pack_bytes(after)
 
 
-def _check_indexes(fsm: FSM) -> None:
+def _rebuild_indexes(fsm: FSM) -> None:
     for name, index in own_indexes(fsm).items():
-        rows, entries = index.table.rows, index.entries.rows
+        for entry in list(index.entries):
+            del index.entries[entry]
         try:
-            fits = index.fits(rows, entries, max(1, len(rows), len(entries)))
-        except Exception:  # the index function is plugin code
-            fits = False
-        if not fits or (declared_indexes(fsm)[name].is_unique and any(a[0] == b[0] for a, b in pairwise(entries))):
-            raise Incompatible(f"the index {name} does not fit the stored rows, and only a new version rebuilds it")
+            with standard_decimals():
+                for key, row in index.table.items():
+                    index.replace(key, ABSENT, row)
+        except Exception as error:  # the index's function is plugin code
+            raise Incompatible(f"the index {name} does not fit the stored rows ({error})") from None
 
 
 def _pending_tags(machine: Machine, fsm: FSM) -> set[str]:

@@ -59,6 +59,7 @@ class Registry:
         self.upgradable: dict[str, int] = {}  # the newest version of each plugin that has a version above 1
         self.newest_level = levels.NEWEST
         self.keeps_unknown = False  # whether a state may contain plugins that this process lacks (``machine.unknown``)
+        self.rebuilds_indexes = False  # whether a snapshot's index entries may misfit (``machine.redeclaring``)
         self.flaws: dict[tuple[str, int], str] = {}  # by (name, version); see ``tauraft.fsm.flaws``
         self.hooks: Any = None
         self.packages: dict[str, str] = {}  # by top-level module: the distribution to install

@@ -642,7 +642,7 @@ class Runner:
             found = self.handlers[type(message)] = (fsm, handler, may_withdraw, uses_reserve, is_bundled(message.fsm))
         fsm, handler, may_withdraw, uses_reserve, is_ours = found
         if not is_ours:
-            self.trace.called[message.fsm] = None
+            self.trace.called.append(message.fsm)
         self._uses_reserve &= uses_reserve
         self.context.enter(message.fsm, session_id, sequence, self.revision, message)
         self.user_commands += not message.declares

@@ -608,27 +608,23 @@ class Namespace:
         )
         reset = PluginReset(node, options, files, paths, record)
         open_store = partial(open_log, node.hook_calls, options, files, paths, must_exist=True)
-        assemble_parts = partial(
-            assemble,
-            record,
-            open_store,
-            mover,
-            transport,
-            parts,
-            around,
-            members=[member.peer_id for member in formed.members],
-            at_end_of_turn=node.engine.at_end_of_turn,
-            has_ended=None if node.is_in_memory else node.has_ended,
-            before=[(one.cluster_id, one.had_data) for one in before],
-        )
         self._loading = mover
         try:
             await reset.carry_out()
-            try:
-                assembly = await assemble_parts()
-            except PluginMissing as missing:
-                await accept_edits(missing, options, node.registry, mover, open_store)
-                assembly = await assemble_parts()
+            await reset.rescue_last_state()
+            await accept_edits(options, node.registry, mover, open_store)
+            assembly = await assemble(
+                record,
+                open_store,
+                mover,
+                transport,
+                parts,
+                around,
+                members=[member.peer_id for member in formed.members],
+                at_end_of_turn=node.engine.at_end_of_turn,
+                has_ended=None if node.is_in_memory else node.has_ended,
+                before=[(one.cluster_id, one.had_data) for one in before],
+            )
         except PluginMissing as missing:  # only the sole voter of a cluster refuses to start
             raise self._with_advice(missing) from None
         finally:
@@ -719,7 +715,10 @@ class Namespace:
     def _stopped_applying(self, replica: Replica) -> None:
         missing, raft = replica.missing_plugin, replica.raft
         is_alone = raft.membership.all_members() == {replica.me} and not raft.log.has_unapplied_config()
-        self.fatal_error = self._with_advice(missing) if missing is not None and is_alone else missing
+        has_differed = replica.machine.receipts.difference is not None  # that error has its own advice
+        self.fatal_error = (
+            self._with_advice(missing) if missing is not None and is_alone and not has_differed else missing
+        )
         self.notify_changed()
 
     async def serve_local(self, stream: LocalStream) -> None:

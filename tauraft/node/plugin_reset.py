@@ -51,6 +51,11 @@ LAST_STATE: Final = "last-state"
 MAX_LAST_STATE_BYTES: Final = 32 << 20  # a larger state would delay closing, and is hardly that of an experiment
 LAST_STATE_S: Final = 5.0
 MAX_READ_BYTES: Final = 4 << 20
+EDITING: Final = (
+    "A cluster that has and expects only one member accepts edits that can read its data, but only after a clean close "
+    "of a run that reported no edited handler. If the last run ended otherwise, undo the edit, start and close the node "
+    "once, and repeat the edit"
+)
 _log: Final = get_logger("tauraft.plugins")
 
 
@@ -70,7 +75,7 @@ def with_advice(missing: PluginMissing, registry: Registry, namespace: str, data
     name = next((word for word in re.findall(r"\w+(?:\.\w+)+", str(missing)) if word in installed), None)
     if name is None:
         return missing
-    return PluginMissing(f"{missing}. {advice(namespace, data_dir, name)}", package=missing.package)
+    return PluginMissing(f"{missing}. {EDITING}. {advice(namespace, data_dir, name)}", package=missing.package)
 
 
 class PluginReset:
@@ -119,6 +124,33 @@ class PluginReset:
         except (OSError, StorageFailed, StorageFull, SnapshotCorrupt) as error:
             _log.debug("cannot write %s: %s", self._last_state, error)
 
+    async def rescue_last_state(self) -> None:
+        """Make the last state a snapshot, if callers saw exactly that state and a replay would give another one.
+
+        Up to 0.6.0, a clean close kept only the last state. A replay that works is preferred, as it rebuilds the history.
+        """
+        if not self._files.exists(self._last_state):
+            return
+        registry = self._node.registry
+        with closing(self._open_log()) as log, suppress(PluginMissing, SnapshotCorrupt):
+            is_tail_suspect = log.open().is_tail_suspect
+            saved = EvidenceFile(self._files, self._folder, self._record.cluster_id).load(log)
+            if is_tail_suspect or saved.of_all.entry != log.last_index:
+                return
+            directory, last = self._newest(log, [self._snapshots, self._last_state])
+            if last is None or directory != self._last_state or last.meta.index != log.last_index:
+                return
+            _, newest = self._newest(log, [self._snapshots])
+            machine = await self._load(registry, self._snapshots, newest)
+            audit = ReplayAudit(machine, saved, (), ())
+            for entry in _entries_after(log, newest):
+                audit.apply(entry)
+                audit.check(has_other_code=False)
+                await trio.lowlevel.checkpoint()
+            if audit.differing or machine.revision != read_header(last.extra).revision:
+                machine = await self._load(registry, directory, last)
+                await self._mover_of(self._store_in(self._snapshots)).take(machine, lambda: True)
+
     async def carry_out(self) -> None:
         """Reset the requested plugins, if there are any. Call this before the replica is opened.
 
@@ -166,16 +198,8 @@ class PluginReset:
         saved = EvidenceFile(self._files, self._folder, self._record.cluster_id).load(log)
 
         async def replay(lenient: LenientRegistry) -> tuple[Machine, bool]:
-            machine = Machine(lenient)
+            machine = await self._load(lenient, directory, newest)
             machine.entries_after = partial(_read_after, log)  # to name an edit of another plugin
-            if newest is not None:
-                mover = self._mover_of(self._store_in(directory))
-                await mover.read_ahead(machine)
-                meta = mover.restore_newest(machine, newest.meta.index)
-                if mover.missing is not None:
-                    raise mover.missing
-                if meta is None:
-                    raise SnapshotCorrupt(f"the newest snapshot in {directory} has changed while it was read")
             if machine.successor is None and machine.paused in names:
                 machine.activation.abandon_migration(machine.paused)  # a stand-in cannot continue it
             audit = ReplayAudit(machine, saved, names, _entries_after(log, newest))
@@ -188,6 +212,19 @@ class PluginReset:
         with suppress(PluginMissing, SnapshotCorrupt, _Inexact):
             return await replay(LenientRegistry(self._node.registry, names, runs_edited=True))
         return await replay(LenientRegistry(self._node.registry, names, runs_edited=False))
+
+    async def _load(self, registry: Registry, directory: str, newest: Manifest | None) -> Machine:
+        """Return a machine with the snapshot that ``_newest`` has found."""
+        machine = Machine(registry)
+        if newest is not None:
+            mover = self._mover_of(self._store_in(directory))
+            await mover.read_ahead(machine)
+            meta = mover.restore_newest(machine, newest.meta.index)
+            if mover.missing is not None:
+                raise mover.missing
+            if meta is None:
+                raise SnapshotCorrupt(f"the newest snapshot in {directory} has changed while it was read")
+        return machine
 
     def _newest(self, log: LogStore, directories: list[str]) -> tuple[str, Manifest | None]:
         """Return the newest intact snapshot from which ``log`` continues, with its directory."""

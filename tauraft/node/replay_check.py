@@ -37,7 +37,8 @@ class ReplayCheck:
         self._machine.receipts.expect(receipts, self._machine.applied_index)
         self._machine.receipts.on_made = self._save_receipt
         replica.results.check_saved = self._compare
-        replica.results.revision_saved_at = self._of_all.entry if self._of_all.revision else 0
+        replica.results.forget_saved = self._forget
+        replica.results.saved_at = self._of_all.entry
 
     @property
     def has_differed(self) -> bool:
@@ -73,7 +74,11 @@ class ReplayCheck:
             if any(read.fsm_name != fsm.fsm_name and read.fsm_name in differing for read in fsm.reads)
         ]
         others = [name for name in differing if is_bundled(name) or name in readers]
-        if plugins and (others or saved.revision not in (0, machine.revision)):
+        if saved.revision:
+            has_shifted = saved.revision != machine.revision
+        else:
+            has_shifted = bool(differing) and self._replica.results.has_met_unopened
+        if plugins and (others or has_shifted):
             what = f"the rows of {', '.join(others)}" if others else REVISIONS
             machine.receipts.difference = Difference(saved.entry, what, frozenset(differing).difference(others))
             return
@@ -83,7 +88,8 @@ class ReplayCheck:
                 f"replaying the log gave {name} different rows than it had when this node last ran (at log entry "
                 f"{saved.entry}). A handler was edited without a new version, or is not deterministic. To keep "
                 "the earlier results, stop the node before its next snapshot, restore the handler, and make the "
-                f"change in a class with a higher version. {f'{self._advice(name)}. ' if can_reset else ''}"
+                f"change in a class with a higher version{f', or after a clean close. {self._advice(name)}' if can_reset else ''}. "
+                "A restored handler also runs the commands of this run again. "
                 f"To accept the new rows, stop the node and delete {self._file.path}"
             )
             self._reported.add(name)
@@ -93,7 +99,7 @@ class ReplayCheck:
 
     def _save_receipt(self, receipt: Receipt) -> None:
         """Save the evidence for an entry whose callers are about to be answered."""
-        index, steps, plugins = receipt
+        index, steps, plugins, _ = receipt
         # Until third-party code has run, a replay has the same timers, so it cannot run such code either.
         self._has_plugin_run |= bool(plugins)
         # Evidence against this replay may still come from later entries, and must not be overwritten.
@@ -113,6 +119,10 @@ class ReplayCheck:
         if machine.applied_index >= self._saved_through and machine.applied_index > self._of_all.entry:
             self._of_all = SavedDigests.of_all(machine)
             self._save()
+
+    def _forget(self) -> None:
+        self._of_all = self._of_third_party = SavedDigests()
+        self._file.save(self._machine.applied_index, self._machine.applied_term, Evidence())
 
     def _save(self) -> None:
         machine = self._machine

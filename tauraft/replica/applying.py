@@ -357,7 +357,6 @@ class Applying:
         _log.warning(
             "there is no leader to copy the majority's rows from; this replica keeps its own rows until there is one"
         )
-        self._machine.receipts.restart(self._raft.last_index)
         self._resume()
 
     def _resume(self) -> None:

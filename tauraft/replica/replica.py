@@ -612,18 +612,16 @@ class Replica:
         results, difference = self.results, self.machine.receipts.difference
         leaderless_ns = 0 if self._leader is not None else now - self.leaderless_since_ns
         limit_ns = LEADERLESS_ELECTIONS * self.timing.election_s * SECOND_NS
-        if difference is not None and results.is_from_replay:
-            if min(leaderless_ns, results.all_reached_for_ns(self.is_connected, now)) > limit_ns:
-                self.applying.stop(results.refusal(difference))
-        elif leaderless_ns > limit_ns:
-            self.applying.stop_renewing()
-            if difference is not None:
-                self.compaction.request()  # a replay would find the difference again
-            self.wake()
         if difference is None:
-            if asks_for_snapshot:
+            if leaderless_ns > limit_ns:
+                self.applying.stop_renewing()
+                self.wake()
+            elif asks_for_snapshot:
                 self.compaction.ask_leader(above=self.machine.applied_index - 1, is_urgent=True)
-        elif self.raft.leader is not None and results.wanted is not None:
+        elif self.raft.leader is None:
+            if results.is_from_replay and results.all_reached_for_ns(self.is_connected, now) > limit_ns:
+                self.applying.stop(results.refusal(difference))
+        elif results.wanted is not None:
             for command in results.take_suspensions():
                 self.proposer.propose_first(command)
             self.compaction.ask_leader(above=max(self.machine.applied_index, results.wanted[1]) - 1, is_urgent=True)

@@ -34,10 +34,12 @@ class ResultCheck:
 
     def __init__(self, raft: Raft, machine: Machine, store: LogStore) -> None:
         self.replay_end: Index = 0  # the log's last index at the start, or 0 if there is no replay to check any more
-        self.has_own_rows_differed = False  # set by ``node.replay_check``, like the next three attributes
+        self.has_own_rows_differed = False  # set by ``node.replay_check``, like the next four attributes
         self.check_saved: Callable[[], object] = lambda: None  # called after each replayed entry
-        self.revision_saved_at: Index = 0
+        self.forget_saved: Callable[[], object] = lambda: None
+        self.saved_at: Index = 0
         self.recover_command = "tauraft recover"
+        self.has_met_unopened = False  # whether the replay has dropped a command of a session that it never opened
         self.is_from_replay = False  # whether the current difference was found in the replay
         self.wanted: tuple[int, Index] | None = None  # a term, and an index that its leader's snapshot must include
         self._raft, self._machine, self._receipts = raft, machine, machine.receipts
@@ -64,10 +66,12 @@ class ResultCheck:
         """Look for evidence in the entry that was just applied. Call this while ``replay_end`` is set."""
         machine, receipts = self._machine, self._receipts
         if machine.generation == self._generation and receipts.difference is None:
+            is_unopened = bool(self._unopened.find(outcomes, events))
+            self.has_met_unopened |= is_unopened
             self.check_saved()
             # The first run may have dropped these commands too, so better evidence takes precedence.
-            is_covered = bool(receipts.expected) or machine.applied_index <= self.revision_saved_at
-            if self._unopened.find(outcomes, events) and receipts.third_party and not is_covered:
+            is_covered = bool(receipts.expected) or machine.applied_index <= self.saved_at
+            if is_unopened and receipts.third_party and not is_covered:
                 receipts.difference = receipts.difference or Difference(machine.applied_index, REVISIONS)
         if machine.applied_index >= self.replay_end and receipts.difference is None:
             self.replay_end = 0
@@ -77,11 +81,12 @@ class ResultCheck:
         self.is_from_replay, self.wanted = self._machine.applied_index <= self.replay_end, None
         if self.is_from_replay:
             return
+        self.forget_saved()  # the digests of a wrong state would refuse a replay that corrects it
         earlier, at_ns = self._last
         again = earlier & difference.suspects if now_ns - at_ns < AGAIN_NS else frozenset()
         self._last = again or difference.suspects, now_ns
         manifest = self._machine.system.manifest
-        if len(again) == 1:
+        if len(again) == 1 and self._raft.me in self._raft.membership.voters:
             self._suspensions = [
                 Suspend(one, manifest[one].version, DIFFERED_AGAIN) for one in again if one in manifest
             ]
@@ -92,11 +97,12 @@ class ResultCheck:
 
     def heard_leader(self, term: int, last_index: Index) -> None:
         """Want a snapshot of the leader's whole log, because this replica's code may get any of its entries wrong."""
+        self._all_reached_ns = None
         if self.wanted is None or self.wanted[0] != term:
             self.wanted = term, last_index
 
     def all_reached_for_ns(self, is_connected: Callable[[str], bool], now_ns: int) -> int:
-        """Return the time since all other voters were first connected. Until then, a healthy one may yet start."""
+        """Return the time since all other voters were connected without a leader. Until then, one may yet start."""
         others = self._raft.membership.voters - {self._raft.me}
         if self._all_reached_ns is None and all(is_connected(voter.peer_id) for voter in others):
             self._all_reached_ns = now_ns
@@ -112,7 +118,8 @@ class ResultCheck:
     def why_suspended(self, difference: Difference) -> str:
         if self.is_from_replay and self._raft.leader is None:
             return str(self.refusal(difference))
-        return f"this member is fetching the leader's state, because {self.describe(difference)}"
+        advice = ". Start the former leader, or restart this member" if self._raft.leader is None else ""
+        return f"this member needs the leader's state, because {self.describe(difference)}{advice}"
 
     def refusal(self, difference: Difference) -> PluginMissing:
         """Return the error for a replica that has found ``difference``, and cannot fetch another member's state."""
@@ -123,8 +130,8 @@ class ResultCheck:
         )
         return PluginMissing(
             f"{self.describe(difference)}. No other member has supplied the right state, so this node does not serve; "
-            f"its data is unchanged. To keep all data, restore the earlier code, {undo}. Without that code, stop all "
-            f"members and accept the new results with `{self.recover_command} --plugin MODULE`, or delete the plugin's "
+            f"its data is unchanged. To keep all data, restore the earlier code, {undo}. If there is no such code, stop all "
+            f"members and accept the new results with `{self.recover_command} --plugin MODULE:CLASS`, or delete the plugin's "
             f"data by passing `--without {self._suspects(difference)[0]}` instead. Either can lose what the plugin "
             "wrote to other plugins, and later writes that depend on it; the command lists them before it asks"
         )

@@ -11,6 +11,7 @@ from click.testing import CliRunner
 import tauraft
 from tauraft.cli.main import root
 from tauraft.node import evidence_file, recent_changes
+from tauraft.node.shutdown import ShutdownSequence
 from tests.node.crashes import without_closing_snapshots
 
 pytestmark = pytest.mark.slow
@@ -34,7 +35,7 @@ class Seats(FSM, name="acme.seats"):
     def reserve(self, context: Context, name: str) -> int:
         self.seats[name] = Seat(10)
         self.log[context.new_revision()] = name
-        context.schedule(name, timedelta(hours=1), Seats.expire(name))
+        context.schedule(name, timedelta(hours=1), Seats.expire(name, 7))
         context.run(Put(name, b"reserved"))
         return 0
 
@@ -98,6 +99,8 @@ def test_an_edited_body_applies_only_to_new_commands(author, caplog):
 
 def test_edited_declarations_keep_the_rows_and_are_logged_once(author, caplog):
     edits = [
+        ("seat.row)", "-seat.row)"),
+        (LOG, LOG + '    by_name: Index[str, int, str] = Index("log", lambda name: name)\n'),
         NEW_TABLE,
         ("    @answers", "    @answers\n    def count(self) -> int:\n        return 0\n    @answers"),
         ("name: str) -> int", "name: str) -> int | None"),
@@ -105,8 +108,9 @@ def test_edited_declarations_keep_the_rows_and_are_logged_once(author, caplog):
         ("price: int", "price: int | None"),
     ]
     author.reserve("a")
-    for count, edit in enumerate(edits, 1):
-        assert author.reserve(str(count), *edit) == (10,) * (count + 1)
+    author.reserve("b")
+    for edit in edits:
+        assert author.reserve("a", *edit) == (10, 10)
     author.reserve("a", *edits[-1])
     assert caplog.text.count("would need a new version") == len(edits)
 
@@ -120,9 +124,9 @@ def test_an_edit_that_would_misread_data_is_refused(author):
         ("fee: int = 0", "fee: int = 5", "default of the pending command expire.fee"),
         ("price: int", "cost: int", "was 'price' and is now 'cost'"),
         ("row: int = 1", "row: int = 2", "was 1 and is now 2"),
-        (LOG, "", "would drop or change stored rows"),
+        (LOG, "", "acme.seats/log"),
         ("seat.row)", "seat.row, unique=True)", "by_row does not fit"),
-        (LOG, LOG + '    by_name: Index[str, int, str] = Index("log", lambda name: name)\n', "by_name does not fit"),
+        ("fee", "charge", "expire is still needed as it was"),
     ]:
         assert reason in author.refusal(*edit)
     assert author.stored() == before
@@ -130,7 +134,7 @@ def test_an_edit_that_would_misread_data_is_refused(author):
 
 def test_edited_declarations_need_a_clean_close_and_no_expected_member(author):
     author.reserve("a")
-    assert "expects other members" in author.refusal(*NEW_TABLE, expect=3)
+    assert "expects only one member" in author.refusal(*NEW_TABLE, expect=3)
     with without_closing_snapshots():
         author.reserve("b")
     assert "only after a clean close" in author.refusal(*NEW_TABLE)
@@ -178,7 +182,7 @@ def test_a_refused_replay_touches_nothing_and_names_a_way_to_accept_it(author):
     assert "the rows of tauraft.kv" in refusal and "A handler of acme.seats" in refusal
     assert author.stored() == before
     command = shlex.split(
-        re.search("`tauraft ([^`]* recover [^`]*)`", refusal)[1].replace("MODULE", "acme_seats:Seats")
+        re.search("`tauraft ([^`]* recover [^`]*)`", refusal)[1].replace("MODULE:CLASS", "acme_seats:Seats")
     )
     assert "for the rows of tauraft.kv (1 in" in CliRunner().invoke(root, [*command, "--dry-run"]).stdout
     assert CliRunner().invoke(root, [*command, "--yes", "--hold-off", "0"]).exit_code == 0
@@ -196,3 +200,11 @@ def test_a_log_without_receipts_is_refused_if_its_revisions_shift(author, has_di
     assert "does not serve" in author.refusal(*ONE_MORE_REVISION)
     with author.start(max_level=5) as cluster:
         assert (cluster.query(author.seats.prices()), cluster.status().level) == ((10, 10), 5)
+
+
+def test_the_last_state_of_an_earlier_release_replaces_a_replay_that_differs(author, monkeypatch):
+    with without_closing_snapshots(), monkeypatch.context() as earlier_release:
+        earlier_release.setattr(ShutdownSequence, "_has_differed", True)  # 0.6.0 always kept the last state
+        author.reserve("a", max_level=5)
+    with author.start('b"reserved"', 'b"taken"') as cluster:
+        assert cluster.kv.get("a").value == b"reserved"

@@ -9,7 +9,6 @@ of each entry are kept until it is applied, so that the leader does not decode t
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from operator import attrgetter
 from typing import Any, Final
 
@@ -17,7 +16,7 @@ from tauraft.core import Entry, ProposalDropped, Raft
 from tauraft.fsm import Message
 from tauraft.limits import MAX_BATCH_BYTES, SECOND_NS
 from tauraft.logs import get_logger
-from tauraft.machine import AT_ONCE, MAX_FIRED_PER_ENTRY, Batch, Item, Machine, Receipt, pack_item
+from tauraft.machine import AT_ONCE, MAX_FIRED_PER_ENTRY, Batch, Item, Machine, pack_item
 from tauraft.protocol.system import (
     Activate,
     AdaptQuota,
@@ -168,11 +167,7 @@ class Proposer:
             if not items and not (must_tick and self._tick_is_wanted()):
                 self._timers_wait = must_tick
                 return
-            receipts: Sequence[Receipt] = ()
-            # The largest commands fill an entry by themselves.
-            if self._machine.receipts.unlogged and not (items and len(items[0].payload) > MAX_BATCH_BYTES):
-                receipts = self._machine.receipts.to_log(self._receipts_through)
-            batch = Batch(now_ns, wall_ns, self._peer_id, list(map(pack_item, items)), receipts)
+            batch = self._batch_of(items, now_ns, wall_ns)
             data = batch.encode()
             try:
                 index, term = self._raft.propose(data)
@@ -183,12 +178,23 @@ class Proposer:
                 return
             self._machine.keep_batch(data, batch)
             self._receipts_due_ns = NEVER_NS
-            if receipts:
-                self._receipts_through = receipts[-1][0]
+            if batch.receipts:
+                self._receipts_through = batch.receipts[-1][0]
             self._decoded[index] = (term, list(map(_message_of, items)))
             if not queue.count:
                 self._timers_wait = must_tick  # this entry fires the timers
                 return
+
+    def _batch_of(self, items: list[Item], now_ns: int, wall_ns: int) -> Batch:
+        machine, packed = self._machine, list(map(pack_item, items))
+        # The largest commands fill an entry by themselves.
+        if not machine.receipts.unlogged or (items and len(items[0].payload) > MAX_BATCH_BYTES):
+            return Batch(now_ns, wall_ns, self._peer_id, packed)
+        receipts = machine.receipts.to_log(self._receipts_through)
+        # An entry in flight may set a timer that is due in this one.
+        is_certain = bool(receipts) and self._raft.log.last_index == machine.applied_index
+        skips = is_certain and not machine.timers.is_any_due(max(now_ns, machine.now_ns), max(wall_ns, machine.wall_ns))
+        return Batch(now_ns, wall_ns, self._peer_id, packed, receipts, skips)
 
     def _see_to_backlog(self, now_ns: int, wall_ns: int) -> None:
         """Throttle, and eventually suspend, a plugin that schedules timers faster than they can run.

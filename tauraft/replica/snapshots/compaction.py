@@ -156,10 +156,6 @@ class Compaction:
                 self.cut(meta, (begun.index - before.index) // 4)
             return meta.index
 
-    def request(self) -> None:
-        """Request a snapshot from the background task."""
-        self._wanted.set()
-
     async def take_soon(self) -> None:
         """Request a snapshot from the background task, and wait until its current or next attempt has ended."""
         tried = self._tried

@@ -148,13 +148,19 @@ class SnapshotMover:
 
     # Restoring.
 
-    async def read_ahead(self, machine: Machine, *, is_logged: bool = True) -> None:
+    async def read_ahead(self, machine: Machine, *, is_logged: bool = True) -> _Ready | None:
         """Load the newest snapshot in a worker thread at startup, so that ``restore_newest`` does not block."""
+        if self._ready is not None:
+            return self._ready
         self._store.open()
         with self._work("loading a snapshot", is_logged=is_logged) as progress:
             reader = await self.run_in_worker(lambda: self._store.newest(0))
             if reader is not None:
                 self._ready = await self._read_in_steps(reader, machine, progress, lambda: True)
+        return self._ready
+
+    def drop_read_ahead(self) -> None:
+        self._ready = None
 
     def restore_newest(self, machine: Machine, at_least: int) -> SnapshotMeta | None:
         """Restore the newest snapshot into a new state machine, ignoring snapshots with an index below ``at_least``.
