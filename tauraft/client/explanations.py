@@ -23,7 +23,10 @@ def explained_error(data: bytes, link: Link | None) -> errors.TauraftError:
         errors.add_local_text(error, data.explanation)
     elif type(error) is errors.InvalidCommand and link is not None and (unknown := re.match(_UNKNOWN, str(error))):
         if link.is_local:
-            who, cure = "the node", "Pass the plugin's current class in plugins= on every member"
+            who, cure = (
+                "the node",
+                "Check that its plugin is installed, or is in plugins= with its current class, on every member",
+            )
         elif link.is_of_host:
             who = "the process that runs this host's node"
             cure = "If you have added or edited the plugin since that process started, stop or restart that process"
