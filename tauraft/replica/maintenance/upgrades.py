@@ -40,7 +40,7 @@ class Upgrades:
         self.caught_up_at = -1  # the revision at which this process finished catching up after its start
         self._me, self._machine, self._registry, self._trials = me, machine, machine.registry, trials
         self._retrials: dict[str, tuple[int, int, int]] = {}  # by plugin: the trial's number, its first tick, the wait
-        self._quotas: dict[str, object] = {}  # by plugin: the quota when its last trial was found to have failed
+        self._tried_under: dict[str, tuple[int, object]] = {}  # by plugin: its trial's number, and ``_conditions`` then
 
     @property
     def awaits_retrial(self) -> bool:
@@ -104,6 +104,8 @@ class Upgrades:
         machine, registry = self._machine, self._registry
         active, trial = machine.system.manifest.get(name), machine.system.trials.get(name)
         versions = versions[-1:] if active is None else versions
+        if trial is not None and self._tried_under.get(name, (0,))[0] != trial.number:
+            self._tried_under[name] = trial.number, self._conditions()
         if active is not None and machine.paused:
             return None
         if trial is None or (trial.version, trial.digest) not in versions:
@@ -132,10 +134,13 @@ class Upgrades:
         number, since, wait = self._retrials.get(name, (trial.number, ticks, RETRIAL_TICKS))
         if number != trial.number:
             since, wait = ticks, min(2 * wait, MAX_RETRIAL_TICKS)
-        if number != trial.number or name not in self._retrials:
-            self._quotas[name] = self._machine.system.quota
         self._retrials[name] = trial.number, since, wait
-        return ticks - since > wait or self._quotas[name] != self._machine.system.quota
+        return ticks - since > wait or self._tried_under[name][1] != self._conditions()
+
+    def _conditions(self) -> object:
+        """Return the quota and the active versions. A failed trial may pass as soon as either has changed."""
+        system = self._machine.system
+        return system.quota, [row.version for row in system.manifest.values()]
 
     def is_under_way(self, name: str) -> bool:
         """Return whether a plugin is on its way to a later version, without anything for an operator to do."""
