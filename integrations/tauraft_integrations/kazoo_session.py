@@ -19,6 +19,7 @@ from kazoo.exceptions import ConnectionDropped, SessionExpiredError
 
 import tauraft
 from tauraft_integrations.clusters import AnyCluster
+from tauraft_integrations.kazoo_dead_sessions import DeadSessions
 from tauraft_integrations.znodes import (
     RENEWAL_COVERS_S,
     SESSION_EXPIRED,
@@ -51,6 +52,7 @@ class KazooSession:
         # As in kazoo, a ping is sent after half of the read timeout, and its answer may take the other half.
         self.read_timeout_s = self._longest_silence_s = timeout_s * 2 / 3
         self._clock = clock
+        self._dead_sessions: DeadSessions | None = None
         self._renewed_s = 0.0  # when the last confirmed renewal was sent
 
     @property
@@ -67,13 +69,20 @@ class KazooSession:
         elif cluster is not self._cluster:
             raise SessionExpiredError("the session has ended with its cluster object")
         self._check_connection()
-        self._renew(self._longest_silence_s)
+        with _as_kazoo_errors():
+            self._dead_sessions = DeadSessions.of(cluster, self._clock, self._longest_silence_s)
+            self._renew(self._longest_silence_s)
+            if self._dead_sessions is not None:
+                self._dead_sessions.find(self._upkeep_timeout_s)
 
     def keep_alive(self) -> None:
-        """Check the connection, and send a ping if one is due."""
+        """Check the connection, send a ping if one is due, and end the dead sessions that have timed out."""
         self._check_connection()
         if not self.ping_in_s:
-            self._renew(self._time_left_s(self.read_timeout_s / 2))
+            self._renew(self._upkeep_timeout_s())
+        if self._dead_sessions is not None:
+            with _as_kazoo_errors():
+                self._dead_sessions.end_due(self._upkeep_timeout_s)
 
     def look(self, path: str, *, with_children: bool = False) -> Seen:
         with self._request() as timeout_s:
@@ -102,12 +111,17 @@ class KazooSession:
     def _renew(self, timeout_s: float, *, must_convert: bool = False) -> None:
         """Open, convert or renew the session. With ``must_convert``, it stays borrowed only below cluster level 5."""
         sent_s = self._clock()
-        command = Connect(self.id, self.password, self.timeout_s, converts=self.is_borrowed)
+        sent = None if self._dead_sessions is None else self._dead_sessions.stamp()
+        command = Connect(self.id, self.password, self.timeout_s, converts=self.is_borrowed, sent=sent)
         with _as_kazoo_errors():
             try:
                 self.id = self._cluster.submit(command, timeout=timeout_s)
                 self.is_borrowed = False
             except tauraft.Refused as error:
+                if sent is not None and isinstance(error, tauraft.InvalidCommand):  # the cluster is below level 6
+                    self._dead_sessions = None
+                    self._renew(self._until_s(sent_s + timeout_s), must_convert=must_convert)
+                    return
                 resumes = self.id and not self.is_borrowed
                 is_below_level_5 = isinstance(error, tauraft.InvalidCommand)
                 is_read_only = error.code == "not-authorized" and not must_convert
@@ -123,6 +137,9 @@ class KazooSession:
         if self._connection.lost.is_set():
             kind = SessionExpiredError if self.is_borrowed else ConnectionDropped
             raise kind("the client has lost its tauraft session")
+
+    def _upkeep_timeout_s(self) -> float:
+        return self._time_left_s(self.read_timeout_s / 2)
 
     def _time_left_s(self, most_s: float) -> float:
         """Return how long a call may take, so that an outage is noticed well before the session can expire."""

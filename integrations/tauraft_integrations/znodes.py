@@ -5,6 +5,7 @@ The tree follows ZooKeeper's rules:
 - A znode needs a parent, and the parent numbers its sequential children.
 - An ephemeral znode has no children and is deleted when its session ends.
 - A session ends when it is closed, or when its timeout has passed without a renewal or an election (SAFETY 96).
+  ``kazoo_dead_sessions`` ends it despite elections if its process has died on the host of the only voter.
 - A znode's version counts its writes.
 - The changes in one ``Write`` are atomic.
 - Paths are absolute and have no trailing slash, and "/" always exists.
@@ -44,6 +45,7 @@ SESSION_EXPIRED: Final = "zookeeper-session-expired"
 SESSION_MOVED: Final = "zookeeper-session-moved"
 
 HAS_SESSIONS: Final = 5  # the cluster level
+HAS_STAMPS: Final = 6
 MAX_SESSION_S: Final = 3_600.0
 RENEWAL_COVERS_S: Final = 0.5  # requests need no renewal of their own for this long, so most reads stay out of the log
 TICK_S: Final = 2.0  # ZooKeeper rounds each deadline up to its ``tickTime``, and this is the usual one
@@ -108,17 +110,30 @@ class Write(Command[tuple[Changed, ...]], fsm=ZNODES):
 
 
 @dataclass(frozen=True, slots=True)
+class Stamp:
+    """A process, and a time on its monotonic clock. ``host`` names that clock and the process's data directory."""
+
+    host: str
+    process: str
+    at_ns: int
+
+    def after(self, delay_ns: int) -> int:
+        return min(self.at_ns + delay_ns, 2**63 - 1)  # a row cannot store more
+
+
+@dataclass(frozen=True, slots=True)
 class Connect(Command[int], fsm=ZNODES, level=HAS_SESSIONS, declares=True):
     """Renews a session, moves it to the sender's connection, and returns its id.
 
     If ``session`` is 0, this opens a new session. With ``converts``, it is the id of the sender's connection, and the
-    new session takes over that id and the connection's ephemeral znodes.
+    new session takes over that id and the connection's ephemeral znodes. ``sent`` says who sent this, and when.
     """
 
     session: int
     password: bytes
     timeout_s: float
     converts: bool = False
+    sent: Stamp | None = field(default=None, metadata={"tauraft_level": HAS_STAMPS})
     _is_redeclared: ClassVar[bool] = False  # another cluster could revive the session without its znodes
     _authorized_as = Write.tag
 
@@ -134,6 +149,16 @@ class Connect(Command[int], fsm=ZNODES, level=HAS_SESSIONS, declares=True):
 class CloseSession(Command[None], fsm=ZNODES, level=HAS_SESSIONS, declares=True):
     session: int
     password: bytes
+    _is_redeclared: ClassVar[bool] = False
+    _authorized_as = Write.tag
+
+
+@dataclass(frozen=True, slots=True)
+class EndDeadSession(Command[None], fsm=ZNODES, level=HAS_STAMPS, declares=True):
+    """Ends a session if the process in ``dead`` was the last to renew it, and its timeout had passed by that time."""
+
+    session: int
+    dead: Stamp
     _is_redeclared: ClassVar[bool] = False
     _authorized_as = Write.tag
 
@@ -169,6 +194,14 @@ class Look(Query[Seen], fsm=ZNODES):
     with_children: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class ListDeadlines(Query[tuple[tuple[int, Stamp], ...]], fsm=ZNODES, level=HAS_STAMPS):
+    """Lists the sessions that only processes of ``host`` have renewed, each with its last process and its deadline."""
+
+    host: str
+    _authorized_as = Look.tag
+
+
 NODES: Final = TableName(ZNODES, "nodes", str, Node)
 
 
@@ -188,10 +221,12 @@ class Znodes(FSM, name=ZNODES, version=1):
     # The connections that have created an ephemeral znode. A restored cluster recognizes a hold by a row that ends with
     # the sender's tauraft session (SAFETY 55).
     holders: Table[int, None]
-    added_at_level: ClassVar[Mapping[str, int]] = dict.fromkeys(
-        ("sessions", "connections", "terms", "converted", "holders"), HAS_SESSIONS
-    )
-    cleared_by_restore: ClassVar[tuple[str, ...]] = ("connections",)
+    deadlines: Table[int, Stamp]  # by session, for as long as all its renewals have come from one host
+    added_at_level: ClassVar[Mapping[str, int]] = {
+        **dict.fromkeys(("sessions", "connections", "terms", "converted", "holders"), HAS_SESSIONS),
+        "deadlines": HAS_STAMPS,
+    }
+    cleared_by_restore: ClassVar[tuple[str, ...]] = ("connections", "deadlines")
 
     @applies(Write)
     def write(self, command: Write, context: Context) -> tuple[Changed, ...]:
@@ -215,6 +250,7 @@ class Znodes(FSM, name=ZNODES, version=1):
         else:
             self._check_session(session, command.password)
         lifetime_ns = int((command.timeout_s + RENEWAL_COVERS_S + TICK_S) * DRIFT * 1e9)
+        self._note_deadline(session, command.sent, lifetime_ns)
         row = Session(sha256(command.password).digest(), lifetime_ns)
         if (self.sessions.get(session), self.connections.get(session)) != (row, connection):
             self.sessions[session], self.connections[session] = row, connection
@@ -226,6 +262,16 @@ class Znodes(FSM, name=ZNODES, version=1):
     def close_session(self, command: CloseSession, context: Context) -> None:
         self._check_session(command.session, command.password)
         self._end(command.session, context)
+
+    @applies(EndDeadSession, uses_reserve=True)
+    def end_dead_session(self, command: EndDeadSession, context: Context) -> None:
+        due, dead = self.deadlines.get(command.session), command.dead
+        if due is not None and (due.host, due.process) == (dead.host, dead.process) and due.at_ns <= dead.at_ns:
+            self._end(command.session, context)
+
+    @answers(ListDeadlines)
+    def list_deadlines(self, query: ListDeadlines, context: QueryContext) -> tuple[tuple[int, Stamp], ...]:
+        return tuple((session, due) for session, due in self.deadlines.items() if due.host == query.host)
 
     @applies(ExpireSession, uses_reserve=True)
     def expire_session(self, command: ExpireSession, context: Context) -> None:
@@ -262,6 +308,16 @@ class Znodes(FSM, name=ZNODES, version=1):
             return
         raise Refused(SESSION_EXPIRED, f"session {session} {why}; nothing changed")
 
+    def _note_deadline(self, session: int, sent: Stamp | None, lifetime_ns: int) -> None:
+        before = self.deadlines.get(session) if session in self.sessions else sent
+        if before is None:
+            return
+        if sent is None or sent.host != before.host:
+            del self.deadlines[session]
+        else:
+            # A renewal whose sender gave up on it can be applied after a later one.
+            self.deadlines[session] = replace(sent, at_ns=max(before.at_ns, sent.after(lifetime_ns)))
+
     def _note_term(self, context: Context) -> None:
         if context.term not in self.terms:
             for term in list(self.terms):
@@ -271,6 +327,8 @@ class Znodes(FSM, name=ZNODES, version=1):
     def _end(self, session: int, context: Context) -> None:
         del self.sessions[session]
         self.connections.pop(session, None)
+        if session in self.deadlines:
+            del self.deadlines[session]
         context.cancel(str(session))
         self._delete_ephemerals(session, context)
 

@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager
 from datetime import timedelta
 from importlib import import_module
 from types import TracebackType
-from typing import Any, Final, Literal, Protocol, Self, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Self, TypeAlias, TypeVar, cast
 
 from tauraft import config, errors
 from tauraft.doctor.findings import examination
@@ -29,11 +29,14 @@ from tauraft.facade._blocking.caller import Caller, HostKeeper
 from tauraft.facade.caller_core import Host, HostManager, OpenHost
 from tauraft.facade._blocking.primitives import Primitives, Session
 from tauraft.facade.sigterm import is_sigterm_unhandled
-from tauraft.facade.status import quota_of, stop_verdict_of
+from tauraft.facade.status import member_of, quota_of, stop_verdict_of
 from tauraft.fsm import Command
 from tauraft.handle import Signal, check_name, check_patience, check_timeout
 from tauraft.limits import MAX_QUOTA_BYTES
 from tauraft.types import Examination, Member, MemberKeys, Quota, Sample, StopVerdict
+
+if TYPE_CHECKING:
+    from tauraft.node.host import NodeHost
 
 R = TypeVar("R")
 Path: TypeAlias = str | os.PathLike[str]
@@ -577,6 +580,21 @@ class Cluster(Administration):
     def addresses(self) -> tuple[str, ...]:
         """The node's multiaddrs, ending in ``/p2p/<peer id>``. Others can pass them as ``peers=`` or ``addresses=``."""
         return self._started().addresses
+
+    @property
+    def _presence(self) -> str:
+        """This process's id in ``storage.presence``, or "" if it has none. kazoo's sessions use this (SAFETY 96)."""
+        node: NodeHost | None = getattr(self._host, "node", None)
+        return "" if node is None else node.presence
+
+    def _has_exited(self, presence: str) -> bool:
+        """Return whether the process of the same data directory that had this ``_presence`` is proven to be gone."""
+        node: NodeHost | None = getattr(self._host, "node", None)
+        return node is not None and node.has_ended(presence)
+
+    def _is_only_voter(self, timeout_s: float) -> bool:
+        members = map(member_of, self._caller.call("members", {}, timeout_s))
+        return [member.peer_id for member in members if member.role == "voter"] == [self.peer_id]
 
     def _started(self) -> ClusterHost:
         host = self._host

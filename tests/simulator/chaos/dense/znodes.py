@@ -7,7 +7,16 @@ from random import Random
 import trio
 
 from tauraft.facade.cluster import AsyncClient
-from tauraft_integrations.znodes import RENEWAL_COVERS_S, Change, CloseSession, Connect, Look, Write
+from tauraft_integrations.znodes import (
+    RENEWAL_COVERS_S,
+    Change,
+    CloseSession,
+    Connect,
+    EndDeadSession,
+    Look,
+    Stamp,
+    Write,
+)
 from tests.simulator.chaos.dense.scene import Scene, Subject
 
 
@@ -20,12 +29,15 @@ class Ephemerals(Subject):
 
     async def script(self) -> None:
         async with self.scene.actor(ttl_s=2) as killed:
-            await self._open(killed.cluster, 10)
+            session = await self._open(killed.cluster, 10)
         await trio.sleep(9)
         async with self.scene.actor() as other:
+            await other.cluster.submit(EndDeadSession(session, _stamp()))
             await self.inspect(other.cluster)
 
     async def step(self, cluster: AsyncClient, random: Random) -> None:
+        if recent := list(self._promised_s)[-20:]:  # even a false report of a death must not shorten the timeout
+            await cluster.submit(EndDeadSession(random.choice(recent), _stamp()))
         timeout_s = random.choice((4, 10))
         session = await self._open(cluster, timeout_s)
         await trio.sleep(random.uniform(0, 4))
@@ -35,7 +47,7 @@ class Ephemerals(Subject):
             self.require((await cluster.query(Look(f"/{session}"))).node is None, f"/{session} outlives its session")
         else:
             sent_s = trio.current_time()
-            await cluster.submit(Connect(session, b"", timeout_s))
+            await cluster.submit(Connect(session, b"", timeout_s, sent=random.choice((None, _stamp()))))
             self._promised_s[session] = sent_s + RENEWAL_COVERS_S + timeout_s
 
     async def inspect(self, cluster: AsyncClient) -> None:
@@ -49,10 +61,14 @@ class Ephemerals(Subject):
 
     async def _open(self, cluster: AsyncClient, timeout_s: float) -> int:
         sent_s = trio.current_time()
-        session = await cluster.submit(Connect(0, b"", timeout_s))
+        session = await cluster.submit(Connect(0, b"", timeout_s, sent=_stamp()))
         await cluster.submit(Write((Change("create", f"/{session}", ephemeral=True),), session))
         self._promised_s[session] = sent_s + RENEWAL_COVERS_S + timeout_s
         return session
+
+
+def _stamp() -> Stamp:
+    return Stamp("host", "process", int(trio.current_time() * 1e9))
 
 
 async def _owners(cluster: AsyncClient) -> set[int]:
