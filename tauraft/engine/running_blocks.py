@@ -32,7 +32,7 @@ class RunningBlock:
     ) -> None:
         self.tenure = tenure
         self.is_here = is_here
-        self.was_disrupted = False  # a call from this block was refused because another hold, a claim, was lost
+        self.was_disrupted = False  # a call from this block was refused because a claim was lost
         self.has_ended = False
         self._error = error
         _enclosing.set(tuple(map(ref, (*blocks_here(), self))))
@@ -82,9 +82,8 @@ def refuse_if_lost(blocks: Sequence[RunningBlock], caller: object, change: objec
     """Raise the error of the outermost of ``blocks`` that forbids a call. ``EngineTenure.binds`` has the arguments."""
     refusing = [block for block in blocks if block.tenure.binds(caller, change)]
     if refusing:
-        claims = [block.tenure for block in refusing if block.tenure.kind == "claim"]
-        for block in blocks:
-            if any(claim is not block.tenure for claim in claims):
+        if any(block.tenure.kind == "claim" for block in refusing):
+            for block in blocks:
                 block.was_disrupted = True
         raise refusing[0].refusal()
 

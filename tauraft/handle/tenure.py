@@ -167,7 +167,7 @@ class Tenure(Protocol):
     def block_ended(self) -> bool:
         """Record that the block reported to ``block_begins`` has ended, whether normally or by an exception.
 
-        Return whether the loss of another hold of the kind ``"claim"`` has refused one of the block's calls.
+        Return whether the loss of any hold of the kind ``"claim"`` has refused one of the block's calls.
         """
 
     def leaving(self) -> Work:

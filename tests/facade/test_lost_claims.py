@@ -63,6 +63,19 @@ def test_an_item_whose_work_was_refused_is_delivered_again(cluster, send, backgr
     assert cluster.queue("q").get("a").state == "ready"
 
 
+def test_a_lost_claim_does_not_acknowledge_its_own_refused_work():
+    with SimulatedCluster(replicas=1) as simulated:
+        client = simulated.client()
+        (queue := client.queue("q")).put(b"", id="a")
+        with queue.claim(visibility=3):
+            simulated.kill(0)  # the cluster's time stops, so the claim expires only in this process
+            simulated.advance(3.1)
+            simulated.restart(0)
+            with pytest.raises(errors.StaleClaim):
+                client.submit(PUT)
+        assert queue.get("a").state == "ready"
+
+
 def test_a_loss_without_a_refusal_does_not_return_other_items(cluster):
     with claim(cluster, "a"), lost_claim(cluster):
         pass

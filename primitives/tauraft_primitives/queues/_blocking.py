@@ -114,8 +114,8 @@ class Claim:
     returned to the queue (``nack``) with a delay, so that it does not hold up other items. The delay starts at one
     second and doubles with each attempt, up to ten minutes.
 
-    If the blocks of several claims enclose a call, and the call is refused because one of them is lost, the work of the
-    others may be incomplete. Their blocks then return the items to the queue, unless you acknowledge them explicitly.
+    If a call from the block is refused because this claim or another one is lost, the work may be incomplete. The block
+    then returns the item to the queue, unless you acknowledge it explicitly.
 
     Entering the block raises ``StaleClaim`` if the claim has already ended or may have expired.
     """
@@ -249,7 +249,7 @@ class Claim:
         return True
 
     def _return_unfinished(self) -> None:
-        reason = "a call from its block was refused because another claim was lost"
+        reason = "a call from its block was refused because a claim was lost"
         self.nack(reason=reason)
         logger.warning("item %r of queue %r was not acknowledged: %s", self.id, self._queue.name, reason)
 
