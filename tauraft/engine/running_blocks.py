@@ -124,6 +124,9 @@ class despite_lost_holds:  # named like a function, as contextlib's classes are
     def __exit__(self, *exc: object) -> None:
         if self._token is not None:
             with suppress(ValueError):  # the garbage collector closes an abandoned coroutine in another context
+                entered = blocks_here()  # an ``ExitStack`` can keep these open beyond the body
                 _enclosing.reset(self._token)
+                if entered:
+                    _enclosing.set(tuple(map(ref, (*blocks_here(), *entered))))
             if any(isinstance(item, errors.TauraftError) for item in exc):
                 note_loss_seen(blocks_here())  # the call that failed could not see its run

@@ -238,3 +238,11 @@ def test_expired_locks_do_not_stay_in_memory(shares_handle):
             tenures.add((shared if shares_handle else make()).acquire()._tenure)
             simulated.advance(1.1)
         assert len(tenures) == (MAX_REMEMBERED if shares_handle else 0)
+
+
+def test_a_block_that_outlasts_despite_lost_holds_is_refused_after_its_loss(host, cluster):
+    with suppress(errors.LockLost), cluster.lock("outer"), ExitStack() as stack:
+        with despite_lost_holds():
+            hold = stack.enter_context(cluster.lock("x"))
+        break_lock(host, cluster)
+        assert_is_refused(cluster, hold)
