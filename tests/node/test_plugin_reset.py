@@ -258,3 +258,12 @@ def test_a_plugin_can_be_reset_in_the_middle_of_its_migration(developer, monkeyp
     developer.lose_digests()
     developer.follow(developer.refusal(jobs(**NEW_ROW)))
     developer.assert_is_reset(jobs(**NEW_ROW), others)
+
+
+@without_closing_snapshots()
+def test_a_reset_after_a_reported_edit_uses_the_last_state(developer):
+    others = developer.work(jobs(counts=True))
+    with developer.start(jobs(counts=True, factor=2)):
+        pass
+    developer.reset()
+    developer.assert_is_reset(jobs(**NEW_COMMAND), others)
