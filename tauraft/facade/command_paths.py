@@ -41,17 +41,17 @@ def payloads_in(part: Part) -> Iterator[bytes]:
             yield from payloads_in(inner)
 
 
-def outcomes(part: Part, answer: bytes) -> Iterator[tuple[bytes, bool]]:
-    """Yield each payload that may have run according to ``answer``, and whether it certainly has."""
-    yield part.payload, True
+def may_have_run(part: Part, answer: bytes) -> Iterator[bytes]:
+    """Yield each payload that may have run according to ``answer``."""
+    yield part.payload
     if part.message is None:
         return
     if (branch_taken := MessageOptions(type(part.message)).branch_taken) is None:
-        yield from ((payload, False) for payload in payloads_in(part))
+        yield from payloads_in(part)
         return
     field, answers = branch_taken(decode_answer(part.message, answer))
     for inner, inner_answer in zip(part.branches[field], answers, strict=False):
-        yield from outcomes(inner, inner_answer)
+        yield from may_have_run(inner, inner_answer)
 
 
 def may_write_without(part: Part, fences: Collection[bytes], harmless: Collection[bytes]) -> bool:

@@ -12,9 +12,9 @@ from weakref import WeakValueDictionary
 
 from tauraft import errors
 from tauraft.client.waiters import Done, Submission
-from tauraft.facade.command_paths import Part, may_write_without, outcomes, parse, payloads_in
+from tauraft.facade.command_paths import Part, may_have_run, may_write_without, parse, payloads_in
 from tauraft.fsm import Command
-from tauraft.fsm.payloads import decode_answer
+from tauraft.fsm.payloads import decode_answer, starts_of_nesting_parts
 
 if TYPE_CHECKING:
     from tauraft.facade.tenure import EngineTenure
@@ -48,7 +48,7 @@ class HoldCommands:
         """Return what ``command`` and its parts may do to the holds, or None if they concern none."""
         if not self.holds and not self._lost:
             return None
-        if not command.encoded_parts and self._hold_of(payload) is None:
+        if self._hold_of(payload) is None and not (command.encoded_parts and self._may_be_in_parts(command)):
             return None
         change = HoldChange(whole := parse(command, payload))
         for part in payloads_in(whole):
@@ -58,6 +58,12 @@ class HoldCommands:
             elif hold is not None and renewal is not None:
                 change.renewed.append((hold, *renewal, part is payload))
         return change if change.ends or change.renewed else None
+
+    def _may_be_in_parts(self, command: Command[Any]) -> bool:
+        """Return whether a part concerns a hold or has parts itself. This is much cheaper than parsing them all."""
+        nesting = starts_of_nesting_parts()
+        parts = [part for field in command.encoded_parts for part in getattr(command, field)]
+        return any(part.startswith(nesting) or self._hold_of(part) is not None for part in parts)
 
     def _hold_of(self, payload: bytes) -> EngineTenure | None:
         return self.holds.get(payload) or (self._lost.get(payload) if self._lost else None)
@@ -107,11 +113,11 @@ class HoldChange:
     def settle(self, data: bytes | None, error: BaseException | None) -> None:
         """Tell the holds the command's final outcome."""
         if data is not None or getattr(error, "outcome", None) == "not-applied":
-            ran = set() if data is None else set(outcomes(self._whole, data))
+            ran = set() if data is None else set(may_have_run(self._whole, data))
             for part, hold in self.ends.items():
-                if (part, True) in ran:
+                if part in ran:
                     hold.was_given_up |= part in self._sent_in_time
-                elif (part, False) not in ran:
+                else:
                     hold.possible_ends -= 1
         for hold, renewal, _, is_whole in self.renewed:
             if data is not None and is_whole:

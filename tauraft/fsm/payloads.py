@@ -96,6 +96,11 @@ def encode_part(message: Message[Any]) -> bytes:
     return payload
 
 
+def starts_of_nesting_parts() -> tuple[bytes, ...]:
+    """Return the prefix of each kind of part that this process has encoded, and that can contain further parts."""
+    return tuple([pack_bytes([*name, {}])[:-1] for name, kind in _PART_KINDS.copy().items() if kind.encoded_parts])
+
+
 def kind_of_own_part(payload: bytes) -> type[Message[Any]] | None:
     """Return the class of what ``decode_own_part`` would return, without decoding the fields."""
     head = msgpack.Unpacker(max_buffer_size=_HEAD_BYTES)

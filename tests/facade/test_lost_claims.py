@@ -10,7 +10,7 @@ import pytest
 
 from tauraft import Compare, errors
 from tauraft.commands import Ack, Get, Put
-from tauraft.facade.command_paths import may_write_without, outcomes, parse
+from tauraft.facade.command_paths import may_have_run, may_write_without, parse
 from tauraft.fsm import Command
 from tauraft.handle import despite_lost_holds, encode_part
 from tauraft.testing import MemoryCluster, SimulatedCluster
@@ -169,7 +169,7 @@ class Wrapper(Command[None], fsm="test.wrapper"):
 def test_the_parts_of_a_plugins_command_may_or_may_not_run():
     ack = encode_part(Ack(1))
     whole = parse(Wrapper((ack, b"", b"\xc1")), b"whole")
-    assert dict(outcomes(whole, b""))[ack] is False
+    assert ack in may_have_run(whole, b"")
     assert may_write_without(whole, {ack}, {ack})
 
 
