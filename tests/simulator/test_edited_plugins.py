@@ -1,0 +1,34 @@
+"""Crosses edits of a plugin with the ways in which members stop, and with the number of edited members (SAFETY 99)."""
+
+from itertools import product
+
+import pytest
+
+from tests.simulator.chaos.batches import quickly
+from tests.simulator.edits.bookings import EDITS
+from tests.simulator.edits.cases import ENDINGS, SCOPES, play
+
+pytestmark = pytest.mark.untimed
+IN_CI = {
+    ("more_puts", "close", "sole", 0),
+    ("fewer_timers", "kill", "sole", 0),
+    ("random_timers", "kill", "sole", 0),
+    ("now_succeeds", "power_cut", "sole", 0),
+    ("transaction_fails", "power_cut", "sole", 0),
+    ("later_timers", "close", "one_of_three", 0),
+    ("fewer_puts", "kill", "one_of_three", 0),
+    ("other_amount", "power_cut", "one_of_three", 0),
+    ("more_revisions", "close", "all_three", 0),
+    ("transaction_succeeds", "kill", "all_three", 0),
+    ("fewer_own_commands", "power_cut", "all_three", 0),
+}
+CASES = [
+    pytest.param(*case, marks=pytest.mark.slow if case in IN_CI else pytest.mark.soak)
+    for case in product(EDITS, ENDINGS, SCOPES, range(1))
+]
+
+
+@pytest.mark.parametrize(("edit", "ending", "scope", "seed"), CASES)
+def test_other_data_is_intact_or_not_served(edit, ending, scope, seed):
+    with quickly():
+        play(edit, ending, scope, seed)
