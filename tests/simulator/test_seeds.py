@@ -2,7 +2,7 @@
 
 The forced plans, whose faults are scripted, must reach every mechanism. The drawn seeds need not reach any particular one.
 
-Covers: SAFETY 1, SAFETY 3, SAFETY 4, SAFETY 5, SAFETY 12, SAFETY 15, SAFETY 24, SAFETY 25, SAFETY 28.
+Covers: SAFETY 1, SAFETY 3, SAFETY 4, SAFETY 5, SAFETY 12, SAFETY 15, SAFETY 24, SAFETY 25, SAFETY 28, SAFETY 99.
 """
 
 from __future__ import annotations

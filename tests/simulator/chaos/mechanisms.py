@@ -23,6 +23,7 @@ from tauraft.machine.conversion import Conversion
 from tauraft.machine.delegation_runner import DelegationRunner
 from tauraft.machine.lines import Lines
 from tauraft.machine.notifications import Notifications
+from tauraft.machine.receipts import Receipts
 from tauraft.machine.request_ledger import RequestLedger, most_ids
 from tauraft.machine.runner import Runner
 from tauraft.machine.scheduler import Scheduler
@@ -37,6 +38,7 @@ from tauraft.replica.idle.coalescer import REFUSED
 from tauraft.replica.idle.quiescence import Quiescence
 from tauraft.replica.maintenance.membership import MembershipUpkeep
 from tauraft.replica.maintenance.periodic import Upkeep
+from tauraft.replica.result_check import ResultCheck
 from tauraft.replica.snapshots.mover import SnapshotMover
 from tauraft.service.dead_processes import DeadProcesses
 from tauraft.service.lagging_reads import LaggingReads
@@ -246,6 +248,13 @@ MECHANISMS: Final = (
     Mechanism("committed entries left for a later turn", RaftLog, "take_back_unapplied"),
     Mechanism("replica stopped for lack of a plugin or level", Applying, "stop"),
     Mechanism("diverged rows copied from the leader", Applying, "renew"),
+    Mechanism(
+        "revision restored from a receipt", Receipts, "_restore_revision", changes=lambda one: one._runner.revision
+    ),
+    Mechanism("difference found in a replay", ResultCheck, "found", lambda call: call.arguments[0].is_from_replay),
+    Mechanism(
+        "difference found while following", ResultCheck, "found", lambda call: not call.arguments[0].is_from_replay
+    ),
     Mechanism("plugin suspended", Machine, "_suspend", changes=_revision),
     Mechanism("queue item returned with backoff", queues, "backoff_s"),
     Mechanism("queue item acknowledged in the background", EngineTenure, "end_by"),

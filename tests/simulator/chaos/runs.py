@@ -26,6 +26,7 @@ from tests.simulator.chaos.automatic_backups import AutomaticBackups
 from tests.simulator.chaos.checkers.cluster_time import checking_cluster_time
 from tests.simulator.chaos.checkers.cron_log import CronLog
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
+from tests.simulator.chaos.checkers.receipts import checking_receipts
 from tests.simulator.chaos.cron_jobs import CronPrograms, check_callbacks
 from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.forced.catalog import FORCED_PLANS
@@ -104,7 +105,7 @@ def play(
 
     lowered = scaled_down(draw, has_far_member="far_member" in plan.hazards, has_few_request_ids=plan.fills_a_share)
     try:
-        with lowered, containing_background_work():
+        with lowered, containing_background_work(), checking_receipts():
             with checking_cluster_time(), recording() as logs, counting(MECHANISMS) as reached, assembling_pods():
                 run_world(seed, story, replicas=plan.replicas)
             reached += check_shadows(logs, seed, cron_logs)

@@ -10,6 +10,7 @@ from tauraft_integrations.windows import Windows
 from tests.simulator.chaos.forced import (
     cron,
     deployments,
+    edits,
     expiry,
     gateways,
     holds,
@@ -58,6 +59,12 @@ _PLANS: Final = (
         "snapshots", replace(_PLAIN, snapshot_commands=40), (state.install_a_snapshot, state.restart_a_follower)
     ),
     ForcedPlan("quota-and-divergence", _PLAIN, (state.fill_the_quota, state.diverge)),
+    ForcedPlan(
+        "edited-plugin",
+        replace(_PLAIN, snapshot_commands=100_000),  # a restart must replay the plugin's commands
+        (edits.replay_with_fewer_revisions, edits.replay_with_another_put, edits.follow_with_fewer_revisions),
+        plugins=(edits.ORIGINAL,),
+    ),
     ForcedPlan("failing-voters", replace(_PLAIN, replicas=5), (members.slow_down_the_leader, members.lose_two_of_five)),
     ForcedPlan(
         "departures",

@@ -1,0 +1,98 @@
+"""Provides the steps in which a follower runs a plugin that was edited without a new version (SAFETY 99)."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+from unittest.mock import patch
+
+import trio
+
+from tauraft.errors import TauraftError
+from tauraft.simulator.agreement import Agreement
+from tauraft.simulator.world import SimulatedClient, SimulatedNode
+from tauraft_primitives.locks.messages import Acquire, Info, Release
+from tests.simulator.chaos.checkers.exclusion import TwoHolders
+from tests.simulator.chaos.checkers.receipts import EDITED
+from tests.simulator.chaos.forced.script import Stage, forces
+from tests.simulator.edits.bookings import Book, Code, bookings
+
+ORIGINAL: Final = bookings(Code(revisions=2))
+FEWER_REVISIONS: Final = bookings(Code())
+ANOTHER_PUT: Final = bookings(Code(puts=1))
+EDITED.update((FEWER_REVISIONS, ANOTHER_PUT))
+LOCK: Final = "after the booking"
+
+
+@forces("revision restored from a receipt")
+async def replay_with_fewer_revisions(stage: Stage) -> None:
+    await _replay_with(stage, FEWER_REVISIONS)
+
+
+@forces("difference found in a replay")
+async def replay_with_another_put(stage: Stage) -> None:
+    await _replay_with(stage, ANOTHER_PUT)
+
+
+@forces("difference found while following")
+async def follow_with_fewer_revisions(stage: Stage) -> None:
+    async with _edited_follower(stage, FEWER_REVISIONS) as follower, stage.client(host=follower) as rival:
+        # A command that is in flight together with the booking may get a wrong answer (docs/guarantees.md).
+        with stage.nemesis.workloads[0].idle("no client"):
+            await _book(stage)
+        async with _holding(stage) as token:
+            await _contend(rival, token)
+
+
+async def _replay_with(stage: Stage, edited: object) -> None:
+    await _book(stage)
+    async with _holding(stage) as token:
+        await trio.sleep(1)
+        async with _edited_follower(stage, edited) as follower, stage.client(host=follower) as rival:
+            await _contend(rival, token)
+
+
+async def _book(stage: Stage) -> None:
+    async with stage.client(host=stage.leader) as client:
+        await client.submit(Book("seat"))
+
+
+@asynccontextmanager
+async def _holding(stage: Stage) -> AsyncIterator[int]:
+    """Hold the lock in a new session, which a member with shifted revisions would not know."""
+    async with stage.client(host=stage.leader) as holder:
+        grant = await holder.submit(Acquire(LOCK), waits=True)
+        yield grant.token
+        await holder.submit(Release(LOCK, grant.token))
+
+
+async def _contend(rival: SimulatedClient, token: int) -> None:
+    with suppress(TauraftError):
+        grant = await rival.submit(Acquire(LOCK), 1, waits=True)
+        raise TwoHolders(f"the edited member granted token {grant.token} while token {token} was held")
+    await trio.sleep(2)
+    assert (await rival.query(Info(LOCK))).token == token
+
+
+@asynccontextmanager
+async def _edited_follower(stage: Stage, edited: object) -> AsyncIterator[SimulatedNode]:
+    """Run a follower with ``edited``. Its state may differ during the block, but must agree again at the end."""
+    follower, report = stage.random.choice(stage.followers), Agreement.report
+    usual = follower.plugins or ()
+
+    def report_others(agreement: Agreement, replica: str, *state: int) -> None:
+        if replica != follower.peer_id:
+            report(agreement, replica, *state)
+
+    with patch.object(Agreement, "report", report_others):
+        await _restart(follower, [edited if plugin is ORIGINAL else plugin for plugin in usual])
+        yield follower
+    await trio.sleep(1)
+    await _restart(follower, usual)
+
+
+async def _restart(node: SimulatedNode, plugins: Sequence[object]) -> None:
+    await node.world.random.choice((node.kill, node.cut_power))()
+    node.plugins = plugins
+    node.start()
