@@ -100,3 +100,13 @@ async def test_a_follower_that_differs_only_in_a_plugins_timers_fetches_the_stat
     await trio.sleep(1)
     assert follower.replica.applied_index == world.leader.replica.applied_index
     world.observe()
+
+
+async def test_a_timer_that_only_a_follower_has_does_not_shift_the_token_that_it_grants(world):
+    follower, client = await start_with_edited_follower(world, Code(), Code(timers=3, lapse_s=0.3))
+    holder = await Customers(world).connect(follower)
+    await holder.opened()
+    await client.submit(Book("a"))
+    await trio.sleep(0.4)
+    grant = await holder.submit(Acquire("lock"), waits=True)
+    assert (await client.query(Info("lock"))).token == grant.token

@@ -248,9 +248,7 @@ MECHANISMS: Final = (
     Mechanism("committed entries left for a later turn", RaftLog, "take_back_unapplied"),
     Mechanism("replica stopped for lack of a plugin or level", Applying, "stop"),
     Mechanism("diverged rows copied from the leader", Applying, "renew"),
-    Mechanism(
-        "revision restored from a receipt", Receipts, "_restore_revision", changes=lambda one: one._runner.revision
-    ),
+    Mechanism("revision restored from a receipt", Receipts, "_move_to", changes=lambda one: one._runner.revision),
     Mechanism("difference found in a replay", ResultCheck, "found", lambda call: call.arguments[0].is_from_replay),
     Mechanism(
         "difference found while following", ResultCheck, "found", lambda call: not call.arguments[0].is_from_replay

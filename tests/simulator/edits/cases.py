@@ -64,9 +64,8 @@ async def _story(world: World, edit: Edit, ending: str, scope: str, last_action:
     else:
         await customers.book(client, seats=2)
         if ending == "power_cut" and not others:
-            # Until the next entry or tick, only an unsynced file has the booking's receipt (docs/internals/replays.md).
-            tick_s = world.timing.election_s / 2 if count == 1 else world.timing.heartbeat_s
-            await (client.submit(Add("later")) if random.random() < 0.5 else trio.sleep(tick_s + 0.02))
+            # Until the next entry, or for 20 ms, only an unsynced file has the receipt (docs/internals/replays.md).
+            await (client.submit(Add("later")) if random.random() < 0.5 else trio.sleep(0.03))
     await _stop(edited, ending)
     if others and random.random() < 0.5:
         await customers.work(others, sessions=1)

@@ -22,7 +22,7 @@ def checking_receipts() -> AbstractContextManager[object]:
     return counting(
         [
             Mechanism("found", ResultCheck, "found", _check_difference),
-            Mechanism("restored", Receipts, "_restore_revision", _check_restoring, lambda one: one._runner.revision),
+            Mechanism("restored", Receipts, "_move_to", _check_restoring, lambda one: one._runner.revision),
         ]
     )
 
@@ -33,8 +33,8 @@ def _check_difference(call: Call) -> None:
 
 
 def _check_restoring(call: Call) -> None:
-    receipts, receipt, *_ = call.arguments
-    assert _is_edited(receipts), f"a replica without an edited plugin used other revisions than the receipt {receipt}"
+    receipts, revision = call.arguments
+    assert _is_edited(receipts), f"a replica without an edited plugin needed a receipt to reach revision {revision}"
 
 
 def _is_edited(receipts: Receipts) -> bool:
