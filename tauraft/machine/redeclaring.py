@@ -73,7 +73,15 @@ def _redeclare(machine: Machine, fsm: FSM, stored: StoredSchema) -> bool:
         raise Incompatible(flaws)
     tables.begin()
     tables.writer = name
-    _rebuild_indexes(fsm)
+    tables.begin()
+    try:
+        _rebuild_indexes(fsm)
+    except Incompatible:
+        if digest != active.digest:
+            raise
+        tables.rollback()  # the cluster may already run this function, so it must load (``machine.edited_indexes``)
+    else:
+        tables.commit()
     tables.writer = SYSTEM
     if digest != active.digest or not _reads_commands(fsm, stored):
         system.manifest[name] = replace(active, digest=digest)

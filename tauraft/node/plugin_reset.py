@@ -54,7 +54,7 @@ MAX_READ_BYTES: Final = 4 << 20
 EDITING: Final = (
     "A cluster that has and expects only one member accepts edits that can read its data, but only after a clean close "
     "of a run that reported no edited handler. If the last run ended otherwise, undo the edit, start and close the node "
-    "once, and repeat the edit"
+    "once, and repeat the edit. If that start reports an edited handler, first restore it or accept its rows"
 )
 _log: Final = get_logger("tauraft.plugins")
 

@@ -132,6 +132,23 @@ def test_an_edit_that_would_misread_data_is_refused(author):
     assert author.stored() == before
 
 
+def test_an_index_function_that_fails_on_old_rows_only_warns(author, caplog):
+    author.reserve("a")
+    with author.start("seat.row)", "1 // (seat.price - 10))") as cluster:
+        assert cluster.query(author.seats.prices()) == (10,)
+    assert "does not fit its stored entries" in caplog.text and "were accepted" not in caplog.text
+
+
+def test_the_advice_for_edited_declarations_works_after_an_edited_handler_was_reported(author):
+    with without_closing_snapshots():
+        author.reserve("a")
+    author.reserve("b", *NEW_PRICE)
+    assert "first restore it or accept its rows" in author.refusal(*NEW_TABLE)
+    author.file(evidence_file.FILE).unlink()
+    author.reserve("b", *NEW_PRICE)
+    assert author.reserve("c", *NEW_TABLE) == (20, 20, 10)
+
+
 def test_edited_declarations_need_a_clean_close_and_no_expected_member(author):
     author.reserve("a")
     assert "expects only one member" in author.refusal(*NEW_TABLE, expect=3)
