@@ -36,6 +36,7 @@ class _Runner(Runner):
 
     def _call(self, message: Message[Any], session_id: int | None, sequence: int) -> tuple[Any, bool]:
         if message.fsm in self.without:  # a failure also undoes the transaction that contains this command
+            self.trace.note_run(message.fsm)
             raise InvalidCommand(f"{message.fsm} is left out; nothing changed")
         return super()._call(message, session_id, sequence)
 

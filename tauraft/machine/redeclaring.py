@@ -136,16 +136,16 @@ def _pending_tags(machine: Machine, fsm: FSM) -> set[str]:
         payload, what = waiting.pop()
         name, tag = names_of(payload)
         try:
-            message = machine.registry.decode(payload)
-        except InvalidCommand:
-            message = None
+            message, why = machine.registry.decode(payload), ""
+        except InvalidCommand as error:
+            message, why = None, f" ({error})" if tag in fsm.tags else ""
         if isinstance(message, Deferred):
             waiting.append((message.command, "deferred commands"))
         elif message is not None:
             waiting += [(part, what) for field in message.encoded_parts for part in getattr(message, field)]
         if name == fsm.fsm_name:
             if message is None or tag not in fsm.tags:
-                raise Incompatible(f"the command {tag} is still needed as it was, for {what}")
+                raise Incompatible(f"the command {tag} is still needed as it was, for {what}{why}")
             found.add(tag)
     return found
 
