@@ -48,7 +48,7 @@ from tauraft.protocol.system import Activate, Close, KeepAlive, Open, Retire, Se
 from tauraft_primitives.kv.messages import Delete, Put
 from tauraft_primitives.locks.messages import Acquire
 from tauraft_primitives.queues import messages as queues
-from tests.released import acme_orders, acme_stock, level_4_scenes
+from tests.released import acme_orders, acme_seats, acme_stock, level_4_scenes, level_5_scenes
 
 SECOND_NS = 1_000_000_000
 DIGEST_BYTES = 6
@@ -56,16 +56,21 @@ RANKS = (Rank.OPERATOR, Rank.CLIENT)
 NAMES = ("a", "b", "c/1", "c/2", "")
 # No command begins the hold-off of a restored cluster. In these logs, an entry with this proposer stands for that step.
 RESTORER = "restorer"
+NEW_LEADER = "new leader"  # These logs have no terms, so an entry with this proposer begins the next term.
+SCENES = {4: level_4_scenes.SCENES, 5: level_5_scenes.SCENES}
+SCRIPTED = (acme_stock.STOCK, acme_seats.SEATS)  # Only the scenes activate these plugins and send their commands.
 
 
 def new_machine() -> Machine:
-    return Machine(load_plugins([acme_orders, acme_stock]))
+    return Machine(load_plugins([acme_orders, acme_stock, acme_seats, acme_seats.Seats3]))
 
 
 def apply(machine: Machine, data: bytes) -> tuple[Sequence[Outcome], Sequence[SessionEvent]]:
-    if decode_batch(data).proposer == RESTORER:
+    proposer = decode_batch(data).proposer
+    if proposer == RESTORER:
         machine.hold_off(15 * SECOND_NS)
-    return machine.apply(Entry(machine.applied_index + 1, 1, EntryKind.BATCH, data))
+    term = max(machine.applied_term, 1) + (proposer == NEW_LEADER)
+    return machine.apply(Entry(machine.applied_index + 1, term, EntryKind.BATCH, data))
 
 
 class Digests(NamedTuple):
@@ -117,12 +122,12 @@ class Story:
         self.delegated: list[RunFor] = []
         self.sent: dict[tuple[int, int], Command[Any]] = {}
         kinds = [kind for (fsm, _), kind in sorted(self.registry._messages.items()) if fsm != SYSTEM]
-        self.commands = [kind for kind in kinds if issubclass(kind, Command) and kind.fsm != acme_stock.STOCK]
+        self.commands = [kind for kind in kinds if issubclass(kind, Command) and kind.fsm not in SCRIPTED]
         self.commands += [kind for kind in self.commands if kind.fsm == acme_orders.ORDERS] * 3
 
     def run(self, count: int) -> None:
         """Commit about ``count`` entries at each level."""
-        self.propose(*(Activate(*one) for one in self.registry.supported() if one[0] != acme_stock.STOCK))
+        self.propose(*(Activate(*one) for one in self.registry.supported() if one[0] not in SCRIPTED))
         for level in range(levels.OLDEST, levels.NEWEST + 1):
             self.commit([self.system(Activate(SYSTEM, level, levels.DIGEST))])
             self.run_random(count // 2)
@@ -134,9 +139,8 @@ class Story:
                 self.wait_for_callers()
                 self.finish_items()
                 self.fill_the_quota()
-            if level == 4:
-                for scene in level_4_scenes.SCENES:
-                    scene(self)
+            for scene in SCENES.get(level, ()):
+                scene(self)
             self.run_random(count // 2)
         self.commit([self.system(Retire(acme_orders.ORDERS))])
         self.run_random(50)
@@ -256,6 +260,9 @@ class Story:
 
     def restore(self) -> None:
         self.commit([self.system(Tick())], RESTORER)
+
+    def elect(self) -> None:
+        self.commit([self.system(Tick())], NEW_LEADER)
 
     def open(self) -> int:
         self.propose(Open(b"scene %d" % len(self.entries), b"", 200 * SECOND_NS, "peer", "scene", 1, None))

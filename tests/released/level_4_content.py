@@ -107,7 +107,3 @@ def wrong_shelves(cluster: Any) -> list[int]:
         if cluster.query(ListShelf(shelf))
         != {number: Article(number, f"#{number}") for number in range(shelf, ARTICLES, SHELVES)}
     ]
-
-
-def is_migrating(cluster: Any) -> bool:
-    return any("is being migrated" in warning for warning in cluster.status().warnings)

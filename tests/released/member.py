@@ -6,6 +6,7 @@ cluster when stdin ends.
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -15,14 +16,15 @@ import acme_counter.fsm
 import tauraft
 import tauraft.storage.data_dir
 from tauraft.machine.levels import NEWEST
+from tauraft.replica.maintenance import migrator
 from tests.polling import wait_until
-from tests.released import acme_orders, acme_stock, content, level_4_content
+from tests.released import acme_orders, acme_seats, acme_stock, content, level_4_content, level_5_content
 
 
 def main(directory: str, stock_version: str, on_close: str) -> None:
     assert Path(tauraft.__file__).is_relative_to(Path(directory).parent), "this is not the code of the release"
     tauraft.storage.data_dir.read_machine_id = lambda: ""  # so that any machine may open the directory
-    plugins = [acme_counter.fsm, acme_orders, *acme_stock.tauraft_fsms()[: int(stock_version)]]
+    plugins = [acme_counter.fsm, acme_orders, acme_seats, *acme_stock.tauraft_fsms()[: int(stock_version)]]
     options = {"data_dir": directory, "preset": "local", "plugins": plugins}
     if on_close == "leave":
         # Each backup takes a snapshot. Earlier backups would therefore leave no writes that exist only in the log.
@@ -32,6 +34,7 @@ def main(directory: str, stock_version: str, on_close: str) -> None:
             print("started", flush=True)
             sys.stdin.read()
     else:
+        migrator.rest_ns = lambda *_: 1_000_000_000  # so that the migration lasts until the members are killed
         follow_instructions(options)
 
 
@@ -47,6 +50,7 @@ def follow_instructions(options: dict[str, Any]) -> None:
                 case "before":
                     wait_until(lambda: kept.status().level == NEWEST, "the cluster reaches its level")
                     content.before_the_snapshot(kept)
+                    level_5_content.write(kept, "snapshot")
                     other.kv.put("other", b"1")
                 case "jobs":
                     level_4_content.write(kept)
@@ -54,11 +58,18 @@ def follow_instructions(options: dict[str, Any]) -> None:
                     kept.snapshot()
                 case "after":
                     content.after_the_snapshot(kept)
+                    level_5_content.write(kept, "log")
+                    level_5_content.check(kept)
                 case "migrating":
-                    wait_until(lambda: level_4_content.is_migrating(kept), "the stock is being migrated")
+                    wait_until(lambda: is_migrating(kept), "the stock is being migrated")
                 case "last":
                     kept.kv.put("last", b"1")
             print("done", flush=True)
+
+
+def is_migrating(cluster: Any) -> bool:
+    """Return whether 10 to 99% of the stock is converted, so that the log has some of the migration's progress."""
+    return any(re.search(r"is being migrated.*\(\d\d%\)", warning) for warning in cluster.status().warnings)
 
 
 if __name__ == "__main__":

@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 
 from tauraft import errors
+from tauraft.machine.activation import DIFFERS
 from tauraft.machine.batch import decode_batch
 from tauraft.protocol import AnswerKind
+from tauraft.protocol.order import TOO_EARLY
 from tests.released.entries import new_machine, play, read
 from tests.released.releases import LEVELS
 
@@ -25,6 +27,10 @@ ADDED = {
     4: {
         "NoteAbsence", "RevokeSession", "EvictHistory", "TryVersion", "Relabel", "EndDelay", "AckMany", "Supervise",
         "AwaitCancel", "Stopped", "AwaitFailure", "Reported", "job-changed",
+    },
+    5: {
+        "BeginMigration", "ContinueMigration", "AbandonUpgrade", "RenewAll", "Connect", "CloseSession", "Update", "Defer",
+        "Report", "zookeeper-session-expired", "zookeeper-session-moved", "too early",
     },
 }  # fmt: skip
 
@@ -46,8 +52,10 @@ def test_each_entry_produces_the_same_state_as_in_the_released_version(release: 
         assert found.state == expected.state, f"{where} produces another state: {commands}"
         if expected.results:
             assert found.results == expected.results, f"{where} produces other answers or checkpoints: {commands}"
+        assert machine.conversion.objection != DIFFERS, f"{where} expects other converted rows: {commands}"
         reached |= {command.tag for command in commands}
-        reached |= {errors.decode(outcome.data).code for outcome in outcomes if outcome.kind is AnswerKind.ERROR}
+        failures = [outcome.data for outcome in outcomes if outcome.kind is AnswerKind.ERROR]
+        reached |= {one.decode() if one == TOO_EARLY else errors.decode(one).code for one in failures}
     assert ADDED.get(LEVELS[release], set()) - reached == set()
     assert machine.revision > len(entries)
     assert machine.level == LEVELS[release]

@@ -21,15 +21,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import trio
 
-from tauraft.config import cluster_options
 from tauraft.machine.levels import NEWEST
 from tauraft.node.first_release import ARCHIVE
-from tauraft.node.new_cluster import read_disk, stopped_node
 from tests.cluster.harness import ROOT, Processes, Worker, WorkerError
 from tests.polling import wait_until
-from tests.released import acme_orders, acme_stock
 from tests.released.level_4_content import ARTICLES, CRONTAB, JOBS, RUNS
 from tests.released.releases import LEVELS, RELEASES
 from tools.quick_python import run
@@ -41,6 +37,7 @@ WHAT_IS_MISSING = "__import__('tests.released.content', fromlist=['']).what_is_m
 WRONG_ORDERS = "__import__('tests.released.content', fromlist=['']).wrong_orders(cluster, {!r})"
 WHAT_IS_MISSING_AT_LEVEL_4 = WHAT_IS_MISSING.replace("(cluster)", f"(cluster, {list(JOBS)})")
 LEVEL_4 = "__import__('tests.released.level_4_content', fromlist=[''])"
+LEVEL_5 = LEVEL_4.replace("level_4", "level_5")
 from_level_4 = pytest.mark.parametrize("release", [release for release in RELEASES if LEVELS[release] >= 4])
 Opened = Callable[[str], tuple[Processes, list[Worker]]]
 
@@ -109,7 +106,7 @@ def content_of(folder: Path) -> dict[str, str]:
 
 def install_plugins(processes: Processes, release: str) -> None:
     with open(processes.directory / "site" / "acme_counter-1.dist-info" / "entry_points.txt", "a") as entry_points:
-        for name, level in (("acme_orders", 2), ("acme_stock", 4)):
+        for name, level in (("acme_orders", 2), ("acme_stock", 4), ("acme_seats", 5)):
             if LEVELS[release] >= level:
                 entry_points.write(f"{name} = tests.released.{name}\n")
 
@@ -122,6 +119,8 @@ def test_three_members_start_from_a_releases_data_directories_with_all_data(open
     for member in members:
         assert member.ask(WHAT_IS_MISSING_AT_LEVEL_4 if LEVELS[release] >= 4 else WHAT_IS_MISSING) == []
         assert member.ask("len(cluster.members())") == 3
+        if LEVELS[release] >= 5:
+            member.ask(f"{LEVEL_5}.check(cluster)")
     wait_until(lambda: members[0].ask("cluster.status().level") == NEWEST, "the cluster reaches the newest level")
     if has_orders:
         for member in members:
@@ -129,19 +128,35 @@ def test_three_members_start_from_a_releases_data_directories_with_all_data(open
         assert members[0].ask("cluster.sql('SELECT count(*) FROM acme_orders_orders')[0][0]") == 8
     token = int(members[0].ask("cluster.kv.get('token').value.decode()"))
     assert members[1].ask("cluster.lock('another').acquire().token") > token
+    if LEVELS[release] >= 5:
+        assert members[0].ask(f"{LEVEL_5}.close_sessions(cluster)") == [None, None]
 
 
+# The replay needs every plugin, because a migration names its trial by revision.
+READ_MIGRATIONS = """
+import json, sys, trio
+from tauraft.config import cluster_options
+from tauraft.node.new_cluster import read_disk, stopped_node
+
+for directory in sys.argv[1:]:
+    options = cluster_options("/raft/kept", {"data_dir": directory})
+    with stopped_node(options) as node:
+        row = trio.run(read_disk, node, options).machine.system.migrations["acme.stock"]
+    print(json.dumps([row.postponed, row.done, row.total]))
+"""
+
+
+@pytest.mark.slow
 @from_level_4
-def test_a_plugins_migration_is_under_way_in_the_recorded_data(tmp_path: Path, release: str) -> None:
+def test_a_plugins_migration_is_under_way_in_the_recorded_data(processes: Processes, release: str) -> None:
     """If this fails for a new recording, the members were killed too late. Record the directories again."""
-    unpack(release, tmp_path)
-    for name in ("d0", "d1"):
-        options = cluster_options(KEPT, {"data_dir": tmp_path / name, "plugins": [acme_orders, acme_stock]})
-        with stopped_node(options) as node:
-            machine = trio.run(read_disk, node, options, ["acme.counter"]).machine
-        migration = machine.system.migrations[acme_stock.STOCK]
-        assert migration.postponed is None
-        assert 0 < migration.done < migration.total == ARTICLES
+    unpack(release, processes.directory)
+    install_plugins(processes, release)
+    command = [sys.executable, "-c", READ_MIGRATIONS, "d0", "d1"]
+    first, second = subprocess.check_output(command, cwd=processes.directory, env=processes.environment).splitlines()
+    for postponed, done, total in map(json.loads, (first, second)):
+        assert postponed is None
+        assert 0 < done < total == ARTICLES
 
 
 @pytest.mark.alone
@@ -181,6 +196,8 @@ def test_a_new_node_restores_all_data_from_a_releases_automatic_backups(processe
     assert [node.ask(WRONG_ORDERS.format(where)) for where in ("snapshot", "log")] == [[], []]
     assert node.ask(f"{LEVEL_4}.wrong_jobs(cluster) + {LEVEL_4}.wrong_shelves(cluster)") == []
     assert node.ask("cluster.kv.get('goes')") is None  # its session has ended
+    if LEVELS[release] >= 5:
+        node.ask(f"{LEVEL_5}.check(cluster)")
 
 
 @pytest.mark.slow
