@@ -129,7 +129,7 @@ def test_a_client_does_not_take_a_field_named_waits_for_the_option(monkeypatch: 
         assert seen == [None]
 
 
-@pytest.mark.parametrize("value", [lambda self: 1, property(id)])
+@pytest.mark.parametrize("value", [lambda self: 1, property(lambda self: 1)])
 def test_a_method_named_waits_is_no_option(value: object) -> None:
     assert MessageOptions(command(waits=value)).waits is None
 

@@ -233,7 +233,7 @@ async def test_a_cluster_that_an_earlier_release_upgraded_is_cleared_at_its_next
             await replica_of(node).compaction.take()
     await upgrade(world, [node])
     await until_removable(world, node)
-    assert replica_of(node).raft.log.first_index > snapshots_of(node)[-1].meta.index
+    assert replica_of(node).log_store.first_index > snapshots_of(node)[-1].meta.index
     await cut_power_and_start(world, [node], NEW)
     await must_all_serve(world, [node], 20 + 10 * snapshots)
 
