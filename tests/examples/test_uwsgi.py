@@ -145,7 +145,9 @@ def test_a_terminated_worker_finishes_its_work_before_openssl_is_unloaded(tmp_pa
     try:
         give_up = time.monotonic() + 3 * PATIENCE_S
         # A worker that is told to exit while it loads the application keeps running for a minute.
-        while log.read_text().count(" ready in ") < 2 or not done.exists() or done.read_text().split()[-1] != "begun":
+        while (
+            log.read_text().count(" ready in ") < 2 or not done.exists() or done.read_text().split()[-1:] != ["begun"]
+        ):
             assert time.monotonic() < give_up, log.read_text()
             time.sleep(0.01)
         server.terminate()
