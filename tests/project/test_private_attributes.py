@@ -43,6 +43,14 @@ ALLOWED: Final = {
     "tauraft/node": {"fsm._tables_of"},
     "tauraft/simulator": {"getattr(trio, '_core', None)._run"},
     "tauraft_integrations/kazoo.py": {"client._state", "client._stopped", "self.client._queue", "self.client._stopped"},
+    # Only kazoo's sessions need to prove a process's death, and a public name would have to stay for good.
+    "tauraft_integrations/kazoo_dead_sessions.py": {
+        "cluster._is_only_voter",
+        "cluster._presence",
+        "self._cluster._has_exited",
+        "self._cluster._is_only_voter",
+        "self._cluster._presence",
+    },
 }
 # The standard library documents these names, in ``os`` and for named tuples.
 STANDARD: Final = ("_asdict", "_exit", "_fields", "_make", "_replace")
