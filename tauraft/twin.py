@@ -46,7 +46,7 @@ TWINS: Final = (
     *((f"tauraft_primitives.{package}.handle", f"tauraft_primitives.{package}._blocking") for package in _PRIMITIVES),
     *(
         (f"tauraft_primitives.cron.{module}", f"tauraft_primitives.cron._blocking_{module}")
-        for module in ("attempt", "callbacks", "repeats", "results", "runner", "runs", "updating")
+        for module in ("attempt", "callbacks", "protocol", "repeats", "runner", "runs", "updating")
     ),
 )
 # Since Python 3.12, an f-string is several tokens, and its text has a token type of its own.

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import wraps
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from tauraft import errors, tracing
 from tauraft.handle import (
@@ -37,7 +37,7 @@ from tauraft.handle import (
     in_words,
 )
 from tauraft_primitives.cron.child import STOP_S, Child, InChild, Outcome
-from tauraft_primitives.cron.messages import MAX_ERROR_BYTES, Assigned, AwaitCancel, AwaitStop, Begun, Stopped
+from tauraft_primitives.cron.messages import MAX_ERROR_BYTES, Assigned, AwaitStop, Begun
 from tauraft_primitives.cron.tracebacks import traceback_of
 
 logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
@@ -105,6 +105,14 @@ class _RunRecord(Protocol):
     unconfirmed: list[None]
 
 
+class Confirmed(NamedTuple):
+    """The terms on which the cluster has confirmed the start of a run."""
+
+    begun: Begun
+    recall: Recall | None = None  # how this process learns of a cancellation
+    is_supervised: bool = False  # whether the cluster gives the run's child process time to stop
+
+
 class AsyncAttempt:
     """A run whose start the cluster has confirmed. ``started`` is the time at which this process asked for that.
 
@@ -112,19 +120,17 @@ class AsyncAttempt:
     """
 
     def __init__(
-        self, holder: AsyncHolder, tasks: AsyncTasks, assigned: Assigned, begun: Begun, started: float,
-        *, is_at_level_4: bool, has_child: bool,
-    ) -> None:  # fmt: skip
+        self, holder: AsyncHolder, tasks: AsyncTasks, assigned: Assigned, confirmed: Confirmed, started: float
+    ) -> None:
+        begun, recall, is_supervised = confirmed
         self.assigned, self.begun, self.started = assigned, begun, started
         self._holder, self._tasks = holder, tasks
-        token = assigned.token
-        recall = Recall(token, AwaitCancel, Stopped(token)) if is_at_level_4 else None
         # ``tenure`` is lost when the function has to stop, and ``_limit`` when another run may get this one's place.
         self.tenure = self._limit = holder.tenure(ttl=begun.timeout, started=started, renewal=None, recall=recall)
-        if is_at_level_4 and has_child:
+        if is_supervised:
             self._limit = holder.tenure(ttl=with_time_to_stop(begun.timeout), started=started, renewal=None)
         if assigned.may_be_stopped:
-            self._limit.lose_when(AwaitStop(token))
+            self._limit.lose_when(AwaitStop(assigned.token))
         self.where = AsyncHere.scope()  # the task or thread that waits for the function
         self.is_in_thread = False
         self._blocks: list[_RunRecord] = []  # that of the waiting task, and that of a plain function's thread

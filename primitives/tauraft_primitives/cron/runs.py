@@ -2,7 +2,7 @@
 
 Before it calls a job's function, this process waits for the cluster to confirm ``Begin`` or ``Take``. Without that
 confirmation, the tick is returned to the cluster and the function is not called (SAFETY 22). ``repeats.py`` decides whether
-a repeat has to wait, ``attempt.py`` calls the function, and ``results.py`` reports the outcome.
+a repeat has to wait, ``attempt.py`` calls the function, and ``protocol.py`` chooses the commands.
 
 A thread cannot be stopped. One that outlives its run is *left over*, and counts only against its own job and function.
 A close waits for it only until ``STOP_S`` after its run was lost.
@@ -20,26 +20,12 @@ from typing import Any, Final
 
 from tauraft import errors
 from tauraft.handle import AsyncHere, AsyncHolder, AsyncTasks, Work, in_words
-from tauraft.limits import MAX_DURATION_S
-from tauraft_primitives.cron.attempt import AsyncAttempt, run_in_words, with_time_to_stop
+from tauraft_primitives.cron.attempt import AsyncAttempt, run_in_words
 from tauraft_primitives.cron.callbacks import AsyncCallbacks
 from tauraft_primitives.cron.child import STOP_S, InChild
-from tauraft_primitives.cron.messages import (
-    MAX_ERROR_BYTES,
-    MAX_RUNS_OF_FUNCTION,
-    Assigned,
-    Begin,
-    Begun,
-    Finish,
-    GiveBack,
-    Output,
-    Result,
-    Start,
-    Supervise,
-    Take,
-)
+from tauraft_primitives.cron.messages import MAX_ERROR_BYTES, MAX_RUNS_OF_FUNCTION, Assigned, Begun, Finish, GiveBack
+from tauraft_primitives.cron.protocol import BATCH, AsyncRunProtocol
 from tauraft_primitives.cron.repeats import AsyncRepeats
-from tauraft_primitives.cron.results import BATCH, AsyncResults
 
 logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
 MAX_AT_ONCE: Final = 1_000  # the runs of all functions together, without those that are left over
@@ -62,18 +48,18 @@ class AsyncRuns:
         serving: AsyncTasks,
     ) -> None:
         self.is_closing = False
-        self._holder, self._functions, self._callbacks, self._serving = holder, functions, callbacks, serving
+        self._holder, self._functions, self._serving = holder, functions, serving
         self._tasks = AsyncTasks()
-        self._results, self._repeats = AsyncResults(holder, serving), AsyncRepeats(holder)
+        self._protocol, self._repeats = AsyncRunProtocol(holder, serving, callbacks), AsyncRepeats(holder)
         self._live: dict[int, AsyncAttempt] = {}  # by token
         self._lost: dict[int, AsyncAttempt] = {}  # by token; the engine's thread adds to it
-        self._is_at_level_4 = False
 
     @property
     def room(self) -> int:
         """How many more runs this process may have."""
         waiting = sum(run.assigned.token in self._live for run in self._left_over())
-        return (MAX_AT_ONCE if self._is_at_level_4 else MAX_AT_ONCE_BELOW_LEVEL_4) - self._tasks.count + waiting
+        most = MAX_AT_ONCE if self._protocol.is_at_level_4 else MAX_AT_ONCE_BELOW_LEVEL_4
+        return most - self._tasks.count + waiting
 
     async def accept(self, assigned: Assigned) -> bool:
         """Start a run, and take those that wait behind it. Return False if no thread could be started for one."""
@@ -84,10 +70,7 @@ class AsyncRuns:
             most, started = min(size, self.room), self._holder.now()
             if most <= 0 or self.is_closing:
                 break
-            try:
-                taken = await self._holder.submit(Take(most))
-            except errors.Refused:  # the cluster is below level 5, or a hook forbids the command
-                break
+            taken = await self._protocol.take(most)
             failed = [one for one in taken if not self._start(one.assigned, one.begun, started)]
             if failed or len(taken) < most:
                 return not failed
@@ -139,7 +122,10 @@ class AsyncRuns:
     async def _run_tick(self, assigned: Assigned, begun: Begun | None, started: float, work: Work) -> None:
         holder, token = self._holder, assigned.token
         try:
-            confirmed = await self._confirm(assigned, begun)
+            is_repeat = begun is None and assigned.attempt > 1
+            if is_repeat and await self._repeats.defer(token, is_running=self._awaits(assigned)):
+                return
+            confirmed = await self._protocol.begin(assigned, begun, self._has_child)
         except errors.NotHolder:
             return  # the cluster has already reassigned the tick
         except errors.TauraftError as error:
@@ -154,17 +140,8 @@ class AsyncRuns:
             raise
         if confirmed is None:
             return
-        begun, is_at_level_4 = confirmed
         try:
-            run = self._live[token] = AsyncAttempt(
-                holder,
-                self._tasks,
-                assigned,
-                begun,
-                started,
-                is_at_level_4=is_at_level_4,
-                has_child=self._has_child(begun),
-            )
+            run = self._live[token] = AsyncAttempt(holder, self._tasks, assigned, confirmed, started)
         except errors.SessionLost:
             return  # the cluster has ended the run
         try:
@@ -177,46 +154,19 @@ class AsyncRuns:
                 holder.submit_soon(Finish(token, in_words(error, MAX_ERROR_BYTES)))
             raise
         else:
-            has_output = is_at_level_4 and (outcome.exit_code is not None or outcome.output)
-            output = Output(outcome.exit_code, outcome.output) if has_output else None
             if self._serving.is_closed:
                 return  # the session is ending, which also ends the run in the cluster
-            if not (outlives_session and is_at_level_4) or run.has_unconfirmed_writes:
-                self._results.finish(Finish(token, outcome.error, output))
-                return
-            duration_s = min(holder.now() - started, MAX_DURATION_S)
-            self._results.add(
-                Result(assigned.job, assigned.scheduled_at, token, outcome.error, output, duration_s, begun.function)
-            )
+            self._protocol.finish(run, outcome, outlives_session=outlives_session)
         finally:
             del self._live[token]
             run.end()
-        await self._results.flush()
-
-    async def _confirm(self, assigned: Assigned, begun: Begun | None) -> tuple[Begun, bool] | None:
-        """Have the cluster confirm the start of a run, unless ``Take`` has ``begun`` it.
-
-        Return what to call and whether the cluster is at level 4, or None if the cluster has taken the run back.
-        """
-        if begun is None:
-            if assigned.attempt > 1 and await self._repeats.defer(assigned.token, is_running=self._awaits(assigned)):
-                return None
-            try:
-                begun = await self._holder.submit(Begin(assigned.token))
-            except errors.InvalidCommand:
-                await self._holder.submit(Start(assigned.token))
-                return Begun(assigned.job, "", assigned.timeout), False
-        self._is_at_level_4 = True
-        await self._callbacks.catch_up()
-        if begun is not None and self._has_child(begun):
-            await self._holder.submit(Supervise(assigned.token, with_time_to_stop(begun.timeout)))
-        return None if begun is None else (begun, True)
+        await self._protocol.flush()
 
     def _awaits(self, assigned: Assigned) -> bool:
         """Return whether this process may still report a result of an earlier attempt at the same tick."""
         tick = assigned.job, assigned.scheduled_at
         earlier = [run for run in list(self._live.values()) if (run.assigned.job, run.assigned.scheduled_at) == tick]
-        return any(run.may_count_late and not run.is_overdue for run in earlier) or self._results.has(*tick)
+        return any(run.may_count_late and not run.is_overdue for run in earlier) or self._protocol.is_reporting(*tick)
 
     def _has_child(self, begun: Begun) -> bool:
         return isinstance(self._functions.get(begun.function), InChild)

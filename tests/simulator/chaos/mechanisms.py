@@ -48,7 +48,7 @@ from tauraft_plugins.locks.fsm import Locks
 from tauraft_plugins.queues import fsm as queues
 from tauraft_primitives.cron.attempt import AsyncAttempt
 from tauraft_primitives.cron.callbacks import AsyncCallbacks
-from tauraft_primitives.cron.runs import AsyncRuns
+from tauraft_primitives.cron.protocol import AsyncRunProtocol
 from tauraft_primitives.locks.messages import RenewAll
 from tests.simulator.chaos import tally
 from tests.simulator.chaos.migrations import ledger
@@ -261,7 +261,9 @@ MECHANISMS: Final = (
     Mechanism("command repeated after its predecessor", Session, "_came_too_early"),
     Mechanism("current claim found for a batch", queues.Queues, "_find_in", _returned),
     Mechanism("stale claim passed over in a batch", queues.Queues, "_find_in", lambda call: call.result is None),
-    Mechanism("cron run begun below level 4", AsyncRuns, "_confirm", lambda call: call.result and not call.result[1]),
+    Mechanism(
+        "cron run begun below level 4", AsyncRunProtocol, "begin", lambda call: call.result and not call.result.recall
+    ),
     Mechanism("stored schedule run", AsyncAttempt, "_call", lambda call: call.arguments[0].begun.args),
     Mechanism("stored schedule given another function", Cron, "_replace_row", _changes_function),
     Mechanism("stored schedule deleted", Cron, "_delete_job", lambda call: call.arguments[2].plan.function),
