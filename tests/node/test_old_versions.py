@@ -25,7 +25,7 @@ def start(tmp_path):
         options = {"data_dir": str(tmp_path / "data"), "preset": "local", "force_bootstrap": True, "discovery": []}
         return tauraft.Cluster("/raft/old", plugins=list(plugins), **options)
 
-    with start(TallyV1) as cluster:
+    with without_closing_snapshots(), start(TallyV1) as cluster:
         cluster.submit(Add("a"))
     return start
 
@@ -51,15 +51,18 @@ def test_a_graceful_shutdown_right_after_an_upgrade_leaves_a_snapshot_of_the_new
         assert cluster.submit(Add("a")) == 20
 
 
-@without_closing_snapshots()
-def test_an_upgrade_does_not_make_the_rows_of_an_edited_handler_permanent(start, tmp_path):
+def test_an_upgrade_does_not_make_the_rows_of_an_edited_handler_permanent(start, tmp_path, monkeypatch):
     class Edited(TallyV1, version=1):
         def add(self, command, context):
             self.sums[command.name] = 7
             return 7
 
+    rounds, check = [], OldVersions._has_reliable_rows
+    monkeypatch.setattr(OldVersions, "_has_reliable_rows", lambda self: rounds.append(1) or check(self))
     with start(Edited, TallyV2) as cluster:
         wait_until(lambda: cluster.status().plugins[NAME] == 2, "version 2 is active")
+        assert any("different rows" in warning for warning in cluster.status().warnings)
+        wait_until(lambda: len(rounds) >= 3, "the background task has had its chances to take a snapshot")
         assert f"old code  {NAME} before version 2 cannot be removed yet" in printed_status(tmp_path)
     with start(*BOTH) as cluster:
         assert cluster.submit(Add("a")) == 20

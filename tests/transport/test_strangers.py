@@ -159,6 +159,7 @@ async def test_a_failing_handler_closes_only_its_own_stream() -> None:
         await answers(client, node)
 
 
+@pytest.mark.usefixtures("no_time_limit")
 async def test_an_unauthenticated_peer_that_sends_too_much_is_disconnected() -> None:
     """Flow control alone is not enough, because a stranger can ignore its credit and the node buffers what it sends."""
     async with node_and_client() as (node, client):
@@ -303,17 +304,25 @@ async def test_silent_connections_are_closed_and_do_not_block_other_peers(monkey
             sock.close()
 
 
+@pytest.fixture
+def no_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Remove the time limit on strangers, which would close their connections in place of the limit under test."""
+    monkeypatch.setattr(guarded_tcp, "UNAUTHENTICATED_S", 3_600)
+
+
+@pytest.mark.usefixtures("no_time_limit")
 async def test_the_oldest_unauthenticated_connections_are_closed_at_the_limit() -> None:
     async with node_and_client(KEY) as (node, _):
         mute = [socket.create_connection(port_of(node)) for _ in range(MAX_UNAUTHENTICATED + 8)]
         for sock in mute:
             sock.setblocking(False)
-        await until(lambda: all(map(has_ended, mute[:8])), "the first are closed at once")
+        await until(lambda: all(map(has_ended, mute[:8])), "the first are closed at once", timeout_s=10)
         assert not any(map(has_ended, mute[8:]))
         for sock in mute:
             sock.close()
 
 
+@pytest.mark.usefixtures("no_time_limit")
 async def test_a_connection_flood_evicts_only_connections_of_its_own_address() -> None:
     """Otherwise a flood of connections would evict every distant peer before it could finish its handshake."""
     async with node_and_client(KEY) as (node, _):
