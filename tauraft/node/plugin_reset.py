@@ -7,9 +7,8 @@ last, and repeating it changes nothing.
 
 The plugin's commands cannot simply be left out of the log: they may have changed other plugins' rows, and they have used
 revisions, which are also the ids of later sessions. The code that ran them is gone. A node that closes therefore takes a
-snapshot. If a replay has changed the plugin's rows, it keeps its *last state* instead, which only a reset reads. After a
-crash, the later entries are replayed with the edited code or with a stand-in, and the result is checked
-(docs/internals/plugin-reset.md).
+snapshot. If a replay has changed the plugin's rows, it keeps its *last state* instead. After a crash, the later entries are
+replayed with the edited code or with a stand-in, and the result is checked (docs/internals/plugin-reset.md).
 """
 
 from __future__ import annotations
@@ -128,6 +127,7 @@ class PluginReset:
         """Make the last state a snapshot, if callers saw exactly that state and a replay would give another one.
 
         Up to 0.6.0, a clean close kept only the last state. A replay that works is preferred, as it rebuilds the history.
+        A last state that a snapshot covers is deleted.
         """
         if not self._files.exists(self._last_state):
             return
@@ -138,6 +138,8 @@ class PluginReset:
             if is_tail_suspect or saved.of_all.entry != log.last_index:
                 return
             directory, last = self._newest(log, [self._snapshots, self._last_state])
+            if directory == self._snapshots:
+                remove_tree(self._files, self._last_state)
             if last is None or directory != self._last_state or last.meta.index != log.last_index:
                 return
             _, newest = self._newest(log, [self._snapshots])

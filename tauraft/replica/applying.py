@@ -31,7 +31,7 @@ from tauraft.replica.proposing.proposer import NEVER_NS, Proposer
 from tauraft.replica.result_check import ResultCheck
 from tauraft.replica.snapshots.mover import SnapshotMover
 from tauraft.replica.snapshots.progress import Progress
-from tauraft.replica.stored_log import MAX_READ_BYTES, StoredLog, entries_after
+from tauraft.replica.stored_log import MAX_READ_BYTES, StoredLog, has_membership_change
 
 _log = get_logger("tauraft.node")
 # Changed rows are added to the state digest when they reach this size, even if no checkpoint is due. Hashing them takes
@@ -312,10 +312,8 @@ class Applying:
 
     def _is_sole_voter(self) -> bool:
         """Return whether this member is the only voter, and no later entry of its log could change that."""
-        later = entries_after(self._log.store, self._machine.applied_index)
-        return self._raft.membership.voters == {self._raft.me} and all(
-            one.kind is not EntryKind.CONFIG for one in later
-        )
+        is_alone = self._raft.membership.voters == {self._raft.me}
+        return is_alone and not has_membership_change(self._log.store, self._machine.applied_index)
 
     def take_renewed(self, meta: SnapshotMeta) -> bool:
         """Use a snapshot from the leader to repair this replica's diverged state.

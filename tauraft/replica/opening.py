@@ -18,14 +18,14 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from tauraft import system
-from tauraft.core import EntryKind, HardState, HardStateLost, Membership, Raft, RaftConfig, SnapshotMeta
+from tauraft.core import HardState, HardStateLost, Membership, Raft, RaftConfig, SnapshotMeta
 from tauraft.errors import DataDirectoryError
 from tauraft.machine import Machine, PluginErrors
 from tauraft.replica.clock import ClusterClock
 from tauraft.replica.replica import Replica
 from tauraft.replica.replica_config import ReplicaConfig
 from tauraft.replica.snapshots.mover import SnapshotMover
-from tauraft.replica.stored_log import StoredLog, entries_after
+from tauraft.replica.stored_log import StoredLog, has_membership_change
 from tauraft.sql.history import HistoryFiles, seal_lines
 from tauraft.sql.recorder import MAX_MEMORY_BYTES, Recorder
 from tauraft.storage.file_system import RealFileSystem
@@ -91,7 +91,8 @@ def open_replica(
         if snapshot.term > hard_state.term:
             hard_state = HardState(snapshot.term)
         store.reset_at(snapshot, hard_state)
-    if recovered.is_tail_suspect and snapshot.membership.voters == {record.me} and not _has_changes(store):
+    was_alone = snapshot.membership.voters == {record.me}
+    if recovered.is_tail_suspect and was_alone and not has_membership_change(store, store.first_index - 1):
         raise DataDirectoryError(
             "the last record of the log is damaged. It may hold an acknowledged write, and no other voter has a "
             "copy; nothing was touched. Start with a new data_dir, and keep this one: its snapshots are readable "
@@ -160,8 +161,3 @@ def _recorder(machine: Machine, snapshots: SnapshotMover, record: MemberRecord, 
         directory, record.cluster_id, files=RealFileSystem(), max_bytes=parts.history_bytes, seal=seal_lines
     )
     return Recorder(machine, snapshots.run_in_worker, files, directory=directory, open_database=open_database)
-
-
-def _has_changes(store: LogStore) -> bool:
-    """Return whether the log contains a membership change, in which case other voters may exist."""
-    return any(entry.kind is EntryKind.CONFIG for entry in entries_after(store, store.first_index - 1))

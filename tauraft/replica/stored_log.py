@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from tauraft.core import Compacted, Entry, SnapshotMeta
+from tauraft.core import Compacted, Entry, EntryKind, SnapshotMeta
 from tauraft.logs import get_logger
 from tauraft.storage.log_store import Compacted as StoreCompacted, LogStore, StorageFull
 
@@ -20,6 +20,11 @@ def entries_after(store: LogStore, index: int) -> Iterator[Entry]:
         entries = store.read(index + 1, store.last_index + 1, MAX_READ_BYTES)
         yield from entries
         index += len(entries)
+
+
+def has_membership_change(store: LogStore, after: int) -> bool:
+    """Return whether a stored entry after that index changes the membership, in which case other voters may exist."""
+    return any(entry.kind is EntryKind.CONFIG for entry in entries_after(store, after))
 
 
 class StoredLog:

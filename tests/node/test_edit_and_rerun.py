@@ -225,3 +225,14 @@ def test_the_last_state_of_an_earlier_release_replaces_a_replay_that_differs(aut
         author.reserve("a", max_level=5)
     with author.start('b"reserved"', 'b"taken"') as cluster:
         assert cluster.kv.get("a").value == b"reserved"
+
+
+def test_a_last_state_is_deleted_once_a_snapshot_covers_it(author, monkeypatch, tmp_path):
+    with without_closing_snapshots(), monkeypatch.context() as earlier_release:
+        earlier_release.setattr(ShutdownSequence, "_has_differed", True)
+        author.reserve("a")
+    author.reserve("b")
+    (last_state,) = tmp_path.rglob("last-state")
+    with author.start() as cluster:
+        assert cluster.query(author.seats.prices()) == (10, 10)
+    assert not last_state.exists()
