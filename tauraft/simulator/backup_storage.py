@@ -48,6 +48,9 @@ class MemoryBackupStorage:
         await self._request()
         self.files.pop(name, None)
 
+    def hurry(self) -> None:
+        pass
+
     async def _request(self) -> None:
         await trio.sleep(self.delay_s())
         if self.is_down:

@@ -10,6 +10,7 @@ import errno
 import ftplib
 import os
 import posixpath
+import traceback
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -32,6 +33,7 @@ InLoop: TypeAlias = Callable[[Callable[[], Any]], Any]  # lets a worker thread c
 STALL_S: Final = 60.0  # a transfer fails if it makes no progress for this long
 SHORT_STALL_S: Final = 10.0  # the same for listings and the sign of life
 BLOCK_BYTES: Final = 8 << 20  # the size of one request; S3 needs at least 5 MiB
+LISTING_ATTEMPTS: Final = 5
 MOST_THREADS: Final = 8  # including the abandoned ones
 
 
@@ -57,6 +59,9 @@ class BackupStorage(Protocol):
 
     async def delete(self, name: str) -> None:
         """Delete a file, if it exists."""
+
+    def hurry(self) -> None:
+        """Look for new credentials at once after the next failure, because the process is about to end."""
 
 
 async def read_sign(storage: BackupStorage) -> bytes | None:
@@ -141,9 +146,12 @@ class FsspecStorage:
 
         await self._run("delete from", work, SHORT_STALL_S)
 
+    def hurry(self) -> None:
+        self._connections.shared.is_urgent = True
+
     async def _run(self, verb: str, work: Callable[[Any, str, InLoop], R], stall_s: float) -> R:
         scope, is_over = trio.move_on_after(stall_s), False
-        connection = self._connections.acquire()
+        connection, now_s = self._connections.acquire(), trio.current_time()
 
         def step(call: Callable[[], Any]) -> Any:
             # An abandoned thread must not touch the caller's files, which may have been closed.
@@ -155,7 +163,7 @@ class FsspecStorage:
         report_step = partial(trio.from_thread.run_sync, step, trio_token=trio.lowlevel.current_trio_token())
 
         def in_thread() -> R:
-            files, path = connection.open()
+            files, path = connection.open(now_s)
             return work(files, f"{path.rstrip('/')}/{self._folder_name}", report_step)
 
         why = f"no answer within {stall_s:g} s"
@@ -166,17 +174,31 @@ class FsspecStorage:
                 return result
         except Exception as error:  # each of fsspec's backends raises its own types
             why = without_secrets(f"{type(error).__name__}: {error}", self._url)
+            _clear_frames(error)
         finally:
             is_over = True
         self._connections.release(connection, has_failed=True)
         raise StorageProblem(f"could not {verb} {self.url} ({why})")  # not chained, because the cause may have secrets
 
 
-def _listing(files: Any, folder: str) -> Listing:
+def _clear_frames(error: BaseException | None) -> None:
+    """Free the blocks of a failed upload, which reference cycles in the tracebacks would leave to the garbage collector."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        traceback.clear_frames(error.__traceback__)
+        error = error.__cause__ or error.__context__
+
+
+def _listing(files: Any, folder: str, attempts: int = LISTING_ATTEMPTS) -> Listing:
     try:
         found = files.ls(folder, detail=True)
     except OSError as error:
-        if _is_missing(error, files, folder):
+        # Older versions of fsspec fail if a file is deleted during the listing. The folder is not missing then.
+        if posixpath.dirname(str(error.filename)) == folder:
+            if attempts > 1:
+                return _listing(files, folder, attempts - 1)
+        elif _is_missing(error, files, folder):
             return {}
         raise
     return {posixpath.basename(one["name"]): one["size"] for one in found if one["type"] == "file"}

@@ -94,6 +94,7 @@ class BackupWriter:
         if not self._is_state_sound:
             _log.warning("%s: this member writes no final backup, because its state is unusable", replica.namespace)
             return "this member's state is unusable"
+        self._storage.hurry()
         with trio.move_on_after(FINAL_BACKUP_S):
             while not is_saved:
                 try:

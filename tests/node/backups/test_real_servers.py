@@ -17,7 +17,7 @@ import fsspec
 import pytest
 import trio
 
-from tauraft.node.backups import connections
+from tauraft.node.backups import shared_instance
 from tauraft.node.backups.catalog import SIGN_FILE
 from tauraft.node.backups.storage import BLOCK_BYTES, FsspecStorage, StorageProblem, read_sign
 from tests.cluster.nodes import free_port
@@ -99,7 +99,7 @@ def test_only_one_request_fails_after_a_new_key_or_a_lost_connection(
             await storage.write(SIGN_FILE, [b"new"])
             assert await read_sign(storage) == b"new"
 
-    monkeypatch.setattr(connections, "SHORTEST_USE_S", 0)
+    monkeypatch.setattr(shared_instance, "SHORTEST_USE_S", 0)
     trio.run(main)
 
 

@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import errno
 import ftplib
+import gc
 import stat
 import threading
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 import fsspec
 import pytest
 import trio
+import trio.testing
 from fsspec.implementations.memory import MemoryFileSystem
 
 from tauraft.backup_url import shown_url, without_secrets
 from tauraft.config import cluster_options
 from tauraft.errors import InvalidOption
-from tauraft.node.backups import catalog, connections, storage as storage_module
+from tauraft.node.backups import catalog, storage as storage_module
 from tauraft.node.backups.storage import FsspecStorage, StorageProblem, read_sign
 from tauraft.testing import MemoryCluster
 
@@ -60,28 +62,76 @@ async def test_each_namespace_has_its_own_files(tmp_path: Path, scheme: str) -> 
     assert not await one.read("x.tar", pieces.append)
 
 
-@pytest.mark.parametrize(("shortest_use_s", "instances"), [(0, 3), (3_600, 1)])
-def test_failures_renew_an_async_file_system_at_a_limited_rate(
-    monkeypatch: pytest.MonkeyPatch, shortest_use_s: float, instances: int
-) -> None:
-    used = []
+@pytest.fixture
+def instances(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[object]:
+    """Register the async backend expired://, and return its instances, which the list keeps in memory."""
+    created: list[object] = []
 
     class Expired(MemoryFileSystem):  # type: ignore[misc]
         async_impl = True
 
+        def __init__(self, **options: Any) -> None:
+            super().__init__(**options)
+            created.append(self)
+
         def ls(self, path: str, **options: Any) -> None:
-            used.append(self)
             raise PermissionError("the key has expired")
 
-    async def main(storage: FsspecStorage) -> None:
-        for _ in range(3):
+    fsspec.register_implementation("expired", Expired, clobber=True)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "credentials"))
+    return created
+
+
+def fail_at(storage: FsspecStorage, times_s: Iterable[int]) -> None:
+    async def main() -> None:
+        for time_s in times_s:
+            clock.jump(time_s - trio.current_time())
             with pytest.raises(StorageProblem, match="key has expired"):
                 await storage.list()
 
-    fsspec.register_implementation("expired", Expired, clobber=True)
-    monkeypatch.setattr(connections, "SHORTEST_USE_S", shortest_use_s)
-    trio.run(main, FsspecStorage("expired://bucket", "/raft/a"))
-    assert len(set(map(id, used))) == instances
+    clock = trio.testing.MockClock()
+    trio.run(main, clock=clock)
+
+
+def test_each_discarded_instance_in_memory_doubles_the_wait_for_the_next(instances: list[object]) -> None:
+    fail_at(FsspecStorage("expired://bucket", "/raft/a"), range(0, 600, 5))
+    assert len(instances) == 7
+
+
+@pytest.mark.parametrize("event", ["file", "variable", "hurry", "freed"])
+def test_an_outage_does_not_delay_renewed_credentials(
+    instances: list[object], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, event: str
+) -> None:
+    storage = FsspecStorage("expired://bucket", "/raft/a")
+    fail_at(storage, range(0, 100, 5))
+    match event:
+        case "file":
+            (tmp_path / "credentials").write_text("dummy")
+        case "variable":
+            monkeypatch.setenv("AZURE_STORAGE_SAS_TOKEN", "dummy")
+        case "hurry":
+            storage.hurry()
+        case "freed":
+            instances.clear()
+            gc.collect()
+    before = len(instances)
+    fail_at(storage, [100, 101])
+    assert len(instances) == before + 1
+
+
+def test_a_file_that_vanishes_during_a_listing_does_not_hide_the_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail_once(files: object, path: str, **options: Any) -> None:
+        patch.undo()
+        raise FileNotFoundError(errno.ENOENT, "No such file or directory", f"{path}/deleted")
+
+    storage = FsspecStorage(f"memory://{tmp_path}", "/raft/a")
+    trio.run(storage.write, "kept", [b"x"])
+    with monkeypatch.context() as patch:
+        patch.setattr(MemoryFileSystem, "ls", fail_once)
+        assert trio.run(storage.list) == {"kept": 1}
 
 
 def test_a_file_that_an_ftp_server_refuses_is_not_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

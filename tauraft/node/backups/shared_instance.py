@@ -1,0 +1,100 @@
+"""Holds the one instance of an async fsspec backend, such as s3fs, and decides when a failure leads to a new one.
+
+An instance reads its credentials only once, so renewed credentials need a new instance. But fsspec cannot close the old
+one. It stays in memory until a full garbage collection, which may be days away and which would pause the application if
+we forced it. An instance of adlfs is never freed. A failed instance is therefore replaced soon only if its credentials
+are seen to have changed. Otherwise each discarded instance that is still in memory doubles the wait.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import weakref
+from contextlib import suppress
+from functools import cache
+from hashlib import blake2b
+from typing import Any, Final
+
+from tauraft.engine.exit_loop import exit_loop, is_exiting
+
+SHORTEST_USE_S: Final = 5.0
+MOST_DOUBLINGS: Final = 9  # so a renewal that cannot be seen, as with a credential helper, takes at most 43 minutes
+_VARIABLE_PREFIXES: Final = ("AWS_", "AZURE_", "FSSPEC_", "GOOGLE_")
+_DEFAULT_FILES: Final = ("~/.aws/credentials", "~/.aws/config", "~/.config/gcloud/application_default_credentials.json")
+
+
+class SharedInstance:
+    """The file system for ``url``. The event loop sets the two flags, and worker threads call ``open``."""
+
+    def __init__(self, url: str) -> None:
+        self.has_failed = False
+        self.is_urgent = False  # whether the next replacement may skip the wait
+        self._url = url
+        self._lock = threading.Lock()
+        self._opened: tuple[Any, str] | None = None
+        self._created_at_s = 0.0
+        self._credentials = b""
+        self._discarded: list[weakref.ref[Any]] = []
+
+    def open(self, now_s: float) -> tuple[Any, str]:
+        """Return the file system and the URL's path in it."""
+        with self._lock:
+            has_failed, self.has_failed = self.has_failed, False
+            if self._opened is not None:
+                files = self._opened[0]
+                if (has_failed and self._may_replace(now_s)) or (is_exiting() and files.loop is not exit_loop()):
+                    self._discarded.append(weakref.ref(files))
+                    self._opened, self.is_urgent = None, False
+            if self._opened is None:
+                self._created_at_s, self._credentials = now_s, _credentials_digest()
+                self._opened = _create(self._url)
+            return self._opened
+
+    def _may_replace(self, now_s: float) -> bool:
+        self._discarded = [one for one in self._discarded if one() is not None]
+        age_s = now_s - self._created_at_s
+        if self.is_urgent or age_s >= SHORTEST_USE_S * 2 ** min(len(self._discarded), MOST_DOUBLINGS):
+            return True
+        return age_s >= SHORTEST_USE_S and _credentials_digest() != self._credentials
+
+
+def _credentials_digest() -> bytes:
+    """Return a digest of the settings and files in which the backends of the large clouds look for credentials."""
+    import fsspec
+
+    variables = {name: value for name, value in os.environ.copy().items() if name.startswith(_VARIABLE_PREFIXES)}
+    digest = blake2b(ascii((sorted(variables.items()), fsspec.config.conf)).encode())
+    for path in filter(os.path.isfile, map(os.path.expanduser, (*_DEFAULT_FILES, *variables.values()))):
+        with suppress(OSError):
+            found = os.stat(path)
+            digest.update(b"%d %d %d" % (found.st_ino, found.st_size, found.st_mtime_ns))
+    return digest.digest()
+
+
+def _create(url: str) -> tuple[Any, str]:
+    import fsspec
+
+    options = {"loop": exit_loop()} if is_exiting() else {}
+    files, path = fsspec.core.url_to_fs(url, skip_instance_cache=True, use_listings_cache=False, **options)
+    if type(files).__module__.startswith("s3fs."):
+        with suppress(ImportError, AttributeError):  # another version of s3fs also works without this
+            _tune_s3fs(files)
+    return files, path
+
+
+def _tune_s3fs(files: Any) -> None:
+    from aiobotocore.session import AioSession
+
+    files.max_concurrency = 1  # otherwise a read begins with a HEAD request, whose refusal gives no reason
+    if files.session is None:
+        files.session = AioSession(**files.kwargs)
+        files.session.register_component("data_loader", _botocore_loader())
+
+
+@cache
+def _botocore_loader() -> Any:
+    """Return one cache for botocore's descriptions of the AWS services, which make up most of an instance's size."""
+    from botocore.loaders import create_loader
+
+    return create_loader(os.environ.get("AWS_DATA_PATH"))
