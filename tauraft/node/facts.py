@@ -26,7 +26,7 @@ from tauraft.replica import Clock
 from tauraft.storage.file_system import RealFile
 
 if TYPE_CHECKING:
-    from tauraft.node.host import NodeHost
+    from tauraft.node.host_interface import NamespaceHost
 
 MAX_WRITES: Final = 9
 ENOUGH_NS: Final = SECOND_NS // 2  # no further test write starts after this long
@@ -37,7 +37,7 @@ MAX_DISK_PROBES: Final = 4  # limits how many threads a hung disk can block
 class NodeFacts:
     """Collects the local node's diagnostics when `tauraft doctor` asks for them."""
 
-    def __init__(self, node: NodeHost, options: ClusterOptions) -> None:
+    def __init__(self, node: NamespaceHost, options: ClusterOptions) -> None:
         self._node, self._options = node, options
         self._disk_probes = trio.CapacityLimiter(MAX_DISK_PROBES)
 

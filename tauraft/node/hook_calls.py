@@ -37,7 +37,7 @@ from tauraft.node.plugin_guards import (
 from tauraft.plugin_finder import described, each_plugin
 
 if TYPE_CHECKING:
-    from tauraft.node.host import NodeHost
+    from tauraft.node.host_interface import NamespaceHost
     from tauraft.replica import Authority, Replica
     from tauraft.storage.log_store import LogStore
 
@@ -179,7 +179,7 @@ class HookCalls:
         self._started = node
         self._tell("started", self._calls("tauraft_node_started", node=node))
 
-    async def node_stopping(self, host: NodeHost) -> None:
+    async def node_stopping(self, host: NamespaceHost) -> None:
         """Call the plugins' ``tauraft_node_stopping`` hooks.
 
         Before that, the plugins receive any notifications that are still queued, and the node's final metrics.
@@ -214,7 +214,7 @@ class HookCalls:
 
     # Tasks.
 
-    async def run(self, host: NodeHost) -> None:
+    async def run(self, host: NamespaceHost) -> None:
         """Deliver notifications until this task is cancelled."""
         if self._hooks is None:
             return
@@ -237,12 +237,12 @@ class HookCalls:
                     if self._news:
                         await self._call_apart(self._news.pop(next(iter(self._news))))
 
-    async def _tell_samples(self, host: NodeHost) -> None:
+    async def _tell_samples(self, host: NamespaceHost) -> None:
         while True:
             await trio.sleep(METRICS_INTERVAL_S)
             self._tell("samples", self._sink_calls(host))
 
-    def _sink_calls(self, host: NodeHost) -> list[_Call]:
+    def _sink_calls(self, host: NamespaceHost) -> list[_Call]:
         told = samples(host) if self._sinks else []
         return [(plugin, "tauraft_metrics", partial(_call_sink, sink, told)) for plugin, sink in self._sinks]
 
@@ -285,7 +285,7 @@ class _Leadership:
         self._calls.leadership_changed(replica.namespace, None if leader is None else leader.peer_id, term)
 
 
-def samples(host: NodeHost, only: str | None = None) -> list[Sample]:
+def samples(host: NamespaceHost, only: str | None = None) -> list[Sample]:
     """Return the node's current metrics. ``only`` restricts them to one namespace."""
     found = [
         Sample("tauraft_loop_lag_seconds", "gauge", host.engine.lag_s),

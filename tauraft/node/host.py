@@ -181,6 +181,11 @@ class NodeHost:
         return self._directory is None
 
     @property
+    def is_durable(self) -> bool:
+        """Whether the next process finds the files that this one writes to ``disk``."""
+        return self._directory is not None
+
+    @property
     def is_holder(self) -> bool:
         """Whether this process holds the lock on the data directory, and so runs the node's replicas or is about to.
 

@@ -30,7 +30,7 @@ from tauraft.transport.transport import (
 )
 
 if TYPE_CHECKING:
-    from tauraft.node.host import NodeHost
+    from tauraft.node.host_interface import NamespaceHost
 
 JOIN_TIMEOUT_S = 5.0
 CONFIRM_S = 1.0  # shorter than the timeout of a greeting
@@ -46,7 +46,7 @@ class Joins:
         administration: Administration,
         genesis: Genesis,
         transport: Transport,
-        node: NodeHost,
+        node: NamespaceHost,
     ) -> None:
         self._replica, self._administration = replica, administration
         self._genesis, self._transport, self._node = genesis, transport, node

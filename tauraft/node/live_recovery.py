@@ -19,7 +19,7 @@ from tauraft.replica import Replica
 from tauraft.storage.log_store import StorageError
 
 if TYPE_CHECKING:
-    from tauraft.node.host import NodeHost
+    from tauraft.node.host_interface import NamespaceHost
 
 LOOK_AGAIN_S = 0.1
 _log = get_logger("tauraft.node")
@@ -28,7 +28,7 @@ _log = get_logger("tauraft.node")
 class LiveRecovery:
     """The recovery that an operator has requested, and the outcome of the last one. It outlives the replicas."""
 
-    def __init__(self, node: NodeHost, options: ClusterOptions) -> None:
+    def __init__(self, node: NamespaceHost, options: ClusterOptions) -> None:
         self.is_requested = trio.Event()
         self._node, self._options = node, options
         self._successor = b""

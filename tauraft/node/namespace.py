@@ -98,7 +98,7 @@ if TYPE_CHECKING:
     from tauraft.node.backups.restorer import Restorer
     from tauraft.node.backups.storage import BackupStorage
     from tauraft.node.backups.writer import BackupWriter
-    from tauraft.node.host import NodeHost
+    from tauraft.node.host_interface import NamespaceHost
 
 State: TypeAlias = Literal["stopped", "starting", "leader", "follower", "candidate", "learner", "standby"]
 R = TypeVar("R")
@@ -117,7 +117,7 @@ class _Next(Enum):
 class Namespace:
     """One namespace as this process sees it. Facades use it as their ``tauraft.facade.cluster.ClusterHost``."""
 
-    def __init__(self, node: NodeHost, options: ClusterOptions, earlier: Namespace | None) -> None:
+    def __init__(self, node: NamespaceHost, options: ClusterOptions, earlier: Namespace | None) -> None:
         """Set up the namespace.
 
         ``earlier`` is the previous ``Namespace`` object of the same name, if any. It may still be using the files.
@@ -408,7 +408,8 @@ class Namespace:
             if options.disposable and self.shutdown.has_left:
                 self._delete_data(files, paths)
         if options.disposable and self.shutdown.has_left:
-            self.shutdown.has_left, self._backup_writer = False, None
+            self.shutdown.forget_departure()
+            self._backup_writer = None
             return
         if ended is _Next.RECOVER:
             await self._recover(files, paths, record)
@@ -459,7 +460,7 @@ class Namespace:
         for manifest in SnapshotStore(paths.snapshots, files=files, secret=self.node.snapshot_secret).list():
             with suppress(SnapshotCorrupt):
                 revision = max(revision, read_header(manifest.extra).revision)
-        self.shutdown.is_resuming = has_run  # stays set if a stop cancels the wait
+        self.shutdown.begin_resuming(has_run=has_run)
         try:
             may_serve = await may_resume(
                 self._backup_folder,
@@ -479,7 +480,7 @@ class Namespace:
                 raise
         finally:
             self._waits_for("")
-        self.shutdown.is_resuming = False
+        self.shutdown.end_resuming()
         return ended
 
     def _delete_data(self, files: FileSystem, paths: NamespacePaths) -> None:
@@ -622,7 +623,7 @@ class Namespace:
                 around,
                 members=[member.peer_id for member in formed.members],
                 at_end_of_turn=node.engine.at_end_of_turn,
-                has_ended=None if node.is_in_memory else node.has_ended,
+                has_ended=node.has_ended if node.is_durable else None,
                 before=[(one.cluster_id, one.had_data) for one in before],
             )
         except PluginMissing as missing:  # only the sole voter of a cluster refuses to start
@@ -644,7 +645,7 @@ class Namespace:
         try:
             with naming_out_of_memory(replica.machine, options.namespace, None if node.is_in_memory else node.data_dir):
                 async with trio.open_nursery() as nursery:
-                    if not node.is_in_memory:
+                    if node.is_durable:
                         how_to_reset = partial(advice, options.namespace, node.data_dir)
                         check = ReplayCheck(replica, EvidenceFile(files, paths.path, record.cluster_id), how_to_reset)
                         replica.results.recover_command = command_line(options.namespace, node.data_dir, "recover")

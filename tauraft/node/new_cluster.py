@@ -51,6 +51,7 @@ from tauraft.node.evidence_file import Evidence, EvidenceFile
 from tauraft.node.fatal_entries import OfflineReplay
 from tauraft.node.formation_records import Records, incarnation_of, open_log
 from tauraft.node.host import NodeHost
+from tauraft.node.host_interface import NamespaceHost
 from tauraft.node.replay_audit import ReplayAudit, commands_in
 from tauraft.node.restored_size import size_warnings
 from tauraft.protocol.system import Close
@@ -134,7 +135,7 @@ def stopped_node(options: ClusterOptions) -> Iterator[NodeHost]:
 
 
 async def read_disk(
-    node: NodeHost, options: ClusterOptions, without: Collection[str] = (), skip: Collection[tuple[int, str]] = ()
+    node: NamespaceHost, options: ClusterOptions, without: Collection[str] = (), skip: Collection[tuple[int, str]] = ()
 ) -> OldState:
     """Load the state of the member on this disk by applying its whole log.
 
@@ -225,7 +226,7 @@ async def apply_whole_log(
     return OldState(machine, "", (), recovered.is_tail_suspect, not_run, replay, tuple(warnings))
 
 
-def _machine(node: NodeHost, without: Collection[str], skip: Collection[tuple[int, str]] = ()) -> RecoveryMachine:
+def _machine(node: NamespaceHost, without: Collection[str], skip: Collection[tuple[int, str]] = ()) -> RecoveryMachine:
     for name in without:
         if is_bundled(name):
             raise InvalidOption(f"{name} comes with tauraft and cannot be left out; nothing was done", option="without")
@@ -245,7 +246,7 @@ def _count_needing(machine: Machine, entry: Entry, plugins: Collection[str]) -> 
 
 
 def read_first_release(
-    node: NodeHost, options: ClusterOptions, snapshot_dir: str | None, plugins: Sequence[str]
+    node: NamespaceHost, options: ClusterOptions, snapshot_dir: str | None, plugins: Sequence[str]
 ) -> OldState | None:
     """Load the state from a data directory in the first release's format.
 
@@ -267,7 +268,7 @@ def read_first_release(
 
 
 async def read_backup(
-    node: NodeHost, options: ClusterOptions, backup: BackupFile, without: Collection[str] = ()
+    node: NamespaceHost, options: ClusterOptions, backup: BackupFile, without: Collection[str] = ()
 ) -> OldState:
     """Load the state from a backup.
 
@@ -311,7 +312,7 @@ def load_backup(backup: BackupFile, store: SnapshotStore, machine: Machine) -> N
 
 
 async def begin_cluster(
-    node: NodeHost,
+    node: NamespaceHost,
     options: ClusterOptions,
     old: OldState,
     *,
@@ -400,7 +401,7 @@ async def write_first_state(
     return hold_off_ns / SECOND_NS
 
 
-def _revisions_set_aside(node: NodeHost, options: ClusterOptions) -> list[int]:
+def _revisions_set_aside(node: NamespaceHost, options: ClusterOptions) -> list[int]:
     """Return the revisions of the snapshots that earlier clusters of this namespace left in the data directory.
 
     The new cluster starts above these revisions, so fencing tokens keep increasing even if this host's clock was set
@@ -414,7 +415,7 @@ def _revisions_set_aside(node: NodeHost, options: ClusterOptions) -> list[int]:
     return revisions
 
 
-def set_aside(node: NodeHost, options: ClusterOptions) -> str:
+def set_aside(node: NamespaceHost, options: ClusterOptions) -> str:
     """Rename the namespace's folder, so that the node joins as a new member at its next start.
 
     Return the folder's new path, or "" if the namespace has no folder.
@@ -436,15 +437,15 @@ def _end_sessions(machine: Machine, proposer: str) -> None:
         machine.apply(Entry(machine.applied_index + 1, machine.applied_term, EntryKind.BATCH, data))
 
 
-def _path(node: NodeHost, options: ClusterOptions) -> str:
+def _path(node: NamespaceHost, options: ClusterOptions) -> str:
     return os.path.join(node.data_dir, encode_namespace(options.namespace))
 
 
-def _mover(node: NodeHost, options: ClusterOptions, directory: str) -> SnapshotMover:
+def _mover(node: NamespaceHost, options: ClusterOptions, directory: str) -> SnapshotMover:
     return SnapshotMover(_store(node, directory), node.clock, run_at_once, options.namespace)
 
 
-def _store(node: NodeHost, directory: str) -> SnapshotStore:
+def _store(node: NamespaceHost, directory: str) -> SnapshotStore:
     """Return the store for the snapshots in ``directory``."""
     node.identify()  # derives the secret with which this node seals its snapshots
     return SnapshotStore(directory, secret=node.snapshot_secret)

@@ -43,7 +43,7 @@ from tauraft.storage.member_record import MemberRecord
 from tauraft.storage.snapshot_store import Manifest, SnapshotCorrupt, SnapshotStore
 
 if TYPE_CHECKING:
-    from tauraft.node.host import NodeHost
+    from tauraft.node.host_interface import NamespaceHost
 
 REQUEST: Final = "reset-plugins"  # a file with one plugin's name on each line
 LAST_STATE: Final = "last-state"
@@ -81,7 +81,12 @@ class PluginReset:
     """Requests and carries out resets in one member's folder. The caller holds the data directory's lock."""
 
     def __init__(
-        self, node: NodeHost, options: ClusterOptions, files: FileSystem, paths: NamespacePaths, record: MemberRecord
+        self,
+        node: NamespaceHost,
+        options: ClusterOptions,
+        files: FileSystem,
+        paths: NamespacePaths,
+        record: MemberRecord,
     ) -> None:
         self._node, self._namespace, self._record = node, options.namespace, record
         self._files, self._folder, self._snapshots = files, paths.path, paths.snapshots

@@ -15,7 +15,7 @@ from tauraft.node.shutdown import ShutdownSequence
 from tauraft.replica import Replica, confirm_read
 
 if TYPE_CHECKING:
-    from tauraft.node.host import NodeHost
+    from tauraft.node.host_interface import NamespaceHost
 
 REJOIN_ELECTIONS = 3  # after this many election timeouts without a leader, a disposable member asks to join again
 
@@ -25,7 +25,7 @@ class Rejoiner:
 
     def __init__(
         self,
-        node: NodeHost,
+        node: NamespaceHost,
         replica: Replica,
         formation: Formation,
         detector: ClusterDetector,

@@ -66,8 +66,8 @@ class ShutdownSequence:
             set()
         )  # the tasks of the cluster objects that have called ``leave``
         self.failure: Shutdown | None = None  # set if a final backup was needed, and was not written
-        self.has_left = False
-        self.is_resuming = False  # whether a member with data still waits for the backup folder
+        self._has_left = False
+        self._is_resuming = False  # whether a member with data still waits for the backup folder
         self._replay_check: ReplayCheck | None = None  # None if the node stores its data in memory
         self._last_replica: tuple[Replica, PluginReset] | None = None
         self._owes_snapshot = False
@@ -138,8 +138,25 @@ class ShutdownSequence:
         """Whether a cluster object of this process has called ``leave``, and has not closed yet."""
         return bool(self._leaving_users)
 
+    @property
+    def has_left(self) -> bool:
+        """Whether a leader has confirmed this member's departure."""
+        return self._has_left
+
+    def forget_departure(self) -> None:
+        """Record that the member which has left is about to begin again as a new node."""
+        self._has_left = False
+
+    def begin_resuming(self, *, has_run: bool) -> None:
+        """Record that the member waits for the backup folder. If it ``has_run``, a stop now fails its final backup."""
+        self._is_resuming = has_run
+
+    def end_resuming(self) -> None:
+        """Record that the backup folder has answered. Do not call this if a stop has cancelled the wait."""
+        self._is_resuming = False
+
     def note_replica(self, replica: Replica, check: ReplayCheck, reset: PluginReset) -> None:
-        """Record that a replica has started from a real disk."""
+        """Record that a replica has started from a durable disk."""
         self._replay_check, self._last_replica = check, (replica, reset)
 
     def forget_replica(self) -> None:
@@ -154,7 +171,7 @@ class ShutdownSequence:
         """Wait until a cluster object in any process uses this member. An earlier departure then no longer counts."""
         while self._release_share_if_unused():
             await trio.sleep(self._namespace.options.timing.election_s)
-        self.has_left = False
+        self._has_left = False
 
     def _may_be_edited(self, replica: Replica) -> bool:
         """Return whether this is a sole member with a third-party plugin, and its snapshot would keep nobody waiting."""
@@ -175,7 +192,7 @@ class ShutdownSequence:
         replica = self._namespace.replica
         # The request also succeeds for the last member, which stays, and for a member that finds itself removed. Unless
         # a leader has confirmed that removal, it may not have applied all that this member has acknowledged (SAFETY 56).
-        self.has_left = (
+        self._has_left = (
             replica is not None
             and replica.raft.membership.voters != {replica.me}
             and replica.applied_index <= replica.handed_over_at
@@ -200,13 +217,13 @@ class ShutdownSequence:
                     return
 
     async def _write_final_backup(self) -> None:
-        if (writer := self._writer()) is None and not self.is_resuming:
+        if (writer := self._writer()) is None and not self._is_resuming:
             return
         is_last = self._name not in self._node.namespaces and self._node.stop_sharing(self._name)
         decision = decide_final_backup(
             on_close=self._namespace.options.on_close,
             is_last_process=is_last,
-            has_left=self.has_left,
+            has_left=self._has_left,
             has_differed=self._has_differed,
         )
         problem = ""

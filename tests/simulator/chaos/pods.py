@@ -9,29 +9,40 @@ from __future__ import annotations
 
 import math
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from random import Random
-from types import SimpleNamespace
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 from unittest.mock import patch
 
 import trio
 
 from tauraft.config import DISPOSABLE_DEFAULTS, ClusterOptions
+from tauraft.discovery.discovery import Discoverer
 from tauraft.discovery.dns import DnsDiscoverer
+from tauraft.engine.engine import Engine
+from tauraft.keys import Key, Rank
+from tauraft.machine import MemoryRow
 from tauraft.node import namespace as product
 from tauraft.node.assembly import Assembly, assemble
 from tauraft.node.backups.restorer import Restorer
+from tauraft.node.copies import CopyCheck
+from tauraft.node.hook_calls import HookCalls
+from tauraft.node.plugin_code import PluginCode
 from tauraft.protocol import Hello
-from tauraft.replica import Coalescer, ReplicaConfig
+from tauraft.replica import Clock, Coalescer, ReplicaConfig
 from tauraft.simulator.engine import SimulatedEngine
 from tauraft.simulator.host_socket import SOCKET, serve_socket
 from tauraft.simulator.world import SimulatedNode, World
 from tauraft.storage.data_dir import NamespacePaths
+from tauraft.storage.file_system import FileSystem
 from tauraft.transport.transport import Transport
+
+if TYPE_CHECKING:
+    from tauraft.mesh.taubyte.server import Server as TaubyteServer
+    from tauraft.mesh.transport import MeshTransport
 
 SERVICE: Final = "app:4001"  # the DNS name and port of all pods
 
@@ -106,7 +117,7 @@ class Pod(SimulatedNode):
                     self.engine = _Engine(self.clock, self._random.randbytes)
                     self.engine.pod = self
                     await tasks.start(self.engine.run)
-                    host = self._host()
+                    host = _Host(self)
                     tasks.start_soon(host.coalescer.run)
                     self.namespace = namespace = _Namespace(host, self._options, None)
                     namespace._backup_storage, namespace.scratch = self.world.backup_storage, f"{scratch}/restoring"
@@ -127,38 +138,84 @@ class Pod(SimulatedNode):
             self.assemblies = {}
             self._ended.set()
 
-    def _host(self) -> Any:
-        """Return what a ``Namespace`` uses of the ``NodeHost`` of the process that runs the node."""
-        began_ns = self.clock.monotonic_ns()
-        return SimpleNamespace(
-            is_in_memory=True,  # this turns off the crash marker, the replay check and the history, which use real files
-            is_holder=True,
-            ends_with_pod=False,
-            clock=self.clock,
-            engine=self.engine,
-            random=self._random,
-            coalescer=Coalescer(self.clock, self.world.timing),
-            registry=self.world.registry(self.plugins, self.newest_level),
-            presence=self.presence,
-            machine_id=self.peer_id,
-            device=1,
-            snapshot_secret=b"",
-            namespaces={},
-            memory=lambda: self.memory,
-            run_in_thread=self._run_in_worker,
-            age_s=lambda: (self.clock.monotonic_ns() - began_ns) / 1e9,
-            disk=lambda name: (self.disk, NamespacePaths(self.make_folder(name))),
-            open_discoverers=lambda name: nullcontext([DnsDiscoverer(SERVICE)]),
-            peer_id=self.peer_id,
-            has_standbys=lambda name: self._has_standby(),
-            stop_sharing=lambda name: not self._has_standby(),
-            admits=lambda peer_id, name: True,
-            join_proof=lambda peer_id: (b"", b""),
-            hook_calls=SimpleNamespace(
-                naming_transport=nullcontext, authority=lambda name: None, leadership_listener=lambda replica: None
-            ),
-            **dict.fromkeys(("keep_keys", "mesh", "copy_check", "memory_limit_bytes")),
-        )
+    def discoverers(self) -> list[Discoverer]:
+        return [DnsDiscoverer(SERVICE)]
+
+
+class _Host:
+    """The ``NamespaceHost`` of the process that runs a pod's node."""
+
+    is_in_memory = True  # this turns off the crash marker and the history, which use real files
+    is_durable = is_holder = True
+    ends_with_pod = False
+    data_dir, socket_path, device, snapshot_secret = "/node", "", 1, b""
+    keys: tuple[Key, ...] = ()
+    key_names = addresses = ()
+    memory_limit_bytes: int | None = None
+    copy_check: CopyCheck | None = None
+    mesh: MeshTransport | None = None
+    taubyte: TaubyteServer | None = None
+
+    def __init__(self, pod: Pod) -> None:
+        self._pod, self._began_ns = pod, pod.clock.monotonic_ns()
+        self.clock: Clock = pod.clock
+        self.engine: Engine = pod.engine
+        self.options, self.random, self.presence = pod._options.node(), pod._random, pod.presence
+        self.peer_id = self.machine_id = pod.peer_id
+        self.coalescer = Coalescer(pod.clock, pod.world.timing)
+        self.registry = pod.world.registry(pod.plugins, pod.newest_level)
+        self.hook_calls = HookCalls(None, pod.clock.monotonic_ns)
+        self.plugin_code = PluginCode(self.registry)
+        self.required_plugins: list[str] = []
+        self.namespaces: dict[str, product.Namespace] = {}
+
+    def age_s(self) -> float:
+        return (self.clock.monotonic_ns() - self._began_ns) / 1e9
+
+    def memory(self) -> MemoryRow | None:
+        return self._pod.memory
+
+    async def run_in_thread(self, work: Callable[[], Any]) -> Any:
+        return await self._pod._run_in_worker(work)
+
+    def disk(self, namespace: str) -> tuple[FileSystem, NamespacePaths]:
+        return self._pod.disk, NamespacePaths(self._pod.make_folder(namespace))
+
+    def identify(self) -> str:
+        return self.peer_id
+
+    def count_peers(self) -> int:
+        return 0
+
+    def open_discoverers(self, namespace: str) -> nullcontext[list[Discoverer]]:
+        return nullcontext(self._pod.discoverers())
+
+    def admits(self, peer_id: str, namespace: str) -> bool:
+        return True
+
+    def admits_client(self, peer_id: str, namespace: str, rank: Rank) -> bool:
+        return True
+
+    def join_proof(self, peer_id: str) -> tuple[bytes, bytes]:
+        return b"", b""
+
+    def keep_keys(self, secrets: tuple[bytes, ...]) -> None:
+        raise AssertionError("a pod has no join token")
+
+    def has_ended(self, name: str) -> bool:
+        return self._pod.has_ended(name)
+
+    def has_standbys(self, namespace: str) -> bool:
+        return self._pod._has_standby()
+
+    def stop_sharing(self, namespace: str) -> bool:
+        return not self._pod._has_standby()
+
+    def try_lock_now(self) -> None:
+        pass
+
+    def why_holder_is_away(self) -> str:
+        return ""
 
 
 class _Engine(SimulatedEngine):
@@ -201,7 +258,6 @@ async def _assemble(
         snapshot_commands=pod.world.snapshot_commands,
         whereabouts=replace(config.whereabouts, host=pod.peer_id),
     )
-    options["has_ended"] = pod.has_ended
     assembly = await assemble(record, open_log, snapshots, transport, config, around, **options)
     transport.serve(config.namespace + SOCKET, partial(serve_socket, assembly.service))
     pod.assemblies, pod.incarnation = {config.namespace: assembly}, record.incarnation

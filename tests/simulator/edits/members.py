@@ -1,13 +1,13 @@
-"""Provides simulated members that also keep the evidence file and take closing snapshots, as nodes with a disk do."""
+"""Provides simulated members whose plugin can be edited between two starts."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
-from typing import Any
+from contextlib import contextmanager
 from unittest.mock import patch
 
 from tauraft.config import ClusterOptions
+from tauraft.discovery.discovery import Discoverer
 from tauraft.discovery.static import StaticDiscoverer
 from tauraft.node import namespace as product
 from tauraft.simulator.world import World
@@ -36,20 +36,15 @@ class Member(pods.Pod):
         await super()._stop()
         self.disk = disk
 
-    def _host(self) -> Any:
-        host = super()._host()
-        peers = [f"/memory/{node.peer_id}" for node in self.world.nodes if node is not self]
-        host.is_in_memory, host.data_dir, host.has_ended = False, "/node", self.has_ended
-        host.open_discoverers = lambda name: nullcontext([StaticDiscoverer(peers)])
-        return host
+    def discoverers(self) -> list[Discoverer]:
+        return [StaticDiscoverer([f"/memory/{node.peer_id}" for node in self.world.nodes if node is not self])]
 
 
 @contextmanager
 def assembling_members() -> Iterator[None]:
-    """Assemble members as pods, but without backups, and without the crash marker, which needs a real file."""
+    """Assemble members as pods, but without backups."""
     with (
         pods.assembling_pods(),
         patch.object(pods._Namespace, "_restorer", product.Namespace._restorer),
-        patch.object(product, "CrashMarker", lambda directory: None),
     ):
         yield
