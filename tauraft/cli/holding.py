@@ -31,7 +31,7 @@ def run_while_held(hold: tauraft.Hold, command: Sequence[str], *, what: str, gra
     from tauraft.errors import TauraftError
     from tauraft.types import as_seconds
 
-    child = CommandUnderLock(command, hold.token, as_seconds(grace_s))
+    child = CommandUnderLock(command, hold.token, as_seconds(grace_s), getattr(hold, "_tenure", None))
     hold.lost.add_callback(child.lose)
     try:
         code = child.run()
@@ -41,7 +41,7 @@ def run_while_held(hold: tauraft.Hold, command: Sequence[str], *, what: str, gra
     except OSError as error:
         print_error("cannot-run", f"{command[0]}: {error.strerror}")
         code = NOT_EXECUTABLE
-    if child.is_lost:
+    if child.is_lost or hold.lost.is_set():
         why = ""
         try:
             hold.check()

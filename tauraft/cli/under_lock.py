@@ -4,7 +4,7 @@ The command gets its own process group, to which signals are forwarded. If the l
 SIGKILL after a grace period. The command counts as finished when no process of the group is left.
 
 If this process itself is killed, the lock passes to the next holder within milliseconds, so the command must stop too.
-``Supervisor`` sees to that.
+``Supervisor`` sees to that, and also ends the command if the lock expires while this process is frozen.
 """
 
 from __future__ import annotations
@@ -27,11 +27,12 @@ class CommandUnderLock:
     Call ``run`` once, in the main thread. ``lose`` may be called from any thread.
     """
 
-    def __init__(self, command: Sequence[str], token: int, grace_s: float) -> None:
+    def __init__(self, command: Sequence[str], token: int, grace_s: float, tenure: object = None) -> None:
         self.is_lost = False
         self._command = command
         self._token = token
         self._supervisor = Supervisor("the command", grace_s)
+        self._supervisor.bind(tenure)
 
     def run(self) -> int:
         """Run the command and return its exit code, or 128 + n if signal n killed it.
@@ -49,6 +50,8 @@ class CommandUnderLock:
         finally:
             for number, handler in before.items():
                 signal.signal(number, handler)
+        if self._supervisor.has_expired:
+            self.is_lost = True
         return code if code >= 0 else 128 - code
 
     def lose(self) -> None:

@@ -185,6 +185,7 @@ class Session:
         self._armed_ns = 0
         self._open_sent_ns: int | None = None
         self._renewals = Renewals(ttl_ns)
+        self.renewal_hooks: dict[Callable[[], object], None] = {}  # Any thread may add or remove one.
         self.hold_renewals = UnansweredRenewals(reschedule)
         self._close_done: Callable[[], object] | None = None
         self._here = self._cluster = b""  # The cluster ids of the last replica that was reached, and of this session.
@@ -1013,6 +1014,8 @@ class Session:
             self._expire()
             return
         self._renewals.answered(alive.serial)
+        for hook in self.renewal_hooks.copy():
+            hook()
         self._reschedule()
 
     def _gone(self, gone: Gone) -> None:

@@ -1,7 +1,8 @@
 """Calls a user's function in a process that ``Supervisor`` has just forked.
 
 The process is a copy of the application in which only one thread exists. This module gives it output streams of its
-own, turns SIGTERM into an exception or a cancellation, and describes how the function ended. ``spawned_call`` uses it too.
+own, turns the guard's SIGTERM into an exception or a cancellation, and describes how the function ended. Any other SIGTERM
+is only recorded, because the parent decides how long the run may go on (SAFETY 102). ``spawned_call`` uses this too.
 """
 
 from __future__ import annotations
@@ -12,15 +13,17 @@ import logging
 import os
 import signal
 import sys
+import threading
 import time
 import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 from tauraft.engine.background import AsyncCalls, Calls, asyncio_loop_here, close_connections
 from tauraft.engine.bridge import SignalState
 from tauraft.engine.failures import AsException, in_words
+from tauraft.engine.guard import RunState
 
 MAX_TRACEBACK_CHARACTERS: Final = 16_000
 POLL_S: Final = 0.02
@@ -34,20 +37,26 @@ def async_library_here() -> str:
     return "trio" if asyncio_loop_here() is None and in_trio_task is not None and in_trio_task() else "asyncio"
 
 
-def call(function: Callable[[SignalState], object], stopped: Exception, library: str) -> tuple[str, str] | None:
+def call(
+    function: Callable[[StopFlag], object], stopped: Exception, library: str, state: RunState
+) -> tuple[str, str] | None:
     """Call ``function`` as ``Supervisor.run_function`` describes. All signals must be blocked.
 
     Return None if it succeeds, and otherwise its exception and the traceback as text.
     """
-    process, flag = os.getpid(), _StopFlag(None)
+    process, flag = os.getpid(), StopFlag(state)
+    interrupts = True
 
     def stop(number: int, frame: object) -> None:
         if os.getpid() != process:  # a process that the function has forked, such as a worker of a pool
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
+        elif not state.must_stop():
+            state.set(RunState.GOT_OUTSIDE_SIGTERM)
         elif not flag.is_set:
             flag.set()
-            raise stopped
+            if interrupts:
+                raise stopped
 
     _renew_streams()
     failure = None
@@ -60,13 +69,16 @@ def call(function: Callable[[SignalState], object], stopped: Exception, library:
                 if inspect.isawaitable(result):
                     import anyio
 
+                    # An exception from the handler would surface anywhere in the loop, so a task cancels the function.
+                    interrupts = False
                     anyio.run(_await, result, flag, backend=library)
                 else:
                     Calls.of(lambda: result)
-            if flag.is_set:
+            if flag.is_due():
                 raise stopped  # the function may have returned early, so it has not succeeded
         finally:
-            signal.signal(signal.SIGTERM, signal.SIG_IGN)
+            interrupts = False
+            signal.signal(signal.SIGTERM, stop)
     except Exception as error:
         trace = "" if error is stopped else "".join(traceback.format_exception(error)).rstrip()
         failure = in_words(error), trace[-MAX_TRACEBACK_CHARACTERS:]
@@ -82,21 +94,12 @@ def call(function: Callable[[SignalState], object], stopped: Exception, library:
 async def _await(result: Awaitable[object], flag: SignalState) -> None:
     import anyio
 
-    process, error = os.getpid(), None
-    before = signal.getsignal(signal.SIGTERM)
-
-    def stop(number: int, frame: Any) -> None:
-        # An exception from a signal handler would surface anywhere in the event loop, so a task cancels the function.
-        if os.getpid() == process:
-            flag.set()
-        elif callable(before):
-            before(number, frame)
+    error = None
 
     async def cancel_when_stopped() -> None:
         await flag.wait(None)
         group.cancel_scope.cancel()
 
-    signal.signal(signal.SIGTERM, stop)
     async with anyio.create_task_group() as group:
         group.start_soon(cancel_when_stopped)
         try:
@@ -109,10 +112,21 @@ async def _await(result: Awaitable[object], flag: SignalState) -> None:
         raise error
 
 
-class _StopFlag(SignalState):
+class StopFlag(SignalState):
     """A flag that a signal handler sets. Its waits poll, because a handler cannot safely acquire a lock to wake them."""
 
-    __slots__ = ()
+    __slots__ = ("_state",)
+
+    def __init__(self, state: RunState) -> None:
+        super().__init__(None)
+        self._state = state
+
+    def is_due(self) -> bool:
+        """Return whether the function must stop, even if the signal has yet to arrive (SAFETY 101)."""
+        is_due = self.is_set or self._state.must_stop()
+        if is_due and threading.current_thread() is threading.main_thread():
+            self.set()  # the signal must not interrupt the cleanup that begins now
+        return is_due
 
     async def wait(self, timeout: float | None) -> bool:
         import anyio

@@ -2,7 +2,8 @@
 
 The guard is the direct parent of that process, the *worker*. It delivers the supervisor's signals, and reports the
 worker's exit code when no process of the run is left. If the supervisor's process dies, the guard kills them all at
-once. A thread could not do that, because it would die together with its process.
+once. A thread could not do that, because it would die together with its process. The guard also enforces the run's
+deadlines, because that process may be frozen (SAFETY 101).
 
 On Linux the guard is a subreaper, so every orphan of the run becomes its child, even after ``setsid`` or a double fork.
 Elsewhere, it reaches only the worker's process group.
@@ -10,11 +11,13 @@ Elsewhere, it reaches only the worker's process group.
 This file runs as a script, and therefore imports only the standard library. The two sides exchange lines on a socket:
 
 - The supervisor sends ``signal NUMBER`` and ``terminate``.
-- The guard sends ``daemons COUNT`` if it has to terminate leftover processes, and finally ``exit CODE``.
+- The guard sends ``daemons COUNT`` if it has to terminate leftover processes, ``expired true`` if a deadline has passed,
+  and finally ``exit CODE``.
 """
 
 from __future__ import annotations
 
+import mmap
 import os
 import select
 import signal
@@ -35,10 +38,46 @@ NOT_RUN = 127  # the exit code of a worker that did not get to its work, and so 
 GROUP, SESSION, WORKER = "group", "session", "worker"
 
 
+class RunState:
+    """The memory that the supervisor, the guard and the worker share. None of them ever waits for another to use it.
+
+    Each field is one aligned word. The file ``descriptor`` begins as ``SIZE_BYTES`` zeros, which mean "not set". The
+    descriptor is -1 if the supervisor shares nothing, because tauraft was upgraded on disk after its process started.
+    """
+
+    # The supervisor writes the two deadlines. The flags record a SIGTERM from the guard, and one from anybody else.
+    TERMINATE_AT, KILL_AT, WAS_TOLD_TO_STOP, GOT_OUTSIDE_SIGTERM = range(4)
+    SIZE_BYTES = 32
+
+    def __init__(self, descriptor: int) -> None:
+        self.descriptor = descriptor
+        self._fields = memoryview(mmap.mmap(descriptor, self.SIZE_BYTES)).cast("d")
+
+    def set(self, field: int, value: float = 1) -> None:
+        with suppress(ValueError):  # a renewal may coincide with ``close``
+            self._fields[field] = value
+
+    def is_set(self, field: int) -> bool:
+        return bool(self._fields[field])
+
+    def seconds_until(self, field: int) -> float:
+        # The clock is read first, so that a pause between the two reads cannot make a renewed deadline look expired.
+        now = time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))  # as ``system.BOOT_CLOCK``
+        return (self._fields[field] or float("inf")) - now
+
+    def must_stop(self) -> bool:
+        return self.is_set(self.WAS_TOLD_TO_STOP) or self.seconds_until(self.TERMINATE_AT) <= 0
+
+    def close(self) -> None:
+        self._fields.release()
+
+
 class Guard:
     """Watches over the child process ``worker`` for the parent process ``owner``. All signals must be blocked."""
 
-    def __init__(self, scope: str, grace_s: float, owner: int, worker: int, link: int) -> None:
+    def __init__(self, scope: str, grace_s: float, owner: int, worker: int, link: int, state: RunState) -> None:
+        self._state = state
+        self._has_expired = False
         self._scope = scope
         self._grace_s = grace_s
         self._owner = owner
@@ -49,6 +88,7 @@ class Guard:
         self._code: int | None = None
         self._kill_at = float("inf")
         self._is_ending = False
+        self._daemons = 0
 
     def run(self, gate: int) -> None:
         """Let the worker begin by writing to the pipe ``gate``, and return when the run is over."""
@@ -56,11 +96,13 @@ class Guard:
         os.set_blocking(wake, False)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda number, frame: None)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
+        signal.signal(signal.SIGTERM, lambda number, frame: self._state.set(RunState.GOT_OUTSIDE_SIGTERM))
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD, signal.SIGTERM])
         events = select.poll()
         events.register(woken, select.POLLIN)
         events.register(self._link, select.POLLIN)
-        if os.getppid() == self._owner:
+        self._enforce_deadlines()
+        if os.getppid() == self._owner and not self._has_expired:
             with suppress(OSError):
                 os.write(gate, b"go")
         os.close(gate)
@@ -68,7 +110,7 @@ class Guard:
             # The end of the socket is not enough, because a child that the owner has forked may hold a copy of it.
             if self._is_orphan or os.getppid() != self._owner:
                 self._end(after_s=0)
-            wait_s = min(POLL_S, self._kill_at - time.monotonic())
+            wait_s = min(POLL_S, self._enforce_deadlines(), self._kill_at - time.monotonic())
             if wait_s <= 0:
                 self._signal(signal.SIGKILL)  # repeatedly, because a process may fork while the others are listed
                 wait_s = KILL_AGAIN_S
@@ -78,7 +120,23 @@ class Guard:
                 elif not self._obey():
                     self._is_orphan = True
                     events.unregister(self._link)
+        # Reports come last, because a write blocks while the socket to a frozen supervisor is full of log records.
+        if self._daemons:
+            self._report(f"daemons {self._daemons}")
+        if self._has_expired:
+            self._report("expired true")
         self._report(f"exit {self._code}")
+
+    def _enforce_deadlines(self) -> float:
+        """Begin to end the run if a deadline has passed. Return the seconds until the next one."""
+        next_s = float("inf")
+        for field, grace_s in ((RunState.KILL_AT, 0.0), (RunState.TERMINATE_AT, self._grace_s)):
+            if (left_s := self._state.seconds_until(field)) > 0:
+                next_s = min(next_s, left_s)
+            else:
+                self._has_expired = True
+                self._end(after_s=grace_s)
+        return next_s
 
     def _obey(self) -> bool:
         """Carry out the supervisor's requests. Return False if it has closed the socket."""
@@ -116,7 +174,7 @@ class Guard:
             return all(group != self._worker for _, group, _ in left)
         is_scope_empty = self._scope == WORKER or all(session != self._worker for _, _, session in left)
         if left and is_scope_empty and not self._is_ending:
-            self._report(f"daemons {len(left)}")
+            self._daemons = len(left)
             self._end(after_s=self._grace_s)
         return not left and not self._reap()
 
@@ -131,6 +189,8 @@ class Guard:
         return True
 
     def _signal(self, number: int) -> None:
+        if number == signal.SIGTERM and self._code is None:
+            self._state.set(RunState.WAS_TOLD_TO_STOP)
         has_group = send_to_group(self._worker, number)
         others = {self._worker} if self._code is None and not has_group else set()  # it has not called setsid yet
         if self._scope != GROUP:
@@ -203,9 +263,10 @@ def report(link: int, kind: str, value: object) -> None:
         line = line[os.write(link, line) :]
 
 
-def spawn(grace_s: str, owner: str, link: str, *command: str) -> None:
+def spawn(grace_s: str, owner: str, descriptors: str, *command: str) -> None:
     """Start ``command`` as the worker, with all signals blocked, and guard it. No code of the application runs here."""
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    link, _, state = descriptors.partition(",")
     for number in (signal.SIGCHLD, signal.SIGTERM):
         signal.signal(number, signal.SIG_DFL)  # the application may ignore them
     prctl()(PR_SET_CHILD_SUBREAPER, 1)
@@ -222,11 +283,11 @@ def spawn(grace_s: str, owner: str, link: str, *command: str) -> None:
                 os.execvp(command[0], command)
         finally:
             os._exit(NOT_RUN)
-    Guard(WORKER, float(grace_s), int(owner), worker, int(link)).run(opens_gate)
+    Guard(WORKER, float(grace_s), int(owner), worker, int(link), RunState(int(state or -1))).run(opens_gate)
 
 
-def main(scope: str, grace_s: str, owner: str, worker: str, link: str, gate: str) -> None:
-    Guard(scope, float(grace_s), int(owner), int(worker), int(link)).run(int(gate))
+def main(scope: str, grace_s: str, owner: str, worker: str, link: str, gate: str, state: str = "-1") -> None:
+    Guard(scope, float(grace_s), int(owner), int(worker), int(link), RunState(int(state))).run(int(gate))
 
 
 if __name__ == "__main__":

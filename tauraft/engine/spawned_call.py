@@ -12,9 +12,8 @@ import os
 import pickle
 import signal
 import sys
-import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
@@ -31,7 +30,7 @@ Load: TypeAlias = Callable[[], Callable[[SignalState], object]]
 EXIT_S: Final = 5  # how long the child's threads and exit handlers may delay its exit
 _PROGRAM: Final = (
     "import marshal, sys; file = open(int(sys.argv[1]), 'rb'); sys.path[:] = marshal.load(file); "
-    "from tauraft.engine.spawned_call import main; main(file, int(sys.argv[2]))"
+    "from tauraft.engine.spawned_call import main; main(file, *map(int, sys.argv[2:]))"
 )
 _FLAGS: Final = {"optimize": "-O", "dont_write_bytecode": "-B", "ignore_environment": "-E", "no_user_site": "-s"}
 
@@ -49,22 +48,19 @@ class _Request:
 # ---- in the parent ----
 
 
-@contextmanager
-def request_file(load: Load, stopped: errors.TauraftError, library: str) -> Iterator[int]:
-    """Provide the descriptor of a file from which ``main`` reads what to call."""
-    # A file in memory also works in a container whose file system is read-only.
-    with open(os.memfd_create("job"), "w+b") if hasattr(os, "memfd_create") else tempfile.TemporaryFile() as file:
-        marshal.dump([str(entry) for entry in sys.path], file)
-        pickle.dump(_Request(load, stopped, library, sys.argv, child_logs.levels(), _django_settings()), file)
-        file.flush()
-        os.lseek(file.fileno(), 0, os.SEEK_SET)
-        yield file.fileno()
+def write_request(file: IO[bytes], load: Load, stopped: errors.TauraftError, library: str) -> int:
+    """Write to ``file`` what ``main`` is to call, and return the descriptor from which to read that."""
+    marshal.dump([str(entry) for entry in sys.path], file)
+    pickle.dump(_Request(load, stopped, library, sys.argv, child_logs.levels(), _django_settings()), file)
+    file.flush()
+    os.lseek(file.fileno(), 0, os.SEEK_SET)
+    return file.fileno()
 
 
-def command(python: str, request: int, link: int) -> list[str]:
-    """Return the child's command line, for the descriptors of its request and of its socket to the supervisor."""
+def command(python: str, request: int, link: int, state: int) -> list[str]:
+    """Return the child's command line, for the descriptors of its request, its socket and its ``RunState``."""
     flags = [flag for name, flag in _FLAGS.items() for _ in range(getattr(sys.flags, name))]
-    return [python, *flags, f"-Xutf8={sys.flags.utf8_mode}", "-c", _PROGRAM, str(request), str(link)]
+    return [python, *flags, f"-Xutf8={sys.flags.utf8_mode}", "-c", _PROGRAM, str(request), str(link), str(state)]
 
 
 def _django_settings() -> str | None:
@@ -78,23 +74,24 @@ def _django_settings() -> str | None:
 # ---- in the child ----
 
 
-def main(file: IO[bytes], link: int) -> None:
+def main(file: IO[bytes], link: int, state: int = -1) -> None:
     """Carry out the request in ``file``, and report to the socket ``link``. All signals must be blocked."""
     with file:
         request: _Request = pickle.load(file)
-    os.set_inheritable(link, False)
+    for descriptor in {link, state} - {-1}:
+        os.set_inheritable(descriptor, False)
     sys.argv[:] = request.argv
     forwarder = child_logs.Forwarder(partial(guard.report, link, "log"), request.log_levels)
     blocks: list[RunningBlock] = []
 
-    def call(flag: SignalState) -> object:
+    def call(flag: forked_call.StopFlag) -> object:
         function = _load(request, forwarder)
-        if flag.is_set:
+        if flag.is_due():
             raise request.stopped  # an import has swallowed the exception
         blocks.append(RunningBlock(_UntilStopped(flag), partial(copy, request.stopped)))
         return function(flag)
 
-    failure = forked_call.call(call, request.stopped, request.library)
+    failure = forked_call.call(call, request.stopped, request.library, guard.RunState(state))
     blocks.clear()
     engine.close_all()
     with forwarder.lock or nullcontext():  # another thread's record must not land inside the report
@@ -127,10 +124,10 @@ def _load(request: _Request, forwarder: child_logs.Forwarder) -> Callable[[Signa
 
 @dataclass(frozen=True, slots=True)
 class _UntilStopped:
-    """Stands in for the run's hold, so that the function's calls to the cluster are refused after SIGTERM."""
+    """Stands in for the run's hold, so that the function's calls to the cluster are refused once it must stop."""
 
-    flag: SignalState
+    flag: forked_call.StopFlag
     kind = "lock"
 
     def binds(self, caller: object, change: object) -> bool:
-        return self.flag.is_set
+        return self.flag.is_due()

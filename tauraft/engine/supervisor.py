@@ -31,16 +31,17 @@ import socket
 import sys
 import threading
 import warnings
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import IO, Any, Final, NoReturn
 
 from tauraft import errors, forks, system
 from tauraft.engine import child_logs, forked_call, guard, job_process
 from tauraft.engine.bridge import SignalState
 from tauraft.engine.failures import in_words
+from tauraft.engine.guard import RunState
 from tauraft.logs import get_logger
 from tauraft.types import as_seconds
 
@@ -65,12 +66,18 @@ class Supervisor:
     - ``name``: What the log calls this run.
     - ``grace``: The seconds between the SIGTERM of ``terminate`` and the SIGKILL that follows it.
 
-    If a function has raised an exception, ``traceback`` has its traceback as text.
+    These attributes describe a run that has ended:
+
+    - ``traceback``: The traceback as text, if a function has raised an exception.
+    - ``has_expired``: Whether the run was ended at a deadline of ``bind``.
+    - ``got_sigterm``: Whether the child or its guard got a SIGTERM that did not come from this object.
     """
 
     def __init__(self, name: str, grace: float | timedelta) -> None:
         self.check_platform("a supervised child process")
         self.traceback = ""
+        self.has_expired = self.got_sigterm = False
+        self._tenures: dict[int, Any] = {}  # by the field of ``RunState`` that has their deadline
         self._name = name
         self._grace_s = as_seconds(grace)
         self._library = forked_call.async_library_here()
@@ -94,6 +101,16 @@ class Supervisor:
     def is_in_child() -> bool:
         """Return whether this process runs a supervisor's function. Background work should then accept no work."""
         return job_process.is_job()
+
+    def bind(self, tenure: Any, limit: Any = None) -> None:
+        """Terminate the run when the ``Tenure`` ``tenure`` is lost, and kill it when the ``Tenure`` ``limit`` is.
+
+        Their deadlines apply even while this process is frozen. Call this once, before the run.
+        """
+        for field, one, end in ((RunState.TERMINATE_AT, tenure, self.terminate), (RunState.KILL_AT, limit, self.kill)):
+            if one is not None:
+                self._tenures[field] = one
+                one.state.add_hook(end)
 
     def run_command(
         self,
@@ -131,7 +148,8 @@ class Supervisor:
                     stack.callback(os.close, streams[number])
                     readers[reads] = partial(on_output, number)
             work = partial(_execute, command, env, cwd, account, streams)
-            return self._run(guard.GROUP if keep_daemons else guard.SESSION, work, readers)
+            state = stack.enter_context(self._shared_state())
+            return self._run(guard.GROUP if keep_daemons else guard.SESSION, work, readers, state)
 
     def run_function(self, function: Callable[[SignalState], object], stopped: Exception) -> tuple[int, str | None]:
         """Call ``function`` in a forked child. Return the child's exit code, and the function's exception as text.
@@ -139,15 +157,16 @@ class Supervisor:
         The function's argument is a flag that SIGTERM sets. SIGTERM also raises ``stopped`` in the function, or cancels
         it if it is a coroutine. A coroutine runs under trio if this object was created under trio, and otherwise under
         asyncio. The traceback of an exception is logged in this process. Processes that the function leaves behind are
-        terminated.
+        terminated. The function does not notice a SIGTERM that comes from anywhere but this object.
         """
 
         def work(link: int, report: _Report) -> None:
             _die_with_parent(signal.SIGKILL)
             job_process.is_forked_job = True
-            report("result", forked_call.call(function, stopped, self._library))
+            report("result", forked_call.call(function, stopped, self._library, state))
 
-        return self._outcome_of_function(self._run(guard.WORKER, work, {}))
+        with self._shared_state() as state:
+            return self._outcome_of_function(self._run(guard.WORKER, work, {}, state), state)
 
     def spawn_function(
         self, load: Callable[[], Callable[[SignalState], object]], stopped: errors.TauraftError
@@ -168,21 +187,34 @@ class Supervisor:
             )
         with ExitStack() as stack:
             env = stack.enter_context(job_process.environment_for_job())
-            request = stack.enter_context(spawned_call.request_file(load, stopped, self._library))
+            state = stack.enter_context(self._shared_state())
+            request = spawned_call.write_request(stack.enter_context(_unnamed_file()), load, stopped, self._library)
 
             def start(link: int) -> int:
-                command = [python, "-I", "-S", guard.__file__, "spawn", *map(str, (self._grace_s, self._owner, link))]
-                command += spawned_call.command(python, request, link)
-                process = subprocess.Popen(
-                    command, env=env, stdin=subprocess.DEVNULL, pass_fds=(request, link), start_new_session=True
-                )
+                passed = request, link, state.descriptor
+                command = [python, "-I", "-S", guard.__file__, "spawn", str(self._grace_s), str(self._owner)]
+                command += [f"{link},{state.descriptor}", *spawned_call.command(python, *passed)]
+                with _signals_blocked():  # the guard inherits this, and so survives a SIGTERM while it starts
+                    process = subprocess.Popen(
+                        command, env=env, stdin=subprocess.DEVNULL, pass_fds=passed, start_new_session=True
+                    )
                 process.returncode = GUARD_CODE  # ``_supervise`` reaps it
                 return process.pid
 
-            code = self._supervise(start, {}, is_ready=True)
-        return self._outcome_of_function(0 if "result" in self._reports else code)
+            code = self._supervise(start, {}, state, is_ready=True)
+            return self._outcome_of_function(0 if "result" in self._reports else code, state)
 
-    def _outcome_of_function(self, code: int) -> tuple[int, str | None]:
+    @contextmanager
+    def _shared_state(self) -> Iterator[RunState]:
+        with _unnamed_file() as file, ExitStack() as stack:
+            os.write(file.fileno(), bytes(RunState.SIZE_BYTES))
+            state = RunState(file.fileno())
+            stack.callback(state.close)
+            for field, tenure in self._tenures.items():
+                stack.enter_context(tenure.sharing_deadline(partial(state.set, field)))
+            yield state
+
+    def _outcome_of_function(self, code: int, state: RunState) -> tuple[int, str | None]:
         if code == 0 and "result" not in self._reports:
             return code, "the process exited before the function returned"
         error, trace = self._reports.get("result") or (None, None)
@@ -236,17 +268,26 @@ class Supervisor:
                 self._send()
 
     def _run(
-        self, scope: str, work: Callable[[int, _Report], None], readers: Mapping[int, Callable[[bytes], object]]
+        self,
+        scope: str,
+        work: Callable[[int, _Report], None],
+        readers: Mapping[int, Callable[[bytes], object]],
+        state: RunState,
     ) -> int:
         guard.prctl()  # load it now, because a forked child could deadlock in an import
 
         def start(link: int) -> int:
-            return _fork(partial(_be_guard, scope, self._grace_s, self._owner, link, work), GUARD_CODE)
+            return _fork(partial(_be_guard, scope, self._grace_s, self._owner, link, state, work), GUARD_CODE)
 
-        return self._supervise(start, readers, is_ready=False)
+        return self._supervise(start, readers, state, is_ready=False)
 
     def _supervise(
-        self, start: Callable[[int], int], readers: Mapping[int, Callable[[bytes], object]], *, is_ready: bool
+        self,
+        start: Callable[[int], int],
+        readers: Mapping[int, Callable[[bytes], object]],
+        state: RunState,
+        *,
+        is_ready: bool,
     ) -> int:
         """Start the guard with ``start(its socket)``, which returns its process id, and return the worker's exit code."""
         with _forking:
@@ -273,6 +314,9 @@ class Supervisor:
                 link.close()
             with suppress(ChildProcessError):
                 os.waitpid(pid, 0)
+        self.has_expired = "expired" in self._reports
+        has_died_of_it = self._reports.get("exit") == -signal.SIGTERM and not state.is_set(RunState.WAS_TOLD_TO_STOP)
+        self.got_sigterm = has_died_of_it or state.is_set(RunState.GOT_OUTSIDE_SIGTERM)
         return self._result()
 
     def _listen(self, link: socket.socket, pid: int, readers: Mapping[int, Callable[[bytes], object]]) -> None:
@@ -362,6 +406,23 @@ def _pipe_with(content: bytes) -> int:
     return reads
 
 
+def _unnamed_file() -> IO[bytes]:
+    with suppress(AttributeError, OSError):  # a file in memory also works if the file system is read-only
+        return open(os.memfd_create("job"), "w+b")
+    import tempfile
+
+    return tempfile.TemporaryFile()
+
+
+@contextmanager
+def _signals_blocked() -> Iterator[None]:
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
 def _fork(child: Callable[[], object], code: int) -> int:
     """Call ``child`` in a forked process in which all signals are blocked, and return that process's id.
 
@@ -372,8 +433,7 @@ def _fork(child: Callable[[], object], code: int) -> int:
     # warnings, so it is added only if another filter could take precedence.
     if sys.version_info >= (3, 12) and getattr(warnings.filters and warnings.filters[0][3], "pattern", "") != __name__:
         warnings.filterwarnings("ignore", ".*use of fork", DeprecationWarning, __name__)
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    try:
+    with _signals_blocked():
         pid = os.fork()
         if pid == 0:
             try:
@@ -381,11 +441,11 @@ def _fork(child: Callable[[], object], code: int) -> int:
             finally:
                 os._exit(code)  # skip the application's exit handlers and buffers
         return pid
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _be_guard(scope: str, grace_s: float, owner: int, link: int, work: Callable[[int, _Report], None]) -> None:
+def _be_guard(
+    scope: str, grace_s: float, owner: int, link: int, state: RunState, work: Callable[[int, _Report], None]
+) -> None:
     report = partial(guard.report, link)
 
     def reporting_errors(step: Callable[[], object]) -> None:
@@ -418,12 +478,12 @@ def _be_guard(scope: str, grace_s: float, owner: int, link: int, work: Callable[
         if os.getppid() != owner or not os.read(link, 1):
             return
         _die_with_parent(signal.SIGCHLD)  # from now on, the parent's death only wakes the guard
-        arguments = [scope, *map(str, (grace_s, owner, worker, link, opens_gate))]
+        arguments = [scope, *map(str, (grace_s, owner, worker, link, opens_gate, state.descriptor))]
         # A new interpreter frees the copy of the application's memory, and survives a `pkill` of the application. If
         # Python is embedded, as in uWSGI, there is no interpreter to start, and this copy does the work.
         if os.path.basename(sys.executable or "").startswith("python") and os.path.isfile(guard.__file__):
-            os.set_inheritable(link, True)
-            os.set_inheritable(opens_gate, True)
+            for descriptor in (link, opens_gate, state.descriptor):
+                os.set_inheritable(descriptor, True)
             with suppress(OSError):
                 os.execv(sys.executable, [sys.executable, "-I", "-S", guard.__file__, *arguments])
         guard.main(*arguments)

@@ -8,7 +8,8 @@ taken away. Both run in the engine, so they work even while the caller's own thr
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Literal, TypeVar
@@ -56,6 +57,7 @@ class EngineTenure(SignalState):
         "_blocks",
         "_caller",
         "_cause",
+        "_deadline_hooks",
         "_deadline_ns",
         "_declared",
         "_expected",
@@ -103,6 +105,7 @@ class EngineTenure(SignalState):
         self.kind: Literal["lock", "lease", "claim"] = "lock"
         self._ttl_ns = ttl_ns
         self._deadline_ns = NEVER if ttl_ns is None else started_ns + ttl_ns - margin_ns(ttl_ns)
+        self._deadline_hooks: tuple[Callable[[], object], ...] = ()
         self._renewal = renewal
         never_collect(renewal)
         self.renew_at_ns = NEVER if ttl_ns is None else started_ns + ttl_ns // 3
@@ -151,6 +154,29 @@ class EngineTenure(SignalState):
     @property
     def deadline(self) -> float:
         return self.deadline_ns / 1e9
+
+    @contextmanager
+    def sharing_deadline(self, write: Callable[[float], object]) -> Iterator[None]:
+        """Pass ``deadline`` to ``write`` now and at each renewal (SAFETY 101). ``write`` must neither block nor raise."""
+
+        def share() -> None:
+            written = None
+            while written != self.deadline:  # this thread may have overwritten another's newer value
+                write(written := self.deadline)
+
+        if self._caller.lifecycle.own_engine is None:  # the test kit's clock means nothing to another process
+            self._deadline_hooks += (share,)
+            self._session.renewal_hooks[share] = None
+            share()
+        try:
+            yield
+        finally:
+            self._session.renewal_hooks.pop(share, None)
+            self._deadline_hooks = tuple(hook for hook in self._deadline_hooks if hook is not share)
+
+    def _deadline_has_changed(self) -> None:
+        for hook in self._deadline_hooks:
+            hook()
 
     @property
     def hold_state(self) -> HoldState:
@@ -232,6 +258,7 @@ class EngineTenure(SignalState):
         if not self.is_lost:
             self._deadline_ns = int(started * 1e9) + self._ttl_ns - margin_ns(self._ttl_ns)
             self.renew_at_ns = min(self.renew_at_ns, int(started * 1e9) + self._ttl_ns // 3)
+            self._deadline_has_changed()
         self._caller.post_if_open(self.reschedule, None)
 
     def renew_by(self, renewal: Command[Any]) -> None:
@@ -484,6 +511,7 @@ class EngineTenure(SignalState):
         self._asked_until_ns = now_ns + ttl_ns - margin_ns(ttl_ns)
         self._deadline_ns = min(self._deadline_ns, self._asked_until_ns)
         self.renew_at_ns = min(self.renew_at_ns, now_ns + ttl_ns // 3)
+        self._deadline_has_changed()
         self.renewal_begins(ttl_ns)
         self.reschedule()
 
@@ -503,6 +531,7 @@ class EngineTenure(SignalState):
         elif self._caller.now_ns() < self._deadline_ns:
             self._deadline_ns = max(self._deadline_ns, sent_ns + ttl_ns - margin_ns(ttl_ns))
             self.renew_at_ns = sent_ns + ttl_ns // 2
+            self._deadline_has_changed()
 
     def is_over(self) -> None:
         """Expire the hold now, because the cluster reported that it is no longer held."""

@@ -8,11 +8,13 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from functools import partial
 from textwrap import dedent
 from types import ModuleType
 
 import anyio
+import psutil
 import pytest
 
 import tauraft
@@ -231,6 +233,28 @@ def test_the_child_shows_no_arguments_and_dies_with_its_parent(tmp_path):
     done = subprocess.run([sys.executable, "-m", "shop", "hunter2"], cwd=tmp_path, capture_output=True, timeout=100)
     assert (done.returncode, len(done.stdout.split())) == (-signal.SIGKILL, 3), done.stderr
     wait_until(lambda: not any(is_alive(int(pid)) for pid in done.stdout.split()))
+
+
+def test_a_run_survives_sigterm_at_every_moment_of_its_start(application, monkeypatch):
+    guards = []
+
+    class Signalled(subprocess.Popen):
+        def __init__(self, *arguments, **options):
+            super().__init__(*arguments, **options)
+            self.terminate()
+            guards.append(psutil.Process(self.pid))
+
+    def has_ended():
+        with suppress(psutil.NoSuchProcess):
+            for worker in guards[0].children() if guards else ():
+                worker.terminate()
+        return cluster.schedules.history("job")[0].state not in ("FIRED", "RUNNING")
+
+    with application("@spawned\ndef job(tick): tick.check()").cluster as cluster:
+        monkeypatch.setattr(subprocess, "Popen", Signalled)
+        cluster.schedules.trigger("job")
+        wait_until(has_ended, "the run has ended", timeout_s=90)
+        assert (ended(cluster).state, ended(cluster).attempts) == ("OK", 1)
 
 
 # ---- declarations ----

@@ -117,7 +117,50 @@ def test_a_forked_child_that_starts_the_cluster_takes_no_runs(tmp_path, monkeypa
         assert states(cluster) == ["OK"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("target", [os.getpid, os.getppid], ids=["child", "guard"])
+@pytest.mark.parametrize(("divisor", "state"), [(1, "OK"), (0, "LOST")])
+def test_a_child_goes_on_after_an_outside_sigterm_and_is_lost_if_it_fails(cluster, target, divisor, state):
+    """Covers: SAFETY 102."""
+
+    @cluster.cron("@yearly", name="job", process=True, run_now=True, delivery="at_most_once")
+    def job(tick):
+        os.kill(target(), signal.SIGTERM)
+        tick.check()
+        return 1 / divisor
+
+    wait_until(lambda: {"OK", "FAILED", "LOST"} & set(states(cluster)), "it has ended")
+    assert states(cluster) == [state]
+
+
 # ---- threads ----
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("level", "state"), [(5, "FAILED"), (6, "LOST")])
+def test_a_run_that_fails_during_a_close_is_lost(level, state):
+    """Covers: SAFETY 102."""
+    began, is_closing = threading.Event(), threading.Event()
+    with tauraft.Cluster("/raft/test", storage="memory", discovery=[], expect=1, max_level=level) as cluster:
+        cluster.cron("@yearly", name="job", run_now=True, delivery="at_most_once")(
+            lambda tick: began.set() or is_closing.wait(LONG_S) / 0
+        )
+        assert began.wait(30)
+        cluster._background.drain()
+        is_closing.set()
+        wait_until(lambda: states(cluster) != ["RUNNING"], "it has ended")
+        assert states(cluster) == [state]
+
+
+def test_a_failure_from_the_shutdown_of_python_waits_for_the_close(cluster, caplog):
+    @cluster.cron("@yearly", name="job", run_now=True, delivery="at_most_once")
+    def job(tick):
+        raise RuntimeError("cannot schedule new futures after interpreter shutdown")
+
+    wait_until(lambda: "failed" in caplog.text, "it has failed")
+    assert states(cluster) == ["RUNNING"]
+    cluster._background.drain()
+    wait_until(lambda: states(cluster) == ["LOST"], "it is lost")
 
 
 def test_a_close_does_not_wait_for_a_thread_that_has_ignored_its_stop(cluster, monkeypatch):

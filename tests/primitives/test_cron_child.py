@@ -234,11 +234,11 @@ print("before")
 logging.warning("logged-before")
 start(lambda tick: (logging.warning("logged-in-child"), print("child", end=" "))).result()
 print(start(lambda tick: signal.raise_signal(signal.SIGUSR1)).result().error.split()[-1])
-print(start(lambda tick: signal.raise_signal(signal.SIGTERM)).result().error.split()[0])
+print(start(lambda tick: signal.raise_signal(signal.SIGTERM)).result().error)
 os.write(wake, b"quiet")
 print(os.read(woken, 100).decode())
 """)
-    expected = ["LockLost:", "SIGUSR1", "atexit", "before", "child", "logged-before", "logged-in-child", "quiet"]
+    expected = ["None", "SIGUSR1", "atexit", "before", "child", "logged-before", "logged-in-child", "quiet"]
     assert (sorted(done.stdout.split()), done.stderr) == (expected, "")
 
 
@@ -266,6 +266,12 @@ def test_a_command_gets_its_input_and_lasts_until_its_background_process_ends() 
     command = ["sh", "-c", "cat; (sleep 0.1; echo late >&2) & exit 4"]
     assert Supervisor("c", 5).run_command(command, env=os.environ, stdin=b"in", on_output=on_output) == 4
     assert output == {1: b"in", 2: b"late\n"}
+
+
+def test_a_command_dies_of_an_outside_sigterm() -> None:
+    supervisor = Supervisor("c", 5)
+    assert supervisor.run_command(["sh", "-c", "kill $$; sleep 10"], env=os.environ) == -signal.SIGTERM
+    assert supervisor.got_sigterm
 
 
 def test_keep_daemons_leaves_a_daemon_running(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ from tauraft_primitives.cron.messages import (
     Cancel,
     Defer,
     Delete,
+    Finish,
     Output,
     Pause,
     Register,
@@ -158,3 +159,14 @@ def test_a_batch_begins_no_repeat():
     session = replica.open()
     done(session.run(Register(("f",))))
     assert done(session.run(Take(5))) == ()
+
+
+@pytest.mark.parametrize(("policy", "attempts"), [({"delivery": "at_most_once"}, 1), ({"retries": 2}, 12)])
+def test_an_interrupted_run_uses_its_retries_and_is_then_lost(policy, attempts):
+    """Covers: SAFETY 102."""
+    replica, runner, run = running(**policy)
+    while run is not None:
+        done(runner.session.run(Finish(run.token, "no database", is_interrupted=True)))
+        replica.advance(5)
+        run = begin(runner)[0] if runner.has_one else None
+    assert [(row.state, row.attempts, row.error) for row in rows(replica)] == [("LOST", attempts, "no database")]

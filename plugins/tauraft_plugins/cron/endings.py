@@ -51,8 +51,15 @@ class Endings(Assignment):
             self._end(key, context, state="OK", error=None)
             self._settle(run.job, context)
         else:
-            self._run_lost(key, replace(tick, losses=tick.losses + 1), context)
+            self._run_lost(key, replace(tick, losses=tick.losses + 1), error, context)
         self._has_room(run, context)
+
+    def _run_interrupted(self, run: Run, error: str, context: Context) -> None:
+        """Conclude a run that has failed while its process was being stopped (SAFETY 102)."""
+        tick, row = self.ticks[run.job, run.at], self._row(run.job)
+        has_retries = row is not None and (run if run.is_for_all else tick).failures < row.policy.retries
+        self.ticks[run.job, run.at] = replace(tick, error=error)
+        self._conclude(run, "failed" if has_retries else "lost", error, context)
 
     def _run_failed(self, run: Run, tick: Tick, context: Context) -> None:
         key, row = (run.job, run.at), self._row(run.job)
@@ -72,7 +79,7 @@ class Endings(Assignment):
             self._end(key, context, state="FAILED", failures=failures, error=tick.error, reason=reason)
             self._settle(run.job, context)
 
-    def _run_lost(self, key: Key, tick: Tick, context: Context) -> None:
+    def _run_lost(self, key: Key, tick: Tick, error: str | None, context: Context) -> None:
         row = self._row(key[0])
         is_last = row is None or row.policy.delivery == "at_most_once" or tick.losses >= MAX_LOSSES
         if is_last and tick.reason != CANCELLED:
@@ -80,10 +87,9 @@ class Endings(Assignment):
             self._settle(key[0], context)
             return
         if not self._why_stopped(key[0], tick, context):
-            attempt = replace(tick, state="LOST", finished=wall_of(context), error=None, reason=_REPEATED)
-            self._note_problem(
-                key, attempt, "was cut off by the end of its process's session, and is repeated", context
-            )
+            attempt = replace(tick, state="LOST", finished=wall_of(context), error=error, reason=_REPEATED)
+            cause = "the end of its process's session" if error is None else "a stop of its process"
+            self._note_problem(key, attempt, f"was cut off by {cause}, and is repeated", context)
             silence = self.silences.get(tick.order)
             if silence is not None and silence.duration_s:
                 self._rest(key, tick, silence.duration_s, context)

@@ -134,7 +134,10 @@ class Runs(Endings):
     def _finish(self, run: Run, result: Finish | Result, context: Context) -> None:
         if result.output is not None:
             self.outputs[run.order] = result.output
-        self._conclude(run, "ok" if result.error is None else "failed", result.error, context)
+        if result.error is not None and isinstance(result, Finish) and result.is_interrupted:
+            self._run_interrupted(run, result.error, context)
+        else:
+            self._conclude(run, "ok" if result.error is None else "failed", result.error, context)
 
     @applies(GiveBack, uses_reserve=True)
     def give_back(self, command: GiveBack, context: Context) -> None:

@@ -259,8 +259,7 @@ class AsyncAttempt:
 
     async def _run_child(self, child: Child) -> Outcome:
         self._child = child
-        self.tenure.state.add_hook(child.terminate)
-        self._limit.state.add_hook(child.kill)
+        child.bind(self.tenure, self._limit)
         if self._tasks.is_closed:
             child.kill()  # ``stop`` did not see the child
         outcomes: list[Outcome] = []

@@ -12,13 +12,13 @@ import signal
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final, Protocol
 
 from tauraft import errors
-from tauraft.handle import Supervisor, in_words
+from tauraft.handle import Supervisor, Tenure, in_words
 from tauraft_primitives.cron.importing import Reference, note_declaration, reference_to
 from tauraft_primitives.cron.messages import MAX_ERROR_BYTES
 from tauraft_primitives.cron.tracebacks import shortened
@@ -34,6 +34,7 @@ class Outcome:
     error: str | None
     exit_code: int | None = None
     output: str = ""
+    is_interrupted: bool = False  # something other than the job has disturbed the process (SAFETY 102)
 
 
 class Child(Protocol):
@@ -42,6 +43,9 @@ class Child(Protocol):
     ``terminate`` and ``kill`` never block or raise, and work from any thread before, during and after ``run``. If one
     of them was called before, ``run`` starts nothing and returns an error.
     """
+
+    def bind(self, tenure: Tenure, limit: Tenure) -> None:
+        """Terminate the run when ``tenure`` is lost, and kill it when ``limit`` is, even if this process is frozen."""
 
     def run(self) -> Outcome:
         """Start the run, and return when none of its processes is left. Call this once, in a worker thread."""
@@ -126,13 +130,19 @@ class SupervisedChild:
         self._supervisor = Supervisor(f"job {job!r}", STOP_S)
         self._run = run
 
+    def bind(self, tenure: Tenure, limit: Tenure) -> None:
+        self._supervisor.bind(tenure, limit)
+
     def run(self) -> Outcome:
         try:
-            return self._run(self._supervisor)
+            outcome = self._run(self._supervisor)
         except InterruptedError as error:
             return Outcome(str(error))
         except (OSError, RuntimeError) as error:  # Python refuses to fork while it shuts down
             return Outcome(f"the process could not be started: {in_words(error, MAX_ERROR_BYTES // 2)}")
+        if self._supervisor.has_expired:
+            return replace(outcome, error="the process was ended at the run's deadline", is_interrupted=True)
+        return replace(outcome, is_interrupted=self._supervisor.got_sigterm)
 
     def terminate(self) -> None:
         self._supervisor.terminate()
@@ -150,10 +160,10 @@ def outcome_of_exit(code: int, output: str = "") -> Outcome:
 
 
 class _TickInChild:
-    """The tick that a function gets in a child process. It is lost when the process gets SIGTERM."""
+    """The tick that a function gets in a child process. It is lost at its deadline, or when the guard says so."""
 
     def __init__(self, tick: Any, flag: Any) -> None:
-        self._tick = tick
+        self._tick, self._flag = tick, flag
         self.lost = type(tick.lost)(flag)
 
     def __getattr__(self, name: str) -> Any:
@@ -162,7 +172,7 @@ class _TickInChild:
         return getattr(self._tick, name)
 
     def check(self) -> None:
-        if self.lost.is_set():
+        if self._flag.is_due():
             raise _stopped(self._tick)
 
 

@@ -649,12 +649,14 @@ class Supervise(Checked, Command[None], fsm=CRON, level=4):
 class Finish(Checked, Command[None], fsm=CRON):
     """Report that a run has ended, with its ``error`` if it failed.
 
+    A failed run that ``is_interrupted`` by a stop of its process is lost unless it has retries left (SAFETY 102).
     Raises ``NotHolder`` if the run no longer belongs to this session.
     """
 
     token: int
     error: Annotated[str, partial(check_text, most=MAX_ERROR_BYTES)] | None = None
     output: Output | None = field(default=None, metadata=_LEVEL_4)
+    is_interrupted: bool = field(default=False, metadata={"tauraft_level": 6})
 
 
 @dataclass(frozen=True, slots=True)

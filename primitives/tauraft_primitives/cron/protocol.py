@@ -1,7 +1,7 @@
 """Begins and finishes this process's cron runs, with the newest commands that the cluster accepts.
 
 Below cluster level 4, those are ``Start`` and ``Finish``. Level 4 has ``Begin``, cancellations and a run's output. Level 5
-adds ``Take`` and ``Report``, which handle several runs at once.
+adds ``Take`` and ``Report``, which handle several runs at once. Level 6 knows interrupted runs (SAFETY 102).
 
 The results that arrive while a ``Report`` is in flight share the next one, so no result waits for a batch to fill. A result
 is resent until the cluster answers, also in a later session. The cluster decides whether it still counts (SAFETY 88).
@@ -63,12 +63,15 @@ class AsyncRunProtocol:
             await self._holder.submit(messages.Supervise(run.token, with_time_to_stop(begun.timeout)))
         return Confirmed(begun, Recall(run.token, messages.AwaitCancel, messages.Stopped(run.token)), is_supervised)
 
-    def finish(self, run: AsyncAttempt, outcome: Outcome, *, outlives_session: bool) -> None:
+    def finish(self, run: AsyncAttempt, outcome: Outcome, *, outlives_session: bool, is_interrupted: bool) -> None:
         """Report a run's outcome. Call ``flush`` afterwards, because a result that ``outlives_session`` is only queued."""
         tick, token = run.assigned, run.assigned.token
         has_output = self.is_at_level_4 and (outcome.exit_code is not None or outcome.output)
         output = Output(outcome.exit_code, outcome.output) if has_output else None
-        if not (outlives_session and self.is_at_level_4) or run.has_unconfirmed_writes:
+        if is_interrupted:
+            # Below level 6 this is refused, and the plain ``Finish`` that follows it counts instead (SAFETY 82).
+            self._finish_in_session(Finish(token, outcome.error, output, is_interrupted=True))
+        if is_interrupted or not (outlives_session and self.is_at_level_4) or run.has_unconfirmed_writes:
             self._finish_in_session(Finish(token, outcome.error, output))
             return
         duration_s = min(self._holder.now() - run.started, MAX_DURATION_S)

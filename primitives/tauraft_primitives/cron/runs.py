@@ -20,9 +20,9 @@ from typing import Any, Final
 
 from tauraft import errors
 from tauraft.handle import AsyncHere, AsyncHolder, AsyncTasks, Work, in_words
-from tauraft_primitives.cron.attempt import AsyncAttempt, run_in_words
+from tauraft_primitives.cron.attempt import POLL_S, AsyncAttempt, run_in_words
 from tauraft_primitives.cron.callbacks import AsyncCallbacks
-from tauraft_primitives.cron.child import STOP_S, InChild
+from tauraft_primitives.cron.child import STOP_S, InChild, Outcome
 from tauraft_primitives.cron.messages import MAX_ERROR_BYTES, MAX_RUNS_OF_FUNCTION, Assigned, Begun, Finish, GiveBack
 from tauraft_primitives.cron.protocol import BATCH, AsyncRunProtocol
 from tauraft_primitives.cron.repeats import AsyncRepeats
@@ -30,6 +30,7 @@ from tauraft_primitives.cron.repeats import AsyncRepeats
 logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
 MAX_AT_ONCE: Final = 1_000  # the runs of all functions together, without those that are left over
 MAX_AT_ONCE_BELOW_LEVEL_4: Final = MAX_RUNS_OF_FUNCTION  # such a cluster does not limit the runs of each function
+EXIT_S: Final = 30.0  # how long a failure that Python's shutdown has caused waits for the close
 MAX_LEFT_OVER_OF_JOB: Final = 10
 MAX_LEFT_OVER_OF_FUNCTION: Final = 100
 # The batches begin small, so that a few long runs still spread over all processes. They end after a while, because only
@@ -146,6 +147,7 @@ class AsyncRuns:
             return  # the cluster has ended the run
         try:
             outcome, outlives_session = await run.run(partial(self._prepare, run, work))
+            is_interrupted = outlives_session and await self._is_interrupted(outcome)
         except BaseException as error:
             # This task was cancelled or interrupted. If the whole process is stopping, the end of its session decides
             # whether the tick runs again. Otherwise the run must end now, or it would block the job's later ticks.
@@ -156,11 +158,22 @@ class AsyncRuns:
         else:
             if self._serving.is_closed:
                 return  # the session is ending, which also ends the run in the cluster
-            self._protocol.finish(run, outcome, outlives_session=outlives_session)
+            self._protocol.finish(run, outcome, outlives_session=outlives_session, is_interrupted=is_interrupted)
         finally:
             del self._live[token]
             run.end()
         await self._protocol.flush()
+
+    async def _is_interrupted(self, outcome: Outcome) -> bool:
+        """Return whether a run has failed while this process or its child was being stopped (SAFETY 102)."""
+        if outcome.error is None:
+            return False
+        if "interpreter shutdown" in outcome.error + outcome.output:
+            # Python shuts its pools down and waits for their threads before it runs the exit handler that closes.
+            for _ in range(round(EXIT_S / POLL_S)):
+                if not self.is_closing:
+                    await self._tasks.pause(POLL_S)
+        return outcome.is_interrupted or self.is_closing
 
     def _awaits(self, assigned: Assigned) -> bool:
         """Return whether this process may still report a result of an earlier attempt at the same tick."""
