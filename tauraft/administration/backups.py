@@ -4,12 +4,14 @@ A backup is the replica's newest snapshot. The client first calls ``begin`` to g
 acknowledged write. Taking a snapshot can take longer than a call's timeout, so the client polls until the snapshot
 exists. The client then calls ``read`` for each chunk. If the client moves to another replica in between, as it does
 when the leader changes, that replica forwards the reads to the original one. The snapshot stays open for ``IDLE_NS``
-after the last call, even if newer ones replace it.
+after the last call, even if newer ones replace it. If the disk has no space for a snapshot, it is kept in memory.
 """
 
 from __future__ import annotations
 
+import math
 import posixpath
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,6 +24,7 @@ from tauraft.machine import read_header
 from tauraft.protocol import FORWARDED
 from tauraft.replica import LeaderInfo, Replica, confirm_read
 from tauraft.storage.file_system import FileSystem
+from tauraft.storage.memory_snapshot import MemorySnapshot
 from tauraft.storage.snapshot_store import SnapshotNotFound, SnapshotReader
 
 if TYPE_CHECKING:
@@ -36,16 +39,21 @@ class Backups:
     def __init__(self, replica: Replica, around: Surroundings) -> None:
         self._replica, self._run, self._around = replica, replica.snapshots.run_in_worker, around
         self._open: dict[bytes, tuple[BackupSource, int]] = {}  # by snapshot id, with the time of the last use
-        self._has_opened = trio.Event()
+        self._has_work = trio.Event()
+        self._is_wanted_in_memory = False
 
     async def run(self) -> None:
-        """Close the snapshots that no client is reading any more, until this task is cancelled."""
+        """Take the snapshots that do not fit on the disk, and close those that no client reads, until cancelled."""
         while True:
-            await self._has_opened.wait()
-            self._has_opened = trio.Event()
-            while self._open:
-                await trio.sleep(IDLE_NS / 1e9)
-                self._close_idle()
+            with trio.move_on_after(IDLE_NS / 1e9 if self._open else math.inf):
+                await self._has_work.wait()
+            self._has_work = trio.Event()
+            self._close_idle()
+            is_wanted, self._is_wanted_in_memory = self._is_wanted_in_memory, False
+            if is_wanted and self._in_memory() is None:
+                with suppress(SnapshotNotFound):  # the client asks again
+                    snapshot = await self._replica.compaction.take_in_memory()
+                    self._open.setdefault(snapshot.meta.id, (self.source(snapshot), self._replica.clock_ns()))
 
     async def begin(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Open a backup and return ``{"id", "size", "about", "peer_id"}``.
@@ -54,13 +62,44 @@ class Backups:
         index that the snapshot must include. The caller then repeats the request with that index.
         """
         replica = self._replica
-        if "index" not in arguments:
+        if "index" not in arguments and not self._is_stuck_with_all_writes():
             await confirm_read(replica)
-        found = await self._reader(arguments)
-        if isinstance(found, int):
-            return {"index": found}
-        reader = found
+        index = self._index_in(arguments)
         self._close_idle()
+        identifier = self._in_memory()
+        if identifier is None or self._open[identifier][0].reader.meta.index < index:
+            identifier = await self._open_on_disk(index)
+        if identifier is None:
+            return {"index": index}
+        source = self._use(identifier)
+        about = self._about(source.reader)
+        return {"id": identifier, "size": source.size_bytes, "about": about, "peer_id": replica.peer_id}
+
+    def _is_stuck_with_all_writes(self) -> bool:
+        """Return whether this is a sole voter that cannot lead with its full disk, but has applied all that it committed."""
+        replica, raft = self._replica, self._replica.raft
+        return (
+            replica.is_disk_full
+            and raft.membership.voters | raft.membership.outgoing == {replica.me}
+            and replica.applied_index >= max(raft.commit, replica.log_store.last_index)
+        )
+
+    def _in_memory(self) -> bytes | None:
+        """Return the id of the open snapshot that is in memory. There is at most one, because it is a copy of the state."""
+        return next((key for key, (one, _) in self._open.items() if isinstance(one.reader, MemorySnapshot)), None)
+
+    async def _open_on_disk(self, index: int) -> bytes | None:
+        """Open a snapshot that includes the entry ``index``, and return its id. Return None if it is not ready yet."""
+        replica = self._replica
+        try:
+            reader = await replica.compaction.snapshot_from(index, ASK_AGAIN_S)
+        except SnapshotNotFound:
+            if replica.compaction.lacks_space and replica.applied_index >= index and not replica.applying.is_in_doubt:
+                self._is_wanted_in_memory = True
+                self._has_work.set()
+            else:
+                self._must_not_be_suspended()
+            return None
         identifier = reader.meta.id
         if identifier in self._open:
             reader.close()
@@ -70,10 +109,9 @@ class Backups:
                 f"this node is already serving {MAX_AT_ONCE} backups; try again later", retry_after=IDLE_NS / 1e9
             )
         else:
-            self._open[identifier] = self.source(reader), 0
-            self._has_opened.set()
-        source = self._use(identifier)
-        return {"id": identifier, "size": source.size_bytes, "about": self._about(reader), "peer_id": replica.peer_id}
+            self._open[identifier] = self.source(reader), replica.clock_ns()
+            self._has_work.set()
+        return identifier
 
     async def snapshot(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Take a snapshot of everything applied so far, and return ``{"written": index}``.
@@ -81,29 +119,27 @@ class Backups:
         If the snapshot is not ready yet, return ``{"index": index}``. The caller then repeats the request with that
         index.
         """
-        found = await self._reader(arguments)
-        if isinstance(found, int):
-            return {"index": found}
-        found.close()
-        return {"written": found.meta.index}
+        index = self._index_in(arguments)
+        try:
+            reader = await self._replica.compaction.snapshot_from(index, ASK_AGAIN_S)
+        except SnapshotNotFound:
+            self._must_not_be_suspended()
+            return {"index": index}
+        reader.close()
+        return {"written": reader.meta.index}
 
-    async def _reader(self, arguments: dict[str, Any]) -> SnapshotReader | int:
-        """Open a snapshot that includes the log entry ``index``, by default the last applied entry.
-
-        If no such snapshot is ready in time, return the index instead, so that the caller can ask again.
-        """
-        replica = self._replica
-        index = arguments.get("index", replica.applied_index)
+    def _index_in(self, arguments: dict[str, Any]) -> int:
+        """Return the log index that a snapshot must include, which is by default that of the last applied entry."""
+        index = arguments.get("index", self._replica.applied_index)
         if type(index) is not int:
             raise InvalidArgument(
                 f"the log index of a snapshot or backup must be an int, got {type(index).__name__}", option="index"
             )
-        try:
-            return await replica.compaction.snapshot_from(index, ASK_AGAIN_S)
-        except SnapshotNotFound:
-            if replica.suspension is not None:
-                raise Suspended(f"no snapshot was taken: {replica.suspension.reason}") from None
-            return index
+        return index
+
+    def _must_not_be_suspended(self) -> None:
+        if (suspension := self._replica.suspension) is not None:
+            raise Suspended(f"no snapshot was taken: {suspension.reason}") from None
 
     async def read(self, arguments: dict[str, Any]) -> bytes:
         identifier, offset = arguments.get("id"), arguments.get("offset")
@@ -143,14 +179,14 @@ class Backups:
         self._open[identifier] = found[0], self._replica.clock_ns()
         return found[0]
 
-    def source(self, reader: SnapshotReader, **more: str) -> BackupSource:
+    def source(self, reader: SnapshotReader | MemorySnapshot, **more: str) -> BackupSource:
         """Present an open snapshot as a backup, and add ``more`` to its description."""
         from tauraft.storage.backup_file import BackupSource
 
         taken_at_s = read_header(reader.manifest.extra).wall_ns // 1_000_000_000
         return BackupSource(reader, self._about(reader) | more, taken_at_s)
 
-    def _about(self, reader: SnapshotReader) -> dict[str, Any]:
+    def _about(self, reader: SnapshotReader | MemorySnapshot) -> dict[str, Any]:
         header = read_header(reader.manifest.extra)
         at = datetime.fromtimestamp(header.wall_ns // 1_000_000_000, UTC)
         return {

@@ -287,6 +287,11 @@ class Replica:
         return None if leader is None else LeaderInfo(leader.peer_id, self.addresses_of(leader.peer_id))
 
     @property
+    def is_disk_full(self) -> bool:
+        """Whether this replica is suspended because its log cannot grow."""
+        return bool(self._full)
+
+    @property
     def suspension(self) -> Suspension | None:
         if self._full:
             return Suspension.of_full_disk(self._full)

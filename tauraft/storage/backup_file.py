@@ -22,6 +22,7 @@ from typing import Any, Final
 from tauraft.core import SnapshotMeta
 from tauraft.errors import InvalidArgument
 from tauraft.limits import MAX_MANIFEST_BYTES
+from tauraft.storage.memory_snapshot import MemorySnapshot
 from tauraft.storage.snapshot_store import Manifest, SnapshotCorrupt, SnapshotReader, SnapshotStore, decode_manifest
 
 FORMAT: Final = 1
@@ -33,7 +34,7 @@ _COPY_BYTES: Final = 1 << 20
 class BackupSource:
     """Presents an open snapshot as a tar archive that can be read in chunks. ``close`` also closes the snapshot."""
 
-    def __init__(self, reader: SnapshotReader, about: Mapping[str, Any], taken_at_s: int) -> None:
+    def __init__(self, reader: SnapshotReader | MemorySnapshot, about: Mapping[str, Any], taken_at_s: int) -> None:
         self.reader = reader
         self._parts: list[
             tuple[int, int, bytes | None, int]

@@ -32,7 +32,8 @@ from tauraft.node.backups.storage import StorageProblem
 from tauraft.protocol.system import Tick
 from tauraft.replica import BackupReport, Replica, confirm_read
 from tauraft.storage.backup_file import BackupSource
-from tauraft.storage.log_store import StorageError
+from tauraft.storage.log_store import StorageError, StorageFull
+from tauraft.storage.memory_snapshot import MemorySnapshot
 from tauraft.storage.snapshot_store import SnapshotReader
 
 SIGN_EVERY_S: Final = SILENCE_S / 3
@@ -227,7 +228,9 @@ class BackupWriter:
             pause_s, was_leader, leader_known = self._interval_s, replica.is_leader, replica.leader_known
             try:
                 listing = await self._list()
-                if was_leader and self._is_state_sound and self._is_due(listing):
+                # A full disk ends a leadership, and there may be no other member to take over.
+                has_duty = was_leader or (replica.is_disk_full and replica.raft.leader is None)
+                if has_duty and self._is_state_sound and self._is_due(listing):
                     await self._prune(await self._back_up(is_final=False))
                 elif was_leader and replica.machine.has_data and self._needs_renewal(listing, replica.clock.wall_ns()):
                     pause_s = min(pause_s, RETRY_S)
@@ -333,17 +336,21 @@ class BackupWriter:
                 await self._storage.write(backup.name, _pieces(source))
             except StorageProblem:
                 await self._discard_if_incomplete(backup)
+                await self._prune_surplus()
                 raise
         if not backup.is_complete(await self._list()):
             raise StorageProblem(f"{self._storage.url} accepted {backup.name}, but does not list it at its full size")
         _log.info("%s: wrote the backup %s/%s", self._replica.namespace, self._storage.url, backup.name)
         return backup
 
-    async def _snapshot(self, *, is_final: bool) -> SnapshotReader:
+    async def _snapshot(self, *, is_final: bool) -> SnapshotReader | MemorySnapshot:
         replica = self._replica
-        if is_final:  # the replica's tasks have ended
-            return replica.snapshots.open(await replica.snapshots.take(replica.machine, lambda: True))
-        return await replica.compaction.snapshot_from(await replica.compaction.take(), ASK_AGAIN_S)
+        try:
+            if is_final:  # the replica's tasks have ended
+                return replica.snapshots.open(await replica.snapshots.take(replica.machine, lambda: True))
+            return await replica.compaction.snapshot_from(await replica.compaction.take(), ASK_AGAIN_S)
+        except StorageFull:
+            return await replica.compaction.take_in_memory()
 
     async def _checksum(self, source: BackupSource) -> str:
         digest = blake2b(digest_size=catalog.DIGEST_BYTES)
@@ -361,6 +368,12 @@ class BackupWriter:
             listing = await self._storage.list()
             if backup.name in listing and not backup.is_complete(listing):
                 await self._storage.delete(backup.name)
+
+    async def _prune_surplus(self) -> None:
+        """Make room on a storage that may be full, by deleting the backups beyond ``keep``."""
+        with suppress(StorageProblem):
+            if (newest := self._newest_own(await self._list())) and self._standing is not Standing.SUPERSEDED:
+                await self._prune(newest)
 
     async def _prune(self, written: StoredBackup) -> None:
         # Only a cluster that continues another one has an id floor. Any other cluster lacks the data of foreign backups.

@@ -25,6 +25,7 @@ from tauraft.replica.snapshots.retention import LogRetention
 from tauraft.replica.stored_log import StoredLog
 from tauraft.sql.recorder import Recorder
 from tauraft.storage.log_store import StorageFull
+from tauraft.storage.memory_snapshot import MemorySnapshot
 from tauraft.storage.snapshot_store import SnapshotNotFound, SnapshotReader
 from tauraft.transport.transport import Channel
 
@@ -107,6 +108,7 @@ class Compaction:
         self._snapshots, self._recorder, self._channel = snapshots, recorder, channel
         self.snapshot_commands = snapshot_commands
         self.owed_index: Index = 0  # a graceful shutdown leaves a snapshot that includes this entry (``old_versions``)
+        self.lacks_space = False  # whether the last attempt of the background task found the disk full
         self._retention = LogRetention(log.store.first_index - 1, log.snapshot.index)
         self.wrote = self._retention.wrote
         self._wanted = trio.Event()
@@ -126,6 +128,7 @@ class Compaction:
             except StorageFull as full:
                 _log.warning("could not take a snapshot, and will retry: %s", full)
                 pause_s = FULL_PAUSE_S
+            self.lacks_space = bool(pause_s)
             # The event is set again by the next entry if a snapshot is still due, or by a caller that waits for a
             # snapshot.
             self._wanted = trio.Event()
@@ -155,6 +158,15 @@ class Compaction:
                 before, self._newest = self._newest, begun
                 self.cut(meta, (begun.index - before.index) // 4)
             return meta.index
+
+    async def take_in_memory(self) -> MemorySnapshot:
+        """Take a snapshot for a backup without the disk. Raise ``SnapshotNotFound`` if the state is not settled."""
+        machine = self._machine
+        async with self._taking:
+            if self._results.is_replaying:
+                raise SnapshotNotFound("this member takes no snapshot while it checks the replay of its log; try again")
+            generation = machine.generation
+            return await self._snapshots.take_in_memory(machine, lambda: machine.generation == generation)
 
     async def take_soon(self) -> None:
         """Request a snapshot from the background task, and wait until its current or next attempt has ended."""

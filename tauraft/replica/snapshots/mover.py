@@ -40,6 +40,7 @@ from tauraft.replica.snapshots.progress import Progress
 from tauraft.replica.snapshots.rows import check_digest, is_large, load_steps
 from tauraft.replica.snapshots.transfer import STALLED_NS, Fetch, Offers
 from tauraft.storage.log_store import StorageFull
+from tauraft.storage.memory_snapshot import MemorySnapshot
 from tauraft.storage.parquet import TableWriter
 from tauraft.storage.snapshot_store import (
     Manifest,
@@ -91,7 +92,7 @@ class _Ready:
         return self.prepared
 
 
-def _begin_rows(writer: SnapshotWriter) -> TableWriter:
+def _begin_rows(writer: SnapshotWriter | MemorySnapshot) -> TableWriter:
     writer.add_file(ROWS_FILE)
     return TableWriter(writer.write)
 
@@ -278,6 +279,24 @@ class SnapshotMover:
         the caller must not compact the log.
         """
         began_ns = self._clock.monotonic_ns()
+        manifest = await self._write(self._store, machine, still, progress)
+        self.newest_bytes = self.state_bytes = manifest.size_bytes
+        self.taking.add(self._clock.monotonic_ns() - began_ns)
+        return manifest.meta
+
+    async def take_in_memory(self, machine: Machine, still: Callable[[], bool]) -> MemorySnapshot:
+        """Take a snapshot as ``take`` does, but without the disk."""
+        snapshot = MemorySnapshot()
+        await self._write(snapshot, machine, still, None)
+        return snapshot
+
+    async def _write(
+        self,
+        target: SnapshotStore | MemorySnapshot,
+        machine: Machine,
+        still: Callable[[], bool],
+        progress: Progress | None,
+    ) -> Manifest:
         await self._fold_digest(machine)
         if machine.is_discarded:
             raise SnapshotNotFound(_ABANDONED)
@@ -288,7 +307,11 @@ class SnapshotMover:
             await trio.sleep(ABANDON_PAUSE_S)
             raise SnapshotNotFound("this member takes no snapshot until it has fetched the leader's state; try again")
         view = machine.freeze()
-        writer = self._store.begin(SnapshotMeta(view.index, view.term, view.membership))
+        try:
+            writer = target.begin(SnapshotMeta(view.index, view.term, view.membership))
+        except BaseException:
+            view.close()  # an open view keeps a copy of each row that changes
+            raise
         row_count = sum(map(len, machine.tables)) + len(machine.sessions) + len(machine.requests.records)
         written = hashes = 0
         gathered: deque[tuple[str, Any, Any]] = deque()
@@ -332,14 +355,12 @@ class SnapshotMover:
                     )
                 file.finish()
                 manifest = writer.commit(view.extra)
-                self._reap()
+                if target is self._store:
+                    self._reap()
                 return manifest
 
-            manifest = await self.run_in_worker(finish)
-            self.newest_bytes = self.state_bytes = manifest.size_bytes
-            self.taking.add(self._clock.monotonic_ns() - began_ns)
-            meta: SnapshotMeta = manifest.meta
-            return meta
+            manifest: Manifest = await self.run_in_worker(finish)
+            return manifest
         finally:
             view.close()
             writer.cancel()
