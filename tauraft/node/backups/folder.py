@@ -16,6 +16,7 @@ import trio
 
 from tauraft.node.backups.catalog import SIGN_FILE, Listing, Sign, generation_at
 from tauraft.node.backups.claims import Claim, FolderView, Standing, bids
+from tauraft.node.backups.gaps import Gaps
 from tauraft.node.backups.storage import BackupStorage, StorageProblem, read_sign
 
 SILENCE_S: Final = 30.0  # a cluster that writes no sign of life for this long counts as gone, and a bid as abandoned
@@ -59,6 +60,7 @@ class BackupFolder:
         self.storage, self.key_names = storage, key_names
         self.view = FolderView(None, {})  # the result of the last read
         self.predecessors: tuple[str, ...] = ()  # of this member's cluster, as its disk records them
+        self.gaps = Gaps(storage.url)
         self._random = random
         self._bids_seen_at_s: dict[str, float] = {}
 

@@ -30,6 +30,7 @@ from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import Sign, StoredBackup
 from tauraft.node.backups.claims import FolderView
 from tauraft.node.backups.folder import POLL_S, SILENCE_S, BackupFolder, Silence
+from tauraft.node.backups.gaps import covers_stop
 from tauraft.node.backups.storage import StorageProblem
 from tauraft.node.backups.writer import SIGN_EVERY_S
 from tauraft.node.restored_size import size_warnings
@@ -78,7 +79,7 @@ class Restorer:
         self._silence = Silence()
         self._has_ended = False
         self._has_rival = False  # whether the last listing came with a fresh sign of life of another cluster
-        self._stopped_cluster = ""  # the id of the cluster that was marked as stopped before this node's claim
+        self._stop_mark = Sign()  # the mark that the folder had before this node's claim, if any
         self._highest = 0  # the highest revision that the storage has shown
         self._loaded: _Loaded | None = None
         self._damaged: set[StoredBackup] = set()
@@ -173,6 +174,9 @@ class Restorer:
             hold_off_s = max(session_ttl_s, machine.needed_hold_off_ns() / SECOND_NS)
             await new_cluster.write_first_state(old, me, floor.revision, snapshots, make_log, hold_off_s=hold_off_s)
             tasks.cancel_scope.cancel()
+        missing = self._missing_after(backup)
+        if missing:
+            self._folder.gaps.note_loss(missing, "it was missing or damaged at the restore", trio.current_time())
         _log.warning(
             "%s: restored the backup %s/%s, which is %s old (taken at %s). %s. Locks and cron runs wait for %g s, and "
             "fencing tokens and ids continue above %d",
@@ -182,7 +186,7 @@ class Restorer:
             timedelta(seconds=max(0, now_ns // SECOND_NS - int(backup.taken_at.timestamp()))),
             backup.taken_at.isoformat(),
             "The old cluster stopped gracefully"
-            if backup.cluster_id == self._stopped_cluster and not self._damaged
+            if backup.cluster_id == self._stop_mark.cluster_id and not missing
             else "Any later writes of the old cluster are lost",
             hold_off_s,
             floor.revision,
@@ -190,6 +194,13 @@ class Restorer:
         for warning in size_warnings(machine, memory_limit_bytes) + ([] if floor.is_certain else [_WRONG_CLOCK]):
             _log.warning("%s: %s", self._namespace, warning)
         return True
+
+    def _missing_after(self, backup: StoredBackup) -> str:
+        """Return the name of a backup that is known to have had writes which ``backup`` lacks, or ""."""
+        if not covers_stop(backup, self._stop_mark):
+            return self._stop_mark.backup
+        lost = [one for one in self._damaged if one > backup and one.fingerprint != backup.fingerprint]
+        return max(lost).name if lost else ""
 
     async def _claim(self, own: Sign, generation: int) -> bool:
         """Claim the folder. Return False if it has changed since the last poll. Raises ``StorageProblem``."""
@@ -228,7 +239,7 @@ class Restorer:
         self._highest = max([self._highest, view.generation, sign.revision, *(backup.revision for backup in backups)])
         self._has_rival = False
         if sign.cluster_id != own:
-            self._stopped_cluster = sign.cluster_id if sign.is_stopped else ""
+            self._stop_mark = sign if sign.is_stopped else Sign()
         if not (view.is_unused or self._has_ended or (own and sign.cluster_id == own)):
             self._loaded, self._has_rival = None, self._silence.was_broken
             return BackupVerdict(self._why_waiting_for_silence(sign))
@@ -247,6 +258,11 @@ class Restorer:
         if not backups:
             self._loaded = None
             return await self._judge_without_backups(view)
+        has_final = not sign.backup or any(covers_stop(one, sign) for one in catalog.complete_backups(listing))
+        if not has_final and not self._silence.is_long_enough:  # a copy of a folder gets its files in any order
+            return BackupVerdict(
+                f"waiting up to {SILENCE_S:g} s for the old cluster's final backup, {url}/{sign.backup}"
+            )
         for backup in backups:
             if backup.is_complete(listing) and backup not in self._damaged:
                 verdict = await self._judge_backup(backup)

@@ -28,6 +28,7 @@ from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import Listing, Sign, StoredBackup
 from tauraft.node.backups.claims import Standing
 from tauraft.node.backups.folder import POLL_S, SILENCE_S, BackupFolder, Silence
+from tauraft.node.backups.gaps import is_ahead
 from tauraft.node.backups.storage import StorageProblem
 from tauraft.protocol.system import Tick
 from tauraft.replica import BackupReport, Replica, confirm_read
@@ -112,9 +113,15 @@ class BackupWriter:
             raft = replica.raft
             is_alone = raft.membership.voters | raft.membership.outgoing == {replica.me}
             may_sign = self._folder.view.current in ("", self._cluster_id) and not self._has_rival
-            if is_last_process and is_alone and replica.applied_index == raft.last_index and may_sign:
+            newest, gaps = self._newest_own(self._folder.view.listing), self._folder.gaps
+            has_all_writes = is_alone and replica.applied_index == raft.last_index
+            gaps.compare(newest, replica.machine, trio.current_time(), has_caught_up=has_all_writes)
+            if gap := gaps.why_unprotected(replica.machine):
+                is_saved, problem = False, gap
+            elif is_last_process and has_all_writes and may_sign:
+                mark = replace(self._own_sign(), is_stopped=True, may_return=may_return)
                 with suppress(StorageProblem):  # the next cluster then waits a little longer
-                    await self._folder.sign(replace(self._own_sign(), is_stopped=True, may_return=may_return))
+                    await self._folder.sign(replace(mark, backup=newest.name if newest else ""))
             if written is not None:
                 await self._prune(written)
         if not is_saved:
@@ -228,6 +235,7 @@ class BackupWriter:
             pause_s, was_leader, leader_known = self._interval_s, replica.is_leader, replica.leader_known
             try:
                 listing = await self._list()
+                await self._check_for_gap(self._newest_own(listing))
                 # A full disk ends a leadership, and there may be no other member to take over.
                 has_duty = was_leader or (replica.is_disk_full and replica.raft.leader is None)
                 if has_duty and self._is_state_sound and self._is_due(listing):
@@ -244,6 +252,19 @@ class BackupWriter:
             with trio.move_on_after(pause_s):
                 # A new leader checks at once. Otherwise frequent elections could postpone the backup forever.
                 await (trio.sleep_forever() if was_leader else leader_known.wait())
+
+    async def _check_for_gap(self, newest: StoredBackup | None) -> None:
+        """Report missing writes. Only a read that begins after the listing tells a gap from a member that lags."""
+        replica, gaps, has_caught_up = self._replica, self._folder.gaps, False
+        if newest is not None and is_ahead(newest, replica.machine):
+            with trio.move_on_after(RETRY_S):
+                await confirm_read(replica)
+                has_caught_up = self._is_state_sound
+        gaps.compare(newest, replica.machine, trio.current_time(), has_caught_up=has_caught_up)
+        if warning := gaps.warning(replica.machine, trio.current_time()):
+            self._warn("gap", warning)
+        else:
+            self._resolve("gap")
 
     @property
     def _is_state_sound(self) -> bool:
@@ -265,7 +286,7 @@ class BackupWriter:
         is_outdated = (
             self._needs_renewal(listing, machine.wall_ns) or catalog.fingerprint_of(machine) != newest.fingerprint
         )
-        return machine.applied_index > newest.index and is_outdated
+        return (machine.revision, machine.applied_index) > (newest.revision, newest.index) and is_outdated
 
     def _needs_renewal(self, listing: Listing, now_ns: int) -> bool:
         newest = self._newest_own(listing)

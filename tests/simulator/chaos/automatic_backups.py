@@ -37,6 +37,7 @@ class AutomaticBackups:
 
     def __init__(self, world: World, random: Random) -> None:
         self.began_s = self.ended_s = 0.0
+        self._world = world
         self._storage = world.backup_storage = MemoryBackupStorage()
         self._storage.delay_s = partial(random.uniform, 0.001, random.choice((0.02, 0.5)))
         world.backup_interval_s, world.backup_keep = random.choice((2, 5)), random.choice((1, 3))
@@ -54,6 +55,9 @@ class AutomaticBackups:
             if max(found, default=(0, 0)) < newest:
                 raise AssertionError(f"the backup at {newest} is gone, and only {found} are left")
             newest = max(found, default=newest)
+            for report in (node.replica.backup_report for node in self._world.nodes if node.replica):
+                if report is not None and "gap" in report.problems:
+                    raise AssertionError(f"a member reports a gap that does not exist: {report.problems['gap']}")
         storage.is_down, storage.capacity_bytes = False, math.inf
 
     async def restore(self, world: World) -> None:
