@@ -13,6 +13,21 @@ groups:
         annotations:
           summary: "{{ $labels.namespace }} has no leader, so writes fail"
           description: "Start the missing voters, which `tauraft doctor` lists."
+      # The second condition also finds clusters that cannot reach each other. It assumes that each node is scraped once.
+      - alert: TauraftSplitCluster
+        expr: max by (namespace) (tauraft_rival_clusters) > 0 or sum by (namespace) (tauraft_is_leader) > 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Several clusters serve {{ $labels.namespace }}, so a lock can have two holders"
+          description: "Run `tauraft status` on each node, and keep one cluster as docs/recovery.md describes."
+      - alert: TauraftBackupProblem
+        expr: max by (namespace) (tauraft_backup_problems) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The backups of {{ $labels.namespace }} are failing, or show that writes are missing"
+          description: "`tauraft doctor` names the cause."
       - alert: TauraftNextFailureStops
         expr: >-
           max by (namespace) (tauraft_failures_tolerated) == 0 and max by (namespace) (tauraft_voters) > 2

@@ -33,6 +33,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
         "is_suspended": not accepts,
         "entries_behind": newest - machine.applied_index,
         "warnings": len(report.warnings(replica)),
+        "rival_clusters": len(replica.rivals.known()),
         "proposals_pending": proposer.pending,
         "state_rows": sum(map(len, machine.tables)),
         "state_bytes": replica.snapshots.state_bytes,

@@ -61,3 +61,33 @@ tests:
             exp_annotations:
               summary: "3 is behind the leader of /raft/a"
               description: "Run `tauraft status` on that node to see the cause and the lag."
+  # The clusters a and b are split. In c, only the leader changes, and one backup fails.
+  - interval: 1m
+    input_series:
+      - {series: 'tauraft_rival_clusters{namespace="/raft/a",instance="1"}', values: '1x10'}
+      - {series: 'tauraft_is_leader{namespace="/raft/b",instance="1"}', values: '1x10'}
+      - {series: 'tauraft_is_leader{namespace="/raft/b",instance="2"}', values: '1x10'}
+      - {series: 'tauraft_rival_clusters{namespace="/raft/c",instance="1"}', values: '0x10'}
+      - {series: 'tauraft_is_leader{namespace="/raft/c",instance="1"}', values: '1x10'}
+      - {series: 'tauraft_is_leader{namespace="/raft/c",instance="2"}', values: '0x9 1'}
+      - {series: 'tauraft_backup_problems{namespace="/raft/a",instance="1"}', values: '1x10'}
+      - {series: 'tauraft_backup_problems{namespace="/raft/c",instance="1"}', values: '0x9 1'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: TauraftSplitCluster
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: /raft/a}
+            exp_annotations:
+              summary: "Several clusters serve /raft/a, so a lock can have two holders"
+              description: "Run `tauraft status` on each node, and keep one cluster as docs/recovery.md describes."
+          - exp_labels: {severity: critical, namespace: /raft/b}
+            exp_annotations:
+              summary: "Several clusters serve /raft/b, so a lock can have two holders"
+              description: "Run `tauraft status` on each node, and keep one cluster as docs/recovery.md describes."
+      - eval_time: 10m
+        alertname: TauraftBackupProblem
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: /raft/a}
+            exp_annotations:
+              summary: "The backups of /raft/a are failing, or show that writes are missing"
+              description: "`tauraft doctor` names the cause."
