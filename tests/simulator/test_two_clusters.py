@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from tauraft.administration.measurements import measurements
 from tauraft.errors import TauraftError
 from tauraft_primitives.cron.messages import Declare, GetJob
 from tauraft_primitives.cron.specs import read_spec
@@ -137,6 +138,7 @@ async def test_heal_merges_two_clusters_after_a_day_long_partition(hosts: Simula
     assert one.namespace is not None and one.namespace.replica is not None
     assert one.namespace.administration is not None
     replica = one.namespace.replica
+    assert [sample.value for sample in measurements(replica) if sample.name == "tauraft_rival_clusters"] == [1]
     await one.namespace.administration.call("heal", {"keep": replica.cluster_id.hex()})
     await hosts.until(lambda: hosts.clusters() == {replica.cluster_id})
     assert one.acknowledged <= await other.keys()

@@ -16,10 +16,7 @@ LOSS_SHOWN_S: Final = 3_600.0  # a loss never ends by itself, so it is shown onl
 
 def covers_stop(backup: StoredBackup, mark: Sign) -> bool:
     """Return whether ``backup`` has the writes of the one that the stop mark names. Up to 0.6.0, a mark names none."""
-    return all(
-        backup.cluster_id == final.cluster_id and (backup >= final or backup.fingerprint == final.fingerprint)
-        for final in all_backups({mark.backup: 0})
-    )
+    return all(backup >= final or backup.fingerprint == final.fingerprint for final in all_backups({mark.backup: 0}))
 
 
 def is_ahead(backup: StoredBackup, machine: Machine) -> bool:
