@@ -33,6 +33,13 @@ def lifespan(
     ``cluster`` is either a ``tauraft://`` address, from which each startup creates a new cluster object, or an
     unstarted cluster object. Pass an object if you declare jobs with ``@cluster.cron``. ``inside`` is an optional
     lifespan of your own, which is entered after the cluster has started.
+
+    This process takes cron runs only after the startup of ``inside``. Before its shutdown, runs and claimed queue items
+    get ``shutdown_timeout`` to finish, and no new ones begin. Three rules let ``inside`` wait for work of its own:
+
+    - A job that it triggers or creates runs at once.
+    - If other runs of that job's function use up the function's ``concurrency``, they begin after 30 s.
+    - Its shutdown code can claim items. Workers that it has not stopped get items again after 5 s.
     """
     address = Address.parse(cluster)[0] if isinstance(cluster, str) else None
     if inspect.isasyncgenfunction(inside):  # its decorator was forgotten
@@ -40,13 +47,13 @@ def lifespan(
 
     @asynccontextmanager
     async def run(app: Any) -> AsyncIterator[dict[str, Any]]:
-        made = cluster if address is None else address.make_async()
-        async with cast("tauraft.AsyncCluster", made) as started:
-            if inside is None:
-                yield {STATE: started}
-                return
-            async with inside(app) as state:
-                yield {**(state or {}), STATE: started}
+        made = cast("tauraft.AsyncCluster", cluster if address is None else address.make_async())
+        if inside is None:
+            async with made:
+                yield {STATE: made}
+        else:
+            async with made._around(lambda: inside(app)) as state:
+                yield {**(state or {}), STATE: made}
 
     return run
 

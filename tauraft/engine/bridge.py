@@ -34,6 +34,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from tauraft import errors, forks
 from tauraft.engine.background import asyncio_loop_here, close_connections, must_have_run, report_start
+from tauraft.engine.claim_gate import ClaimGate
 from tauraft.engine.running_blocks import blocks_here, ending_waits, note_loss_seen
 from tauraft.logs import get_logger
 from tauraft.system import allocate_lock
@@ -840,6 +841,11 @@ class Work:
         """
         self._of.end_scope_of(self.number)
 
+    def _as_claim(self) -> ClaimGate:
+        """Count this work as a claimed queue item, for which a stopping application waits. Return the gate for claims."""
+        self._of.note_claim(self.number)
+        return self._of.claim_gate
+
     def __del__(self, is_at_exit: Callable[[], bool] = sys.is_finalizing) -> None:
         if hasattr(self, "number") and not is_at_exit():  # ``number`` is missing if Ctrl-C interrupted ``__init__``.
             self.ended()
@@ -856,6 +862,8 @@ class InFlightWork:
         self._scopes: dict[int, int] = {}  # maps each work number to the task or thread that began it
         self._loops: dict[int, AsyncioMailbox | TrioMailbox] = {}  # for the work that a task began
         self._closers: list[tuple[int, SignalState]] = []
+        self._claims: set[int] = set()  # work numbers
+        self.claim_gate = ClaimGate()
 
     def begin(self) -> Work:
         work = Work(self)
@@ -864,6 +872,14 @@ class InFlightWork:
         except RuntimeError:
             self._scopes[work.number] = thread_number()
         return work
+
+    def note_claim(self, number: int) -> None:
+        if ending_waits(blocks_here()) is None:  # the claims of a cron run are part of that run
+            self._claims.add(number)
+
+    def claimants(self) -> set[int]:
+        """Return the tasks and threads that have claimed a queue item which is not settled yet."""
+        return {scope for number, scope in self._scopes.copy().items() if number in self._claims}
 
     def end_stranded(self) -> None:
         """End the work of tasks whose event loop has stopped. Call this at exit, when no loop will start again."""
@@ -880,6 +896,7 @@ class InFlightWork:
 
     def end(self, number: int) -> None:
         self._loops.pop(number, None)
+        self._claims.discard(number)
         if self._scopes.pop(number, None) is not None and self._closers:
             self._post(self._look, None)
 
@@ -906,6 +923,7 @@ class InFlightWork:
         """
         rests = _SignalOfThreads(completions)
         self._closers.append((scope_here(), rests))
+        self.claim_gate.open()  # the waiting workers try again, and learn of the close
         self._post(self._look, None)
         return rests
 

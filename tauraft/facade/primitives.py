@@ -238,7 +238,7 @@ class AsyncPrimitives(AsyncWith):
             if guard.ended(error):
                 raise SystemExit(0) from None
             raise
-        self._sigterm = guard
+        self._sigterm, guard.caller = guard, self._caller
         return self
 
     async def __aexit__(
@@ -254,6 +254,12 @@ class AsyncPrimitives(AsyncWith):
             raise SystemExit(f"tauraft: {failure}")
         if is_told_to_end:
             raise SystemExit(0)
+
+    def _around(self: Any, application: Callable[[], Any]) -> Any:
+        """Return ``lifespan.around(self, application)``, for the integration with ASGI servers."""
+        from tauraft.facade.lifespan import around
+
+        return around(self, application)
 
     # ---- building blocks for handles ----
 

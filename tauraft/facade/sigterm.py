@@ -5,21 +5,31 @@ A guard installs a signal handler for the duration of the block. ``AsyncSigtermG
 event loop. ``SigtermGuard``, the sync version, raises ``SystemExit`` in the main thread, in the same way as Ctrl-C
 raises ``KeyboardInterrupt``.
 
+If leaving the block would abort a claimed queue item, the guard first waits up to ``shutdown_timeout`` for that item
+(SAFETY 103). The close that follows waits for all other work.
+
 A second SIGTERM goes to the previous handler, which usually ends the process at once.
 """
 
 from __future__ import annotations
 
+import _thread
 import signal
+import sys
+import time
 from collections.abc import Callable
 from types import FrameType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from tauraft import errors
 from tauraft.engine import bridge
-from tauraft.engine.background import asyncio_loop_here
+from tauraft.engine.background import AsyncTasks, asyncio_loop_here
+
+if TYPE_CHECKING:
+    from tauraft.facade.caller_core import CallerCore
 
 WAKE_EVERY_S: Final = 0.5
+DRAIN_POLL_S: Final = 0.02
 
 
 def is_sigterm_unhandled() -> bool:
@@ -33,9 +43,37 @@ def is_sigterm_unhandled() -> bool:
     return True
 
 
+class _Drain:
+    """Keeps new items from the process's queue workers, whichever cluster object they use, and new runs from ``caller``."""
+
+    def __init__(self, caller: CallerCore) -> None:
+        assert caller.lifecycle.engine is not None
+        self._caller, self._began_s = caller, time.monotonic()
+        self._work: list[bridge.InFlightWork] = [user.work for user in caller.lifecycle.engine.users.copy()]
+
+    def claimants(self) -> set[int]:
+        """Return the tasks and threads whose claims still have time to finish."""
+        self._caller.drained_s = time.monotonic() - self._began_s
+        if self._caller.drained_s >= self._caller.shutdown_timeout:
+            return set()
+        return {scope for work in self._work for scope in work.claimants()}
+
+    def begin(self) -> None:
+        for work in self._work:
+            work.claim_gate.drain()
+        if self._caller.background is not None and self.claimants():
+            self._caller.background.drain()
+
+    def end(self) -> None:
+        for work in self._work:
+            work.claim_gate.open()
+
+
 class _Handler:
     def __init__(self) -> None:
         self.has_come = False
+        self.caller: CallerCore | None = None  # set once the cluster object has started
+        self._drain: _Drain | None = None
         try:
             self._before = signal.signal(signal.SIGTERM, self._handle)
         except ValueError:
@@ -45,16 +83,16 @@ class _Handler:
             ) from None
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
+        raise NotImplementedError
+
+    def _note_signal(self) -> None:
         self.has_come = True
-        self._restore()
-        self._leave()
+        if self.caller is not None and not self.caller.is_forked:
+            self._drain = _Drain(self.caller)
 
     def _restore(self) -> None:
         # None means that the previous handler was not installed from Python and cannot be restored, so use the default.
         signal.signal(signal.SIGTERM, signal.SIG_DFL if self._before is None else self._before)
-
-    def _leave(self) -> None:
-        raise NotImplementedError
 
 
 class AsyncSigtermGuard(_Handler):
@@ -64,7 +102,8 @@ class AsyncSigtermGuard(_Handler):
         import anyio
 
         self._scope: Any = anyio.CancelScope()
-        self._cancel: Callable[[], object] = bridge.mailbox_here().caller_of(self._scope.cancel)
+        self._tasks = AsyncTasks()
+        self._leave_soon: Callable[[], object] = bridge.mailbox_here().caller_of(lambda: self._tasks.start(self._leave))
         super().__init__()
         self._scope.__enter__()
         self._timer: Any = None
@@ -79,8 +118,21 @@ class AsyncSigtermGuard(_Handler):
         """
         self._timer = loop.call_later(WAKE_EVERY_S, self._keep_waking, loop)
 
-    def _leave(self) -> None:
-        self._cancel()
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        self._note_signal()
+        self._restore()
+        self._leave_soon()
+
+    async def _leave(self) -> None:
+        if self._drain is None:
+            self._scope.cancel()
+            return
+        self._drain.begin()
+        while self._drain.claimants():
+            await self._tasks.pause(DRAIN_POLL_S)
+        self._scope.cancel()
+        await self._tasks.pause(DRAIN_POLL_S)  # the cancellation takes a few turns to reach the block's tasks
+        self._drain.end()
 
     def ended(self, error: BaseException | None) -> bool:
         """Restore the previous SIGTERM handler. Call this when the cluster's ``with`` block exits.
@@ -89,6 +141,9 @@ class AsyncSigtermGuard(_Handler):
         """
         if not self.has_come:
             self._restore()
+        self._tasks.stop()
+        if self._drain is not None:
+            self._drain.end()
         if self._timer is not None:
             self._timer.cancel()
         swallowed = self._scope.__exit__(None if error is None else type(error), error, None)
@@ -96,12 +151,62 @@ class AsyncSigtermGuard(_Handler):
 
 
 class SigtermGuard(_Handler):
-    """Exits a ``with`` block on SIGTERM by raising ``SystemExit`` in the main thread."""
+    """Exits a ``with`` block on SIGTERM by raising ``SystemExit`` in the main thread.
 
-    def _leave(self) -> None:
-        raise SystemExit(0)
+    If that thread has a claim, the handler returns. Another thread then repeats the signal when it is time to leave,
+    because nothing else interrupts whatever the main thread does by then.
+    """
+
+    def __init__(self) -> None:
+        self._is_due = self._has_left = False
+        self._repeating = _thread.allocate_lock()  # held while the other thread may send a signal
+        self._scope, self._thread = bridge.thread_number(), _thread.get_ident()
+        super().__init__()
+
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        if self._has_left:
+            self.has_come = True
+        elif self.has_come and not self._is_due:
+            self._finish()
+            signal.raise_signal(signal.SIGTERM)
+            raise SystemExit(0)
+        elif self._is_due or not self._postpone():
+            self._finish()
+            raise SystemExit(0)
+
+    def _postpone(self) -> bool:
+        """Begin to wait for the claims of the main thread. Return False if the block has to be left at once."""
+        self._note_signal()
+        if self._drain is None or self._scope not in self._drain.claimants():
+            return False
+        self._drain.begin()
+        try:
+            _thread.start_new_thread(self._repeat_signal, (self._drain,))  # ``threading`` takes locks
+        except RuntimeError:
+            return False
+        return True
+
+    def _repeat_signal(self, drain: _Drain) -> None:
+        with self._repeating:
+            while not self._has_left:  # a signal that arrives just before a blocking call does not interrupt it
+                if self._scope not in drain.claimants():
+                    self._is_due = True
+                    if sys.platform == "win32":
+                        _thread.interrupt_main(signal.SIGTERM)
+                    else:
+                        signal.pthread_kill(self._thread, signal.SIGTERM)
+                time.sleep(DRAIN_POLL_S)
+
+    def _finish(self) -> None:
+        self._has_left = True
+        if self._drain is not None and self.caller is not None and not self.caller.is_forked:
+            with self._repeating:  # a repeated signal must not reach the previous handler
+                self._drain.end()
+        self._restore()
 
     def ended(self, error: BaseException | None) -> bool:
-        if not self.has_come:
-            self._restore()
-        return False  # ``SystemExit`` is already propagating
+        """Restore the previous SIGTERM handler. Return True if the block has ended by itself after a SIGTERM."""
+        if self._has_left:
+            return False  # ``SystemExit`` has been raised
+        self._finish()
+        return self.has_come and error is None

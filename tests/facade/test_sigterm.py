@@ -6,6 +6,7 @@ import os
 import signal
 import threading
 
+import anyio
 import pytest
 
 import tauraft
@@ -79,3 +80,69 @@ def test_the_signals_option_needs_the_main_thread_and_a_bool(host: MachineHost) 
         InThread(lambda: heeding(host).__enter__()).value()
     with pytest.raises(TypeError, match="signals must be a bool"):
         tauraft.Cluster(NAMESPACE, signals=1)  # type: ignore[arg-type]
+
+
+WORKER = {"storage": "memory", "expect": 1, "signals": True, "shutdown_timeout": 600}
+
+
+@pytest.mark.parametrize("then", ["claims", "sleeps", "returns"])
+def test_a_worker_finishes_its_item_and_exits_whatever_it_does_next(then: str) -> None:
+    before = signal.getsignal(signal.SIGTERM)
+    with tauraft.Cluster(NAMESPACE, storage="memory", expect=1) as other:
+        mail = other.queue("mail")  # the claims of every cluster object count
+        mail.put_many(["first", "second"])
+        with pytest.raises(SystemExit) as exit_, tauraft.Cluster(NAMESPACE, **WORKER):
+            with mail.claim():
+                signal.raise_signal(signal.SIGTERM)
+            if then == "claims":
+                mail.claim().ack()
+            elif then == "sleeps":
+                threading.Event().wait()
+        with mail.claim() as item:
+            assert (item.body, item.attempts, exit_.value.code) == (b"second", 1, 0)
+    assert signal.getsignal(signal.SIGTERM) is before
+
+
+def test_an_item_is_aborted_after_the_shutdown_timeout() -> None:
+    with pytest.raises(SystemExit), tauraft.Cluster(NAMESPACE, **WORKER | {"shutdown_timeout": 0.05}) as cluster:
+        cluster.queue("mail").put("hangs")
+        with cluster.queue("mail").claim():
+            told()
+            threading.Event().wait()
+
+
+def test_an_idle_worker_exits_at_once_although_it_holds_a_lock() -> None:
+    with pytest.raises(SystemExit), tauraft.Cluster(NAMESPACE, **WORKER) as cluster, cluster.lock("only worker"):
+        signal.raise_signal(signal.SIGTERM)
+        pytest.fail("the handler returned")
+
+
+def test_a_second_sigterm_during_an_item_goes_to_the_previous_handler() -> None:
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt), tauraft.Cluster(NAMESPACE, **WORKER) as cluster:
+            cluster.queue("mail").put("long")
+            with cluster.queue("mail").claim():
+                signal.raise_signal(signal.SIGTERM)
+                signal.raise_signal(signal.SIGTERM)
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+@on_both_backends
+async def test_a_task_finishes_its_item_before_the_block_is_cancelled() -> None:
+    finished = []
+
+    async def work() -> None:
+        while True:
+            async with cluster.queue("mail").claim() as item:
+                if not finished:
+                    signal.raise_signal(signal.SIGTERM)
+                    await anyio.sleep(0.05)
+                finished.append(item.body)
+
+    with pytest.raises(SystemExit):
+        async with tauraft.AsyncCluster(NAMESPACE, **WORKER) as cluster, anyio.create_task_group() as tasks:
+            await cluster.queue("mail").put_many(["first", "second"])
+            tasks.start_soon(work)
+    assert finished == [b"first"]

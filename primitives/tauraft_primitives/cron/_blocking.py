@@ -123,6 +123,8 @@ class Schedules:
         )  # fmt: skip
         schedule, plan = read_spec(spec, timezone), plan_of(function, args, start, end)
         command = put_command(name, schedule, policy, plan, run_now)
+        if (cron := self._exempting()) and (isinstance(spec, datetime) or self._function_of(name) is None):
+            cron.exempt(name, function or name)
         return with_plan(replace(self._do(command), options=policy), plan)
 
     def update(self, name: str, **changes: Unpack[Changes]) -> JobInfo:
@@ -182,6 +184,8 @@ class Schedules:
 
         The job's ``overlap`` policy applies. Raises ``Refused`` if the job does not exist.
         """
+        if cron := self._exempting():
+            cron.exempt(name, self._function_of(name) or name)
         return self._do(Trigger(name))
 
     def cancel(self, name: str, scheduled_at: datetime | None = None) -> int:
@@ -244,6 +248,19 @@ class Schedules:
             if len(page) < MAX_PAGE or len(found) == n:
                 return found
             before = micros(found[-1].scheduled_at)
+
+    def _exempting(self) -> Cron | None:
+        """Return this process's runner if the application's startup or shutdown code is running."""
+        cron = self._holder.background(Cron, create=False)
+        return cron if cron is not None and cron.admission.may_exempt else None
+
+    def _function_of(self, name: str) -> str | None:
+        """Return the name of a job's function, or None if the job does not exist or a hook forbids reading it."""
+        try:
+            job = self.get(name)
+        except errors.Refused:
+            return None
+        return None if job is None else job.function or name
 
     def _do(self, command: Command[R]) -> R:
         self._after_declarations()

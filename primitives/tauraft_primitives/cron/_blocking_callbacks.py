@@ -19,6 +19,7 @@ from tauraft.handle import (
     BackgroundWork,
     Calls,
     Tasks,
+    Work,
 )
 from tauraft_primitives.cron.messages import (
     AwaitFailure,
@@ -40,6 +41,7 @@ class Callbacks:
     def __init__(self, work: BackgroundWork) -> None:
         self.of_function: dict[str, Callable[[TickRow], object]] = {}
         self.is_closing = False
+        self.in_progress: set[Work] = set()
         self._work, self._holder = work, work.holder
         self._listening_in: Tasks | None = None
         self._is_refused = False  # the cluster was below level 4 when this process last subscribed
@@ -115,6 +117,7 @@ class Callbacks:
     def _call(self, tasks: Tasks, failure: Failure) -> None:
         row = self._with_args(tasks, failure)
         work = self._holder.begin_work()
+        self.in_progress.add(work)
         try:
             if row is None or self.is_closing:
                 return  # the end of the session passes the outcome to another process
@@ -128,4 +131,5 @@ class Callbacks:
             with suppress(errors.Shutdown):
                 self._holder.submit_soon(Reported(failure.id))
         finally:
+            self.in_progress.discard(work)
             work.ended()

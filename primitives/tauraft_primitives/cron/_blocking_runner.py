@@ -29,6 +29,7 @@ from tauraft.handle import (
     Supervisor,
     check_name,
 )
+from tauraft_primitives.cron.admission import Admission, Phase
 from tauraft_primitives.cron._blocking_attempt import Tick
 from tauraft_primitives.cron._blocking_callbacks import Callbacks
 from tauraft_primitives.cron.child import in_process
@@ -73,10 +74,16 @@ class Cron(BackgroundWork):
         self._limits: dict[str, Limits] = {}
         self._undeclared: dict[str, None] = {}
         self._unregistered: dict[str, None] = {}
+        self._deleted: set[str] = set()  # the jobs that startup code has deleted, and that must not come back
         self._callbacks = Callbacks(self)
-        self._runs = Runs(holder, ChainMap(self.functions, self._removed), self._callbacks, self.tasks)
+        self.admission = Admission()
+        self._runs = self._new_runs()
         self._has_begun = False  # whether the cluster object has started
         self._serves = False
+
+    def _new_runs(self) -> Runs:
+        functions = ChainMap(self.functions, self._removed)
+        return Runs(self.holder, functions, self._callbacks, self.tasks, self.admission, self._limits)
 
     def job(
         self,
@@ -149,6 +156,8 @@ class Cron(BackgroundWork):
     def was_deleted(self, name: str) -> None:
         """Record that the job ``name`` was deleted, so that any function may now take that name."""
         self._origins.pop(name, None)
+        if not self.admission.is_up:
+            self._deleted.add(name)
 
     def _must_have_room(self, name: str, function: Callable[..., Any]) -> None:
         if name in self._origins and not _is_redefinition(self._origins[name], function):
@@ -166,11 +175,42 @@ class Cron(BackgroundWork):
         """Declare this process's cron jobs and start requesting runs. Raise an error if a declaration is refused."""
         self._has_begun = True
         if self._runs.is_closing:  # the cluster object is restarting after a close
-            self._runs = Runs(self.holder, ChainMap(self.functions, self._removed), self._callbacks, self.tasks)
+            self._runs = self._new_runs()
             self._callbacks.is_closing = self._serves = False
             self._undeclared, self._unregistered = dict.fromkeys(self.functions), dict.fromkeys(self.functions)
         if self.functions:
+            self._join(is_start=True)
+
+    def application_started(self) -> None:
+        """Register the functions that had to wait for the application's startup."""
+        self.tasks.settled()
+        self.admission.enter("up")
+        self._unregistered.update(dict.fromkeys(self.functions))
+        self._join()
+
+    def application_stops(self, phase: Phase) -> None:
+        """Leave new runs and failure reports to other processes."""
+        if self._serves and self._offered() and not self.tasks.is_closed:
+            with suppress(errors.Shutdown):
+                self.holder.submit_soon(self._registration(()))
+        self.admission.enter(phase)
+        self._callbacks.is_closing = True
+
+    def exempt(self, job: str, function: str) -> None:
+        """Let ``job`` run here although the application is not up, because the application has asked for it."""
+        is_offered = self.admission.offers(function)
+        self.admission.exempt(job, function)
+        if not is_offered and function in self.functions and not self._runs.is_closing:
+            self._unregistered[function] = None
             self._join()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a run or an ``on_failure`` callback is in progress."""
+        return self._runs.is_busy or bool(self._callbacks.in_progress)
+
+    def _offered(self) -> tuple[str, ...]:
+        return tuple(filter(self.admission.offers, sorted(self.functions)))
 
     def on_closing(self) -> None:
         """Unregister this process from its cron jobs, so that other processes get the future runs."""
@@ -186,21 +226,28 @@ class Cron(BackgroundWork):
         self._runs.wait(timeout)
         super().wait_stopped(timeout)
 
-    def _join(self) -> None:
+    def _join(self, *, is_start: bool = False) -> None:
         """Declare any new jobs, and register this process as a runner for all of its jobs."""
         if Supervisor.is_in_child():
             return  # other runs would die with this process (SAFETY 87)
         if only_reloads():
             return  # only the reloader's child process has the current code, so it runs the jobs
         declares = [one for name in _take_all(self._undeclared) if (one := self._declares.get(name))]
-        self._declare(declares, self._stored(declares))
+        stored = self._stored(declares)
+        self._declare(declares, stored)
+        for one in declares:
+            if not is_start and one.job not in stored:
+                self.admission.exempt(one.job, one.job)
         names = [name for name in _take_all(self._unregistered) if name in self.functions]
         if not names:
             return  # a concurrent call is already registering the new jobs
         try:
             self._callbacks.subscribe(names)
-            self._register(names)
+            if not (offered := list(filter(self.admission.offers, names))):
+                return
+            self._register(offered)
             # Until this process was registered, another one's ``schedules.prune`` could delete the jobs.
+            declares = [one for name in offered if name not in self._deleted and (one := self._declares.get(name))]
             stored = self._stored(declares)
             self._declare([one for one in declares if one.job not in stored], {})
         except BaseException as error:
@@ -210,7 +257,8 @@ class Cron(BackgroundWork):
                 for name in self._limits.keys() & names:
                     _set_all((self.functions, self._origins, self._limits), name, [None] * 3)
             raise
-        self._callbacks.listen()
+        if self.admission.is_up:
+            self._callbacks.listen()
         if not self._serves:
             self._serves = True
             self.tasks.start(self._serve)
@@ -224,6 +272,7 @@ class Cron(BackgroundWork):
     def _declare(self, declares: Sequence[Declare], stored: Mapping[str, JobInfo]) -> None:
         """Declare the jobs, and log a warning for each job that the cluster had with a different declaration."""
         for declare in declares:
+            self._deleted.discard(declare.job)
             old, job = stored.get(declare.job), self.holder.submit(declare)
             if old is not None and job.version != old.version:
                 logger.warning(
@@ -243,8 +292,8 @@ class Cron(BackgroundWork):
 
     def _register_all(self) -> None:
         jobs: tuple[str, ...] | None = None
-        while jobs != tuple(sorted(self.functions)):  # a job may have been added during the call
-            jobs = tuple(sorted(self.functions))
+        while jobs != self._offered():  # a job may have been added during the call
+            jobs = self._offered()
             self.holder.submit(self._registration(jobs))
 
     def _registration(self, names: Sequence[str], *, adds: bool = False) -> Register:
@@ -253,7 +302,7 @@ class Cron(BackgroundWork):
     def _serve(self) -> None:
         has_joined = True
         while not self.tasks.is_closed:
-            if self._runs.room <= 0 or not self.functions:
+            if self._runs.room <= 0 or not (self.functions if self.admission.is_up else self._offered()):
                 self.tasks.pause(PAUSE_S)
                 continue
             try:
@@ -269,7 +318,7 @@ class Cron(BackgroundWork):
                 if self._runs.is_closing:
                     return
                 has_joined = False
-                if self.functions:
+                if self.functions and not self.admission.is_stopping:
                     logger.warning("could not request cron jobs to run, and will retry: %s", error)
                 self.tasks.pause(RETRY_S)
                 continue

@@ -18,6 +18,7 @@ from tauraft.handle import (
     AsyncBackgroundWork,
     AsyncCalls,
     AsyncTasks,
+    Work,
 )
 from tauraft_primitives.cron.messages import (
     AwaitFailure,
@@ -39,6 +40,7 @@ class AsyncCallbacks:
     def __init__(self, work: AsyncBackgroundWork) -> None:
         self.of_function: dict[str, Callable[[TickRow], object]] = {}
         self.is_closing = False
+        self.in_progress: set[Work] = set()
         self._work, self._holder = work, work.holder
         self._listening_in: AsyncTasks | None = None
         self._is_refused = False  # the cluster was below level 4 when this process last subscribed
@@ -114,6 +116,7 @@ class AsyncCallbacks:
     async def _call(self, tasks: AsyncTasks, failure: Failure) -> None:
         row = await self._with_args(tasks, failure)
         work = self._holder.begin_work()
+        self.in_progress.add(work)
         try:
             if row is None or self.is_closing:
                 return  # the end of the session passes the outcome to another process
@@ -127,4 +130,5 @@ class AsyncCallbacks:
             with suppress(errors.Shutdown):
                 self._holder.submit_soon(Reported(failure.id))
         finally:
+            self.in_progress.discard(work)
             work.ended()

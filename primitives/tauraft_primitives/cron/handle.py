@@ -122,6 +122,8 @@ class AsyncSchedules:
         )  # fmt: skip
         schedule, plan = read_spec(spec, timezone), plan_of(function, args, start, end)
         command = put_command(name, schedule, policy, plan, run_now)
+        if (cron := self._exempting()) and (isinstance(spec, datetime) or await self._function_of(name) is None):
+            await cron.exempt(name, function or name)
         return with_plan(replace(await self._do(command), options=policy), plan)
 
     async def update(self, name: str, **changes: Unpack[Changes]) -> JobInfo:
@@ -181,6 +183,8 @@ class AsyncSchedules:
 
         The job's ``overlap`` policy applies. Raises ``Refused`` if the job does not exist.
         """
+        if cron := self._exempting():
+            await cron.exempt(name, await self._function_of(name) or name)
         return await self._do(Trigger(name))
 
     async def cancel(self, name: str, scheduled_at: datetime | None = None) -> int:
@@ -243,6 +247,19 @@ class AsyncSchedules:
             if len(page) < MAX_PAGE or len(found) == n:
                 return found
             before = micros(found[-1].scheduled_at)
+
+    def _exempting(self) -> AsyncCron | None:
+        """Return this process's runner if the application's startup or shutdown code is running."""
+        cron = self._holder.background(AsyncCron, create=False)
+        return cron if cron is not None and cron.admission.may_exempt else None
+
+    async def _function_of(self, name: str) -> str | None:
+        """Return the name of a job's function, or None if the job does not exist or a hook forbids reading it."""
+        try:
+            job = await self.get(name)
+        except errors.Refused:
+            return None
+        return None if job is None else job.function or name
 
     async def _do(self, command: Command[R]) -> R:
         await self._after_declarations()

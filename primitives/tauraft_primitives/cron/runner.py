@@ -28,6 +28,7 @@ from tauraft.handle import (
     Supervisor,
     check_name,
 )
+from tauraft_primitives.cron.admission import Admission, Phase
 from tauraft_primitives.cron.attempt import AsyncTick
 from tauraft_primitives.cron.callbacks import AsyncCallbacks
 from tauraft_primitives.cron.child import in_process
@@ -72,10 +73,16 @@ class AsyncCron(AsyncBackgroundWork):
         self._limits: dict[str, Limits] = {}
         self._undeclared: dict[str, None] = {}
         self._unregistered: dict[str, None] = {}
+        self._deleted: set[str] = set()  # the jobs that startup code has deleted, and that must not come back
         self._callbacks = AsyncCallbacks(self)
-        self._runs = AsyncRuns(holder, ChainMap(self.functions, self._removed), self._callbacks, self.tasks)
+        self.admission = Admission()
+        self._runs = self._new_runs()
         self._has_begun = False  # whether the cluster object has started
         self._serves = False
+
+    def _new_runs(self) -> AsyncRuns:
+        functions = ChainMap(self.functions, self._removed)
+        return AsyncRuns(self.holder, functions, self._callbacks, self.tasks, self.admission, self._limits)
 
     def job(
         self,
@@ -148,6 +155,8 @@ class AsyncCron(AsyncBackgroundWork):
     def was_deleted(self, name: str) -> None:
         """Record that the job ``name`` was deleted, so that any function may now take that name."""
         self._origins.pop(name, None)
+        if not self.admission.is_up:
+            self._deleted.add(name)
 
     def _must_have_room(self, name: str, function: Callable[..., Any]) -> None:
         if name in self._origins and not _is_redefinition(self._origins[name], function):
@@ -165,11 +174,42 @@ class AsyncCron(AsyncBackgroundWork):
         """Declare this process's cron jobs and start requesting runs. Raise an error if a declaration is refused."""
         self._has_begun = True
         if self._runs.is_closing:  # the cluster object is restarting after a close
-            self._runs = AsyncRuns(self.holder, ChainMap(self.functions, self._removed), self._callbacks, self.tasks)
+            self._runs = self._new_runs()
             self._callbacks.is_closing = self._serves = False
             self._undeclared, self._unregistered = dict.fromkeys(self.functions), dict.fromkeys(self.functions)
         if self.functions:
+            await self._join(is_start=True)
+
+    async def application_started(self) -> None:
+        """Register the functions that had to wait for the application's startup."""
+        await self.tasks.settled()
+        self.admission.enter("up")
+        self._unregistered.update(dict.fromkeys(self.functions))
+        await self._join()
+
+    def application_stops(self, phase: Phase) -> None:
+        """Leave new runs and failure reports to other processes."""
+        if self._serves and self._offered() and not self.tasks.is_closed:
+            with suppress(errors.Shutdown):
+                self.holder.submit_soon(self._registration(()))
+        self.admission.enter(phase)
+        self._callbacks.is_closing = True
+
+    async def exempt(self, job: str, function: str) -> None:
+        """Let ``job`` run here although the application is not up, because the application has asked for it."""
+        is_offered = self.admission.offers(function)
+        self.admission.exempt(job, function)
+        if not is_offered and function in self.functions and not self._runs.is_closing:
+            self._unregistered[function] = None
             await self._join()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a run or an ``on_failure`` callback is in progress."""
+        return self._runs.is_busy or bool(self._callbacks.in_progress)
+
+    def _offered(self) -> tuple[str, ...]:
+        return tuple(filter(self.admission.offers, sorted(self.functions)))
 
     def on_closing(self) -> None:
         """Unregister this process from its cron jobs, so that other processes get the future runs."""
@@ -185,21 +225,28 @@ class AsyncCron(AsyncBackgroundWork):
         await self._runs.wait(timeout)
         await super().wait_stopped(timeout)
 
-    async def _join(self) -> None:
+    async def _join(self, *, is_start: bool = False) -> None:
         """Declare any new jobs, and register this process as a runner for all of its jobs."""
         if Supervisor.is_in_child():
             return  # other runs would die with this process (SAFETY 87)
         if only_reloads():
             return  # only the reloader's child process has the current code, so it runs the jobs
         declares = [one for name in _take_all(self._undeclared) if (one := self._declares.get(name))]
-        await self._declare(declares, await self._stored(declares))
+        stored = await self._stored(declares)
+        await self._declare(declares, stored)
+        for one in declares:
+            if not is_start and one.job not in stored:
+                self.admission.exempt(one.job, one.job)
         names = [name for name in _take_all(self._unregistered) if name in self.functions]
         if not names:
             return  # a concurrent call is already registering the new jobs
         try:
             await self._callbacks.subscribe(names)
-            await self._register(names)
+            if not (offered := list(filter(self.admission.offers, names))):
+                return
+            await self._register(offered)
             # Until this process was registered, another one's ``schedules.prune`` could delete the jobs.
+            declares = [one for name in offered if name not in self._deleted and (one := self._declares.get(name))]
             stored = await self._stored(declares)
             await self._declare([one for one in declares if one.job not in stored], {})
         except BaseException as error:
@@ -209,7 +256,8 @@ class AsyncCron(AsyncBackgroundWork):
                 for name in self._limits.keys() & names:
                     _set_all((self.functions, self._origins, self._limits), name, [None] * 3)
             raise
-        self._callbacks.listen()
+        if self.admission.is_up:
+            self._callbacks.listen()
         if not self._serves:
             self._serves = True
             self.tasks.start(self._serve)
@@ -223,6 +271,7 @@ class AsyncCron(AsyncBackgroundWork):
     async def _declare(self, declares: Sequence[Declare], stored: Mapping[str, JobInfo]) -> None:
         """Declare the jobs, and log a warning for each job that the cluster had with a different declaration."""
         for declare in declares:
+            self._deleted.discard(declare.job)
             old, job = stored.get(declare.job), await self.holder.submit(declare)
             if old is not None and job.version != old.version:
                 logger.warning(
@@ -242,8 +291,8 @@ class AsyncCron(AsyncBackgroundWork):
 
     async def _register_all(self) -> None:
         jobs: tuple[str, ...] | None = None
-        while jobs != tuple(sorted(self.functions)):  # a job may have been added during the call
-            jobs = tuple(sorted(self.functions))
+        while jobs != self._offered():  # a job may have been added during the call
+            jobs = self._offered()
             await self.holder.submit(self._registration(jobs))
 
     def _registration(self, names: Sequence[str], *, adds: bool = False) -> Register:
@@ -252,7 +301,7 @@ class AsyncCron(AsyncBackgroundWork):
     async def _serve(self) -> None:
         has_joined = True
         while not self.tasks.is_closed:
-            if self._runs.room <= 0 or not self.functions:
+            if self._runs.room <= 0 or not (self.functions if self.admission.is_up else self._offered()):
                 await self.tasks.pause(PAUSE_S)
                 continue
             try:
@@ -268,7 +317,7 @@ class AsyncCron(AsyncBackgroundWork):
                 if self._runs.is_closing:
                     return
                 has_joined = False
-                if self.functions:
+                if self.functions and not self.admission.is_stopping:
                     logger.warning("could not request cron jobs to run, and will retry: %s", error)
                 await self.tasks.pause(RETRY_S)
                 continue

@@ -20,10 +20,19 @@ from typing import Any, Final
 
 from tauraft import errors
 from tauraft.handle import AsyncHere, AsyncHolder, AsyncTasks, Work, in_words
+from tauraft_primitives.cron.admission import Admission
 from tauraft_primitives.cron.attempt import POLL_S, AsyncAttempt, run_in_words
 from tauraft_primitives.cron.callbacks import AsyncCallbacks
 from tauraft_primitives.cron.child import STOP_S, InChild, Outcome
-from tauraft_primitives.cron.messages import MAX_ERROR_BYTES, MAX_RUNS_OF_FUNCTION, Assigned, Begun, Finish, GiveBack
+from tauraft_primitives.cron.messages import (
+    MAX_ERROR_BYTES,
+    MAX_RUNS_OF_FUNCTION,
+    Assigned,
+    Begun,
+    Finish,
+    GiveBack,
+    Limits,
+)
 from tauraft_primitives.cron.protocol import BATCH, AsyncRunProtocol
 from tauraft_primitives.cron.repeats import AsyncRepeats
 
@@ -33,6 +42,7 @@ MAX_AT_ONCE_BELOW_LEVEL_4: Final = MAX_RUNS_OF_FUNCTION  # such a cluster does n
 EXIT_S: Final = 30.0  # how long a failure that Python's shutdown has caused waits for the close
 MAX_LEFT_OVER_OF_JOB: Final = 10
 MAX_LEFT_OVER_OF_FUNCTION: Final = 100
+MAX_BLOCKING_S: Final = 30.0  # how long held runs may use up a limit that an exempt run could be waiting for
 # The batches begin small, so that a few long runs still spread over all processes. They end after a while, because only
 # ``Serve`` gets repeats and the ticks of ``run_on="all"``.
 _BATCH_SIZES: Final = (1, 2, 4, 8, 16, *[BATCH] * 10)
@@ -47,13 +57,20 @@ class AsyncRuns:
         functions: Mapping[str, Callable[..., Any]],
         callbacks: AsyncCallbacks,
         serving: AsyncTasks,
+        admission: Admission,
+        limits: Mapping[str, Limits],
     ) -> None:
         self.is_closing = False
         self._holder, self._functions, self._serving = holder, functions, serving
+        self._admission, self._limits = admission, limits
         self._tasks = AsyncTasks()
         self._protocol, self._repeats = AsyncRunProtocol(holder, serving, callbacks), AsyncRepeats(holder)
         self._live: dict[int, AsyncAttempt] = {}  # by token
         self._lost: dict[int, AsyncAttempt] = {}  # by token; the engine's thread adds to it
+
+    @property
+    def is_busy(self) -> bool:
+        return self._tasks.count > 0
 
     @property
     def room(self) -> int:
@@ -69,7 +86,7 @@ class AsyncRuns:
             return False
         for size in _BATCH_SIZES if is_burst else ():
             most, started = min(size, self.room), self._holder.now()
-            if most <= 0 or self.is_closing:
+            if most <= 0 or self.is_closing or not self._admission.is_up:
                 break
             taken = await self._protocol.take(most)
             failed = [one for one in taken if not self._start(one.assigned, one.begun, started)]
@@ -113,12 +130,33 @@ class AsyncRuns:
         work = self._holder.begin_work()
         handover.ended()
         try:
-            if self.is_closing:
+            is_admitted = self._admission.admits(assigned.job)
+            if not is_admitted and begun is None:
+                is_admitted, started = await self._hold(assigned), self._holder.now()
+            if self.is_closing or not is_admitted:
                 self._holder.submit_soon(GiveBack(assigned.token))
             else:
                 await self._run_tick(assigned, begun, started, work)
         finally:
             work.ended()
+
+    async def _hold(self, assigned: Assigned) -> bool:
+        """Keep a run that only shares its function with an exempt job. Return whether it may begin in the end.
+
+        Handing it back would not help, because the cluster would assign it here again.
+        """
+        admission = self._admission
+        while admission.functions and not admission.admits(assigned.job) and not self.is_closing:
+            limits = filter(None, map(self._limits.get, admission.functions))
+            may_block = self._tasks.count >= MAX_RUNS_OF_FUNCTION or any(one.concurrency for one in limits)
+            if may_block and admission.blocked_for_s(self._holder.now()) >= MAX_BLOCKING_S:
+                logger.warning(
+                    "%s begins during the application's %s, which may be waiting for a later run of its function",
+                    run_in_words(assigned), admission.phase,
+                )  # fmt: skip
+                return True
+            await self._tasks.pause(POLL_S)
+        return admission.admits(assigned.job)
 
     async def _run_tick(self, assigned: Assigned, begun: Begun | None, started: float, work: Work) -> None:
         holder, token = self._holder, assigned.token

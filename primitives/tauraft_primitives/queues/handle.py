@@ -26,7 +26,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property, partial
 from types import MappingProxyType, TracebackType
-from typing import Final, Self, TypeAlias
+from typing import TYPE_CHECKING, Final, Self, TypeAlias
 from weakref import WeakKeyDictionary
 
 from tauraft import errors, tracing
@@ -39,6 +39,7 @@ from tauraft.handle import (
     AsyncOpening,
     AsyncReturned,
     AsyncSignal,
+    AsyncTasks,
     State,
     Tenure,
     as_bytes,
@@ -85,11 +86,15 @@ from tauraft_primitives.queues.messages import (
     generated_id,
 )
 
+if TYPE_CHECKING:
+    from tauraft.engine.claim_gate import ClaimGate
+
 logger: Final = logging.getLogger("tauraft.queues")  # noqa: TID251 - never used on the engine's thread
 # If claiming took more than this fraction of the visibility timeout, extend the claim before returning it. Too little
 # time might be left otherwise.
 CONFIRM_AFTER: Final = 0.05
 LOOK_S: Final = 1.0
+GATE_POLL_S: Final = 0.05
 NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 # Up to this many items, ``put_many`` sends a transaction, which works at every cluster level. For more items it first
 # tries a single ``Enqueue``, which needs level 3.
@@ -130,6 +135,7 @@ class AsyncClaim:
         self._tenure = tenure
         self._visibility = visibility
         self._in_hand = queue._holder.begin_work()
+        self._in_hand._as_claim()
         tenure.state.add_hook(self._in_hand.ended)
         tenure.kind = "claim"
         tenure.declare_end(Ack(self.token))
@@ -641,7 +647,7 @@ class AsyncQueue:
                 )
                 if not taken:
                     raise self._empty()
-                claims = await self._confirmed(taken, command.visibility, started)
+                claims = await self._confirmed(taken, command.visibility, started, give_up)
             except errors.WaitTimeout:
                 raise self._empty() from None
             except (errors.Overloaded, errors.Suspended):
@@ -655,11 +661,16 @@ class AsyncQueue:
             if claims:
                 return claims
 
-    async def _confirmed(self, taken: Sequence[Claimed], visibility: float, started: float) -> list[AsyncClaim]:
+    async def _confirmed(
+        self, taken: Sequence[Claimed], visibility: float, started: float, give_up: float | None
+    ) -> list[AsyncClaim]:
         """Build the claims for the items in ``taken``.
 
         ``started`` is when this process asked for the items, and the visibility timeout is counted from then. If the
         wait used up much of the timeout, this method extends the claims and leaves out any that have already expired.
+
+        If the application is stopping, it returns the items to the queue, waits until the caller may try again, and
+        builds no claim.
         """
         holder = self._holder
         claims: list[AsyncClaim] = []
@@ -667,6 +678,12 @@ class AsyncQueue:
         try:
             if work.is_too_late:
                 raise errors.AlreadyClosed("this object is being closed and accepts no new work; nothing was claimed")
+            if not (gate := work._as_claim()).admits_caller(holder.now()):
+                self._give_back(taken)
+                taken = ()
+                work.ended()
+                await self._wait_at(gate, give_up)
+                return []
             if holder.now() - started > visibility * CONFIRM_AFTER:
                 started = holder.now()
                 kept = await holder.submit(Extend(tuple(claimed.token for claimed in taken), visibility))
@@ -680,13 +697,23 @@ class AsyncQueue:
         except BaseException:
             for claim in claims:
                 claim._tenure.end()
-            for claimed in taken:
-                with despite_lost_holds():
-                    holder.submit_soon(GiveBack(claimed.token))
+            self._give_back(taken)
             raise
         finally:
             work.ended()
         return claims
+
+    def _give_back(self, taken: Sequence[Claimed]) -> None:
+        with despite_lost_holds():
+            for claimed in taken:
+                self._holder.submit_soon(GiveBack(claimed.token))
+
+    async def _wait_at(self, gate: ClaimGate, give_up: float | None) -> None:
+        while not gate.admits_caller(self._holder.now()):
+            is_overdue = give_up is not None and self._holder.now() >= give_up and not gate.is_draining
+            await AsyncTasks().pause(GATE_POLL_S)
+            if is_overdue:
+                raise self._empty()
 
     async def _declare(self) -> None:
         declaration = self._undeclared

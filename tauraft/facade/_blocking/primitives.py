@@ -239,7 +239,7 @@ class Primitives(With):
             if guard.ended(error):
                 raise SystemExit(0) from None
             raise
-        self._sigterm = guard
+        self._sigterm, guard.caller = guard, self._caller
         return self
 
     def __exit__(
@@ -255,6 +255,12 @@ class Primitives(With):
             raise SystemExit(f"tauraft: {failure}")
         if is_told_to_end:
             raise SystemExit(0)
+
+    def _around(self: Any, application: Callable[[], Any]) -> Any:
+        """Return ``lifespan.around(self, application)``, for the integration with ASGI servers."""
+        from tauraft.facade.lifespan import around
+
+        return around(self, application)
 
     # ---- building blocks for handles ----
 

@@ -1,0 +1,52 @@
+"""Runs an async cluster object around an application, so that work runs only while the application is up (SAFETY 103).
+
+The cluster object starts, the application starts, and only then are cron runs taken. At the end, runs and claims are
+drained, the application shuts down, and the cluster object closes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
+from typing import TYPE_CHECKING, TypeVar
+
+import anyio
+
+from tauraft.engine.bridge import scope_here
+from tauraft.facade.sigterm import DRAIN_POLL_S
+from tauraft_primitives.cron.handle import AsyncCron
+
+if TYPE_CHECKING:
+    from tauraft.facade.caller_core import CallerCore
+    from tauraft.facade.primitives import AsyncPrimitives
+
+T = TypeVar("T")
+
+
+@asynccontextmanager
+async def around(
+    cluster: AsyncPrimitives, application: Callable[[], AbstractAsyncContextManager[T]]
+) -> AsyncIterator[T]:
+    """Enter ``cluster`` and then ``application()``, and yield the value of the latter."""
+    cron = cluster.background(AsyncCron)
+    with cron.admission.from_startup(), ExitStack() as shutdown:
+        async with cluster, application() as state:
+            caller = cluster._caller
+            try:
+                await cron.application_started()
+                yield state
+                await _drain(caller, cron)
+            finally:
+                cron.application_stops("shutdown")
+                shutdown.enter_context(caller.work.claim_gate.shutdown_code(caller.now_ns() / 1e9))
+
+
+async def _drain(caller: CallerCore, cron: AsyncCron) -> None:
+    """Wait for the runs and claims in progress. Locks and leaderships are left out, because the shutdown ends those."""
+    cron.application_stops("draining")
+    caller.work.claim_gate.drain()
+    began_s = anyio.current_time()
+    with anyio.move_on_after(caller.shutdown_timeout):
+        while caller.lifecycle.is_running and (cron.is_busy or caller.work.claimants() - {scope_here()}):
+            await anyio.sleep(DRAIN_POLL_S)
+    caller.drained_s = anyio.current_time() - began_s

@@ -1,0 +1,207 @@
+"""Tests that cron runs and queue workers are active only while the application inside ``lifespan`` is up."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any
+
+import anyio
+import pytest
+
+pytest.importorskip("starlette", reason="needs the package starlette")
+
+import tauraft
+from tauraft.engine import claim_gate
+from tauraft_integrations.starlette import lifespan
+from tauraft_primitives.cron import runs
+from tauraft_primitives.cron.messages import Plan, Put
+from tauraft_primitives.cron.specs import read_spec
+from tests.async_tests import on_both_backends
+from tests.polling import until
+
+NEVER = "0 2 29 2 *"
+
+
+class Application:
+    """A cluster object, and the record of what its jobs and its lifespan did."""
+
+    def __init__(self, shutdown_timeout: float = 600) -> None:
+        self.cluster = tauraft.AsyncCluster("/raft/web", storage="memory", expect=1, shutdown_timeout=shutdown_timeout)
+        self.mail = self.cluster.queue("mail")
+        self.steps: list[str] = []
+
+    def running(self, inside: Any) -> Any:
+        return lifespan(self.cluster, inside)(None)
+
+    async def record(self, tick: tauraft.AsyncTick) -> None:
+        self.steps.append(tick.job)
+
+    async def reach(self, *steps: str) -> None:
+        await until(lambda: set(steps) <= set(self.steps))
+
+    async def reach_drain(self) -> None:
+        await until(lambda: self.cluster._caller.work.claim_gate.is_draining)
+
+    async def add_waiting_run(self, job: str, function: str) -> None:
+        """Add a run as another process would, without the knowledge of this one's ``schedules``."""
+        await self.cluster.submit(Put(job, read_spec(NEVER, "UTC"), plan=Plan(function=function), run_now=True))
+
+
+@pytest.mark.parametrize("how", ["trigger", "put", "declare"])
+@on_both_backends
+async def test_only_the_jobs_that_the_startup_asks_for_run_during_it(how: str) -> None:
+    app = Application()
+    app.cluster.cron(NEVER, name="due", run_now=True)(app.record)
+    app.cluster.cron(None, name="shared")(app.record)
+    if how == "trigger":
+        app.cluster.cron(NEVER, name="own")(app.record)
+
+    async def inside(_: object) -> AsyncIterator[None]:
+        await app.add_waiting_run("waiting", "shared")
+        await app.cluster.schedules.put("waiting", NEVER, function="shared")  # this creates nothing
+        if how == "trigger":
+            await app.cluster.schedules.trigger("own")
+        elif how == "put":
+            await app.cluster.schedules.put("own", datetime.now(UTC), function="shared")
+        else:
+            app.cluster.cron(NEVER, name="own", run_now=True)(app.record)
+        await app.reach("own")
+        assert app.steps == ["own"]
+        yield
+
+    async with app.running(inside):
+        await app.reach("due", "waiting")
+
+
+@on_both_backends
+async def test_a_held_run_does_not_block_the_startup_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runs, "MAX_BLOCKING_S", 0)
+    app = Application()
+    app.cluster.cron(None, name="shared", concurrency=1)(app.record)
+
+    async def inside(_: object) -> AsyncIterator[None]:
+        await app.add_waiting_run("waiting", "shared")
+        await app.cluster.schedules.put("own", NEVER, function="shared", run_now=True)
+        await app.reach("own")
+        yield
+
+    async with app.running(inside):
+        assert app.steps == ["waiting", "own"]
+
+
+@on_both_backends
+async def test_what_the_startup_does_to_declared_jobs_lasts() -> None:
+    app = Application()
+    for name in "changed", "deleted":
+        app.cluster.cron(NEVER, name=name)(app.record)
+
+    async def inside(_: object) -> AsyncIterator[None]:
+        await app.cluster.schedules.update("changed", spec="0 3 29 2 *")
+        await app.cluster.schedules.delete("deleted")
+        yield
+
+    async with app.running(inside):
+        assert [(job.name, job.spec) for job in await app.cluster.schedules.list()] == [("changed", "0 3 29 2 *")]
+
+
+@on_both_backends
+async def test_jobs_run_after_a_plain_start_that_follows_a_failed_startup() -> None:
+    app = Application()
+    app.cluster.cron(NEVER, name="due", run_now=True)(app.record)
+    with pytest.raises(ZeroDivisionError):
+        async with app.running(lambda _: 1 / 0):
+            pass
+    async with app.cluster:
+        await app.reach("due")
+
+
+@on_both_backends
+async def test_a_run_finishes_before_the_shutdown_and_only_the_shutdowns_own_run_follows() -> None:
+    app = Application()
+    for name in "late", "own":
+        app.cluster.cron(NEVER, name=name)(app.record)
+
+    @app.cluster.cron(NEVER, name="long", run_now=True)
+    async def long(tick: tauraft.AsyncTick) -> None:
+        app.steps.append("begun")
+        await app.reach_drain()
+        await app.cluster.schedules.trigger("late")
+        app.steps.append("finished")
+
+    async def inside(_: object) -> AsyncIterator[None]:
+        yield
+        app.steps.append("shutdown")
+        await app.cluster.schedules.trigger("own")
+        await app.reach("own")
+
+    async with app.running(inside):
+        await app.reach("begun")
+    assert app.steps == ["begun", "finished", "shutdown", "own"]
+
+
+@on_both_backends
+async def test_a_worker_finishes_its_item_before_the_shutdown_and_gets_no_other() -> None:
+    app = Application()
+
+    async def work() -> None:
+        async with app.cluster.lock("only worker"):  # the drain must not wait for this block
+            with suppress(tauraft.QueueEmpty):
+                while True:
+                    async with app.mail.claim() as item:
+                        app.steps.append(item.body.decode())
+                        if item.body == b"first":
+                            await app.reach_drain()
+                            async with app.mail.claim() as part:
+                                app.steps.append(part.body.decode())
+
+    async def inside(_: object) -> AsyncIterator[None]:
+        await app.mail.put_many(["first", "its part", "second"])
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(work)
+            yield
+            assert app.steps == ["first", "its part"]
+        async with app.mail.claim() as item:
+            assert (item.body, item.attempts) == (b"second", 1)
+
+    async with app.running(inside):
+        await app.reach("first")
+
+
+@on_both_backends
+async def test_a_shutdown_can_stop_its_worker_with_a_last_item(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(claim_gate, "MAX_SHUTDOWN_S", 0.1)
+    app = Application()
+
+    async def work() -> None:
+        async with app.mail.claim(timeout=30) as item:
+            app.steps.append(item.body.decode())
+
+    async def inside(_: object) -> AsyncIterator[None]:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(work)
+            yield
+            await app.mail.put("stop")
+
+    async with app.running(inside):
+        pass
+    assert app.steps == ["stop"]
+
+
+@on_both_backends
+async def test_the_shutdown_begins_after_the_timeout_although_a_run_hangs() -> None:
+    app = Application(shutdown_timeout=0.05)
+
+    @app.cluster.cron(NEVER, name="hangs", run_now=True)
+    async def hangs(tick: tauraft.AsyncTick) -> None:
+        app.steps.append("begun")
+        await anyio.sleep_forever()
+
+    async def inside(_: object) -> AsyncIterator[None]:
+        yield
+        app.steps.append("shutdown")
+
+    async with app.running(inside):
+        await app.reach("begun")
+    assert app.steps == ["begun", "shutdown"]
