@@ -25,7 +25,7 @@ from tauraft.engine.bridge import Work, run_callback_in_thread
 from tauraft.facade.background import AsyncBackground
 from tauraft.facade.caller import AsyncCaller
 from tauraft.facade.caller_core import check_consistency
-from tauraft.facade.sigterm import AsyncSigtermGuard
+from tauraft.facade.sigterm import AsyncSigtermGuard, OnStop
 from tauraft.facade.status import member_of, status_of
 from tauraft.facade.tenure import EngineTenure
 from tauraft.fsm import Command, Query, TableName
@@ -143,6 +143,7 @@ class AsyncPrimitives(AsyncWith):
         self._kv: tauraft.AsyncKV | None = None
         self._background = caller.background = AsyncBackground()
         self._heeds_signals = signals
+        self._tell_cron: OnStop = lambda phase: None  # replaced by the first job, so that no other program imports cron
         self._sigterm: AsyncSigtermGuard | None = None
 
     def __repr__(self) -> str:
@@ -231,7 +232,7 @@ class AsyncPrimitives(AsyncWith):
     async def __aenter__(self) -> Self:
         if not (self._heeds_signals or self._needs_sigterm):
             return await self.start()
-        guard = AsyncSigtermGuard()
+        guard = AsyncSigtermGuard(lambda phase: self._tell_cron(phase))
         try:
             await self.start()
         except BaseException as error:
@@ -575,7 +576,9 @@ class AsyncPrimitives(AsyncWith):
             as_seconds(jitter), gap, repeat
         )  # fmt: skip
         plan = plan_of(None, None, start, end)
-        return self.background(AsyncCron).job(
+        cron = self.background(AsyncCron)
+        self._tell_cron = cron.application_stops
+        return cron.job(
             spec, name, timezone, policy, plan, run_now=run_now, process=process, on_failure=on_failure,
             concurrency=concurrency
         )  # fmt: skip

@@ -19,7 +19,7 @@ import sys
 import time
 from collections.abc import Callable
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 from tauraft import errors
 from tauraft.engine import bridge
@@ -30,6 +30,9 @@ if TYPE_CHECKING:
 
 WAKE_EVERY_S: Final = 0.5
 DRAIN_POLL_S: Final = 0.02
+
+# Called when a guard begins to wait for claims, and when it makes the block exit. It keeps new cron runs away.
+OnStop: TypeAlias = Callable[[Literal["draining", "shutdown"]], None]
 
 
 def is_sigterm_unhandled() -> bool:
@@ -44,7 +47,7 @@ def is_sigterm_unhandled() -> bool:
 
 
 class _Drain:
-    """Keeps new items from the process's queue workers, whichever cluster object they use, and new runs from ``caller``."""
+    """Keeps new items from the process's queue workers, whichever cluster object they use."""
 
     def __init__(self, caller: CallerCore) -> None:
         assert caller.lifecycle.engine is not None
@@ -61,8 +64,6 @@ class _Drain:
     def begin(self) -> None:
         for work in self._work:
             work.claim_gate.drain()
-        if self._caller.background is not None and self.claimants():
-            self._caller.background.drain()
 
     def end(self) -> None:
         for work in self._work:
@@ -70,8 +71,9 @@ class _Drain:
 
 
 class _Handler:
-    def __init__(self) -> None:
+    def __init__(self, on_stop: OnStop) -> None:
         self.has_come = False
+        self._on_stop = on_stop
         self.caller: CallerCore | None = None  # set once the cluster object has started
         self._drain: _Drain | None = None
         try:
@@ -98,13 +100,13 @@ class _Handler:
 class AsyncSigtermGuard(_Handler):
     """Cancels an async block on SIGTERM. Create it where the block begins, and call ``ended`` in the same task."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_stop: OnStop) -> None:
         import anyio
 
         self._scope: Any = anyio.CancelScope()
         self._tasks = AsyncTasks()
         self._leave_soon: Callable[[], object] = bridge.mailbox_here().caller_of(lambda: self._tasks.start(self._leave))
-        super().__init__()
+        super().__init__(on_stop)
         self._scope.__enter__()
         self._timer: Any = None
         if (loop := asyncio_loop_here()) is not None:
@@ -128,8 +130,10 @@ class AsyncSigtermGuard(_Handler):
             self._scope.cancel()
             return
         self._drain.begin()
+        self._on_stop("draining")
         while self._drain.claimants():
             await self._tasks.pause(DRAIN_POLL_S)
+        self._on_stop("shutdown")
         self._scope.cancel()
         await self._tasks.pause(DRAIN_POLL_S)  # the cancellation takes a few turns to reach the block's tasks
         self._drain.end()
@@ -157,11 +161,11 @@ class SigtermGuard(_Handler):
     because nothing else interrupts whatever the main thread does by then.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_stop: OnStop) -> None:
         self._is_due = self._has_left = False
         self._repeating = _thread.allocate_lock()  # held while the other thread may send a signal
         self._scope, self._thread = bridge.thread_number(), _thread.get_ident()
-        super().__init__()
+        super().__init__(on_stop)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         if self._has_left:
@@ -180,6 +184,7 @@ class SigtermGuard(_Handler):
         if self._drain is None or self._scope not in self._drain.claimants():
             return False
         self._drain.begin()
+        self._on_stop("draining")
         try:
             _thread.start_new_thread(self._repeat_signal, (self._drain,))  # ``threading`` takes locks
         except RuntimeError:
@@ -202,6 +207,7 @@ class SigtermGuard(_Handler):
         if self._drain is not None and self.caller is not None and not self.caller.is_forked:
             with self._repeating:  # a repeated signal must not reach the previous handler
                 self._drain.end()
+            self._on_stop("shutdown")
         self._restore()
 
     def ended(self, error: BaseException | None) -> bool:

@@ -18,6 +18,7 @@ from tauraft.facade.primitives import AsyncPrimitives
 from tests.async_tests import on_both_backends
 from tests.facade.concurrency import InThread
 from tests.facade.facades import NAMESPACE
+from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
 
@@ -146,3 +147,27 @@ async def test_a_task_finishes_its_item_before_the_block_is_cancelled() -> None:
             await cluster.queue("mail").put_many(["first", "second"])
             tasks.start_soon(work)
     assert finished == [b"first"]
+
+
+def test_a_run_that_fails_while_the_block_exits_is_lost_and_the_cleanup_can_trigger_another() -> None:
+    cluster = tauraft.Cluster(NAMESPACE, **WORKER)
+    begun, database_closed, flushed = threading.Event(), threading.Event(), threading.Event()
+    cluster.cron("@yearly", name="flush")(lambda tick: flushed.set())
+
+    @cluster.cron("@yearly", name="job", run_now=True, delivery="at_most_once")
+    def job(tick: tauraft.Tick) -> None:
+        begun.set()
+        assert not database_closed.wait(60)
+
+    with pytest.raises(SystemExit), cluster:
+        try:
+            assert begun.wait(30)
+            signal.raise_signal(signal.SIGTERM)
+        finally:
+            database_closed.set()
+            wait_until(lambda: cluster.schedules.history("job")[0].state == "LOST")
+            cluster.schedules.trigger("flush")
+            assert flushed.wait(30)
+    begun.clear()
+    with cluster:
+        assert begun.wait(30)

@@ -28,6 +28,7 @@ from tauraft.handle import (
     Holder,
     Supervisor,
     check_name,
+    despite_lost_holds,
 )
 from tauraft_primitives.cron.admission import Admission, Phase
 from tauraft_primitives.cron._blocking_attempt import Tick
@@ -174,6 +175,8 @@ class Cron(BackgroundWork):
     def on_start(self) -> None:
         """Declare this process's cron jobs and start requesting runs. Raise an error if a declaration is refused."""
         self._has_begun = True
+        if self.admission.is_stopping:  # a SIGTERM has ended the previous start
+            self.admission.enter("up")
         if self._runs.is_closing:  # the cluster object is restarting after a close
             self._runs = self._new_runs()
             self._callbacks.is_closing = self._serves = False
@@ -191,7 +194,7 @@ class Cron(BackgroundWork):
     def application_stops(self, phase: Phase) -> None:
         """Leave new runs and failure reports to other processes."""
         if self._serves and self._offered() and not self.tasks.is_closed:
-            with suppress(errors.Shutdown):
+            with suppress(errors.Shutdown), despite_lost_holds():
                 self.holder.submit_soon(self._registration(()))
         self.admission.enter(phase)
         self._callbacks.is_closing = True

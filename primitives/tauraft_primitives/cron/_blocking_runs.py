@@ -186,7 +186,7 @@ class Runs:
             return  # the cluster has ended the run
         try:
             outcome, outlives_session = run.run(partial(self._prepare, run, work))
-            is_interrupted = outlives_session and self._is_interrupted(outcome)
+            is_interrupted = outlives_session and self._is_interrupted(assigned.job, outcome)
         except BaseException as error:
             # This task was cancelled or interrupted. If the whole process is stopping, the end of its session decides
             # whether the tick runs again. Otherwise the run must end now, or it would block the job's later ticks.
@@ -203,7 +203,7 @@ class Runs:
             run.end()
         self._protocol.flush()
 
-    def _is_interrupted(self, outcome: Outcome) -> bool:
+    def _is_interrupted(self, job: str, outcome: Outcome) -> bool:
         """Return whether a run has failed while this process or its child was being stopped (SAFETY 102)."""
         if outcome.error is None:
             return False
@@ -212,7 +212,7 @@ class Runs:
             for _ in range(round(EXIT_S / POLL_S)):
                 if not self.is_closing:
                     self._tasks.pause(POLL_S)
-        return outcome.is_interrupted or self.is_closing
+        return outcome.is_interrupted or self.is_closing or not self._admission.admits(job)
 
     def _awaits(self, assigned: Assigned) -> bool:
         """Return whether this process may still report a result of an earlier attempt at the same tick."""

@@ -26,7 +26,7 @@ from tauraft.engine.bridge import Work, run_callback_in_thread
 from tauraft.facade._blocking.background import Background
 from tauraft.facade._blocking.caller import Caller
 from tauraft.facade.caller_core import check_consistency
-from tauraft.facade.sigterm import SigtermGuard
+from tauraft.facade.sigterm import SigtermGuard, OnStop
 from tauraft.facade.status import member_of, status_of
 from tauraft.facade.tenure import EngineTenure
 from tauraft.fsm import Command, Query, TableName
@@ -144,6 +144,7 @@ class Primitives(With):
         self._kv: tauraft.KV | None = None
         self._background = caller.background = Background()
         self._heeds_signals = signals
+        self._tell_cron: OnStop = lambda phase: None  # replaced by the first job, so that no other program imports cron
         self._sigterm: SigtermGuard | None = None
 
     def __repr__(self) -> str:
@@ -232,7 +233,7 @@ class Primitives(With):
     def __enter__(self) -> Self:
         if not (self._heeds_signals or self._needs_sigterm):
             return self.start()
-        guard = SigtermGuard()
+        guard = SigtermGuard(lambda phase: self._tell_cron(phase))
         try:
             self.start()
         except BaseException as error:
@@ -576,7 +577,9 @@ class Primitives(With):
             as_seconds(jitter), gap, repeat
         )  # fmt: skip
         plan = plan_of(None, None, start, end)
-        return self.background(Cron).job(
+        cron = self.background(Cron)
+        self._tell_cron = cron.application_stops
+        return cron.job(
             spec, name, timezone, policy, plan, run_now=run_now, process=process, on_failure=on_failure,
             concurrency=concurrency
         )  # fmt: skip
