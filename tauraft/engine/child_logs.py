@@ -2,20 +2,26 @@
 
 The child cannot rebuild the parent's logging, which a server or a ``main`` function may have configured. It therefore
 gets only the parent's levels. The handlers that its imports create are removed, or each record would be logged twice.
+
+Sentry needs no handler, because it wraps ``Logger.callHandlers``. If it has seen a record in the child, where the exception
+still exists, the parent calls its handlers directly.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import sys
 import traceback
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from tauraft import errors
 
 MAIN: Final = "__mp_main__"  # the main module's name in the child
+_SEEN: Final = "tauraft_seen_by_sentry"
 
 
 def levels() -> dict[str, int]:
@@ -29,11 +35,34 @@ def handle(fields: Mapping[str, Any]) -> None:
         record = logging.makeLogRecord(fields)
         if record.name == MAIN and MAIN not in logging.root.manager.loggerDict:
             record.name = "__main__"
+        logger = logging.getLogger(record.name)
+        deliver = partial(_handle_directly, logger) if vars(record).pop(_SEEN, False) else logger.handle
         if record.levelno > logging.root.manager.disable:
-            logging.getLogger(record.name).handle(record)
+            deliver(record)
     except Exception:
         with suppress(OSError, ValueError):
             traceback.print_exc()
+
+
+def _handle_directly(logger: logging.Logger, record: logging.LogRecord) -> None:
+    filtered: object = not logger.disabled and logger.filter(record)
+    if not filtered:
+        return
+    handlers = list(logger.handlers)
+    while logger.propagate and logger.parent is not None:
+        logger = logger.parent
+        handlers += logger.handlers
+    for handler in handlers or filter(None, [logging.lastResort]):
+        if record.levelno >= handler.level:
+            handler.handle(filtered if isinstance(filtered, logging.LogRecord) else record)
+
+
+def _sentry_sees_records() -> bool:
+    try:
+        client = sys.modules["sentry_sdk"].get_client()
+        return bool(client.transport and client.get_integration("logging"))
+    except (KeyError, AttributeError):  # Sentry is not in use, or is older than 2.0
+        return False
 
 
 class Forwarder(logging.Handler):
@@ -61,7 +90,7 @@ class Forwarder(logging.Handler):
             self.format(record)  # sets ``message`` and ``exc_text``
             is_structured = isinstance(record.msg, dict) and not record.args
             message = record.msg if is_structured else record.message
-            fields = vars(record) | {"msg": message, "args": None, "exc_info": None}
+            fields = vars(record) | {"msg": message, "args": None, "exc_info": None, _SEEN: _sentry_sees_records()}
             self._send({name: _as_json(value) for name, value in fields.items()})
         except errors.LockLost:
             raise

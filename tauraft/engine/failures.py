@@ -67,7 +67,7 @@ def _comes_from_outside(error: BaseException) -> bool:
     if isinstance(error, KeyboardInterrupt):
         # trio never delivers Ctrl-C to its system tasks, in which background work runs.
         return not (trio is not None and is_in_trio and trio.lowlevel.currently_ki_protected())
-    return _is_from_signal_handler(error)
+    return is_from_signal_handler(error)
 
 
 def is_in_trio_task() -> bool:
@@ -80,7 +80,7 @@ def is_in_trio_task() -> bool:
     return True
 
 
-def _is_from_signal_handler(error: BaseException) -> bool:
+def is_from_signal_handler(error: BaseException) -> bool:
     """Return whether ``error`` was raised inside a signal handler.
 
     A signal handler can be recognized in the traceback, because one of its arguments is the frame that it interrupted.

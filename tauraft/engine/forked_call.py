@@ -16,13 +16,14 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Final
 
+from tauraft.engine import job_process
 from tauraft.engine.background import AsyncCalls, Calls, asyncio_loop_here, close_connections
 from tauraft.engine.bridge import SignalState
-from tauraft.engine.failures import AsException, in_words
+from tauraft.engine.failures import AsException, in_words, is_from_signal_handler
 from tauraft.engine.guard import RunState
 
 MAX_TRACEBACK_CHARACTERS: Final = 16_000
@@ -45,7 +46,7 @@ def call(
     Return None if it succeeds, and otherwise its exception and the traceback as text.
     """
     process, flag = os.getpid(), StopFlag(state)
-    interrupts = True
+    job_process.worker, interrupts = process, True
 
     def stop(number: int, frame: object) -> None:
         if os.getpid() != process:  # a process that the function has forked, such as a worker of a pool
@@ -58,20 +59,32 @@ def call(
             if interrupts:
                 raise stopped
 
+    @contextmanager
+    def allowing_exit() -> Iterator[None]:
+        """Treat ``sys.exit(0)`` as a return, unless the function's own signal handling may have cut its work short."""
+        try:
+            yield
+        except SystemExit as error:
+            has_own_handler = signal.getsignal(signal.SIGTERM) not in (stop, signal.SIG_IGN)
+            if has_own_handler and is_from_signal_handler(error) and not flag.is_due():
+                state.set(RunState.GOT_OUTSIDE_SIGTERM)
+            if error.code not in (0, None) or (has_own_handler and state.is_set(RunState.GOT_OUTSIDE_SIGTERM)):
+                raise
+
     _renew_streams()
     failure = None
     try:
         try:
             signal.signal(signal.SIGTERM, stop)
             signal.pthread_sigmask(signal.SIG_SETMASK, ())
-            with AsException(in_worker_thread=True):
+            with AsException(in_worker_thread=True), allowing_exit():
                 result = function(flag)
                 if inspect.isawaitable(result):
                     import anyio
 
                     # An exception from the handler would surface anywhere in the loop, so a task cancels the function.
                     interrupts = False
-                    anyio.run(_await, result, flag, backend=library)
+                    anyio.run(_await, result, flag, allowing_exit(), backend=library)
                 else:
                     Calls.of(lambda: result)
             if flag.is_due():
@@ -91,7 +104,7 @@ def call(
     return failure
 
 
-async def _await(result: Awaitable[object], flag: SignalState) -> None:
+async def _await(result: Awaitable[object], flag: SignalState, allowing_exit: AbstractContextManager[None]) -> None:
     import anyio
 
     error = None
@@ -103,7 +116,7 @@ async def _await(result: Awaitable[object], flag: SignalState) -> None:
     async with anyio.create_task_group() as group:
         group.start_soon(cancel_when_stopped)
         try:
-            with AsException():
+            with AsException(), allowing_exit:
                 await AsyncCalls.of(lambda: result)
         except Exception as raised:
             error = raised  # the task group would wrap it in an exception group

@@ -29,6 +29,7 @@ from functools import cache
 
 POLL_S = 0.2  # the interval for changes that no signal announces
 KILL_AGAIN_S = 0.02
+LINGER_S = 1.0  # the helper processes of multiprocessing exit by themselves, but only after the worker
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 NOT_RUN = 127  # the exit code of a worker that did not get to its work, and so must never look successful
@@ -89,6 +90,7 @@ class Guard:
         self._kill_at = float("inf")
         self._is_ending = False
         self._daemons = 0
+        self._exited_at = float("inf")
 
     def run(self, gate: int) -> None:
         """Let the worker begin by writing to the pipe ``gate``, and return when the run is over."""
@@ -172,7 +174,10 @@ class Guard:
             left = [(self._worker, self._worker, self._worker)] if send_to_group(self._worker, 0) else []
         if self._scope == GROUP:
             return all(group != self._worker for _, group, _ in left)
-        is_scope_empty = self._scope == WORKER or all(session != self._worker for _, _, session in left)
+        if self._scope == WORKER:
+            is_scope_empty = time.monotonic() >= self._exited_at + LINGER_S
+        else:
+            is_scope_empty = all(session != self._worker for _, _, session in left)
         if left and is_scope_empty and not self._is_ending:
             self._daemons = len(left)
             self._end(after_s=self._grace_s)
@@ -184,6 +189,7 @@ class Guard:
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] == self._worker and self._code is None:
                     self._code = os.waitstatus_to_exitcode(ended[1])
+                    self._exited_at = time.monotonic()
         except ChildProcessError:
             return False
         return True

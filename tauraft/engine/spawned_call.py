@@ -2,16 +2,19 @@
 
 The parent writes a request to a file without a name, because other users can read a command line. The child takes over
 the parent's import path and arguments, sets up Django, and then calls the function as ``forked_call`` does. It exits
-normally, so that the exit handlers of the modules that it has imported can flush their buffers.
+normally, so that its threads can finish and its exit handlers can flush their buffers. SIGALRM ends it if they take too
+long, which the supervisor reports.
 """
 
 from __future__ import annotations
 
+import atexit
 import marshal
 import os
 import pickle
 import signal
 import sys
+import threading
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from copy import copy
@@ -28,6 +31,7 @@ from tauraft.engine.running_blocks import RunningBlock
 Load: TypeAlias = Callable[[], Callable[[SignalState], object]]
 
 EXIT_S: Final = 5  # how long the child's threads and exit handlers may delay its exit
+MAX_NAMES_CHARACTERS: Final = 200
 _PROGRAM: Final = (
     "import marshal, sys; file = open(int(sys.argv[1]), 'rb'); sys.path[:] = marshal.load(file); "
     "from tauraft.engine.spawned_call import main; main(file, *map(int, sys.argv[2:]))"
@@ -84,20 +88,52 @@ def main(file: IO[bytes], link: int, state: int = -1) -> None:
     forwarder = child_logs.Forwarder(partial(guard.report, link, "log"), request.log_levels)
     blocks: list[RunningBlock] = []
 
+    def report(kind: str, value: object) -> None:
+        with forwarder.lock or nullcontext():  # another thread's record must not land inside the report
+            guard.report(link, kind, value)
+
     def call(flag: forked_call.StopFlag) -> object:
-        function = _load(request, forwarder)
+        report("importing", True)
+        try:
+            function = _load(request, forwarder)
+        except SystemExit as error:
+            raise ImportError(f"an import called sys.exit({error.code!r}), so the function was not called") from error
+        report("importing", False)
         if flag.is_due():
             raise request.stopped  # an import has swallowed the exception
         blocks.append(RunningBlock(_UntilStopped(flag), partial(copy, request.stopped)))
         return function(flag)
 
+    watchdog = threading.Timer(EXIT_S, _cut_off, [report])
+    watchdog.daemon = True
+    atexit.register(_close, watchdog)  # this runs after the exit handlers that the application registers
     failure = forked_call.call(call, request.stopped, request.library, guard.RunState(state))
     blocks.clear()
-    engine.close_all()
-    with forwarder.lock or nullcontext():  # another thread's record must not land inside the report
-        guard.report(link, "result", failure)
+    job_process.has_returned = True
+    report("result", failure)
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    signal.alarm(EXIT_S)
+    signal.alarm(2 * EXIT_S)  # a thread that holds the GIL also stops the watchdog
+    watchdog.start()
+
+
+def _cut_off(report: Callable[[str, object], None]) -> None:
+    """Name the threads for which Python is still waiting, release this process's holds, and end it."""
+    names = [one.name for one in threading.enumerate() if not one.daemon and one is not threading.main_thread()]
+    report("threads", ", ".join(names)[:MAX_NAMES_CHARACTERS])
+    signal.alarm(0)  # a close has its own timeout
+    try:
+        engine.close_all()
+    finally:
+        signal.alarm(1)  # the close may have ended the threads, and then the exit handlers can still run
+
+
+def _close(watchdog: threading.Timer) -> None:
+    watchdog.cancel()
+    signal.alarm(0)
+    try:
+        engine.close_all()
+    finally:
+        signal.alarm(EXIT_S)
     if (database := sys.modules.get("django.db")) is not None:
         with suppress(Exception):  # the settings may be missing or faulty
             for connection in database.connections.all(initialized_only=True):
@@ -117,7 +153,7 @@ def _load(request: _Request, forwarder: child_logs.Forwarder) -> Callable[[Signa
     if request.django_settings == "" and _django_settings() is not None:
         import_module("django").setup()
     forwarder.install()
-    job_process.is_importing = False
+    job_process.end_imports()
     signal.signal(signal.SIGTERM, stop)
     return function
 
@@ -127,7 +163,7 @@ class _UntilStopped:
     """Stands in for the run's hold, so that the function's calls to the cluster are refused once it must stop."""
 
     flag: forked_call.StopFlag
-    kind = "lock"
+    kind = "job"
 
     def binds(self, caller: object, change: object) -> bool:
         return self.flag.is_due()

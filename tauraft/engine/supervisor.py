@@ -69,13 +69,14 @@ class Supervisor:
     These attributes describe a run that has ended:
 
     - ``traceback``: The traceback as text, if a function has raised an exception.
+    - ``warning``: What a spawned function left running when its process had to exit, as it was logged.
     - ``has_expired``: Whether the run was ended at a deadline of ``bind``.
     - ``got_sigterm``: Whether the child or its guard got a SIGTERM that did not come from this object.
     """
 
     def __init__(self, name: str, grace: float | timedelta) -> None:
         self.check_platform("a supervised child process")
-        self.traceback = ""
+        self.traceback = self.warning = ""
         self.has_expired = self.got_sigterm = False
         self._tenures: dict[int, Any] = {}  # by the field of ``RunState`` that has their deadline
         self._name = name
@@ -157,7 +158,8 @@ class Supervisor:
         The function's argument is a flag that SIGTERM sets. SIGTERM also raises ``stopped`` in the function, or cancels
         it if it is a coroutine. A coroutine runs under trio if this object was created under trio, and otherwise under
         asyncio. The traceback of an exception is logged in this process. Processes that the function leaves behind are
-        terminated. The function does not notice a SIGTERM that comes from anywhere but this object.
+        terminated. The function does not notice a SIGTERM that comes from anywhere but this object. An exit with
+        code 0 counts as a return, unless the function was told to stop.
         """
 
         def work(link: int, report: _Report) -> None:
@@ -202,6 +204,11 @@ class Supervisor:
                 return process.pid
 
             code = self._supervise(start, {}, state, is_ready=True)
+            if "threads" in self._reports or ("result" in self._reports and code == -signal.SIGALRM):
+                names = self._reports.get("threads")
+                what = f"these threads: {names}" if names else "its remaining threads and exit handlers"
+                self.warning = f"the process was ended {spawned_call.EXIT_S} s after its function, which cut off {what}"
+                _log.warning("%s: %s. Let the function wait for its work", self._name, self.warning)
             return self._outcome_of_function(0 if "result" in self._reports else code, state)
 
     @contextmanager
@@ -215,7 +222,8 @@ class Supervisor:
             yield state
 
     def _outcome_of_function(self, code: int, state: RunState) -> tuple[int, str | None]:
-        if code == 0 and "result" not in self._reports:
+        may_be_early = self._reports.get("importing") or self.got_sigterm or state.is_set(RunState.WAS_TOLD_TO_STOP)
+        if code == 0 and "result" not in self._reports and may_be_early:
             return code, "the process exited before the function returned"
         error, trace = self._reports.get("result") or (None, None)
         if trace:

@@ -13,7 +13,8 @@ from typing import Any, Final, TypeVar, cast
 
 from tauraft import errors
 from tauraft.client.watch import Subscription, WatchRequest
-from tauraft.engine.bridge import AsyncPending
+from tauraft.engine import job_process
+from tauraft.engine.bridge import AsyncPending, SignalState
 from tauraft.facade import version_checks
 from tauraft.facade.caller_core import (
     CLOSE_TIMEOUT_S,
@@ -138,11 +139,22 @@ class AsyncCaller(CallerCore):
             self.lifecycle.release_engine()
 
     async def submit(self, command: Command[R], timeout: float | None, reminder: Reminder | None = None) -> R:
+        if job_process.is_spawned_job and getattr(command, "takes_work", False) and job_process.would_abandon_work():
+            await self._find_no_work(timeout)
         reply = self._submission(AsyncPending, command, timeout, reminder)
         answer: R = decode_answer(command, await reply.run(self._begin))
         if type(command) in self.expected:
             self._was_applied(command)
         return answer
+
+    async def _find_no_work(self, timeout: float | None) -> None:
+        """Wait and fail as if the cluster had no work for this process (SAFETY 87)."""
+        never = SignalState(self.engine.completions)
+        if await AsyncSignal(self.lifecycle.has_stopped).wait(timeout):
+            if job_process.has_returned:
+                await AsyncSignal(never).wait(None)  # a worker's loop would log the error at the end of every run
+            raise self._no_more_work()
+        raise errors.WaitTimeout("in a spawned job's process, a thread that an import has started gets no work")
 
     async def query(self, query: Query[R], consistency: str, timeout: float | None) -> R:
         reply = self._question(AsyncPending, query, consistency, timeout)

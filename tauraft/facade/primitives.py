@@ -135,6 +135,8 @@ class AsyncPrimitives(AsyncWith):
             raise TypeError(f"signals must be a bool, not {type(signals).__name__}")
         self.namespace = caller.namespace = namespace
         self._unused_caller = caller
+        self._started_at_first_use: AsyncCaller | None = None  # until the first explicit start
+        self._outlives_block = False
         if not job_process.is_spawned_job:
             self._caller = caller
         if on_session is not None:
@@ -163,11 +165,13 @@ class AsyncPrimitives(AsyncWith):
                 self._unused_caller = self._unused_caller.successor()
             if not self._unused_caller.lifecycle.has_begun:
                 self._unused_caller.start_without_loop()
+                self._started_at_first_use = self._unused_caller
             return self._unused_caller
 
     def _skip_start_at_first_use(self) -> None:
         if job_process.is_spawned_job:
-            vars(self).setdefault("_caller", self._unused_caller)
+            with job_process.starting:
+                vars(self).setdefault("_caller", self._unused_caller)
 
     async def start(self, timeout: float | timedelta | None = None) -> Self:
         """Connect, and return once a leader is known and the session is open. Raises ``NoLeader`` after ``timeout``.
@@ -179,7 +183,11 @@ class AsyncPrimitives(AsyncWith):
         if self._caller.is_forked:
             await self.close()  # close only the forked child's copy of this object
         self._begin_anew()
-        await self._caller.start(check_patience(timeout))
+        wait_timeout = check_patience(timeout)
+        # If a spawned job has used this object before, for example in a decorator, it may need it after a ``with`` block.
+        self._outlives_block, self._started_at_first_use = self._started_at_first_use is self._caller, None
+        if not self._outlives_block:
+            await self._caller.start(wait_timeout)
         try:
             with despite_lost_holds():
                 await self._background.start()
@@ -230,7 +238,7 @@ class AsyncPrimitives(AsyncWith):
         return False
 
     async def __aenter__(self) -> Self:
-        if not (self._heeds_signals or self._needs_sigterm):
+        if job_process.obeys_guard() or not (self._heeds_signals or self._needs_sigterm):
             return await self.start()
         guard = AsyncSigtermGuard(lambda phase: self._tell_cron(phase))
         try:
@@ -247,7 +255,10 @@ class AsyncPrimitives(AsyncWith):
     ) -> None:
         guard, self._sigterm = self._sigterm, None
         is_told_to_end = guard is not None and guard.ended(error)
-        await self.close()
+        if not self._outlives_block:
+            await self.close()
+        else:
+            self._started_at_first_use = self._caller
         is_exiting = is_told_to_end or (
             guard is not None and guard.has_come and isinstance(error, SystemExit) and not error.code
         )

@@ -190,8 +190,8 @@ def test_the_child_reaches_the_cluster_of_each_kind_of_parent(application, tmp_p
         ("return threading.Lock()", None),
         ("threading.Thread(target=time.sleep, args=[600]).start()", None),
         ("raise type('Odd', (Exception,), {'lock': threading.Lock()})('no')", "Odd: no"),
-        ("sys.exit(0)", "RuntimeError: the function tried to exit by raising SystemExit: 0"),
-        ("os._exit(0)", "the process exited before the function returned"),
+        ("sys.exit(0)", None),
+        ("os._exit(0)", None),
         ("os.kill(os.getpid(), 9)", "the process was killed by SIGKILL"),
     ],
 )
@@ -255,6 +255,123 @@ def test_a_run_survives_sigterm_at_every_moment_of_its_start(application, monkey
         cluster.schedules.trigger("job")
         wait_until(has_ended, "the run has ended", timeout_s=90)
         assert (ended(cluster).state, ended(cluster).attempts) == ("OK", 1)
+
+
+def test_the_threads_of_imports_take_no_work_but_those_of_the_job_do(application):
+    """Covers: SAFETY 87."""
+    text = """
+        from concurrent.futures import ThreadPoolExecutor
+        taken, go, pool = [], threading.Event(), ThreadPoolExecutor(1)
+        def claim(wait=lambda: None):
+            wait()
+            try:
+                taken.append(bool(cluster.queue("q").claim()))
+            except tauraft.QueueEmpty:
+                taken.append(False)
+        if tauraft.handle.Supervisor.is_in_child():
+            pool.submit(claim).result()
+            (late := threading.Thread(target=claim, args=[go.wait])).start()
+        @spawned
+        def job(tick):
+            go.set()
+            late.join()
+            pool.submit(claim).result()
+            (own := threading.Thread(target=claim)).start()
+            own.join()
+            assert taken == [False, False, True, True], taken
+    """
+    with application(text).cluster as cluster:
+        cluster.queue("q").put_many(list("abcd"))
+        assert run(cluster) == ("OK", None)
+
+
+def test_a_job_under_a_lock_starts_the_cluster_as_usual_and_its_threads_outlast_it(application):
+    text = """
+        def later():
+            threading.main_thread().join()
+            cluster.kv.put("k", "v")
+        @spawned
+        @cluster.lock("x")
+        def job(tick):
+            with cluster:
+                signal.raise_signal(signal.SIGTERM)
+                threading.Thread(target=later).start()
+            assert cluster.start().lock("x").locked()
+            sys.exit(0)
+    """
+    cluster = application(text, MEMORY.replace(")", ", signals=True)")).cluster.start()
+    try:
+        assert (run(cluster), cluster.get("k")) == (("OK", None), b"v")
+    finally:
+        cluster.close()
+
+
+def test_a_permanent_thread_is_cut_off_and_reported(application, caplog):
+    text = "@spawned\ndef job(tick): threading.Thread(target=time.sleep, args=[600], name='mailer').start()"
+    with application(text).cluster as cluster:
+        assert run(cluster) == ("OK", None)
+        assert "mailer" in ended(cluster).output and "mailer" in caplog.text
+
+
+def test_an_error_is_logged_once_and_sentry_sees_a_record_in_one_process(application, caplog, monkeypatch):
+    text = """
+        @spawned
+        def job(tick):
+            from unittest.mock import Mock
+            sys.modules["sentry_sdk"] = Mock()
+            log.warning("seen in the child")
+            1 / 0
+    """
+    seen, call = [], logging.Logger.callHandlers
+    monkeypatch.setattr(logging.Logger, "callHandlers", lambda self, one: (seen.append(one.name), call(self, one)))
+    with application(text).cluster as cluster:
+        assert run(cluster)[0] == "FAILED"
+    assert sum(record.levelno >= logging.ERROR for record in caplog.records) == 1
+    assert "seen in the child" in caplog.messages and "shop" not in seen
+
+
+LOOP = "for n in (0, 1):\n  def job(tick, n=n): assert n == 0\n  if n == 0 and {}: spawned({})"
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        (LOOP.format(True, "__import__('functools').partial(job)"), "None"),
+        soak(LOOP.format(True, "job"), "None"),
+        soak(LOOP.format("'pytest' in sys.modules", "job"), "did not declare"),
+        soak("def job(tick): ...\nspawned(job)\ndef job(tick): 1 / 0", "None"),
+        soak("def job(tick): ...\nspawned(job)\ndel job", "None"),
+        soak("@spawned\ndef job(tick): ...\n'pytest' in sys.modules or sys.exit(0)", "was not called"),
+        soak("@spawned\ndef job(tick): ...\n'pytest' in sys.modules or os._exit(0)", "exited before"),
+    ],
+)
+def test_a_run_calls_the_declared_function_or_fails(application, text, error):
+    with application(text).cluster as cluster:
+        assert error in str(run(cluster)[1])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+@pytest.mark.parametrize(("module", "first_line"), [("worker", "from . import __path__ as _"), ("__main__", "")])
+def test_a_process_pool_works_in_the_main_module_of_a_package(tmp_path, method, module, first_line):
+    text = f"""
+        {first_line}
+        import concurrent.futures, multiprocessing
+        def part(): ...
+        @spawned
+        def job(tick):
+            with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("{method}")) as pool:
+                pool.submit(part).result()
+        if __name__ == "__main__":
+            cluster.start().schedules.trigger("job")
+            while (state := cluster.schedules.history("job")[0].state) in ("FIRED", "RUNNING"):
+                time.sleep(0.05)
+            print(state)
+    """
+    (tmp_path / "shop").mkdir()
+    (tmp_path / f"shop/{module}.py").write_text(source(text, MEMBER))
+    done = subprocess.run([sys.executable, "-m", f"shop.{module}"], cwd=tmp_path, capture_output=True, timeout=100)
+    assert done.stdout == b"OK\n", done.stderr
 
 
 # ---- declarations ----

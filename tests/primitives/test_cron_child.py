@@ -70,6 +70,28 @@ def start_daemon() -> int:
     return int(subprocess.run(["sh", "-c", script], stdout=subprocess.PIPE, start_new_session=True).stdout)
 
 
+async def exit_in_coroutine() -> None:
+    sys.exit(0)
+
+
+@pytest.mark.parametrize("leave", [sys.exit, os._exit])
+def test_exit_code_0_is_no_success_after_a_stop(tmp_path: Path, leave: Callable[[int], None]) -> None:
+    def job(tick: Any) -> None:
+        try:
+            (tmp_path / "ready").write_text("yes")
+            tick.lost.wait(60)
+        finally:
+            leave(0)
+
+    one = Forked(job)(TICK)
+    assert run_and_stop(one, tmp_path / "ready", one.terminate).error is not None
+
+
+def test_an_exit_from_the_functions_own_sigterm_handler_interrupts_the_run() -> None:
+    outcome = run(lambda tick: (signal.signal(15, lambda *_: sys.exit(0)), signal.raise_signal(15)))
+    assert outcome.error is not None and outcome.is_interrupted
+
+
 def test_a_closure_runs_in_another_process_with_its_tick(tmp_path: Path) -> None:
     def job(tick: Any) -> None:
         tick.check()
@@ -86,7 +108,9 @@ def test_a_closure_runs_in_another_process_with_its_tick(tmp_path: Path) -> None
         (lambda tick: {}["x"], Outcome("KeyError: 'x'")),
         (lambda tick: sys.exit(2), Outcome("RuntimeError: the function tried to exit by raising SystemExit: 2")),
         (lambda tick: os._exit(3), Outcome("the process exited with code 3", 3)),
-        (lambda tick: os._exit(0), Outcome("the process exited before the function returned")),
+        (lambda tick: os._exit(0), Outcome(None)),
+        (lambda tick: sys.exit(), Outcome(None)),
+        (lambda tick: exit_in_coroutine(), Outcome(None)),
         (lambda tick: os.kill(os.getpid(), signal.SIGKILL), Outcome("the process was killed by SIGKILL", 137)),
     ],
 )

@@ -194,7 +194,8 @@ class Attempt:
             outcome = Outcome(_WAS_LOST)
         if not self.is_lost and outcome.error != _WAS_LOST:
             if outcome.error is not None:
-                logger.error("job %r failed: %s", assigned.job, outcome.error)
+                level = logging.WARNING if outcome.is_logged else logging.ERROR
+                logger.log(level, "job %r failed: %s", assigned.job, outcome.error)
             return outcome, True
         return self._after_loss(outcome)
 

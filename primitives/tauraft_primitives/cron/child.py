@@ -35,6 +35,7 @@ class Outcome:
     exit_code: int | None = None
     output: str = ""
     is_interrupted: bool = False  # something other than the job has disturbed the process (SAFETY 102)
+    is_logged: bool = False  # the log already has the error, which an error tracker must not count twice
 
 
 class Child(Protocol):
@@ -76,7 +77,7 @@ def in_process(process: object, holder: object, job: str, function: Callable[...
         note_declaration(key, function)
         return function
     if process == "spawn":
-        return Spawned(reference_to(key, function, sys._getframe(2)))
+        return Spawned(reference_to(key, function, sys._getframe(2)), function)
     logger.warning(
         "job %r has process=True, so each run forks this process and shares its database and network connections. That "
         'can lose committed data, or give a run the answers of another. Use process="spawn" instead',
@@ -88,12 +89,13 @@ def in_process(process: object, holder: object, job: str, function: Callable[...
 class Spawned(InChild):
     """Imports and calls a function in a fresh interpreter, which inherits no connection, lock or thread."""
 
-    def __init__(self, reference: Reference) -> None:
-        self._reference = reference
+    def __init__(self, reference: Reference, function: Callable[..., Any]) -> None:
+        self._reference, self._function = reference, function
 
     def __call__(self, tick: Any) -> Child:
         fields = {name: getattr(tick, name) for name in ("job", "scheduled_at", "token", "attempt", "args")}
-        load = partial(_load, self._reference, SimpleNamespace(**fields, lost=type(tick.lost)(None)))
+        reference = self._reference.unless_renamed(self._function)
+        load = partial(_load, reference, SimpleNamespace(**fields, lost=type(tick.lost)(None)))
         return SupervisedChild(tick.job, lambda one: _outcome_of_call(one, *one.spawn_function(load, _stopped(tick))))
 
 
@@ -116,10 +118,11 @@ class Forked(InChild):
 
 
 def _outcome_of_call(supervisor: Supervisor, code: int, error: str | None) -> Outcome:
+    output = shortened("\n".join(filter(None, [supervisor.traceback, supervisor.warning])))
     if error is not None:
-        output = shortened(supervisor.traceback)
-        return Outcome(error.encode()[:MAX_ERROR_BYTES].decode(errors="ignore"), output=output)
-    return outcome_of_exit(code) if code else Outcome(None)
+        error = error.encode()[:MAX_ERROR_BYTES].decode(errors="ignore")
+        return Outcome(error, output=output, is_logged=bool(supervisor.traceback))
+    return outcome_of_exit(code) if code else Outcome(None, output=output)
 
 
 class SupervisedChild:

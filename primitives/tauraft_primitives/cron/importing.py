@@ -4,6 +4,8 @@ A function that pickle can find by its name is pickled. That fails while a decor
 yet, and other decorators may later bind it to something else. If the job is declared while its module is imported, the
 child therefore imports that module, and takes the function that the repeated declaration passes. In both cases it calls
 exactly what the parent was given, including wrappers such as ``@cluster.lock``. Any other function is refused.
+
+The declaration also counts if the rest of the import has given a pickled name to something else, as a loop does.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from importlib import import_module
+from importlib.machinery import ModuleSpec
 from importlib.util import resolve_name
 from pathlib import Path
 from types import FrameType, FunctionType, ModuleType
@@ -36,10 +39,20 @@ class Reference:
     """Says where the function of ``job`` is: in ``pickled``, or else in a declaration that ``module`` makes."""
 
     job: tuple[str, str]
-    script: tuple[str, str | None] | None = None  # the main module's file and package, if the function needs it
+    script: tuple[str, str | None, str] | None = (
+        None  # the main module's file, package and name, if the function needs it
+    )
     module: str = ""
     pickled: bytes = b""
     first: str = ""  # the module to import first, if the function's module is part of an import cycle
+
+    def unless_renamed(self, function: Callable[..., Any]) -> Reference:
+        """Return a reference that needs the declaration, if the same ``def`` has since bound its name to another function."""
+        module = getattr(function, "__module__", "")
+        named = getattr(sys.modules.get(module), getattr(function, "__qualname__", ""), function)
+        ours, theirs = inspect.unwrap(function), inspect.unwrap(named)
+        is_sibling = theirs is not ours and getattr(theirs, "__code__", None) is getattr(ours, "__code__", ours)
+        return replace(self, module=module, pickled=b"") if self.pickled and is_sibling else self
 
     def load(self) -> Callable[..., Any]:
         """Import and return the function. Call this in the child."""
@@ -48,8 +61,13 @@ class Reference:
         if self.first:
             import_module(self.first)
         if self.pickled:
-            function: Callable[..., Any] = pickle.loads(self.pickled)
-            return function
+            try:
+                function: Callable[..., Any] = pickle.loads(self.pickled)
+            except AttributeError:  # the name has been deleted, or an import has failed
+                if self.job not in _declared or _declared[self.job].__module__ not in sys.modules:
+                    raise
+                return _declared[self.job]
+            return function if self.job not in _declared or _has_its_names(_declared[self.job]) else _declared[self.job]
         import_module(self.module)
         if self.job not in _declared:
             raise ImportError(
@@ -102,6 +120,14 @@ def _by_name(job: tuple[str, str], function: Callable[..., Any]) -> Reference:
     return Reference(job, next(filter(None, scripts), None), pickled=file.getvalue())
 
 
+def _has_its_names(function: Callable[..., Any]) -> bool:
+    try:
+        pickle.dumps(function)
+    except Exception:
+        return False
+    return True
+
+
 def _first_line(named: Any) -> int:
     return getattr(getattr(inspect.unwrap(named), "__code__", None), "co_firstlineno", 0)
 
@@ -145,8 +171,8 @@ def _unconditional_imports(frame: FrameType) -> Iterator[str]:
                 yield from (f"{base}.{alias.name}" for alias in node.names)
 
 
-def _check_module(name: str, line: int) -> tuple[str, str | None] | None:
-    """Check that an import of the module ``name`` reaches ``line``. Return its file and package if it is the script."""
+def _check_module(name: str, line: int) -> tuple[str, str | None, str] | None:
+    """Check that an import of the module ``name`` reaches ``line``. Return ``Reference.script`` if it is the script."""
     if name not in _MAIN_NAMES:
         if not any(
             finder.find_spec(name.partition(".")[0], None) for finder in sys.meta_path if hasattr(finder, "find_spec")
@@ -168,11 +194,17 @@ def _check_module(name: str, line: int) -> tuple[str, str | None] | None:
         is_main_block = ast.unparse(guard.test) in ("__name__ == '__main__'", "'__main__' == __name__")
         if is_main_block and guard.lineno <= line <= (guard.body[-1].end_lineno or 0):
             raise _NotImportable('it is created under `if __name__ == "__main__":`. Move it above that block')
-    return path, getattr(main.__spec__, "parent", None)
+    # A process pool imports the main module by its name, or else by its file, which breaks relative imports. It skips
+    # a package's ``__main__`` that has a name, and then lacks its functions.
+    full_name = getattr(main.__spec__, "name", "")
+    is_relative = any(isinstance(node, ast.ImportFrom) and node.level for node in ast.walk(tree))
+    needs_file = full_name.endswith("__main__") and not is_relative
+    return path, getattr(main.__spec__, "parent", None), "" if needs_file else full_name
 
 
-def _import_script(path: str, package: str | None) -> None:
+def _import_script(path: str, package: str | None, name: str = "") -> None:
     main = ModuleType(_MAIN_NAMES[1])
     main.__file__, main.__package__ = path, package
+    main.__spec__ = ModuleSpec(name, None, origin=path) if name else None
     sys.modules.update(dict.fromkeys(_MAIN_NAMES, main))
     exec(compile(Path(path).read_bytes(), path, "exec", dont_inherit=True), vars(main))

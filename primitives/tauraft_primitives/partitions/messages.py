@@ -43,7 +43,7 @@ class PartitionsInfo:
 
 
 @dataclass(frozen=True, slots=True)
-class JoinWorkers(Checked, Command[int], fsm=PARTITIONS, touches="name"):
+class JoinWorkers(Checked, Command[int], fsm=PARTITIONS, takes_work=True, touches="name"):
     """Join a group of workers, and return the new worker's id.
 
     Raises ``Mismatch`` if the group has a different number of partitions.

@@ -136,6 +136,8 @@ class Primitives(With):
             raise TypeError(f"signals must be a bool, not {type(signals).__name__}")
         self.namespace = caller.namespace = namespace
         self._unused_caller = caller
+        self._started_at_first_use: Caller | None = None  # until the first explicit start
+        self._outlives_block = False
         if not job_process.is_spawned_job:
             self._caller = caller
         if on_session is not None:
@@ -164,11 +166,13 @@ class Primitives(With):
                 self._unused_caller = self._unused_caller.successor()
             if not self._unused_caller.lifecycle.has_begun:
                 self._unused_caller.start_without_loop()
+                self._started_at_first_use = self._unused_caller
             return self._unused_caller
 
     def _skip_start_at_first_use(self) -> None:
         if job_process.is_spawned_job:
-            vars(self).setdefault("_caller", self._unused_caller)
+            with job_process.starting:
+                vars(self).setdefault("_caller", self._unused_caller)
 
     def start(self, timeout: float | timedelta | None = None) -> Self:
         """Connect, and return once a leader is known and the session is open. Raises ``NoLeader`` after ``timeout``.
@@ -180,7 +184,11 @@ class Primitives(With):
         if self._caller.is_forked:
             self.close()  # close only the forked child's copy of this object
         self._begin_anew()
-        self._caller.start(check_patience(timeout))
+        wait_timeout = check_patience(timeout)
+        # If a spawned job has used this object before, for example in a decorator, it may need it after a ``with`` block.
+        self._outlives_block, self._started_at_first_use = self._started_at_first_use is self._caller, None
+        if not self._outlives_block:
+            self._caller.start(wait_timeout)
         try:
             with despite_lost_holds():
                 self._background.start()
@@ -231,7 +239,7 @@ class Primitives(With):
         return False
 
     def __enter__(self) -> Self:
-        if not (self._heeds_signals or self._needs_sigterm):
+        if job_process.obeys_guard() or not (self._heeds_signals or self._needs_sigterm):
             return self.start()
         guard = SigtermGuard(lambda phase: self._tell_cron(phase))
         try:
@@ -248,7 +256,10 @@ class Primitives(With):
     ) -> None:
         guard, self._sigterm = self._sigterm, None
         is_told_to_end = guard is not None and guard.ended(error)
-        self.close()
+        if not self._outlives_block:
+            self.close()
+        else:
+            self._started_at_first_use = self._caller
         is_exiting = is_told_to_end or (
             guard is not None and guard.has_come and isinstance(error, SystemExit) and not error.code
         )
