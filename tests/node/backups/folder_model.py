@@ -6,7 +6,8 @@ disk. The model has no clock: a wait of 30 s can end at any moment, and the stat
 
 One of two nodes may also bring the disk of a stranger: a cluster that was restored elsewhere and has a higher revision.
 
-The model leaves out Raft, differences among a cluster's members, formation, keys, an operator's recovery, and nodes of tauraft 0.5.0.
+The model leaves out Raft, differences among a cluster's members, formation, and nodes of tauraft 0.5.0.
+``ownership_model`` adds keys, manual restores, recoveries, copied folders and changed URLs.
 
     python -m tests.node.backups.folder_model NODES GENERATIONS
 """
@@ -15,9 +16,10 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Iterator
-from typing import Any, Final, NamedTuple, TypeAlias
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
+S = TypeVar("S")
 Cluster: TypeAlias = tuple[int, ...]  # the generation and the founder, followed by those of each predecessor
 NONE: Final[Cluster] = (0, 0)
 STRANGER: Final[Cluster] = (99, 99)
@@ -143,23 +145,32 @@ def moves(state: State, number: int, generations: int, without: str) -> Iterator
 
 
 def explore(nodes: int, generations: int, without: str = "") -> tuple[int, list[str]]:
+    def all_moves(state: State) -> Iterator[tuple[str, State]]:
+        for number in range(nodes):
+            for action, after in moves(state, number, generations, without):
+                yield sys.intern(f"node {number} {action}"), after
+
+    return search(State((Node(),) * nodes), all_moves, violation)
+
+
+def search(
+    first: S, moves_from: Callable[[S], Iterable[tuple[str, S]]], violation_in: Callable[[S], str]
+) -> tuple[int, list[str]]:
     """Return the number of states visited, and the shortest history that ends in a violation, if there is one."""
-    first = State((Node(),) * nodes)
-    reached: dict[State, tuple[State, int, str] | None] = {first: None}
+    reached: dict[S, tuple[S, str] | None] = {first: None}
     queue = deque([first])
     while queue:
         state = queue.popleft()
-        if problem := violation(state):
+        if problem := violation_in(state):
             history = [problem]
             while (origin := reached[state]) is not None:
-                state, number, action = origin
-                history.append(f"node {number} {action}")
+                state, action = origin
+                history.append(action)
             return len(reached), history[::-1]
-        for number in range(nodes):
-            for action, after in moves(state, number, generations, without):
-                if after not in reached:
-                    reached[after] = state, number, action
-                    queue.append(after)
+        for action, after in moves_from(state):
+            if after not in reached:
+                reached[after] = state, action
+                queue.append(after)
     return len(reached), []
 
 

@@ -1,8 +1,10 @@
-"""Explores all interleavings of the model of the backup folder. Covers: SAFETY 84, 85."""
+"""Explores all interleavings of the model of the backup folder. Covers: SAFETY 84, 85, 86."""
 
 import pytest
 
+from tests.node.backups import ownership_model
 from tests.node.backups.folder_model import explore
+from tests.node.backups.ownership_model import PARTS, PARTS_OF_0_6_0
 
 pytestmark = [pytest.mark.slow, pytest.mark.untimed]
 
@@ -29,3 +31,29 @@ def test_the_rule_has_no_violation(nodes: int, generations: int) -> None:
 )
 def test_each_part_of_the_rule_is_needed(part: str) -> None:
     assert explore(2, 2, without=part)[1]
+
+
+@pytest.mark.parametrize("clusters", [2, pytest.param(3, marks=pytest.mark.soak)])
+def test_no_action_of_an_operator_leads_to_a_violation(clusters: int) -> None:
+    assert ownership_model.explore(clusters)[1] == []
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_each_part_of_the_rules_for_operators_is_needed(part: str) -> None:
+    assert ownership_model.explore(3, [part], PARTS[part])[1]
+
+
+@pytest.mark.parametrize(
+    "part",
+    [
+        "wait for the end",
+        "serve only with the claim",
+        "claim after an inspection",
+        "record the URL",
+        "heed a leader",
+        "write only with a key",
+        "keep what is lacking",
+    ],
+)
+def test_the_model_finds_the_faults_of_0_6_0(part: str) -> None:
+    assert ownership_model.explore(3, PARTS.keys() - PARTS_OF_0_6_0, PARTS[part])[1]
