@@ -48,6 +48,7 @@ COMMANDS = {
     "snapshot": ("tauraft.cli.cluster:snapshot", "Make the node write a snapshot now."),
     "backup": ("tauraft.cli.recovery:backup", "Write the whole state to a file."),
     "restore": ("tauraft.cli.recovery:restore", "Start a new cluster from a backup."),
+    "claim-backups": ("tauraft.cli.claim_backups:claim_backups", "Give the backup folder to a cluster."),
     "recover": ("tauraft.cli.recovery:recover", "Start a new cluster from this disk after losing the quorum."),
     "migrate": ("tauraft.cli.recovery:migrate", "Convert a data directory of tauraft 0.1.0."),
     "set-aside": ("tauraft.cli.recovery:set_aside", "Move this node's data aside, to rejoin as a new member."),

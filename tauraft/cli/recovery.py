@@ -104,6 +104,8 @@ def restore(
     cluster's data (see `tauraft set-aside`). All sessions have ended, so all locks are free after the hold-off. New
     fencing tokens and ids start at the current time in microseconds, above the old ones, so this host's clock must be
     right.
+
+    With a backup_url, the node starts only if that folder's cluster has stopped. For a drill, start it without that option.
     """
     from tauraft.node import new_cluster
     from tauraft.storage.backup_file import BackupFile
@@ -115,7 +117,7 @@ def restore(
         async def work(node: Any, options: ClusterOptions) -> dict[str, Any]:
             old = await new_cluster.read_backup(node, options, found, without)
             new = await new_cluster.begin_cluster(
-                node, options, old, keep_ids=keep_ids, tokens_above=tokens_above, hold_off_s=hold_off_s
+                node, options, old, keep_ids=keep_ids, tokens_above=tokens_above, hold_off_s=hold_off_s, is_restore=True
             )
             result = {
                 "restored": namespace,

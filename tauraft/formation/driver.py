@@ -61,6 +61,7 @@ LONGEST_PAUSE_S = 5.0
 LOWER_CALLS_AFTER_S = 0.5
 RUNNING_TIMEOUT_S = 60.0  # how long to wait for a peer whose process is running but too busy to answer, or paused
 LOOK_AT_LAG_S = 0.1
+LEADERLESS_S = 30.0  # a cluster that has had no leader for less than this may only be holding an election
 MAX_REFERRALS = 3  # how many redirects to another leader to follow
 
 
@@ -110,6 +111,7 @@ class _Peer:
     agreed_rounds: int = 0
     found_at_s: float = 0.0
     asked_at_s: float | None = None
+    led_at_s: float | None = None  # when the peer last reported a leader
     was_tried: bool = False  # an attempt to contact the peer has finished
     told: object = None  # the content of the last report that this node sent to the peer
     has_refused: bool = False  # the peer rejects this node or is incompatible with it, so it will not answer
@@ -361,7 +363,7 @@ class Formation:
                 step, steps.StartAlone | steps.WriteGenesis | steps.Propose
             ):
                 own = Voter(self._request.peer_id, self._request.incarnation)
-                step = steps.with_backups(step, self._ask_backups(), own)
+                step = steps.with_backups(step, self._leader_in_reach() or self._ask_backups(), own)
             formed = await self._perform(step)
             if formed is not None:
                 return formed
@@ -585,6 +587,21 @@ class Formation:
     def _is_of_superseded_cluster(self, peer: _Peer) -> bool:
         return bool(peer.report and peer.report.cluster_id and self._is_superseded(peer.report.cluster_id))
 
+    def _leader_in_reach(self) -> steps.BackupVerdict | None:
+        """Return an obstacle if a cluster that this node ignores still serves. Its own folder may name it (SAFETY 84)."""
+        now_s = self._active_age_s()
+        silent = self._silent_peers(now_s)
+        for peer_id, peer in sorted(self._peers.items()):
+            is_led = peer.led_at_s is not None and now_s - peer.led_at_s < LEADERLESS_S
+            if is_led and peer_id not in silent and self._is_of_superseded_cluster(peer):
+                return steps.BackupVerdict(
+                    f"the cluster of {peer_id} still has a leader, although this node's backup folder shows a successor, "
+                    "so this node neither joins nor restores. If that successor was only a drill in a copy of the folder, "
+                    "run `tauraft claim-backups URL` on a member's host, with this node's backup_url. Otherwise stop "
+                    "the old cluster"
+                )
+        return None
+
     async def _greet_new(self) -> None:
         """Keep sending Hellos to the peers that have never answered, and to the addresses at which nobody answers.
 
@@ -788,6 +805,8 @@ class Formation:
         if last is not None and is_same_process and 0 < last.age_s - report.age_s <= ANSWER_TIMEOUT_S * 2:
             return  # a newer report has already arrived (a much lower age would mean that the peer restarted)
         peer.report, peer.answered_at_s, peer.was_met = report, self._active_age_s(), True
+        if report.leader is not None:
+            peer.led_at_s = peer.answered_at_s
         if report.addresses:
             peer.addresses = _bounded(report.addresses)
         for known in report.known:

@@ -5,7 +5,9 @@ The record that identifies the member on this disk is in ``storage.member_record
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from random import Random
 from typing import Final, TypeVar
 
@@ -25,6 +27,7 @@ from tauraft.formation import (
 from tauraft.hookspecs import LogStoreConfig
 from tauraft.node import directory_swap
 from tauraft.node.hook_calls import HookCalls
+from tauraft.records import dataclass
 from tauraft.storage.data_dir import NamespacePaths
 from tauraft.storage.file_system import FileSystem, read_checked, remove_tree, write_checked
 from tauraft.storage.log_store import LogStore
@@ -34,6 +37,27 @@ R = TypeVar("R")
 MAX_DISSOLVED: Final = 8  # how many former clusters a node remembers
 
 
+@dataclass(frozen=True, slots=True)
+class FolderRecord:
+    """What a member remembers about the backup folder (SAFETY 84, 85)."""
+
+    url: str = ""  # where its cluster was last current
+    saved_revision: int = 0  # of its cluster's newest backup there
+    # The other fields describe a manual restore that has not claimed a folder yet.
+    restored_from: tuple[str, ...] = ()
+    first_run_ns: int = 0  # the wall time at which it first served
+    has_seen_life: bool = False  # whether it has seen that the folder's cluster runs
+
+    def encode(self) -> bytes:
+        fields = self.url, self.saved_revision, self.restored_from, self.first_run_ns, self.has_seen_life
+        return json.dumps(fields).encode()
+
+    @classmethod
+    def decode(cls, data: bytes) -> FolderRecord:
+        url, saved_revision, restored_from, first_run_ns, has_seen_life, *_ = json.loads(data)
+        return cls(url, saved_revision, tuple(restored_from), first_run_ns, has_seen_life)
+
+
 class Records:
     """The formation records in a namespace's directory. A record is durable when its ``save`` method returns."""
 
@@ -41,6 +65,7 @@ class Records:
         self._files, self._folder = files, paths.path
         self._genesis, self._acceptor = f"{paths.path}/genesis", f"{paths.path}/acceptor"
         self._dissolved, self._predecessors = f"{paths.path}/dissolved", f"{paths.path}/predecessors"
+        self._backup_folder = f"{paths.path}/backup-folder"
 
     def load_genesis(self) -> Genesis | None:
         return self._read(self._genesis, decode_genesis)
@@ -77,6 +102,26 @@ class Records:
     def delete_predecessors(self) -> None:
         if self._files.exists(self._predecessors):
             self._delete(self._predecessors)
+
+    def load_folder_record(self) -> FolderRecord:
+        return self._read(self._backup_folder, FolderRecord.decode) or FolderRecord()
+
+    def save_folder_record(self, record: FolderRecord) -> None:
+        write_checked(self._files, self._backup_folder, record.encode())
+
+    def save_origin(self, source: str, earlier: Records, *, is_restore: bool) -> None:
+        """Record that an operator has made this cluster from the cluster ``source``, in place of the folder ``earlier``."""
+        self.save_predecessors((*earlier.load_predecessors(), source))
+        record = earlier.load_folder_record()
+        if is_restore or record.restored_from:  # a drill stays a drill if it also rehearses a recovery
+            self.save_folder_record(replace(record, restored_from=(*record.restored_from, source)))
+
+    def note_unclaimed_run(self, now_ns: int) -> None:
+        """Record that this member serves without a claim, so that it cannot replace what its original writes later."""
+        self.delete_predecessors()
+        record = self.load_folder_record()
+        if record.restored_from and not record.first_run_ns:
+            self.save_folder_record(replace(record, first_run_ns=now_ns))
 
     def _delete(self, path: str) -> None:
         self._files.unlink(path)

@@ -25,7 +25,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
 from functools import cached_property, partial
@@ -51,7 +51,6 @@ from tauraft.formation import (
 )
 from tauraft.limits import READ_LAG_S
 from tauraft.logs import get_logger
-from tauraft.machine import read_header
 from tauraft.node import directory_swap
 from tauraft.node.assembly import assemble
 from tauraft.node.cluster_detector import ClusterDetector
@@ -84,7 +83,7 @@ from tauraft.service.connections import not_served
 from tauraft.storage.data_dir import ARCHIVE_FILE, NamespacePaths
 from tauraft.storage.file_system import FileSystem, remove_tree
 from tauraft.storage.member_record import MemberRecord, load_member, save_halted, save_member
-from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotStore
+from tauraft.storage.snapshot_store import SnapshotStore
 from tauraft.transport.local_socket import LocalStream
 from tauraft.transport.transport import (
     AnotherRelease,
@@ -96,6 +95,7 @@ if TYPE_CHECKING:
     from tauraft.client.detour import DetourConfig
     from tauraft.node.backups.folder import BackupFolder
     from tauraft.node.backups.restorer import Restorer
+    from tauraft.node.backups.resuming import FolderChecks
     from tauraft.node.backups.storage import BackupStorage
     from tauraft.node.backups.writer import BackupWriter
     from tauraft.node.host_interface import NamespaceHost
@@ -104,6 +104,7 @@ State: TypeAlias = Literal["stopped", "starting", "leader", "follower", "candida
 R = TypeVar("R")
 
 FAREWELL_HEARTBEATS = 3
+FIRST_POLL_S = 3.0  # how long a new node waits for the backup folder to show which clusters it must not join
 _log = get_logger("tauraft.node")
 
 
@@ -134,6 +135,7 @@ class Namespace:
         self._formation: Formation | None = None
         self._backup_writer: BackupWriter | None = None  # of the current or last replica
         self.shutdown = ShutdownSequence(self, lambda: self._backup_writer)
+        self._folder_checks: FolderChecks | None = None  # of the current or last member
         self._has_taken_part = False
         self._recovery = LiveRecovery(node, options)
         self.has_failed = trio.Event()
@@ -392,14 +394,12 @@ class Namespace:
                 save_member(files, paths.path, record)
                 is_running = record.me not in record.founders  # a leader has just admitted this node
             ended: Dissolved | _Next | None = None
-            if folder is not None:
-                dissolved = (one.cluster_id.hex() for one in before if one.into == record.cluster_id)
-                folder.predecessors = (*records.load_predecessors(), *dissolved)
-            if not is_running:
-                ended = await self._check_folder(transport, files, paths, record, formation, discoverers, has_run)
+            checks = self._folder_checks = self._checks_for(files, paths, record)
+            if checks is None:
+                records.note_unclaimed_run(node.clock.wall_ns())
+            elif not is_running:
+                ended = await self._check_folder(checks, transport, record, formation, discoverers, has_run)
             if ended is None:
-                if folder is None or folder.has_spent_predecessors(record.cluster_id):
-                    records.delete_predecessors()  # a copy that has run elsewhere must not replace its original later
                 ended = await self._serve(transport, files, paths, record, formed, formation, discoverers, before)
         finally:
             self._formation = None
@@ -407,6 +407,8 @@ class Namespace:
                 await formation.aclose()
             if options.disposable and self.shutdown.has_left:
                 self._delete_data(files, paths)
+        if checks is not None:  # a stop skips this, so that the disk also records the final backup
+            checks.close()
         if options.disposable and self.shutdown.has_left:
             self.shutdown.forget_departure()
             self._backup_writer = None
@@ -435,44 +437,33 @@ class Namespace:
             f"; the old data is in {aside}" if aside else "",
         )
 
+    def _checks_for(self, files: FileSystem, paths: NamespacePaths, record: MemberRecord) -> FolderChecks | None:
+        if self._backup_folder is None:
+            return None
+        from tauraft.node.backups.resuming import FolderChecks, MemberDisk
+
+        node, options = self.node, self.options
+        snapshots = SnapshotStore(paths.snapshots, files=files, secret=node.snapshot_secret)
+        open_store = partial(open_log, node.hook_calls, options, files, paths, must_exist=True)
+        disk = MemberDisk(paths.path, record, Records(files, paths), snapshots, open_store, options.disposable)
+        return FolderChecks(self._backup_folder, disk, socket.gethostname(), node.clock, node.random)
+
     async def _check_folder(
         self,
+        checks: FolderChecks,
         transport: Transport,
-        files: FileSystem,
-        paths: NamespacePaths,
         record: MemberRecord,
         formation: Formation,
         discoverers: Sequence[Discoverer],
         has_run: bool,
     ) -> Dissolved | _Next | None:
         """Return None if this member may start its cluster, and otherwise how that cluster has ended (SAFETY 84)."""
-        if self._backup_folder is None:
-            return None
-        from tauraft.node.backups.catalog import Sign
-        from tauraft.node.backups.resuming import find_dissolution, finds_leader, may_resume
+        from tauraft.node.backups.resuming import find_dissolution, finds_leader
 
-        def read_log_end() -> tuple[int, int]:
-            with closing(open_log(self.node.hook_calls, self.options, files, paths, must_exist=True)) as log:
-                index = log.open().last_index
-                return log.term(index), index
-
-        revision = 0
-        for manifest in SnapshotStore(paths.snapshots, files=files, secret=self.node.snapshot_secret).list():
-            with suppress(SnapshotCorrupt):
-                revision = max(revision, read_header(manifest.extra).revision)
+        is_running = partial(finds_leader, record.cluster_id, formation, discoverers, transport)
         self.shutdown.begin_resuming(has_run=has_run)
         try:
-            may_serve = await may_resume(
-                self._backup_folder,
-                Sign(record.cluster_id.hex(), socket.gethostname(), revision, peer_id=record.peer_id),
-                paths.path,
-                self.node.random,
-                self._waits_for,
-                partial(finds_leader, record.cluster_id, formation, discoverers, transport),
-                read_log_end,
-                is_disposable=self.options.disposable,
-                has_run=has_run,
-            )
+            may_serve = await checks.may_resume(self._waits_for, is_running, has_run=has_run)
             ended: Dissolved | _Next | None = None if may_serve else _Next.BECOME_NEW_NODE
         except DataDirectoryError as refusal:
             self._waits_for(str(refusal))
@@ -535,7 +526,7 @@ class Namespace:
         return Restorer(self._backup_folder, name, node.registry, node.clock, node.random, node.run_in_thread, scratch)
 
     def _start_backups(self, nursery: trio.Nursery, replica: Replica, administration: Administration) -> None:
-        if self._backup_folder is None:
+        if self._backup_folder is None or self._folder_checks is None:
             return
         from tauraft.node.backups.writer import BackupWriter
 
@@ -548,6 +539,7 @@ class Namespace:
             keep=self.options.backup_keep,
         )
         nursery.start_soon(self._backup_writer.run)
+        nursery.start_soon(self._folder_checks.run)
 
     def _waits_for(self, reason: str) -> None:
         self._waiting_for = reason
@@ -749,6 +741,8 @@ async def _form(formation: Formation, restorer: Restorer | None, awaited: bytes 
 
         if restorer is not None:
             nursery.start_soon(watch, restorer)
+            with trio.move_on_after(FIRST_POLL_S):
+                await restorer.has_polled.wait()
         formed = await formation.form()
         nursery.cancel_scope.cancel()
     return formed

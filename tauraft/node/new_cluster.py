@@ -320,12 +320,14 @@ async def begin_cluster(
     tokens_above: int = 0,
     hold_off_s: float | None = None,
     cluster_id: bytes | None = None,
+    is_restore: bool = False,
 ) -> NewCluster:
     """Write the new cluster to disk.
 
     The new cluster's revisions start above both ``tokens_above`` and the revisions of earlier clusters
     (``machine.floors``). So do the ids that ``cluster.ids`` generates, unless ``keep_ids`` is set.
-    ``write_first_state`` explains ``hold_off_s``.
+    ``write_first_state`` explains ``hold_off_s``. With ``is_restore``, the cluster claims a backup folder only after
+    that folder's cluster has ended (SAFETY 85).
     """
     path, machine, peer_id = _path(node, options), old.machine, node.identify()
     cluster_id = cluster_id or os.urandom(CLUSTER_ID_BYTES)
@@ -352,8 +354,7 @@ async def begin_cluster(
         )
         genesis = Genesis(cluster_id, options.namespace, (Voter(me.peer_id, me.incarnation),), peer_id)
         Records(_files, paths).save_genesis(genesis)
-        unclaimed = Records(_files, NamespacePaths(path)).load_predecessors()
-        Records(_files, paths).save_predecessors((*unclaimed, old.cluster_id))
+        Records(_files, paths).save_origin(old.cluster_id, Records(_files, NamespacePaths(path)), is_restore=is_restore)
         save_member(_files, paths.path, MemberRecord(peer_id, me.incarnation, cluster_id, (me,)))
         old_folder = directory_swap.put_in_place(_files, path)
     copies.forget(node.data_dir)  # a recovered copy is a cluster of its own, and may run beside the original

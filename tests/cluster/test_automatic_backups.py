@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -10,14 +11,14 @@ from typing import Any
 
 import pytest
 import trio
-from click.testing import CliRunner
+from click.testing import CliRunner, Result
 
 import tauraft
 from tauraft.cli.main import root
 from tauraft.errors import DataDirectoryError, NoLeader
 from tauraft.formation import NotLeader
 from tauraft.node import namespace
-from tauraft.node.backups import restorer
+from tauraft.node.backups import restorer, resuming
 from tauraft.node.joins import Joins
 from tauraft.storage.segment_log import SegmentLog
 from tests.cluster.nodes import NAMESPACE, Nodes
@@ -176,13 +177,38 @@ def test_an_older_backup_that_is_restored_by_hand_becomes_the_newest(nodes: Node
     assert value(nodes.make("new", backup_url=url).start(timeout=25)) == b"good"
 
 
-def test_a_copy_that_has_run_elsewhere_does_not_replace_its_original(nodes: Nodes, url: Path) -> None:
-    leave_a_backup(nodes, url)
+def test_a_restore_that_was_inspected_without_the_folder_still_claims_it(nodes: Nodes, url: Path) -> None:
+    leave_a_backup(nodes, url, b"good")
     arguments = ["--data-dir", str(nodes.directory / "copy"), "restore", str(max(url.glob("*/*.tar")))]
+    leave_a_backup(nodes, url, b"mistake")
     assert CliRunner().invoke(root, arguments).exit_code == 0
     nodes.make("copy").start(timeout=25).close()
     nodes.make("copy", backup_url=url).start(timeout=25).close()
-    assert value(nodes.make("old", backup_url=url).start(timeout=25)) == b"old"
+    assert value(nodes.make("new", backup_url=url).start(timeout=25)) == b"good"
+
+
+def test_a_copy_that_has_run_elsewhere_replaces_later_writes_only_on_command(
+    nodes: Nodes, url: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run(*words: str) -> Result:
+        return CliRunner().invoke(root, ["-n", NAMESPACE, "--data-dir", str(nodes.directory / "copy"), *words])
+
+    monkeypatch.setattr(resuming, "SEARCH_S", 0.01)
+    leave_a_backup(nodes, url)
+    assert run("restore", str(max(url.glob("*/*.tar")))).exit_code == 0
+    nodes.make("copy").start(timeout=25).close()
+    second = int(time.time())
+    wait_until(lambda: int(time.time()) > second, "a new backup would have a later date")
+    leave_a_backup(nodes, url, b"later")
+    later = max(url.glob("*/*.tar"))
+    assert f"displaces: {later.name.split('-')[3]}" in run("claim-backups", str(url), "--dry-run").output
+    assert "pass --yes" in run("claim-backups", str(url)).output
+    assert "one of these" in run("claim-backups", str(url), "--cluster", "typo", "--yes").output
+    with pytest.raises(DataDirectoryError, match="has written a backup"):
+        nodes.make("copy", backup_url=url).start(timeout=25)
+    assert run("claim-backups", str(url), "--yes").exit_code == 0
+    nodes.make("copy", backup_url=url, backup_keep=1).start(timeout=25).close()
+    assert value(nodes.make("new", backup_url=url).start(timeout=25)) == b"old" and later.exists()
 
 
 def test_a_founder_that_loses_the_claim_joins_the_winner(

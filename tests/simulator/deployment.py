@@ -4,13 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import pytest
 import trio
 
 from tauraft.addresses import normal
 from tauraft.node.backups.catalog import SIGN_FILE, Sign
-from tauraft.node.backups.folder import SILENCE_S
+from tauraft.node.backups.folder import SILENCE_S, BackupFolder
+from tauraft.node.backups.resuming import FolderChecks, MemberDisk
+from tauraft.node.formation_records import FolderRecord, Records
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
+from tauraft.storage.data_dir import NamespacePaths
+from tauraft.storage.member_record import load_member
+from tauraft.storage.snapshot_store import SnapshotStore
 from tauraft_primitives.kv.messages import Get, Put
 from tests.simulator.chaos.pods import SERVICE, Pod
 
@@ -86,6 +92,39 @@ async def add(deployment: Deployment, count: int = 1, key: str = KEY, apart: Seq
             deployment.world.network.cut(pod.peer_id, other.peer_id)
     await deployment.until_ready(pods)
     return pods
+
+
+def records_of(pod: Pod) -> Records:
+    return Records(pod.disk, NamespacePaths(pod.make_folder(pod.world.namespace)))
+
+
+def checks_of(pod: Pod, key: str = KEY, *, is_disposable: bool = True) -> FolderChecks:
+    """Return the checks of the next start of a stopped pod. A refusal would fail the simulation if the pod ran them."""
+    world, paths = pod.world, NamespacePaths(pod.make_folder(pod.world.namespace))
+    member, snapshots = load_member(pod.disk, paths.path), SnapshotStore(paths.snapshots, files=pod.disk)
+    assert member is not None and world.backup_storage is not None
+    disk = MemberDisk(paths.path, member, records_of(pod), snapshots, pytest.fail, is_disposable)
+    folder = BackupFolder(world.backup_storage, world.random, lambda: (key,))
+    return FolderChecks(folder, disk, pod.peer_id, pod.clock, world.random)
+
+
+async def may_resume(pod: Pod, key: str = KEY, *, is_disposable: bool = True, has_run: bool = True) -> bool:
+    with trio.fail_after(3 * SILENCE_S):
+        return await checks_of(pod, key, is_disposable=is_disposable).may_resume(print, pytest.fail, has_run=has_run)
+
+
+async def made_by_hand(deployment: Deployment, key: str = KEY, *, is_restore: bool = True) -> Pod:
+    """Return a stopped pod with a disk like the one that `tauraft restore` or `tauraft recover` leaves."""
+    world, source = deployment.world, deployment.sign.cluster_id
+    copy = world.backup_storage = MemoryBackupStorage()
+    copy.files = {name: data for name, data in deployment.storage.files.items() if source in name and ".tar" in name}
+    copy.files[SIGN_FILE] = Sign(source, is_stopped=True, has_data=True).encode()
+    [pod] = await add(deployment, key=key, apart=[one for one in deployment.pods if one.is_running])
+    await pod.kill()
+    records_of(pod).save_folder_record(FolderRecord())
+    records_of(pod).save_origin(source, records_of(pod), is_restore=is_restore)
+    world.backup_storage = deployment.storage
+    return pod
 
 
 async def stopped_pod(deployment: Deployment, *, is_disposable: bool = True) -> Pod:

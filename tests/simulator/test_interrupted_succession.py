@@ -9,12 +9,10 @@ import pytest
 import trio
 
 from tauraft.node.backups.catalog import SIGN_FILE
-from tauraft.node.formation_records import Records
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
-from tauraft.storage.data_dir import NamespacePaths
-from tests.simulator.chaos.pods import Pod, assembling_pods
-from tests.simulator.deployment import KEY, OTHER_KEY, Deployment, add, clusters_of, stopped_pod
+from tests.simulator.chaos.pods import assembling_pods
+from tests.simulator.deployment import OTHER_KEY, Deployment, add, clusters_of, made_by_hand, stopped_pod
 
 pytestmark = [pytest.mark.slow, pytest.mark.untimed, pytest.mark.simulation(seed=1, replicas=1)]
 
@@ -23,18 +21,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.untimed, pytest.mark.simulation(seed
 def _assembled_pods() -> Iterator[None]:
     with assembling_pods():
         yield
-
-
-async def restored_by_hand(deployment: Deployment, source: str, key: str = KEY) -> Pod:
-    """Return a stopped pod with a disk like the one that `tauraft restore` or `tauraft recover` leaves."""
-    world = deployment.world
-    copy = world.backup_storage = MemoryBackupStorage()
-    copy.files = {name: data for name, data in deployment.storage.files.items() if source in name and ".tar" in name}
-    [pod] = await add(deployment, key=key)
-    await pod.kill()
-    Records(pod.disk, NamespacePaths(pod.make_folder(world.namespace))).save_predecessors([source])
-    world.backup_storage = deployment.storage
-    return pod
 
 
 def as_written_by_0_5_0(deployment: Deployment, *, keep_claim_of: str = "none") -> None:
@@ -49,7 +35,7 @@ def as_written_by_0_5_0(deployment: Deployment, *, keep_claim_of: str = "none") 
 async def test_an_earlier_recovery_does_not_replace_a_later_cluster(world: World) -> None:
     deployment = Deployment(world)
     await stopped_pod(deployment)
-    stale = await restored_by_hand(deployment, deployment.sign.cluster_id)
+    stale = await made_by_hand(deployment, is_restore=False)
     pods = await add(deployment, 3)
     await deployment.put(pods[0], b"production")
     await trio.sleep(20)
@@ -127,7 +113,7 @@ async def test_a_restore_by_hand_with_a_new_key_names_the_key(world: World) -> N
     [old] = await add(deployment)
     await deployment.put(old, b"old")
     await old.terminate()
-    pod = await restored_by_hand(deployment, deployment.sign.cluster_id, OTHER_KEY)
+    pod = await made_by_hand(deployment, OTHER_KEY)
     deployment.restart([pod])
     await trio.sleep(30)
     assert "key" in pod.replica.backup_report.problems["outranked"]

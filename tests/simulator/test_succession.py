@@ -10,16 +10,15 @@ import trio
 
 from tauraft.errors import DataDirectoryError
 from tauraft.formation import Dissolved
-from tauraft.node.backups.catalog import SIGN_FILE, Sign, complete_backups
+from tauraft.node.backups.catalog import SIGN_FILE, complete_backups
 from tauraft.node.backups.claims import Claim, bids
 from tauraft.node.backups.folder import SILENCE_S, BackupFolder, Outbid
-from tauraft.node.backups.resuming import may_resume
 from tauraft.node.formation_records import leave_cluster
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
 from tauraft.storage.data_dir import NamespacePaths
 from tests.simulator.chaos.pods import Pod, assembling_pods
-from tests.simulator.deployment import KEY, OTHER_KEY, Deployment, add, stopped_pod
+from tests.simulator.deployment import KEY, OTHER_KEY, Deployment, add, may_resume, stopped_pod
 
 pytestmark = [pytest.mark.slow, pytest.mark.untimed, pytest.mark.simulation(seed=1, replicas=1)]
 
@@ -56,7 +55,9 @@ async def test_a_cluster_that_was_restored_elsewhere_does_not_take_over_a_folder
         await deployment.put(mistaken, b"staging")
         await trio.sleep(2.1)
     await mistaken.terminate()
-    assert backups < set(complete_backups(storage.sizes)) and deployment.sign.peer_id == production.peer_id
+    after = set(complete_backups(storage.sizes))
+    assert backups < after if key == KEY else backups == after
+    assert deployment.sign.peer_id == production.peer_id
     await production.kill()
     deployment.restart([production])
     await deployment.until_ready([production])
@@ -98,18 +99,15 @@ async def test_a_replaced_lasting_member_is_refused_without_a_claim_and_after_a_
     world: World, has_claim: bool, key: str
 ) -> None:
     deployment = Deployment(world)
-    await stopped_pod(deployment, is_disposable=False)
+    pod = await stopped_pod(deployment, is_disposable=False)
     old = deployment.sign
     if not has_claim:
         del deployment.storage.files[Claim(1, old.cluster_id).name]
     [new] = await add(deployment)
     new.key_names = (OTHER_KEY,)
     await trio.sleep(12)
-    folder = BackupFolder(deployment.storage, world.random, lambda: (key,))
     with pytest.raises(DataDirectoryError, match="has replaced it"):
-        await may_resume(
-            folder, old, "", world.random, print, pytest.fail, pytest.fail, is_disposable=False, has_run=True
-        )
+        await may_resume(pod, key, is_disposable=False)
 
 
 async def test_a_stop_while_a_member_waits_for_the_folder_is_a_failure(world: World) -> None:
@@ -186,11 +184,10 @@ async def test_a_follower_claims_the_folder_of_the_cluster_that_was_dissolved_in
 
 async def test_a_founder_that_has_never_run_gives_way_to_the_cluster_that_the_folder_names(world: World) -> None:
     deployment = Deployment(world)
+    founder = await stopped_pod(deployment)
+    deployment.storage.files.clear()
     await deployment.begin(1)
-    folder = BackupFolder(deployment.storage, world.random)
-    assert not await may_resume(
-        folder, Sign("aa"), "", world.random, print, pytest.fail, pytest.fail, is_disposable=True, has_run=False
-    )
+    assert not await may_resume(founder, has_run=False)
 
 
 @pytest.mark.parametrize("fate", ["stopped", "replaced", "unknown"])

@@ -186,7 +186,7 @@ def use_the_command_line(address: str) -> None:
     Path("crontab").write_text("@daily true\n", encoding="utf-8")
     for line in (
         "up", "demo", "status", "--data-dir refused status", "kv get key", "restore backup.tar", "recover", "migrate",
-        "set-aside", "adopt", "reset-plugin acme.counter", "key rotate new.key", "cron check crontab",
+        "set-aside", "adopt", "claim-backups", "reset-plugin acme.counter", "key rotate new.key", "cron check crontab",
         *(f"{remote} {words}" for words in ("cron run crontab", "heal --import-missing-keys")),
     ):  # fmt: skip
         assert "not available on Windows" in (output := command(line, 2)), (line, output)

@@ -14,6 +14,7 @@ from tauraft.node.backups.catalog import Listing, Sign, StoredBackup, all_backup
 from tauraft.records import dataclass
 
 _CLAIM: Final = re.compile(r"claim-(\d{20})-([0-9a-f]+)((?:-[0-9a-f]{8})*)((?:-after-[0-9a-f]+)*)")
+_RECEIPT: Final = re.compile(r"replaced-(\d{20})-([0-9a-f]+)-(\d{1,20})(-restored)?")
 _BID: Final = re.compile(r"bid-([0-9a-f]+)-[0-9a-f]{16}")
 
 
@@ -24,6 +25,7 @@ class Standing(Enum):
     STOPPED = auto()  # another member was the last voter, and has saved all that this member knows
     SUPERSEDED = auto()  # the current cluster's claim descends from the member's cluster
     FOREIGN = auto()  # the folder names another cluster, which is not known to be a successor
+    EXCLUDED = auto()  # the folder names another cluster, and the member keeps its data but may write nothing there
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -41,6 +43,20 @@ class Claim:
         return "-after-".join((name, *self.predecessors))
 
 
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """Records how far a predecessor had come in the folder, once the claim of ``generation`` was visible there."""
+
+    generation: int
+    predecessor: str
+    revision: int
+    is_restored: bool = False  # whether the successor began from the predecessor's newest backup
+
+    @property
+    def name(self) -> str:
+        return f"replaced-{self.generation:020}-{self.predecessor}-{self.revision}{'-restored' * self.is_restored}"
+
+
 class FolderView:
     """The result of reading the sign of life and then listing the folder."""
 
@@ -52,7 +68,11 @@ class FolderView:
             Claim(int(one[1]), one[2], tuple(one[3].split("-")[1:]), tuple(one[4].split("-after-")[1:]))
             for one in matches
         )
-        self._newest = next(iter(complete_backups(listing)), None)
+        matches = filter(None, map(_RECEIPT.fullmatch, listing))
+        self.receipts = [Receipt(int(one[1]), one[2], int(one[3]), bool(one[4])) for one in matches]
+        complete = complete_backups(listing)
+        self._newest = next(iter(complete), None)
+        self._newest_by_cluster = {backup.cluster_id: backup for backup in reversed(complete)}
         shown = [(claim.generation, True, claim.cluster_id) for claim in self.claims]
         # tauraft 0.5.0 writes no claim, and a lifecycle rule may delete one. The other files then name the current
         # cluster, but prove no succession.
@@ -81,8 +101,31 @@ class FolderView:
 
     @property
     def rival(self) -> str:
-        """The cluster of the newest backup, if it is neither the current one nor known to be superseded."""
-        return self._newest.cluster_id if self._newest and self._newest.cluster_id not in self.lineage else ""
+        """A cluster whose backups an operator may want in place of the current cluster's, or an empty string."""
+        if self._newest and self._newest.cluster_id not in self.lineage:
+            return self._newest.cluster_id
+        return next(iter(self._continued), "")
+
+    @property
+    def _continued(self) -> list[str]:
+        """The predecessors with a backup that their successor has not seen. They have continued in another folder."""
+        return [one.cluster_id for one in self._last_of_predecessors if self.is_unseen(one.cluster_id, one.revision)]
+
+    @property
+    def _last_of_predecessors(self) -> list[StoredBackup]:
+        return list(filter(None, map(self.newest_of, self.lineage[1:])))
+
+    @property
+    def prunable(self) -> Listing:
+        """The listing without each predecessor's newest backup, unless a backup of its successor has all of its writes."""
+
+        def is_inherited(backup: StoredBackup) -> bool:
+            receipts, heir = self._receipts_for(backup.cluster_id), self._successor_of(backup.cluster_id).cluster_id
+            is_restored = all(one.is_restored and one.revision >= backup.revision for one in receipts)
+            return bool(receipts and is_restored and self.newest_of(heir))
+
+        kept = {backup.name for backup in self._last_of_predecessors if not is_inherited(backup)}
+        return {name: size for name, size in self.listing.items() if name not in kept}
 
     @property
     def is_stopped(self) -> bool:
@@ -96,6 +139,40 @@ class FolderView:
 
     def _predecessors_of(self, cluster_id: str) -> list[str]:
         return [one for claim in self.claims if claim.cluster_id == cluster_id for one in claim.predecessors]
+
+    def _successor_of(self, predecessor: str) -> Claim:
+        return max(claim for claim in self.claims if predecessor in claim.predecessors)
+
+    def _receipts_for(self, predecessor: str) -> list[Receipt]:
+        generation = self._successor_of(predecessor).generation
+        return [one for one in self.receipts if (one.generation, one.predecessor) == (generation, predecessor)]
+
+    def newest_of(self, cluster_id: str) -> StoredBackup | None:
+        return self._newest_by_cluster.get(cluster_id)
+
+    def is_unseen(self, predecessor: str, revision: int) -> bool:
+        """Return whether a receipt proves that ``predecessor`` had not reached ``revision`` where it was replaced."""
+        return revision > max((one.revision for one in self._receipts_for(predecessor)), default=revision)
+
+    def receipt_for(self, predecessor: str, revision: int, restored: StoredBackup | None = None) -> Receipt:
+        """Return a receipt that covers ``revision``, and all that this view shows of ``predecessor``."""
+        shown = [one.revision for one in self.backups if one.cluster_id == predecessor]
+        shown += [one.revision for one in self.receipts if one.predecessor == predecessor]
+        is_restored = restored is not None and restored == self.newest_of(predecessor)
+        return Receipt(self._successor_of(predecessor).generation, predecessor, max([revision, *shown]), is_restored)
+
+    def displaced_by(self, cluster_id: str) -> tuple[str, ...]:
+        """Return the clusters that a claim must replace so that new nodes restore ``cluster_id``."""
+        unnamed = [one for one in self._newest_by_cluster if one not in self.lineage]
+        return tuple(one for one in (*self.lineage[:1], *self._continued, *unnamed) if one != cluster_id)
+
+    def excludes(self, own: Sign) -> bool:
+        """Return whether the folder belongs to another cluster, with none of the keys of ``own``."""
+        if own.cluster_id == (self.current or self.sign.cluster_id):
+            return False
+        is_half_written = self.encoded_sign is not None and not self.sign.cluster_id
+        theirs = self.claims[-1].key_names if is_half_written and self.claims else self.sign.key_names
+        return bool(theirs) and set(theirs).isdisjoint(own.key_names)
 
     def needs_other_key(self, key_names: Collection[str]) -> bool:
         return bool(self.sign.key_names) and set(self.sign.key_names).isdisjoint(key_names)
@@ -118,20 +195,30 @@ class FolderView:
         lower the fencing tokens. A superseded cluster returns only if the current one has been dissolved into it. Each
         predecessor is replaced only once.
         """
-        if own.cluster_id == self.current or self.needs_other_key(own.key_names):
+        if own.cluster_id == self.current or self.excludes(own):
             return False
         unclaimed = set(predecessors).difference(self._predecessors_of(own.cluster_id))
         is_later = own.cluster_id not in self.lineage and own.revision > self.generation
         return not unclaimed.isdisjoint(self.lineage if is_later else [self.current])
 
-    def standing(self, own: Sign, predecessors: Collection[str] = ()) -> Standing:
-        """Judge the member that would write ``own``, and whose disk records ``predecessors``."""
-        if self.current not in ("", own.cluster_id) and not self.may_succeed(own, predecessors):
-            if self.has_superseded(own.cluster_id, own.key_names):
-                return Standing.SUPERSEDED
+    def standing(
+        self, own: Sign, predecessors: Collection[str] = (), *, saved_revision: int = 0, has_moved: bool = False
+    ) -> Standing:
+        """Judge the member that would write ``own``, and whose disk records ``predecessors``.
+
+        ``saved_revision`` is that of its cluster's newest backup when the cluster was last current, and ``has_moved``
+        says that this was at another URL.
+        """
+        is_unnamed = self.current not in ("", own.cluster_id) and not self.may_succeed(own, predecessors)
+        is_replaced = is_unnamed and self.has_superseded(own.cluster_id, own.key_names)
+        if is_replaced and not self.is_unseen(own.cluster_id, saved_revision):
+            # Another URL may lead to a complete copy or to the same folder, and only an operator can tell which.
+            return Standing.EXCLUDED if has_moved else Standing.SUPERSEDED
+        if self.excludes(own):
+            return Standing.EXCLUDED
+        if is_unnamed:
             # A cluster that has formed by accident must not keep the folder from the one that has the data.
-            is_free = self.has_had_no_data and not self.needs_other_key(own.key_names)
-            return Standing.CURRENT if own.has_data and is_free else Standing.FOREIGN
+            return Standing.CURRENT if own.has_data and self.has_had_no_data else Standing.FOREIGN
         mark = self.sign
         is_covered = mark.revision >= own.revision and (mark.term, mark.index) >= (own.term, own.index)
         is_saved = mark.is_stopped and mark.cluster_id == own.cluster_id and is_covered

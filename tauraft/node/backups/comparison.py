@@ -12,6 +12,7 @@ import trio
 from tauraft.limits import BACKUP_PIECE_BYTES
 from tauraft.machine import Machine, read_header
 from tauraft.node.backups import catalog
+from tauraft.node.backups.claims import FolderView
 from tauraft.node.backups.storage import BackupStorage, StorageProblem
 from tauraft.records import dataclass
 from tauraft.storage.backup_file import manifest_in_head
@@ -35,7 +36,12 @@ async def compare_with_backups(
     problem = f"{storage.url} did not answer within {COMPARISON_S:g} s"
     try:
         with trio.move_on_after(COMPARISON_S):
-            newest = next(iter(catalog.complete_backups(await storage.list())), None)
+            view = FolderView(None, await storage.list())
+            # A cluster that an operator has displaced may have left backups with higher revisions.
+            replaced = view.lineage[1:] if view.current == cluster_id else []
+            newest = next(
+                (one for one in catalog.complete_backups(view.listing) if one.cluster_id not in replaced), None
+            )
             if newest is None or not await _is_ahead(storage, newest, machine, cluster_id, log_end):
                 return Comparison()
             url, at = f"{storage.url}/{newest.name}", f"{newest.taken_at:%Y-%m-%d %H:%M:%S} UTC"

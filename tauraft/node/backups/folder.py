@@ -14,10 +14,11 @@ from typing import Final
 
 import trio
 
-from tauraft.node.backups.catalog import SIGN_FILE, Listing, Sign, generation_at
-from tauraft.node.backups.claims import Claim, FolderView, Standing, bids
+from tauraft.node.backups.catalog import SIGN_FILE, Listing, Sign, StoredBackup, generation_at
+from tauraft.node.backups.claims import Claim, FolderView, Receipt, Standing, bids
 from tauraft.node.backups.gaps import Gaps
 from tauraft.node.backups.storage import BackupStorage, StorageProblem, read_sign
+from tauraft.node.formation_records import FolderRecord
 
 SILENCE_S: Final = 30.0  # a cluster that writes no sign of life for this long counts as gone, and a bid as abandoned
 POLL_S: Final = 1.0
@@ -26,6 +27,7 @@ TURN_S: Final = SILENCE_S - 5  # a node gives up its turn before others can disr
 RENEW_S: Final = 5.0  # the age at which a node that waits during its turn writes another bid
 WITHDRAW_S: Final = 3.0  # how long the withdrawal of a bid may delay a stop
 KEPT_CLAIMS: Final = 100
+PREDECESSORS_PER_CLAIM: Final = 3  # more could make its name too long for a file system
 
 
 class Outbid(StorageProblem):
@@ -60,27 +62,61 @@ class BackupFolder:
         self.storage, self.key_names = storage, key_names
         self.view = FolderView(None, {})  # the result of the last read
         self.predecessors: tuple[str, ...] = ()  # of this member's cluster, as its disk records them
+        self.record = FolderRecord()  # also from its disk
+        self.on_read: Callable[[FolderView], object] | None = None
+        self.upload: StoredBackup | None = None  # the last one that this member has begun
         self.gaps = Gaps(storage.url)
         self._random = random
         self._bids_seen_at_s: dict[str, float] = {}
 
     async def read(self) -> FolderView:
         # Read the sign first. If it says that the cluster has stopped, the listing then has the final backup.
-        self.view = FolderView(await read_sign(self.storage), await self._list())
-        return self.view
+        view = FolderView(await read_sign(self.storage), await self._list())
+        await self._excuse_late_upload(view)
+        self.view = view
+        if self.on_read is not None:
+            self.on_read(view)
+        return view
+
+    async def _excuse_late_upload(self, view: FolderView) -> None:
+        """Write a receipt for an upload that a claim has overtaken, so that new nodes do not take the folder for a copy."""
+        if (late := self.upload) and self._standing_in(view, Sign(late.cluster_id)) is Standing.SUPERSEDED:
+            receipt = view.receipt_for(late.cluster_id, late.revision)
+            if late.revision > self.record.saved_revision and receipt not in view.receipts:
+                await self.write_receipts([receipt])
 
     def standing(self, own: Sign) -> Standing:
         """Return what the last read means for the member that would write ``own``."""
-        return self.view.standing(replace(own, key_names=self.key_names()), self.predecessors)
+        return self._standing_in(self.view, own)
+
+    def _standing_in(self, view: FolderView, own: Sign) -> Standing:
+        record = self.record
+        if record.restored_from and view.current not in ("", own.cluster_id):
+            return Standing.EXCLUDED  # until ``resuming`` has seen that the current cluster has ended
+        return view.standing(
+            replace(own, key_names=self.key_names()),
+            self.predecessors,
+            saved_revision=record.saved_revision,
+            has_moved=record.url not in ("", self.storage.url),
+        )
+
+    def why_not_restored(self, cluster_id: str) -> str:
+        """Explain why, by the last read, new nodes would not restore this cluster."""
+        view, remedy = self.view, "stop this cluster, or give it another backup_url"
+        if view.current == cluster_id:
+            cause, remedy = f"also has later backups of the cluster {view.rival}", "stop that cluster"
+        elif view.needs_other_key(self.key_names()):
+            cause = "belongs to a cluster with another key, so this one writes no backups"
+        else:
+            cause = f"names {view.current} as the current cluster"
+        return (
+            f"new nodes would not restore this cluster, because {self.storage.url} {cause}; {remedy}. To give the "
+            "folder to this cluster, run `tauraft claim-backups`"
+        )
 
     def may_succeed(self, own: Sign) -> bool:
         """Return whether, by the last read, this member's disk entitles its cluster to replace the current one."""
         return self.view.may_succeed(replace(own, key_names=self.key_names()), self.predecessors)
-
-    def has_spent_predecessors(self, cluster_id: bytes) -> bool:
-        """Return whether, by the last read, this cluster has its claim, or uses another folder than its predecessors."""
-        view = self.view
-        return view.names(cluster_id.hex()) or (bool(view.current) and set(self.predecessors).isdisjoint(view.lineage))
 
     def is_superseded(self, cluster_id: bytes) -> bool:
         """Return whether the last read has shown a successor of this cluster."""
@@ -92,10 +128,39 @@ class BackupFolder:
         if (standing := self.standing(own)) is not Standing.CURRENT:
             return standing
         async with self.turn(own.cluster_id):
-            if (standing := self.standing(own)) is Standing.CURRENT:
-                replaced = (self.view.current,) if self.may_succeed(own) else ()
-                await self.claim(own, max(self.view.generation + 1, generation_at(own.revision)), replaced)
+            if (standing := self.standing(own)) is not Standing.CURRENT:
+                return standing
+            replaced = (self.view.current,) if self.may_succeed(own) else ()
+            receipts = await self.claim(own, self._next_generation(own), replaced)
+        await self.write_receipts(receipts)
         return standing
+
+    async def succeed(self, own: Sign, judged: FolderView) -> bool:
+        """Replace the cluster that ``judged`` shows as ended. Return False if the folder has changed since."""
+        async with self.turn(own.cluster_id):
+            if (self.view.activity, self.view.backups) != (judged.activity, judged.backups):
+                return False
+            receipts = await self.claim(own, self._next_generation(own), (judged.current,))
+        await self.write_receipts(receipts)
+        return True
+
+    async def give_to(self, cluster_id: str, shown: FolderView) -> bool:
+        """Claim for an operator, who has seen ``shown``. Return False if that would now displace other clusters."""
+        async with self.turn(cluster_id):
+            sign, displaced = self.view.sign, self.view.displaced_by(cluster_id)
+            if set(displaced) != set(shown.displaced_by(cluster_id)):
+                return False
+            if sign.cluster_id == cluster_id:
+                own = replace(sign, is_stopped=sign.is_stopped and not displaced)  # a displaced cluster may still run
+            else:
+                own = Sign(cluster_id, has_data=bool(self.view.backups))
+            # The generation keeps the next restore above the revision of the sign that this claim overwrites.
+            receipts = await self.claim(own, self._next_generation(sign), displaced)
+        await self.write_receipts(receipts)
+        return True
+
+    def _next_generation(self, own: Sign) -> int:
+        return max(self.view.generation + 1, generation_at(own.revision))
 
     @asynccontextmanager
     async def turn(self, cluster_id: str) -> AsyncIterator[Callable[[float], Awaitable[None]]]:
@@ -138,14 +203,32 @@ class BackupFolder:
         if limit.cancelled_caught:
             raise StorageProblem(f"{url} did not answer a few small requests within {TURN_S:g} s")
 
-    async def claim(self, own: Sign, generation: int, predecessors: tuple[str, ...]) -> None:
-        """Make the folder name the cluster of ``own``, sign, and read the result back. Call this during a turn."""
-        if not self.view.names(own.cluster_id):
-            name = Claim(generation, own.cluster_id, self.key_names(), predecessors).name
-            await self.storage.write(name, [b"The claim with the highest number names the current cluster.\n"])
+    async def claim(
+        self, own: Sign, generation: int, predecessors: tuple[str, ...], restored: StoredBackup | None = None
+    ) -> list[Receipt]:
+        """Make the folder name the cluster of ``own``, sign, and read the result back. Call this during a turn.
+
+        Return the receipts to write after the turn. ``restored`` is the backup from which the cluster begins.
+        """
+        last = self.view.sign
+        if predecessors or not self.view.names(own.cluster_id):
+            for start in range(0, len(predecessors) or 1, PREDECESSORS_PER_CLAIM):
+                some = predecessors[start : start + PREDECESSORS_PER_CLAIM]
+                name = Claim(generation, own.cluster_id, self.key_names(), some).name
+                await self.storage.write(name, [b"The claim with the highest number names the current cluster.\n"])
         await self.sign(own)
         if not (await self.read()).names(own.cluster_id):
             raise StorageProblem(f"{self.storage.url} does not show the claim that this node has written")
+        return [
+            self.view.receipt_for(one, last.revision if last.cluster_id == one else 0, restored)
+            for one in predecessors
+            if one in self.view.lineage and self.view.newest_of(one)
+        ]
+
+    async def write_receipts(self, receipts: list[Receipt]) -> None:
+        with suppress(StorageProblem):  # a claim is valid without them, like those of tauraft 0.6.0
+            for receipt in receipts:
+                await self.storage.write(receipt.name, [b"A cluster was replaced when it had reached this revision.\n"])
 
     async def sign(self, own: Sign, *, is_announcement: bool = False) -> bytes:
         """Write a sign of life, and return its encoding. An announcement keeps what the last sign said."""
@@ -166,7 +249,11 @@ class BackupFolder:
             await self._withdraw(name)
         if len(self.view.claims) > KEPT_CLAIMS:
             with suppress(StorageProblem):
-                await self.storage.delete(self.view.claims[0].name)
+                oldest = self.view.claims[0]
+                for receipt in self.view.receipts:
+                    if receipt.generation <= oldest.generation:
+                        await self.storage.delete(receipt.name)
+                await self.storage.delete(oldest.name)
 
     async def _list(self) -> Listing:
         listing, now_s = await self.storage.list(), trio.current_time()

@@ -76,6 +76,7 @@ class Restorer:
         self._verdict = BackupVerdict(f"waiting for an answer from the backup storage {self._storage.url}")
         self._judged_at_s = self._asked_at_s = -math.inf
         self._wanted = trio.Event()
+        self.has_polled = trio.Event()
         self._silence = Silence()
         self._has_ended = False
         self._has_rival = False  # whether the last listing came with a fresh sign of life of another cluster
@@ -106,6 +107,7 @@ class Restorer:
         while True:
             self._wanted = trio.Event()
             await self._poll("", is_founder=trio.current_time() - self._asked_at_s <= ASKED_S)
+            self.has_polled.set()
             if until_end_of is not None and self._shows_end_of(until_end_of):
                 return
             with trio.move_on_after(POLL_S):
@@ -218,7 +220,8 @@ class Restorer:
             await wait(max(CLAIM_S, 4 * (trio.current_time() - began_s)))
             if (await folder.read()).encoded_sign != written:
                 return False
-            await folder.claim(own, generation, predecessors)
+            receipts = await folder.claim(own, generation, predecessors, self._loaded.backup if self._loaded else None)
+        await folder.write_receipts(receipts)
         return True
 
     async def _poll(self, own: str, *, is_founder: bool) -> None:
@@ -246,14 +249,13 @@ class Restorer:
         if view.needs_other_key(self._folder.key_names()):
             return BackupVerdict(
                 f"{url} belongs to a cluster with the key {' or '.join(sign.key_names)}, which this node does not have. "
-                f"Give this node that key, or another backup_url. If the key is lost, delete {catalog.SIGN_FILE} there, "
-                "and this node restores the newest backup"
+                "Give this node that key, or another backup_url. If the key is lost, run `tauraft claim-backups "
+                f"--cluster {view.current}` with the new key"
             )
         if view.rival and not view.has_had_no_data:
             return BackupVerdict(
-                f"two clusters have used {url}: it names {view.current}, but the newest backup is of {view.rival}. "
-                f"Move away the files whose names contain the id of the unwanted cluster. If that is {view.current}, "
-                "also delete all claim-* files"
+                f"two clusters have used {url}: it names {view.current}, but also has later backups of {view.rival}. "
+                "Choose the one to restore with `tauraft claim-backups --cluster ID`"
             )
         if not backups:
             self._loaded = None

@@ -1,11 +1,16 @@
-"""Decides whether a member may start its cluster from its disk, by asking the backup folder (SAFETY 84)."""
+"""Decides whether a member may serve its cluster, by comparing its disk with the backup folder (SAFETY 84, 85).
+
+``FolderChecks`` owns those checks, and what the disk records about the folder. ``claims`` judges the folder's files, and
+the namespace acts on the result.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
+from functools import cached_property
 from random import Random
 from typing import Final, TypeVar
 
@@ -15,10 +20,18 @@ from tauraft.addresses import is_name
 from tauraft.discovery.discovery import Discoverer
 from tauraft.errors import DataDirectoryError
 from tauraft.formation import Dissolved, Formation, PeerReport
+from tauraft.limits import SECOND_NS
+from tauraft.machine import read_header
 from tauraft.node.backups.catalog import Sign
-from tauraft.node.backups.claims import Standing
-from tauraft.node.backups.folder import POLL_S, BackupFolder, Outbid
+from tauraft.node.backups.claims import FolderView, Standing
+from tauraft.node.backups.folder import POLL_S, SILENCE_S, BackupFolder, Outbid, Silence
 from tauraft.node.backups.storage import StorageProblem
+from tauraft.node.formation_records import FolderRecord, Records
+from tauraft.records import dataclass
+from tauraft.replica import Clock
+from tauraft.storage.log_store import LogStore
+from tauraft.storage.member_record import MemberRecord
+from tauraft.storage.snapshot_store import SnapshotCorrupt, SnapshotStore
 from tauraft.transport.transport import PeerUnreachable, Transport
 
 R = TypeVar("R")
@@ -26,49 +39,170 @@ LASTING_TIMEOUT_S: Final = 5.0  # how long a member with a lasting disk waits fo
 SEARCH_S: Final = 5.0  # how long to search for a leader before trying the storage again
 
 
-async def may_resume(
-    folder: BackupFolder,
-    own: Sign,
-    path: str,
-    random: Random,
-    waiting: Callable[[str], object],
-    is_running: Callable[[], Awaitable[bool]],
-    read_log_end: Callable[[], tuple[int, int]],
-    *,
-    is_disposable: bool,
-    has_run: bool,
-) -> bool:
-    """Return True if the member in ``path`` may serve, and False if it must become a new node.
+@dataclass(frozen=True, slots=True)
+class MemberDisk:
+    """The files of a member whose replica has not started yet."""
 
-    While the storage fails, a disposable member waits, unless ``is_running`` finds that its cluster runs anyway. Only an
-    operator gives up a lasting disk, so this raises ``DataDirectoryError`` if such a member is superseded.
-    ``read_log_end`` returns the term and the index of the last entry. It reads the whole log, so it is rarely called.
-    """
-    while True:
-        standing = None
-        try:
-            with trio.move_on_after(math.inf if is_disposable else LASTING_TIMEOUT_S):
-                standing = await folder.enter(own)
-                if standing is Standing.STOPPED:
-                    term, index = read_log_end()
-                    own = replace(own, term=term, index=index)
+    path: str
+    member: MemberRecord
+    records: Records
+    snapshots: SnapshotStore
+    open_log: Callable[[], LogStore]
+    is_disposable: bool
+
+    def read_revision(self) -> int:
+        revision = 0
+        for manifest in self.snapshots.list():
+            with suppress(SnapshotCorrupt):
+                revision = max(revision, read_header(manifest.extra).revision)
+        return revision
+
+    def read_log_end(self) -> tuple[int, int]:
+        """Return the term and the index of the last entry. This reads the whole log."""
+        with closing(self.open_log()) as log:
+            index = log.open().last_index
+            return log.term(index), index
+
+
+class FolderChecks:
+    """Ties ``folder`` to one member's disk. Call ``close`` before that member's files are moved."""
+
+    def __init__(self, folder: BackupFolder, disk: MemberDisk, host: str, clock: Clock, random: Random) -> None:
+        self._folder, self._disk, self._host, self._clock, self._random = folder, disk, host, clock, random
+        self._records, self._cluster_id = disk.records, disk.member.cluster_id.hex()
+        self._silence = Silence()
+        self._first_activity: object = None  # what a manual restore first saw of the folder's cluster
+        folder.record = self._stored = self._records.load_folder_record()
+        if folder.record.restored_from:
+            self._records.delete_predecessors()  # a restore leaves that file only for a node of tauraft 0.6.0
+        self._recovered_from = self._records.load_predecessors()
+        healed = (one.cluster_id.hex() for one in self._records.load_dissolved() if one.into == disk.member.cluster_id)
+        folder.predecessors, folder.on_read, folder.upload = (*self._recovered_from, *healed), self._note_read, None
+
+    def close(self) -> None:
+        self._folder.on_read = None
+
+    async def may_resume(
+        self, waiting: Callable[[str], object], is_running: Callable[[], Awaitable[bool]], *, has_run: bool
+    ) -> bool:
+        """Return True if the member may serve, and False if it must become a new node.
+
+        While the storage fails, a disposable member waits, unless an operator has just recovered it or ``is_running``
+        finds that its cluster runs anyway. Raises ``DataDirectoryError`` if only an operator can decide about its data.
+        """
+        folder, own, is_disposable = self._folder, self._own, self._disk.is_disposable
+        needs_answer = is_disposable and not self._recovered_from
+        while True:
+            standing = None
+            try:
+                with trio.move_on_after(math.inf if needs_answer else LASTING_TIMEOUT_S):
                     standing = await folder.enter(own)
-            break
-        except StorageProblem as problem:
-            waiting(f"this member does not serve until it knows that its cluster has not been replaced: {problem}")
-            if not isinstance(problem, Outbid) and (not is_disposable or await is_running()):
-                return True
-            await trio.sleep(POLL_S * random.uniform(0.5, 2))
-    if is_disposable and standing is not None:
-        return has_run if standing is Standing.FOREIGN else not folder.view.ends_cluster(standing)
-    if standing is Standing.SUPERSEDED:
-        raise DataDirectoryError(
-            f"{path} belongs to the cluster {own.cluster_id}, but {folder.storage.url} shows that the cluster "
-            f"{folder.view.current} has replaced it; nothing was touched. To join that cluster, run `tauraft set-aside`. "
-            "To keep this data instead, stop that cluster and run `tauraft recover`, or use another backup_url",
-            path=path,
+                    if standing is Standing.STOPPED:
+                        term, index = self._disk.read_log_end()
+                        own = replace(own, term=term, index=index)
+                        standing = await folder.enter(own)
+                if standing is not None and folder.record.restored_from:
+                    await self._settle_restore(waiting)
+                    standing = await folder.enter(own)
+                break
+            except StorageProblem as problem:
+                waiting(f"this member does not serve until it knows that its cluster has not been replaced: {problem}")
+                if not isinstance(problem, Outbid) and (not needs_answer or await is_running()):
+                    return True
+                await trio.sleep(POLL_S * self._random.uniform(0.5, 2))
+        if standing is None:
+            return True
+        if is_disposable and folder.view.ends_cluster(standing):
+            return False
+        if standing is Standing.SUPERSEDED or (
+            standing is Standing.EXCLUDED and folder.is_superseded(self._disk.member.cluster_id)
+        ):
+            raise self._replaced()
+        return has_run or not is_disposable or standing not in (Standing.FOREIGN, Standing.EXCLUDED)
+
+    async def run(self) -> None:
+        """Make up for the check of a manual restore that serves without a claim. Raises ``DataDirectoryError``."""
+        if not (record := self._folder.record).restored_from:
+            return None
+        self._save(replace(record, first_run_ns=record.first_run_ns or self._clock.wall_ns()))
+        while True:
+            with suppress(StorageProblem):  # the writer reports the problem
+                return await self._settle_restore(lambda reason: None)
+            await trio.sleep(POLL_S * self._random.uniform(0.5, 2))
+
+    @cached_property
+    def _own(self) -> Sign:
+        return Sign(self._cluster_id, self._host, self._disk.read_revision(), peer_id=self._disk.member.peer_id)
+
+    def _note_read(self, view: FolderView) -> None:
+        with suppress(OSError):  # a full disk must not stop the backups, and the next read tries again
+            if view.current == self._cluster_id:
+                newest = view.newest_of(self._cluster_id)
+                self._save(FolderRecord(self._folder.storage.url, newest.revision if newest else 0))
+            is_elsewhere = view.current and set(self._recovered_from).isdisjoint(view.lineage)
+            if self._recovered_from and (view.names(self._cluster_id) or is_elsewhere):
+                self._records.delete_predecessors()  # a copy that has run elsewhere must not replace its original later
+
+    def _save(self, record: FolderRecord) -> None:
+        self._folder.record = record
+        if record != self._stored:
+            self._records.save_folder_record(record)
+            self._stored = record
+
+    async def _settle_restore(self, waiting: Callable[[str], object]) -> None:
+        """Wait until the folder's cluster has ended, and replace it if this manual restore descends from it."""
+        folder = self._folder
+        while True:
+            try:
+                view = await folder.read()
+            except StorageProblem as problem:
+                self._silence = Silence()  # the other cluster may have been unable to write, too
+                waiting(f"this restored cluster does not serve until it knows that the old one has stopped: {problem}")
+            else:
+                if view.current in ("", self._cluster_id) or await self._try_to_settle(view):
+                    return
+                waiting(f"watching {folder.storage.url} for {SILENCE_S:g} s, to make sure that its cluster has stopped")
+            await trio.sleep(POLL_S)
+
+    async def _try_to_settle(self, view: FolderView) -> bool:
+        """Judge a manual restore by one poll. Return False if it needs another."""
+        folder, record = self._folder, self._folder.record
+        own = replace(self._own, key_names=folder.key_names())
+        self._silence.note(view)
+        self._first_activity = self._first_activity or view.activity
+        if record.has_seen_life or view.activity != self._first_activity:
+            self._save(replace(record, has_seen_life=True))
+            raise self._refused_restore("has seen another cluster running in")
+        is_related = not set(record.restored_from).isdisjoint(view.lineage)
+        has_ended = view.is_stopped or self._silence.is_long_enough
+        if not is_related and (has_ended or record.first_run_ns):
+            self._save(FolderRecord())  # it continues like any cluster with a foreign folder
+            return True
+        if not has_ended or view.excludes(own):
+            return has_ended
+        if not view.may_succeed(own, record.restored_from):
+            raise self._refused_restore("a later restore or recovery has claimed")
+        newest = view.newest_of(view.current)
+        if newest and 0 < record.first_run_ns < newest.taken_at.timestamp() * SECOND_NS:
+            raise self._refused_restore("since its first start, another cluster has written a backup to")
+        return await folder.succeed(own, view)
+
+    def _refused_restore(self, cause: str) -> DataDirectoryError:
+        return DataDirectoryError(
+            f"{self._disk.path} was restored by hand, but {cause} {self._folder.storage.url}, so this node does not serve. "
+            "For a drill, start it without backup_url and with a key of its own. To join the folder's cluster, run "
+            "`tauraft set-aside`. To replace that cluster, stop it and run `tauraft claim-backups` here",
+            path=self._disk.path,
         )
-    return True
+
+    def _replaced(self) -> DataDirectoryError:
+        return DataDirectoryError(
+            f"{self._disk.path} belongs to the cluster {self._cluster_id}, but {self._folder.storage.url} shows that the "
+            f"cluster {self._folder.view.current} has replaced it; nothing was touched. To join that cluster, run "
+            "`tauraft set-aside`. To keep this data instead, stop that cluster and run `tauraft recover`. If that cluster "
+            "was only a drill in a copy of the folder, run `tauraft claim-backups`",
+            path=self._disk.path,
+        )
 
 
 async def finds_leader(

@@ -26,7 +26,7 @@ from tauraft.logs import get_logger
 from tauraft.machine import read_header
 from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import Listing, Sign, StoredBackup
-from tauraft.node.backups.claims import Standing
+from tauraft.node.backups.claims import FolderView, Standing
 from tauraft.node.backups.folder import POLL_S, SILENCE_S, BackupFolder, Silence
 from tauraft.node.backups.gaps import is_ahead
 from tauraft.node.backups.storage import StorageProblem
@@ -45,6 +45,7 @@ RENEW_AFTER_S: Final = 12 * 3_600.0  # half of the lowest age at which lifecycle
 RIVAL_S: Final = 60.0  # how long another cluster counts as running after its last sign of life
 LOG_AGAIN_S: Final = 30.0  # limits the log when the text of a problem changes with each attempt
 _FAILURES: Final = (StorageProblem, StorageError, OSError)
+_UNNAMED: Final = (Standing.FOREIGN, Standing.EXCLUDED)
 _log = get_logger("tauraft.node")
 
 
@@ -108,11 +109,12 @@ class BackupWriter:
                     await trio.sleep(QUICK_RETRY_S)
             if self._standing is Standing.SUPERSEDED and not replica.is_removed:
                 is_saved, problem = False, f"another cluster has replaced this one in {self._storage.url}"
-            elif is_saved and self._standing is Standing.FOREIGN and replica.machine.has_data:
-                is_saved, problem = False, self._why_outranked()
+            elif is_saved and self._standing in _UNNAMED and replica.machine.has_data:
+                is_saved, problem = False, self._folder.why_not_restored(self._cluster_id)
             raft = replica.raft
             is_alone = raft.membership.voters | raft.membership.outgoing == {replica.me}
-            may_sign = self._folder.view.current in ("", self._cluster_id) and not self._has_rival
+            is_named = self._folder.view.current in ("", self._cluster_id) and self._standing is not Standing.EXCLUDED
+            may_sign = is_named and not self._has_rival
             newest, gaps = self._newest_own(self._folder.view.listing), self._folder.gaps
             has_all_writes = is_alone and replica.applied_index == raft.last_index
             gaps.compare(newest, replica.machine, trio.current_time(), has_caught_up=has_all_writes)
@@ -274,7 +276,7 @@ class BackupWriter:
     def _is_due(self, listing: Listing) -> bool:
         """Return whether this member has a change that the storage lacks, or its backup is so old that it may expire."""
         machine, newest = self._replica.machine, self._newest_own(listing)
-        if self._standing is Standing.SUPERSEDED:
+        if self._standing in (Standing.SUPERSEDED, Standing.EXCLUDED):
             return False
         if self._standing is Standing.FOREIGN and self._replica.is_removed:
             return False  # it may have outlived its cluster, whose folder has been emptied for another one
@@ -302,22 +304,11 @@ class BackupWriter:
         self._report.newest_at_s = None if own is None else own.taken_at.timestamp()
         if view.ends_cluster(standing):
             self.cluster_ended.set()
-        if standing is Standing.SUPERSEDED or ((standing is Standing.FOREIGN or view.rival) and self._is_current):
-            self._warn("outranked", self._why_outranked())
+        if standing is Standing.SUPERSEDED or ((standing in _UNNAMED or view.rival) and self._is_current):
+            self._warn("outranked", self._folder.why_not_restored(self._cluster_id))
         else:
             self._resolve("outranked")
         return listing
-
-    def _why_outranked(self) -> str:
-        view = self._folder.view
-        cause = (
-            f"has a backup of the cluster {view.rival} with a higher revision; move that cluster's backups away"
-            if view.current == self._cluster_id
-            else f"names {view.current} as the current cluster; stop this cluster, or give it another backup_url"
-        )
-        if view.needs_other_key(self._folder.key_names()):
-            cause += f". If this cluster is to replace that one, give it that cluster's key, or delete {catalog.SIGN_FILE} there"
-        return f"new nodes would not restore this cluster, because {self._storage.url} {cause}"
 
     @property
     def _is_current(self) -> bool:
@@ -353,6 +344,7 @@ class BackupWriter:
             backup = StoredBackup(
                 header.revision, reader.meta.index, taken_at, self._cluster_id, fingerprint, source.size_bytes, checksum
             )
+            self._folder.upload = backup
             try:
                 await self._storage.write(backup.name, _pieces(source))
             except StorageProblem:
@@ -402,7 +394,7 @@ class BackupWriter:
         only_own = self._has_rival or view.current != self._cluster_id or not self._replica.machine.system.id_floor
         predecessors = [] if only_own else view.lineage
         try:
-            listing = await self._storage.list()
+            listing = FolderView(view.encoded_sign, await self._storage.list()).prunable
             for backup in catalog.obsolete_backups(listing, written, self._keep, predecessors=predecessors):
                 await self._storage.delete(backup.name)
         except StorageProblem as problem:

@@ -232,13 +232,15 @@ def moves(state: State, clusters: int, without: Collection[str]) -> Iterator[tup
     for number, cluster in enumerate(state.clusters):
         if cluster.step != "gone":
             yield from ((f"cluster {number} {what}", after) for what, after in cluster_moves(state, number, without))
-    for url in state.urls if len(state.clusters) < clusters else ():
-        if url != "alias":  # a claim does not record its URL, so the alias matters only as a changed URL
-            yield from ((f"{what} at the {url}", after) for what, after in new_clusters(state, url, without))
+    # A claim does not record its URL, so the alias matters only as a changed URL.
+    for url in ("original", "copy")[: len(state.folders)]:
+        for what, after in new_clusters(state, url, without):
+            if len(after.clusters) <= clusters or after.broken:
+                yield f"{what} at the {url}", after
 
 
 def explore(clusters: int, without: Collection[str] = (), wanted: str = "") -> tuple[int, list[str]]:
-    """Search for the violation ``wanted``, or for any, in histories with at most this many clusters."""
+    """Search for the violation ``wanted``, or for any, in histories with this many clusters and one last restore."""
     return search(
         State(),
         lambda state: () if state.broken else moves(state, clusters, without),

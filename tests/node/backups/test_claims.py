@@ -76,7 +76,7 @@ def test_a_manual_restore_needs_the_lineage_and_the_key_and_goes_back_only_with_
 ) -> None:
     found = view(Sign(OTHER, key_names=(KEY,)), Claim(2 * FLOOR, OTHER, (KEY,), ("cc",)))
     standing = found.standing(Sign(OWN, revision=revision, has_data=True, key_names=(key,)), [source])
-    assert standing is (Standing.CURRENT if succeeds else Standing.FOREIGN)
+    assert standing is (Standing.CURRENT if succeeds else Standing.FOREIGN if key == KEY else Standing.EXCLUDED)
 
 
 def test_a_manual_restore_is_preferred_to_the_higher_revisions_of_a_fast_clock() -> None:

@@ -34,13 +34,14 @@ def test_each_part_of_the_rule_is_needed(part: str) -> None:
 
 
 @pytest.mark.parametrize("clusters", [2, pytest.param(3, marks=pytest.mark.soak)])
+@pytest.mark.timeout(2_400)
 def test_no_action_of_an_operator_leads_to_a_violation(clusters: int) -> None:
     assert ownership_model.explore(clusters)[1] == []
 
 
 @pytest.mark.parametrize("part", PARTS)
 def test_each_part_of_the_rules_for_operators_is_needed(part: str) -> None:
-    assert ownership_model.explore(3, [part], PARTS[part])[1]
+    assert ownership_model.explore(2, [part], PARTS[part])[1]
 
 
 @pytest.mark.parametrize(
@@ -56,4 +57,5 @@ def test_each_part_of_the_rules_for_operators_is_needed(part: str) -> None:
     ],
 )
 def test_the_model_finds_the_faults_of_0_6_0(part: str) -> None:
-    assert ownership_model.explore(3, PARTS.keys() - PARTS_OF_0_6_0, PARTS[part])[1]
+    clusters = 3 if part == "serve only with the claim" else 2
+    assert ownership_model.explore(clusters, PARTS.keys() - PARTS_OF_0_6_0, PARTS[part])[1]

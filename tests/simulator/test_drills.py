@@ -1,0 +1,244 @@
+"""Manual restores and copies of a backup folder do not harm the original cluster. Covers: SAFETY 84, 85, 86."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+import pytest
+import trio
+
+from tauraft.errors import DataDirectoryError
+from tauraft.node.backups.catalog import SIGN_FILE, complete_backups
+from tauraft.node.backups.claims import FolderView
+from tauraft.node.backups.folder import SILENCE_S, BackupFolder
+from tauraft.simulator.backup_storage import MemoryBackupStorage
+from tauraft.simulator.world import World
+from tests.simulator.chaos.pods import Pod, assembling_pods
+from tests.simulator.deployment import (
+    KEY,
+    OTHER_KEY,
+    Deployment,
+    add,
+    checks_of,
+    clusters_of,
+    made_by_hand,
+    may_resume,
+    records_of,
+    stopped_pod,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.untimed, pytest.mark.simulation(seed=1, replicas=1)]
+
+
+@pytest.fixture(autouse=True)
+def _assembled_pods() -> Iterator[None]:
+    with assembling_pods():
+        yield
+
+
+async def production(world: World) -> tuple[Deployment, Pod]:
+    deployment, world.backup_interval_s = Deployment(world), 2
+    [pod] = await add(deployment)
+    await deployment.put(pod, b"old")
+    await trio.sleep(3)
+    return deployment, pod
+
+
+async def rehearse_in_a_copy(deployment: Deployment, url: str = "memory://copy") -> MemoryBackupStorage:
+    """Let an isolated pod restore from a copy of the folder. Pods that start afterwards get that copy."""
+    copy = deployment.world.backup_storage = MemoryBackupStorage()
+    copy.url, copy.files = url, dict(deployment.storage.files)
+    [pod] = await add(deployment, apart=list(deployment.pods))
+    await deployment.put(pod, b"drill")
+    await pod.terminate()
+    return copy
+
+
+async def claim_backups(world: World, pod: Pod, key: str = KEY) -> None:
+    folder = BackupFolder(world.backup_storage, world.random, lambda: (key,))
+    assert await folder.give_to(records_of(pod).load_genesis().cluster_id.hex(), await folder.read())
+
+
+async def test_a_restore_that_has_seen_a_running_cluster_needs_a_command(world: World) -> None:
+    deployment, original = await production(world)
+    drill = await made_by_hand(deployment)
+    with pytest.raises(DataDirectoryError, match="For a drill"):
+        await may_resume(drill)
+    await original.terminate()
+    before = dict(deployment.storage.files)
+    with pytest.raises(DataDirectoryError, match="has seen another cluster running"):
+        await may_resume(drill)
+    assert deployment.storage.files == before
+    await claim_backups(world, drill)
+    assert await may_resume(drill) and not await may_resume(original)
+
+
+async def test_a_drill_that_is_recovered_stays_a_drill(world: World) -> None:
+    deployment, _ = await production(world)
+    drill = await made_by_hand(deployment)
+    records_of(drill).save_origin("d" * 32, records_of(drill), is_restore=False)
+    with pytest.raises(DataDirectoryError, match="For a drill"):
+        await may_resume(drill)
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+async def test_a_restore_supersedes_a_cluster_after_its_mark_or_silence(world: World, has_crashed: bool) -> None:
+    deployment, original = await production(world)
+    restored = await made_by_hand(deployment)
+    await (original.kill() if has_crashed else original.terminate())
+    began_s = trio.current_time()
+    assert await may_resume(restored)
+    assert (trio.current_time() - began_s >= SILENCE_S) == has_crashed
+    assert not await may_resume(original)
+
+
+async def test_the_earlier_of_two_restores_does_not_serve(world: World) -> None:
+    deployment = Deployment(world)
+    await stopped_pod(deployment)
+    earlier = await made_by_hand(deployment)
+    await trio.sleep(60)
+    assert await may_resume(await made_by_hand(deployment))
+    with pytest.raises(DataDirectoryError, match="a later restore"):
+        await may_resume(earlier)
+
+
+async def test_an_inspected_restore_does_not_replace_later_writes(world: World) -> None:
+    deployment, original = await production(world)
+    restored = await made_by_hand(deployment)
+    records_of(restored).note_unclaimed_run(original.clock.wall_ns())
+    await trio.sleep(2)
+    await deployment.put(original, b"later")
+    await original.terminate()
+    with pytest.raises(DataDirectoryError, match="has written a backup"):
+        await may_resume(restored)
+
+
+async def test_a_drill_that_began_during_an_outage_ends_when_it_sees_the_running_cluster(world: World) -> None:
+    deployment, _ = await production(world)
+    checks = checks_of(await made_by_hand(deployment), is_disposable=False)
+    deployment.storage.is_down = True
+    assert await checks.may_resume(print, pytest.fail, has_run=True)
+    deployment.storage.is_down = False
+    with pytest.raises(DataDirectoryError, match="For a drill"), trio.fail_after(SILENCE_S):
+        await checks.run()
+
+
+async def test_a_recovery_serves_during_an_outage_and_claims_afterwards(world: World) -> None:
+    deployment, original = await production(world)
+    recovered = await made_by_hand(deployment, is_restore=False)
+    await original.kill()
+    deployment.storage.is_down = True
+    deployment.restart([recovered])
+    await deployment.until_ready([recovered])
+    deployment.storage.is_down = False
+    await trio.sleep(3)
+    assert not await may_resume(original) and not records_of(recovered).load_predecessors()
+
+
+@pytest.mark.parametrize("url", ["memory://copy", "memory://backups"])
+async def test_a_member_serves_with_a_rehearsed_copy_that_lacked_its_writes(world: World, url: str) -> None:
+    """The copy has the original's URL if only the endpoint or the mounted volume differs."""
+    deployment, original = await production(world)
+    await rehearse_in_a_copy(deployment, url)
+    await deployment.put(original, b"later")
+    await original.terminate()
+    assert await may_resume(original)
+
+
+@pytest.mark.parametrize("kind", ["copy", "alias"])
+async def test_a_member_keeps_its_data_and_does_not_serve_if_another_url_shows_a_successor(
+    world: World, kind: str
+) -> None:
+    deployment, original = await production(world)
+    await original.terminate()
+    if kind == "copy":
+        await rehearse_in_a_copy(deployment)
+    else:
+        deployment.storage.url = "memory://alias"
+        await add(deployment)
+    with pytest.raises(DataDirectoryError, match="claim-backups"):
+        await may_resume(original)
+
+
+async def test_a_new_node_does_not_restore_a_rehearsal_beside_a_leader(world: World) -> None:
+    deployment, original = await production(world)
+    copy = await rehearse_in_a_copy(deployment)
+    copy.delay_s = lambda: 0.3  # the leader answers before the storage does
+    [new] = deployment.start(1, expect=1)
+    new.key_names = (KEY,)
+    await trio.sleep(SILENCE_S + 10)
+    assert "still has a leader" in new.namespace.unavailable_reason and not new.disk.exists("/node.old-1")
+    await claim_backups(world, original)
+    await deployment.until_ready([new])
+    assert len(clusters_of([original, new])) == 1
+
+
+async def test_new_nodes_wait_if_the_original_has_continued_after_a_rehearsal(world: World) -> None:
+    deployment, original = await production(world)
+    copy = await rehearse_in_a_copy(deployment)
+    await deployment.put(original, b"later")
+    await original.terminate()
+    copy.files |= deployment.storage.files
+    [new] = deployment.start(1, expect=1)
+    new.key_names = (KEY,)
+    await trio.sleep(SILENCE_S + 10)
+    assert "two clusters have used" in new.namespace.unavailable_reason
+    await claim_backups(world, original)
+    await deployment.until_ready([new])
+    assert await deployment.get(new) == b"later"
+
+
+async def test_an_upload_that_a_claim_overtakes_is_kept_and_holds_nobody_up(world: World) -> None:
+    deployment = Deployment(world)
+    [original] = await deployment.begin(1, is_disposable=False)
+    storage, write = deployment.storage, deployment.storage.write
+    successor = await made_by_hand(deployment, is_restore=False)
+
+    async def write_after_a_claim(name: str, pieces: Iterable[bytes]) -> None:
+        if name.endswith(".tar"):
+            await may_resume(successor)
+        await write(name, pieces)
+
+    storage.write, original.key_names = write_after_a_claim, (KEY,)  # type: ignore[method-assign]
+    await deployment.put(original, b"late")
+    await trio.sleep(5)
+    view = FolderView(storage.files[SIGN_FILE], storage.sizes)
+    assert len(view.receipts) == 2 and not view.rival and view.backups[0].name not in view.prunable
+
+
+@pytest.mark.parametrize("sign", ["whole", "half-written"])
+async def test_a_cluster_with_another_key_writes_nothing(world: World, sign: str) -> None:
+    deployment, original = await production(world)
+    await original.terminate()
+    staging = await made_by_hand(deployment, OTHER_KEY, is_restore=False)
+    if sign == "half-written":
+        deployment.storage.files[SIGN_FILE] = b""
+    before = dict(deployment.storage.files)
+    deployment.restart([staging])
+    await deployment.until_ready([staging])
+    await deployment.put(staging, b"staging")
+    await staging.terminate()
+    assert deployment.storage.files == before and "claim-backups" in str(staging.namespace.shutdown.failure)
+
+
+async def test_the_command_replaces_a_lost_key(world: World) -> None:
+    deployment, original = await production(world)
+    await original.terminate()
+    await claim_backups(world, original, OTHER_KEY)
+    [new] = await add(deployment, key=OTHER_KEY)
+    assert await deployment.get(new) == b"old"
+
+
+async def test_a_successor_keeps_the_backup_whose_writes_it_lacks(world: World) -> None:
+    world.backup_keep = 1
+    deployment, original = await production(world)
+    restored = await made_by_hand(deployment)
+    await deployment.put(original, b"later")
+    await original.terminate()
+    [last] = complete_backups(deployment.storage.sizes)
+    deployment.restart([restored])
+    await deployment.until_ready([restored])
+    await restored.terminate()
+    [new] = await add(deployment)
+    await new.terminate()
+    assert complete_backups(deployment.storage.sizes)[1:] == [last]
