@@ -134,6 +134,14 @@ class FsmOptions:
         return self._if_bundled("added_at_level", {})
 
     @property
+    def called_at_level(self) -> Mapping[str, int]:
+        """The methods that bring older rows up to date, each with the cluster level at which it is called once.
+
+        A method gets a ``Context``, and continues long work with a timer. A suspended plugin misses the call.
+        """
+        return self._if_bundled("called_at_level", {})
+
+    @property
     def cleared_by_restore(self) -> tuple[str, ...]:
         """The tables that are emptied when the state is restored into a new cluster."""
         return self._if_bundled("cleared_by_restore", ())

@@ -814,7 +814,7 @@ class Machine:
         runner.revision += 1
         row = ActiveVersion(level, levels.DIGEST, "tauraft")
         runner.in_own_scope(lambda: self.system.manifest.__setitem__(SYSTEM, row))
-        runner.level = level
+        before, runner.level = runner.level, level
         BELOW_LEVEL_4.set(level < levels.IGNORES_IDENTITY)  # for the rest of this entry
         BELOW_LEVEL_5.set(level < levels.INDEXES_SKIP_NONE)
         if level >= levels.KEEPS_SCHEMAS:
@@ -823,6 +823,7 @@ class Machine:
                 for name, table in own_tables(fsm).items():
                     # Undo any replacement of a table, which handlers could do below level 3.
                     use_table(fsm, name, table)
+        self._notifications.tell_level(before)
 
     def _suspend(self, command: Suspend) -> None:
         active = self.system.manifest.get(command.fsm_name)

@@ -1,4 +1,4 @@
-"""Notifies plugins that a command was withdrawn or that a session has ended.
+"""Notifies plugins that a command was withdrawn, that a session has ended, or that the cluster level has risen.
 
 A notification calls the plugin's ``@withdraws`` or ``@session_ended`` handlers. It is queued while the plugin is paused
 (``postponed``) or suspended (``System.missed_calls``).
@@ -7,11 +7,13 @@ A notification calls the plugin's ``@withdraws`` or ``@session_ended`` handlers.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import msgpack
 
 from tauraft.fsm import FSM, Ticket
+from tauraft.fsm.options import FsmOptions
 from tauraft.machine import levels
 from tauraft.machine.answers import Answers
 from tauraft.machine.postponed import PostponedWork
@@ -68,6 +70,14 @@ class Notifications:
             fsm = runner.fsms[message.fsm]
             caller = None if has_ended else session_id
             self._guarded(message.fsm, caller, sequence, lambda: handler(fsm, message, ticket, runner.context))
+
+    def tell_level(self, before: int) -> None:
+        """Call the methods that bundled plugins have declared for the levels above ``before``, up to the current one."""
+        runner = self._runner
+        for name, fsm in sorted(runner.fsms.items()):
+            for method, level in FsmOptions(type(fsm)).called_at_level.items():
+                if before < level <= runner.level and runner.why_suspended(name) is None:
+                    self._guarded(name, None, 0, partial(getattr(fsm, method), runner.context))
 
     def tell_postponed(self, name: str, call: PostponedCall) -> bool:
         """Call a handler of the plugin ``name``, and return whether it has to be called again."""

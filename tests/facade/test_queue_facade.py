@@ -98,7 +98,7 @@ def test_an_exception_in_a_claim_block_nacks_the_item_with_the_error_text(cluste
     assert queue.redrive() == 1
     with queue.claim() as job:
         job.nack()
-    assert counts(cluster) == (1, 0, 0, 0)
+    assert counts(cluster) == (0, 0, 0, 1)
 
 
 def test_a_failing_item_is_delayed_and_does_not_block_other_items(cluster: Primitives) -> None:
@@ -377,8 +377,8 @@ def test_a_claim_block_raises_stale_claim_if_its_item_was_nacked_or_reclaimed(cl
 
 def test_the_latest_declaration_of_max_attempts_applies(cluster: Primitives, host: MachineHost) -> None:
     cluster.queue("q", max_attempts=1).put(b"x")
-    cluster.queue("q").claim().nack()
     cluster.queue("q", max_attempts=2).claim().nack()
+    cluster.queue("q").claim().nack()
     with pytest.raises(errors.QueueEmpty):
         cluster.queue("q").claim()
     assert counts(cluster) == (0, 0, 0, 1)

@@ -112,11 +112,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
         return min(found, key=lambda item: (-item.priority, item.order), default=None)
 
     def next_for(self, wanted: tuple[str, ...] | None) -> ModelItem | None:
-        while not self.paused and (item := self.best(wanted)) is not None:
-            if item.attempts < self.max_attempts:
-                return item
-            self.die(item)
-        return None
+        return None if self.paused else self.best(wanted)
 
     def die(self, item: ModelItem) -> None:
         item.state, item.due, item.expires, item.token = "dead", None, None, None
@@ -152,12 +148,12 @@ class QueueAgainstModel(RuleBasedStateMachine):
         item.token, item.due = None, None
         if not counts:
             item.attempts -= 1
-        # No delay after the last attempt: the next claim dead-letters the item.
-        delay *= item.attempts < self.max_attempts
         if item.is_interrupted:
             item.state = "purged"
         elif item.expires is not None and item.expires <= self.now:
             item.state = "expired"
+        elif item.attempts >= self.max_attempts:
+            self.die(item)
         elif delay:
             item.state, item.due = "delayed", self.now + delay
         else:
@@ -319,6 +315,10 @@ class QueueAgainstModel(RuleBasedStateMachine):
     def declare(self, most: int) -> None:
         self.sessions[0].run(Declare("q", most))
         self.max_attempts = most
+        for item in self.present():
+            if item.state != "claimed" and item.attempts >= most:
+                self.die(item)
+        self.settle()
 
     @rule()
     def pause_or_resume(self) -> None:

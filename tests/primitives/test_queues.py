@@ -388,9 +388,8 @@ def test_an_item_over_max_attempts_is_dead_lettered_and_can_be_redriven(replica:
     replica.advance(1)
     claim(bob)
     bob.end()
-    assert stats(alice).ready == 1
-    assert claim(alice) is None
     assert stats(alice) == QueueStats(0, 0, 0, 1, None)
+    assert claim(alice) is None
     (item,) = replica.query(Dead("q", 10)).items
     assert (item.id, item.body, item.attempts, item.reason) == ("i", b"a", 3, "max-attempts")
     assert item.history == ("nack: boom", "visibility ran out", "session lost")
@@ -412,6 +411,58 @@ def test_max_attempts_defaults_to_twenty_from_level_2(level: int, dies: bool) ->
         assert job is not None
         alice.run(Nack(job.token))
     assert (claim(alice) is None) == dies
+
+
+@pytest.mark.parametrize("level", [5, 6])
+@pytest.mark.parametrize(
+    "how", ["nack", "delay", "backoff", "snooze", "give back", "withdraw", "visibility", "session"]
+)
+def test_an_item_that_returns_without_attempts_is_dead_at_once_from_level_6(how: str, level: int) -> None:
+    """Covers: SAFETY 76."""
+    replica = Harness(Queues, level=level)
+    alice, bob = replica.open(), replica.open()
+    put(alice, id="i")
+    bob.run(Nack(bob.run(TakeItems("q", 5)).value[0].token))
+    reply = bob.run(TakeItems("q", 5))
+    token = reply.value[0].token
+    alice.run(Declare("q", 1))  # now even a return that does not count leaves no attempt
+    assert stats(alice).claimed == 1
+    ways: dict[str, Any] = {
+        "nack": lambda: bob.run(Nack(token)),
+        "delay": lambda: bob.run(Nack(token, 60)),
+        "backoff": lambda: bob.run(Nack(token, backoff=True)),
+        "snooze": lambda: bob.run(Nack(token, 60, snooze=True)),
+        "give back": lambda: bob.run(GiveBack(token)),
+        "withdraw": lambda: bob.withdraw(reply),
+        "visibility": lambda: replica.advance(5),
+        "session": bob.end,
+    }
+    ways[how]()
+    assert (stats(alice).ready, dead(replica)) == ((0, [("i", "max-attempts")]) if level == 6 else (1, []))
+
+
+@pytest.mark.parametrize("cause", ["level", "limit"])
+def test_waiting_items_without_attempts_are_dead_lettered_in_batches(
+    cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Covers: SAFETY 76."""
+    monkeypatch.setattr(fsm, "MAX_SWEPT", 2)
+    replica = Harness(Queues, level=5 if cause == "level" else 6)
+    alice, queues = replica.open(), ("q", "r" * 512)
+    for queue in queues:
+        for group in "gabcdg":
+            put(alice, queue=queue, group=group)
+        for job, delay in zip(alice.run(TakeItems(queue, 60, 5)).value, (60, 0, 60, 0), strict=False):
+            alice.run(Nack(job.token, delay))
+    heir = wait_for_claim(replica.open(), groups=("g",))
+    for queue in queues:
+        alice.run(Declare(queue, 1))
+    replica.raise_level(6)
+    assert len(dead(replica)) == 2 and heir.value[0].attempts == 1
+    replica.restore()
+    for _ in range(6):
+        replica.advance(1)
+    assert [(stats(alice, queue).dead, replica.query(Length(queue))) for queue in queues] == [(4, 2)] * 2
 
 
 def test_the_latest_declaration_of_max_attempts_applies(replica: Harness) -> None:

@@ -80,6 +80,7 @@ from tauraft_primitives.queues.messages import (
     QueueStats,
     Redrive,
     Stats,
+    SweepExhausted,
     Swept,
     TakeItems,
     TimeLeft,
@@ -106,6 +107,8 @@ COUNTS_HEADERS: Final = 3
 DELETES_HISTORY: Final = (
     4  # from this cluster level on, deleting a queue also deletes the records of its finished items
 )
+DEAD_LETTERS_AT_ONCE: Final = 6  # below this cluster level, only a claim dead-letters an exhausted item
+BETWEEN_SWEEPS_NS: Final = 20_000_000
 COUNTED: Final = ("ready", "delayed", "claimed", "dead")
 NOTHING: Final = QueueRow()
 END: Final = (1 << 63) - 1
@@ -117,6 +120,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         "queue_items": "SELECT key_0 AS queue, key_1 AS id, state FROM tauraft_queues_items "
         "WHERE state IN ('ready', 'delayed', 'claimed', 'dead')"
     }
+    called_at_level: ClassVar[Mapping[str, int]] = {"_sweep_all_queues": DEAD_LETTERS_AT_ONCE}
     items: Table[Key, ItemRow]
     contents: Table[Key, Content]
     queues: Table[str, QueueRow]
@@ -352,14 +356,38 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
             self.items[key] = replace(row, ended=context.revision)
             self._to_ledger(key, row.order, context)
 
+    @applies(SweepExhausted)
+    def sweep_exhausted(self, command: SweepExhausted, context: Context) -> None:
+        """Examine one batch of items, and set the timer for the next (SAFETY 76)."""
+        step = list(islice(self.line.range(command.low, command.high), MAX_SWEPT + 1))
+        if len(step) > MAX_SWEPT:
+            context.schedule(command.timer, context.now_ns + BETWEEN_SWEEPS_NS, replace(command, low=step.pop()[0]))
+        freed: dict[str, list[Place]] = {}
+        for (queue, _), id_ in step:
+            row = self.items[queue, id_]
+            if row.state != "claimed" and row.attempts >= (self._limit(queue, context) or END):
+                freed.setdefault(queue, []).extend(self._die((queue, id_), row, MAX_ATTEMPTS, context))
+        for queue, places in freed.items():
+            self._offer(queue, places, context)
+
+    def _sweep_all_queues(self, context: Context) -> None:
+        if (last := self.line.last()) is not None:
+            self.sweep_exhausted(SweepExhausted("sweep", ("", 0), (last[0][0], context.revision)), context)
+
     # ---- operators ----
 
     @applies(Declare, uses_reserve=True)
     def declare(self, command: Declare, context: Context) -> None:
         # The latest value wins, so that a rolling upgrade can change the setting while the old processes keep working.
         # A semaphore, in contrast, rejects a conflicting number of permits, because its safety depends on that number.
-        row = self.queues.get(command.queue, NOTHING)
-        self._set_queue(command.queue, replace(row, max_attempts=command.max_attempts))
+        self._set_limit(command.queue, command.max_attempts, context)
+
+    def _set_limit(self, queue: str, limit: int | None, context: Context, **changes: Any) -> None:
+        row = self.queues.get(queue, NOTHING)
+        self._set_queue(queue, replace(row, max_attempts=limit, **changes))
+        is_lower = (limit or DEFAULT_ATTEMPTS) < (row.max_attempts or DEFAULT_ATTEMPTS)
+        if is_lower and context.level >= DEAD_LETTERS_AT_ONCE:
+            self.sweep_exhausted(SweepExhausted(f"sweep/{queue}", (queue, 0), (queue, context.revision)), context)
 
     @applies(Pause, uses_reserve=True)
     def pause(self, command: Pause, context: Context) -> None:
@@ -425,7 +453,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         if len(keys) == MAX_SWEPT:
             self._offer(queue, freed, context)
             return Swept(count, None, up_to, after_id=keys[-1][1])
-        self._set_queue(queue, replace(self.queues.get(queue, NOTHING), max_attempts=None, is_paused=False))
+        self._set_limit(queue, None, context, is_paused=False)
         self._serve_all(queue, context)
         return Swept(count, None, up_to)
 
@@ -759,8 +787,7 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
         if row.is_cancelled:
             return self._finish(key, row, "purged", context)
         attempts = row.attempts if counts else row.attempts - 1
-        if context.level >= LIMITS_ATTEMPTS and attempts >= (self._limit(key[0], context) or MAX_PRIORITY):
-            delay_ns = 0  # the next claim will dead-letter the item, so a delay is pointless
+        is_exhausted = context.level >= LIMITS_ATTEMPTS and attempts >= (self._limit(key[0], context) or MAX_PRIORITY)
         changes = self._end_claim(row)
         if note:
             changes["history"] = (*row.history, note)[-MAX_HISTORY:]
@@ -768,7 +795,9 @@ class Queues(IssuesTokens, KeepsHistory, FSM, name=QUEUES, version=1):
             changes["attempts"] = attempts
         if row.expires_ns is not None and row.expires_ns <= context.now_ns:
             return self._finish(key, replace(row, **changes), "expired", context)
-        if delay_ns:
+        if is_exhausted and context.level >= DEAD_LETTERS_AT_ONCE:
+            return self._die(key, replace(row, **changes), MAX_ATTEMPTS, context)
+        if delay_ns and not is_exhausted:
             self._delay(key, row, delay_ns, context, **changes)
             return []
         context.cancel(f"at/{row.order}")

@@ -559,6 +559,15 @@ class Forget(Command[None], fsm=QUEUES, by_timer=True):
     order: int
 
 
+@dataclass(frozen=True, slots=True)
+class SweepExhausted(Command[None], fsm=QUEUES, level=6, by_timer=True):
+    """Dead-letter the waiting items that have no attempts left, between two (queue, order) pairs. Sent by ``timer``."""
+
+    timer: str
+    low: tuple[str, int]
+    high: tuple[str, int]
+
+
 # ---- table rows that clients can watch ----
 
 ItemState: TypeAlias = Literal["ready", "delayed", "claimed", "dead", "acked", "expired", "purged"]

@@ -299,6 +299,9 @@ def queueing(world: World) -> None:
     for purge in (queues.Purge("queue"), queues.Purge("queue", id="id"), queues.Purge("queue", everything=True)):
         world.run(me, queues.Enqueue("queue", b"", "id"))
         assert world.run(me, purge).count
+    world.run(me, queues.Enqueue("swept", b"", more=(b"",) * 100))
+    world.run(me, queues.Declare("swept", 1))
+    world.pass_time(1)
 
 
 def cron_runs(world: World) -> None:

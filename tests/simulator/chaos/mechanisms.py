@@ -254,6 +254,7 @@ MECHANISMS: Final = (
         "difference found while following", ResultCheck, "found", lambda call: not call.arguments[0].is_from_replay
     ),
     Mechanism("plugin suspended", Machine, "_suspend", changes=_revision),
+    Mechanism("queue swept for exhausted items", queues.Queues, "sweep_exhausted"),
     Mechanism("queue item returned with backoff", queues, "backoff_s"),
     Mechanism("queue item acknowledged in the background", EngineTenure, "end_by"),
     Mechanism("command held back for an acknowledgement", Session, "_may_send", _waits_for_acknowledgement),

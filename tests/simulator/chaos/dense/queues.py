@@ -15,6 +15,7 @@ from tauraft import errors
 from tauraft.commands import Ack, Add
 from tauraft.facade.cluster import AsyncClient
 from tauraft_primitives.queues.handle import AsyncClaim, AsyncQueue
+from tauraft_primitives.queues.messages import Declare
 from tests.simulator.chaos.dense.holds import HoldSubject, linger, passes
 from tests.simulator.chaos.dense.scene import Scene
 
@@ -49,7 +50,7 @@ class Queues(HoldSubject):
             case "put":
                 await self._put(queue, random)
             case "manage":
-                await self._manage(queue, random)
+                await self._manage(cluster, queue, random)
             case "block":
                 async with queue.claim(visibility=visibility, timeout=random.choice((0, 1))) as claim:
                     self._claimed(claim)
@@ -71,9 +72,11 @@ class Queues(HoldSubject):
         self.require(not put.duplicate, f"the new {id} counts as a duplicate")
         self._accepted.append(id)
 
-    async def _manage(self, queue: AsyncQueue, random: Random) -> None:
+    async def _manage(self, cluster: AsyncClient, queue: AsyncQueue, random: Random) -> None:
         id = random.choice(self._accepted[-3:] or ["missing"])
-        match random.choice(("cancel", "reschedule", "redrive", "put many")):
+        match random.choice(("cancel", "reschedule", "redrive", "limit", "put many")):
+            case "limit":
+                await cluster.submit(Declare(queue.name, random.choice((1, 2, 20))))
             case "cancel":
                 self._maybe_gone.add(id)
                 if await queue.cancel(id):

@@ -120,6 +120,7 @@ _PLANS: Final = (
             queues.reuse_an_id_at_once,
             queues.overtake_an_acknowledgement,
             queues.lose_the_session_of_an_acknowledgement,
+            queues.exhaust_items,
         ),
     ),
     ForcedPlan(

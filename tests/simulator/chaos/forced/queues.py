@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from tauraft_primitives.queues.messages import AckMany, Enqueue, Nack, TakeItems
+from tauraft_primitives.queues.messages import AckMany, Declare, Enqueue, Nack, TakeItems
 from tests.simulator.chaos.forced.script import Stage, forces
 from tests.simulator.chaos.queue_workers import VISIBILITY_S, _expire
 
@@ -54,3 +54,13 @@ async def lose_the_session_of_an_acknowledgement(stage: Stage) -> None:
             pass
         await cluster._caller.look(lambda host: _expire(cluster), None)
         await stage.reached()
+
+
+@forces("queue swept for exhausted items")
+async def exhaust_items(stage: Stage) -> None:
+    """Return one item before the limit is lowered, and one afterwards. The replay checks that both are dead-lettered."""
+    async with stage.client() as client:
+        await client.submit(Enqueue("exhausted", b"", more=(b"",)))
+        first, second = await client.submit(TakeItems("exhausted", VISIBILITY_S, 2))
+        for command in (Nack(first.token), Declare("exhausted", 1), Nack(second.token)):
+            await client.submit(command)

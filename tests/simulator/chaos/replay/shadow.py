@@ -19,6 +19,7 @@ from tauraft.limits import SECOND_NS
 from tauraft.machine import Machine
 from tauraft.simulator.world import SeedFailed
 from tests.simulator.chaos.checkers.cron_log import CronLog
+from tests.simulator.chaos.checkers.queue_items import check_attempts
 from tests.simulator.chaos.replay import steps
 from tests.simulator.chaos.replay.logs import Log, Snapshot
 from tests.simulator.chaos.replay.steps import Differs
@@ -62,6 +63,7 @@ def _replay(reference: Machine, entries: Iterable[Entry], cron: CronLog) -> None
         if entry.kind is EntryKind.BATCH:
             reference.apply(entry)
             cron.after_entry(reference)
+            check_attempts(reference)
         else:
             reference.skip(entry.index, entry.term)
 
@@ -93,6 +95,7 @@ def _follow(
         log.check_revision(reference)
         if entry.kind is EntryKind.BATCH:
             cron.after_entry(reference)
+            check_attempts(reference)
         reached["shadow's checkpoint compared"] += isinstance(found.checksums, dict)
     ours, theirs = _state(reference), _state(shadow)
     differing = sorted(key for key in ours.keys() | theirs.keys() if ours.get(key) != theirs.get(key))
