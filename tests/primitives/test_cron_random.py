@@ -264,8 +264,8 @@ class RandomUse:
 
 def play(seed: int, steps: int = 250) -> Counter[str]:
     """Play one sequence, and return how often each command was accepted."""
-    replica = CheckedReplica(Cron, level=(5, 4, 5, 3, 5, 1)[seed % 6])
-    replica.log, use = CronLog(replica.machine), RandomUse(seed, replica)
+    replica = CheckedReplica(Cron, level=(6, 4, 5, 3, 6, 1)[seed % 6])
+    replica.log, use = CronLog(replica.machine), RandomUse(seed, replica, 6)
     with small_limits():
         for step in range(steps):
             try:

@@ -19,6 +19,7 @@ from tauraft_primitives.cron.messages import (
     GetJob,
     ListJobs,
     NextTicks,
+    Pause,
     Plan,
     Put,
     Trigger,
@@ -243,6 +244,22 @@ def test_a_job_that_is_deleted_when_unused_runs_until_its_last_process_unregiste
     second.run()
     second.register()
     assert replica.query(GetJob("job")) is None
+
+
+@pytest.mark.parametrize("is_in_use", [False, True])
+@pytest.mark.parametrize(("level", "is_deleted", "is_kept"), [(6, False, True), (6, True, False), (5, False, False)])
+def test_a_pause_outlasts_pruning_but_not_an_explicit_deletion(is_in_use, level, is_deleted, is_kept):
+    """Covers: SAFETY 59."""
+    replica = Harness(Cron, level=level)
+    declare(replica)
+    runner = Runner(replica, "job" if is_in_use else "another")
+    done(runner.session.run(Pause("job", True)))
+    done(runner.session.run(Delete("job", when_unused=True)))
+    runner.register()
+    assert not done(runner.session.run(Delete("job", when_unused=not is_deleted)))
+    assert not replica.query(FindJobs()) and len(replica.query(FindJobs(pruned=True))) == is_kept
+    assert done(runner.session.run(Declare("job", read_spec("@daily"), run_now=True))).paused == is_kept
+    assert bool(states(replica)) != is_kept and not replica.query(FindJobs(pruned=True))
 
 
 @pytest.mark.parametrize("how", ["declares", "registers", "is lost"])

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import permutations
+from pathlib import Path
 
 import pytest
 
+from tauraft.testing import MemoryCluster
 from tauraft_plugins.cron.crontab import Entry, parse
+from tauraft_plugins.cron.crontab_commands import RunningCommands
+from tauraft_plugins.cron.crontab_jobs import CrontabJobs
 from tauraft_plugins.cron.crontab_matching import Match, match_jobs
 from tauraft_plugins.cron.crontab_names import job_names
-from tauraft_primitives.cron.messages import JobInfo
+from tauraft_primitives.cron.messages import JobInfo, Policy
 
 A, B, HOURLY, WEEKLY = "DB=a\n@daily x", "DB=b\n@daily x", "DB=a\n@hourly x", "DB=a\n@weekly x"
 NAMED_B = "DB=b\n# tauraft-name: n\n@daily x"
@@ -88,6 +92,19 @@ def test_a_newly_named_line_inherits_the_pause_only_once() -> None:
     for is_first in (True, False):
         assert jobs.load("# tauraft-name: n\n@hourly x") == ["crontab/app/n"]
         assert (jobs.matches[0].aliases, jobs.matches[0].starts_paused) == ((old,), is_first)
+
+
+@pytest.mark.parametrize("meanwhile", [(), (WEEKLY,), ("# tauraft-name: n\n@daily x", WEEKLY)])
+def test_a_paused_line_returns_paused_even_if_a_new_job_would_get_another_name(meanwhile: tuple[str, ...]) -> None:
+    with MemoryCluster() as cluster:
+        jobs = CrontabJobs(cluster, "app", Path("file"), Policy(), {}, RunningCommands())
+        jobs.apply(entries_of(A))
+        cluster.schedules.pause(name := cluster.schedules.list()[0].name)
+        jobs.apply(entries_of(A, WEEKLY))
+        jobs.apply(entries_of(*meanwhile))
+        assert cluster.schedules.get(name) is None
+        jobs.apply(entries_of(A, WEEKLY))
+        assert {job.spec: job.paused for job in cluster.schedules.list()} == {"@daily": True, "@weekly": False}
 
 
 def test_a_comment_with_the_present_name_keeps_the_job_for_another_command() -> None:

@@ -18,10 +18,10 @@ from tauraft.cli import print_notice
 from tauraft.errors import InvalidArgument, InvalidCommand, TauraftError
 from tauraft_plugins.cron.crontab import Entry
 from tauraft_plugins.cron.crontab_commands import RunningCommands, ShellCommand
-from tauraft_plugins.cron.crontab_matching import Match, match_jobs
+from tauraft_plugins.cron.crontab_matching import Match, match_jobs, returning
 from tauraft_plugins.cron.crontab_names import prefix_of
 from tauraft_primitives.cron._blocking import Cron
-from tauraft_primitives.cron.messages import NO_PLAN, Declare, Delete, Pause, Policy
+from tauraft_primitives.cron.messages import NO_PLAN, Declare, Delete, FindJobs, JobInfo, Pause, Policy, with_plan
 from tauraft_primitives.cron.options import plan_of
 from tauraft_primitives.cron.specs import read_spec
 
@@ -51,6 +51,8 @@ class CrontabJobs:
         """Run ``entries`` from now on, and leave running commands alone. This is idempotent."""
         cluster, prefix = self._cluster, prefix_of(self._name)
         stored = [job for job in cluster.schedules.list(prefix) if job.function is None]
+        if pruned := self._pruned(prefix):
+            stored += returning(self._name, entries, stored, pruned)
         matches = self._matches = match_jobs(self._name, entries, stored, self._matches)
         jobs = [self._job(match) for match in matches]
         for match, (declare, _), new in zip(matches, jobs, match_jobs(self._name, entries), strict=True):
@@ -89,6 +91,13 @@ class CrontabJobs:
             else:
                 print_notice(f"tauraft: reloaded {self._file}, which has {len(pending)} job{'s' * (len(pending) != 1)}")
                 pending = None
+
+    def _pruned(self, prefix: str) -> list[JobInfo]:
+        jobs: list[JobInfo] = []
+        with suppress(InvalidCommand):  # the member runs tauraft 0.6.0 or earlier
+            while page := self._cluster.query(FindJobs(prefix, jobs[-1].name if jobs else "", pruned=True)):
+                jobs += [with_plan(one.job, one.plan) for one in page]
+        return jobs
 
     def _job(self, match: Match) -> tuple[Declare, ShellCommand]:
         entry, plan = match.entry, plan_of(None, match.args, None, None)

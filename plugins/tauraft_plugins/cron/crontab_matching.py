@@ -78,6 +78,15 @@ def match_jobs(
     return matches
 
 
+def returning(
+    crontab: str, entries: Sequence[Entry], jobs: Sequence[JobInfo], pruned: Sequence[JobInfo]
+) -> list[JobInfo]:
+    """Return the ``pruned`` jobs that are continued by entries which have none of ``jobs``."""
+    stored, gone = {job.name for job in jobs}, {job.name: job for job in pruned}
+    pairs = zip(match_jobs(crontab, entries, jobs), match_jobs(crontab, entries, [*jobs, *pruned]), strict=True)
+    return [gone[old.name] for new, old in pairs if new.name not in stored and old.name in gone]
+
+
 def _line(crontab: str, entry: Entry, derived: str) -> _Line:
     given = None if entry.name is None else prefix_of(crontab) + entry.name
     by_command, by_schedule, by_variables = possible_names(crontab, entry)

@@ -52,6 +52,7 @@ class Cron(IssuesTokens, KeepsHistory, Serving, Reports, FSM, name=CRON, version
     added_at_level: ClassVar[Mapping[str, int]] = {
         **dict.fromkeys(_TABLES_OF_LEVEL_4, 4),
         **dict.fromkeys(_TABLES_OF_LEVEL_5, 5),
+        "pruned": 6,
     }
 
     def is_held(self, token: int) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 
 from tauraft.errors import InvalidCommand, Refused
@@ -13,6 +14,7 @@ from tauraft_plugins.cron.firing import Firing
 from tauraft_plugins.cron.merging import merged
 from tauraft_plugins.cron.rows import FunctionRow, JobRow, Origin, Stand, ZoneRow
 from tauraft_plugins.cron.tables import (
+    KEEPS_PAUSES,
     KNOWS_WHO_DECLARED,
     NAMES_FUNCTIONS,
     RECORDS_SINGLE_RUNS,
@@ -75,6 +77,9 @@ class Jobs(Firing):
         start = wall_us if schedule.at_us is None else min(wall_us, schedule.at_us - 1)
         if before is None or stand is None:
             row, stand = JobRow(schedule, policy, 1, who, plan, revision), Stand(start, start)
+            if self.pruned.pop(job, None) is not None:
+                stand = replace(stand, is_paused=True)
+                context.log(logging.WARNING, f"job {job!r} starts paused, because it was paused when it was pruned")
         else:
             stand = set_back(stand, wall_us)
             is_same = _without_zone(before.schedule) == _without_zone(schedule)
@@ -98,7 +103,7 @@ class Jobs(Firing):
         self._arm(job, row, stand, context)
         if context.level >= RECORDS_SINGLE_RUNS and self.stands[job].next_us is None:
             self._skip_if_never_due(job, before, row, context)
-        if before is None and command.run_now:
+        if before is None and command.run_now and not stand.is_paused:
             self._fire_now(job, row, context)
         self._settle(job, context)
         return self._info(job, row, self.stands[job])
@@ -199,6 +204,8 @@ class Jobs(Firing):
             return True
         if row is not None:
             self._delete_job(job, row, context)
+        if not command.when_unused:
+            self.pruned.pop(job, None)
         if command.with_history:
             for (_, order), at in list(self.ended.under(job)):  # at most ``MAX_JOB_LEDGER``
                 self._forget((job, at), order)
@@ -211,7 +218,8 @@ class Jobs(Firing):
         if context.level >= NAMES_FUNCTIONS:
             self._note_origins(job, Origin(function_of(job, row), is_deleted=True, args=args_to_keep(row, context)))
         self._replace_row(job, row, None)
-        del self.stands[job]
+        if self.stands.pop(job).is_paused and context.level >= KEEPS_PAUSES:
+            self.pruned[job] = replace(row, schedule=_without_zone(row.schedule))  # SAFETY 59
         self._stop_retries(job, "deleted", context)
         self.retiring.pop(job, None)
         if not row.plan.function and job not in self.functions:

@@ -18,7 +18,7 @@ from tauraft_plugins.cron.assignment import Assignment
 from tauraft_plugins.cron.due import next_undecided
 from tauraft_plugins.cron.outcomes import OVERLAPS
 from tauraft_plugins.cron.places import NO_PROCESS
-from tauraft_plugins.cron.rows import FunctionRow, Health, JobRow
+from tauraft_plugins.cron.rows import FunctionRow, Health, JobRow, Stand
 from tauraft_plugins.cron.tables import (
     END,
     function_of,
@@ -70,7 +70,8 @@ class Reports(Assignment):
     @answers(FindJobs)
     def find_jobs(self, query: FindJobs) -> tuple[Described, ...]:
         low = max(query.prefix, query.after + "\0" if query.after else "")
-        rows = merge(self.jobs.range(low), self.schedules.range(low), key=itemgetter(0))
+        tables = [self.pruned] if query.pruned else [self.jobs, self.schedules]
+        rows = merge(*(table.range(low) for table in tables), key=itemgetter(0))
         found = takewhile(lambda item: item[0].startswith(query.prefix), rows)
         return tuple(self._described(job, row) for job, row in islice(found, query.limit))
 
@@ -78,7 +79,7 @@ class Reports(Assignment):
         health = self._health_of(job, row)
         problem = (self._why_deferred(job) or health.problem or None) if self._is_there(job, row) else NO_PROCESS
         info = replace(
-            self._info(job, row, self.stands[job]),
+            self._info(job, row, self.stands.get(job) or Stand(0, 0, is_paused=True)),
             options=row.policy,
             problem=problem,
             failures=health.failures,

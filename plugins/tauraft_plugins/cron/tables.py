@@ -59,6 +59,7 @@ RECORDS_SINGLE_RUNS: Final = 5  # a job with a single run, or with none, ends wi
 KEEPS_ARGS: Final = 5  # a notice has the arguments of its job
 AWAITS_RESULTS: Final = 5  # the table ``silences`` is written
 LIMITS_FUNCTIONS: Final = 5  # the table ``running`` is written
+KEEPS_PAUSES: Final = 6  # the table ``pruned`` is written
 
 Key = tuple[str, datetime]
 
@@ -112,6 +113,8 @@ class Tables(_Base):
     concurrency: Table[tuple[str, int, int], None]  # (function, ``Limits.concurrency``, session)
     running: Table[tuple[str, int], None]  # (function, token)
     silences: Table[int, Silence]  # by order
+
+    pruned: Table[str, JobRow]  # from level 6 on, the jobs that were deleted as unused while they were paused
 
     def _row(self, job: str) -> JobRow | None:
         return self.jobs.get(job) or self.schedules.get(job)

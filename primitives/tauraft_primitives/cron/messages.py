@@ -802,7 +802,8 @@ class Delete(Checked, Command[bool], fsm=CRON, touches="job"):
     ``with_history`` also deletes the records of the job's finished runs, even if the job itself was deleted earlier.
 
     With ``when_unused``, a job for which a process is registered stays until the last such process unregisters. If a
-    process declares the job or registers for it meanwhile, the job is not deleted.
+    process declares the job or registers for it meanwhile, the job is not deleted. A job that is deleted in this way
+    keeps its pause if it is created again.
     """
 
     job: Job
@@ -833,6 +834,7 @@ class FindJobs(Checked, Query[tuple[Described, ...]], fsm=CRON, level=4, touches
     prefix: NameOrEmpty = ""
     after: NameOrEmpty = ""
     limit: Annotated[int, partial(check_count, most=MAX_FOUND)] = MAX_FOUND
+    pruned: bool = field(default=False, metadata={"tauraft_level": 6})  # list the paused jobs that were pruned instead
 
 
 @dataclass(frozen=True, slots=True)

@@ -157,6 +157,9 @@ class World(Meter):
         self.run(holder, cron.Delete(name))
         self.run(holder, cron.Put(name, YEARLY, cron.Policy("all", overlap="allow"), run_now=True))
         self.run(holder, cron.Delete(name, when_unused=True))
+        self.run(holder, cron.Put(f"{name}/pruned", YEARLY))
+        self.run(holder, cron.Pause(f"{name}/pruned", True))
+        self.run(holder, cron.Delete(f"{name}/pruned", when_unused=True))
         self.run(waiter, cron.Subscribe((f"{name}/idle",)))
         for command in (cron.AwaitStop(token), cron.AwaitCancel(), cron.AwaitFailure()):
             self.wait(waiter, command)

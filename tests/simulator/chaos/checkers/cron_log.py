@@ -6,6 +6,7 @@
 - Another session ends a run only by replacing it, or with its result. A result is that of the last attempt that began.
 - A function gets no run beyond its limit.
 - A paused or deleted job gets no further attempt, except the first one of a triggered tick.
+- A job that was pruned while it was paused comes back paused.
 - A one-off job that has no row in the history yet is still due, or is paused.
 - A bad outcome of a watched function becomes a notice, which is kept until a callback has had it.
 
@@ -91,6 +92,9 @@ class CronLog:
         for job in changes.get("jobs", {}).keys() | changes.get("schedules", {}).keys():
             if not self._is_at_most_once(job):
                 self._once -= {tick.order for key, tick in self._cron.ticks.items() if key[0] == job}
+        for job in changes.get("pruned", {}).keys() | self._cron.pruned.keys():
+            stand = self._cron.stands.get(job)
+            require(stand is None or stand.is_paused, "a pruned job lost its pause", job)
         if self._level >= 5:
             self._check_single_runs(changes)
         for key, (old, new) in changes.get("ticks", {}).items():

@@ -61,6 +61,10 @@ async def change_a_stored_schedule(stage: Stage) -> None:
         await cluster.schedules.trigger("stored")
         await stage.reached("cron run reported to have no process")
         await cluster.schedules.delete("stored")
+        await cluster.schedules.put("pruned", RARELY)
+        await cluster.schedules.pause("pruned")
+        assert await cluster.schedules.prune("pruned") == ["pruned"]
+        assert (await cluster.schedules.put("pruned", RARELY)).paused, "a pruned job lost its pause"
 
 
 @forces("cron run cancelled")
