@@ -22,7 +22,7 @@ from tauraft_plugins.cron import doctor
 from tauraft_plugins.cron.cli import cron
 from tauraft_plugins.cron.job_options import DEFAULTS, options_of
 from tauraft_plugins.cron.words import flag_of
-from tauraft_primitives.cron.messages import Begin, FindTrouble, Finish, Output, Register, Serve, Start
+from tauraft_primitives.cron.messages import Begin, FindTrouble, Finish, Limits, Output, Register, Serve, Start
 from tauraft_primitives.cron.options import Changes
 from tests.cluster.conftest import processes as processes
 from tests.cluster.harness import Processes
@@ -226,6 +226,16 @@ def test_list_shows_the_runs_that_have_started_and_not_ended(cluster: MemoryClus
     (job,) = told("list")["jobs"]
     assert (job["running"], job["running_since"]) == (2, told("history", "job")["ticks"][2]["started"])
     assert re.search(r"UTC  RUNNING for \d+ [smhd] \(2 runs\)$", run("list").stdout)
+
+
+def test_list_and_show_include_the_limits_of_the_function(cluster: MemoryCluster) -> None:
+    cluster.submit(Register(("f",), limits=(Limits("f", 1, 30),)))
+    for name in "ab":
+        cluster.schedules.put(name, YEARLY, function="f", run_now=True)
+    cluster.submit(Begin(cluster.submit(Serve()).token))
+    assert [job["waiting"] for job in told("list")["jobs"]] == [0, 1]
+    assert run("list", "b").stdout.endswith("UTC  WAITING (1 run, concurrency 1)\n")
+    assert "run-timeout   30 s (set by the function)" in run("show", "b").stdout
 
 
 def test_show_prints_every_option(cluster: MemoryCluster) -> None:

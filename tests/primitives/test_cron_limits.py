@@ -12,7 +12,7 @@ from tauraft_primitives.cron.messages import (
     Take,
     Trigger,
 )
-from tests.primitives.cron_jobs import Runner, done, rows, states
+from tests.primitives.cron_jobs import Runner, declare, done, rows, states
 from tests.primitives.cron_stories import begin, put
 from tests.primitives.harness import Harness
 
@@ -43,6 +43,17 @@ def test_the_limit_holds_across_processes_and_batches():
     assert not unlimited.has_one
     done(first.run(Finish(runs[0].token)))
     assert begin(unlimited)[0].job == "job/3"
+
+
+def test_runs_that_wait_under_the_limit_do_not_count_as_waiting_for_a_process():
+    replica = due(3)
+    declare(replica, job="f")
+    put(replica, "labelled", "@yearly", run_now=True, run_on="gpu")
+    session = register(replica.open(), 1)
+    done(session.run(Trigger("f")))
+    assert sum(replica.measured("tauraft_cron_waiting_jobs").values()) == 5
+    take(session)
+    assert sum(replica.measured("tauraft_cron_waiting_jobs").values()) == 1
 
 
 def test_a_closing_process_takes_its_limit_along_but_its_runs_still_count():

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from datetime import datetime
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -30,6 +32,7 @@ from tauraft_plugins.cron.job_options import options_of
 from tauraft_plugins.cron.places import NO_PROCESS, declarer_of
 from tauraft_plugins.cron.put_cli import find, put, read_time
 from tauraft_plugins.cron.words import (
+    default_timeout,
     flag_of,
     in_utc,
     job_in_words,
@@ -59,15 +62,19 @@ cron.add_command(crontab_cli.run)
 @click.argument("prefix", default="")
 @paginated
 def list_(client: Client, prefix: str) -> Listing[JobInfo]:
-    """List the jobs whose names begin with PREFIX, with their next runs, current runs and problems."""
+    """List the jobs whose names begin with PREFIX, with their next, current and waiting runs, and their problems."""
     available = cache(lambda: served_by_processes(client))
     idle: dict[str, str] = {}  # the listed jobs that have no process, each with its declarer if that is known
     started = cache(lambda: _started_runs(client))
     running: dict[str, list[datetime]] = {}  # when each current run of a listed job started
+    pending = cache(lambda: Counter(row["key_0"] for row in read(client, "pending", None, prefix=prefix)))
+    limit = cache(lambda function: next((row["key_1"] for row in read(client, "concurrency", under=(function,))), None))
+    waiting: dict[str, int] = {}
 
     def page(after: str, most: int) -> Sequence[JobInfo]:
         jobs = client.schedules.list(prefix, after=after, limit=most)
         for job in jobs:
+            waiting[job.name] = pending()[job.name]
             ticks = (tick for at in started().get(job.name, ()) for tick in read(client, "ticks", under=(job.name, at)))
             if times := [tick["started"] for tick in ticks if tick["state"] == "RUNNING"]:
                 running[job.name] = times
@@ -81,12 +88,15 @@ def list_(client: Client, prefix: str) -> Listing[JobInfo]:
     def told(job: JobInfo) -> dict[str, Any]:
         times = running.get(job.name, [])
         runs = {"running": len(times), "running_since": to_json(min(times, default=None))}
-        return {**to_json(job), "has_process": job.name not in idle, **runs}
+        return {**to_json(job), "has_process": job.name not in idle, **runs, "waiting": waiting[job.name]}
 
     def in_words(job: JobInfo) -> str:
         line = job_in_words(job) + (f"  {running_in_words(running[job.name])}" if job.name in running else "")
         if job.name in idle:
             return f"{line}  NO PROCESS RUNS IT" + (idle[job.name] and f"  declared by {idle[job.name]}")
+        if count := waiting[job.name]:
+            most = limit(job.function or job.name)
+            line += f"  WAITING ({count:,} run{'s' * (count != 1)}{f', concurrency {most:,}' if most else ''})"
         return line + (f"  PROBLEM: {problem_in_words(job)}" if job.problem else "")
 
     empty = f"no job begins with {prefix!r}" if prefix else "there are no jobs"
@@ -111,6 +121,9 @@ def show(client: Client, name: str) -> Output:
     if job is None:
         raise Refused("unknown-job", f"there is no job {name!r}")
     facts = {flag_of(option): value for option, value in options_of(job).items() if option != "spec"}
+    if job.options is not None and job.options.timeout is None:
+        with suppress(Refused):  # a hook may forbid reading tables
+            facts[flag_of("timeout")] = default_timeout(read(client, "limits", None), job.function or name)
     facts |= {"last success": job.last_success} if job.last_success else {}
     facts |= {"problem": problem_in_words(job)} if job.problem else {}
     lines = [f"  {fact:<14}{value_in_words(value)}" for fact, value in facts.items()]

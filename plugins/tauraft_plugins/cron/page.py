@@ -26,6 +26,7 @@ from tauraft.console import (
 )
 from tauraft_plugins.cron.page_reader import Reader
 from tauraft_plugins.cron.places import LONGEST, NO_PROCESS, Row, declarer_of, label_of
+from tauraft_plugins.cron.words import default_timeout
 from tauraft_primitives.cron.messages import LAST_MOMENT_US, Cancel, Pause, Trigger, Trouble, micros, moment
 
 _TONES: Final = {"OK": "good", "FAILED": "bad", "LOST": "bad", "SKIPPED": "warning"}
@@ -175,7 +176,7 @@ async def _one(reader: Reader, name: str) -> Sequence[Block]:
         ("runs on", job["policy"]["run_on"]),
         ("delivery", job["policy"]["delivery"].replace("_", " ")),
         *((option, job["policy"][option]) for option in ("overlap", "retries")),
-        ("timeout, s", job["policy"]["timeout"]),
+        ("timeout, s", job["policy"]["timeout"] or default_timeout(await reader.limits(), function)),
         ("declared by", declarer_of(job) or None),
     ]
     return [

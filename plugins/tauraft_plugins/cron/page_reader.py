@@ -82,6 +82,9 @@ class Reader:
                 return started
         return None
 
+    async def limits(self) -> list[Row]:
+        return await self._all("limits") if await self.row("limits") else []  # an older member lacks the table
+
     async def _ask(self, query: Query[R]) -> R | None:
         """Return the answer, or None if the page shows the past or the member does not know or allow the query."""
         if self.view.at is None:

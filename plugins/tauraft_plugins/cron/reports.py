@@ -192,7 +192,6 @@ class Reports(Assignment):
         own = Health() if row is None else self._health_of(function, row)
         low, high = (function, 0, ""), (function, END, "")
         worst = next(self.failing.range(low, high, reverse=True), None)
-        is_stuck = function in self.stuck and has_rows(self.pending, function)
         return _Summary(
             succeeded_s=max(
                 (at.timestamp() for at in (own.succeeded, shared.succeeded) if at is not None), default=0.0
@@ -200,8 +199,18 @@ class Reports(Assignment):
             failures=max(own.failures, 0 if worst is None else worst[0][1]),
             total=own.total + shared.total,
             failing=(bool(own.problem) or self._is_repeated(function)) + self.failing.count(low, high) - overlapping,
-            waiting=is_stuck + self.backlog.count((function, "", 0), (function + "\0", "", 0)),
+            waiting=self._waiting_for_process(function, row),
         )
+
+    def _waiting_for_process(self, function: str, own: JobRow | None) -> int:
+        """Count the jobs of ``function`` with a due run, except those that wait only because of its ``concurrency``."""
+        is_limited, count = self._is_at_limit(function), 0
+        if own is not None and function in self.stuck and has_rows(self.pending, function):
+            count += not (is_limited and self._is_there(function, own))
+        for queue in self._queues([function]):
+            if not (is_limited and self._has_process(*queue, True)):
+                count += self.backlog.count((*queue, 0), (*queue, END))
+        return count
 
     def _is_repeated(self, job: str) -> bool:
         """Return whether a tick of a job without a row in ``health``, as below level 4, needs another attempt."""

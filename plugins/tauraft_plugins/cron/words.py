@@ -1,4 +1,4 @@
-"""Formats jobs, their options and their runs as text for the command line."""
+"""Formats jobs, their options and their runs as text for the command line and the console."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
+    from tauraft_plugins.cron.places import Row
     from tauraft_primitives.cron.messages import JobInfo, TickRow
 
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f]")
@@ -30,6 +31,12 @@ def running_in_words(started: Sequence[datetime]) -> str:
     from tauraft.handle import how_long_since
 
     return f"RUNNING for {how_long_since(min(started))}" + (f" ({len(started):,} runs)" if len(started) > 1 else "")
+
+
+def default_timeout(limits: Sequence[Row], function: str) -> str | None:
+    """Describe the timeouts that processes declare for ``function``, given the rows of the table ``limits``."""
+    found = sorted({row["timeout"] for row in limits if row["key_1"] == function} - {None})
+    return f"{' or '.join(map(value_in_words, found))} (set by the function)" if found else None
 
 
 def flag_of(option: str) -> str:

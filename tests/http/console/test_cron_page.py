@@ -25,7 +25,7 @@ def cluster() -> Iterator[tauraft.Cluster]:
     with tauraft.Cluster("/raft/cron", storage="memory", timeout=60, session_ttl=600) as cluster:
         cluster.sql("SELECT 1")  # with in-memory storage, history is recorded only from the first SQL query on
         cluster.submit(
-            Register(("remind", "train"), Owner(0, "peer", "host", 1, "web"), limits=(Limits("remind", 17),))
+            Register(("remind", "train"), Owner(0, "peer", "host", 1, "web"), limits=(Limits("remind", 17, 86_400),))
         )
         for number in range(60):
             cluster.schedules.put(f"remind/{number:02}", YEARLY, function="remind", args={"mail": "ann@example.com"})
@@ -53,9 +53,10 @@ def rows_of(page: str) -> list[str]:
 
 
 @pytest.mark.slow
-def test_the_page_of_a_job_shows_the_limit_of_its_function(address: str) -> None:
+def test_the_page_of_a_job_shows_the_limits_of_its_function(address: str) -> None:
     text = " ".join(re.sub("<[^>]+>", " ", Visitor(address).see("cron", name="slow")).split())
     assert "concurrency of the function 17" in text.lower()
+    assert "86400 s (set by the function)" in text
 
 
 @pytest.mark.slow
