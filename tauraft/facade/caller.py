@@ -27,6 +27,7 @@ from tauraft.facade.caller_core import (
     unpacked,
 )
 from tauraft.fsm import Command, Query
+from tauraft.fsm.options import MessageOptions
 from tauraft.fsm.payloads import decode_answer
 from tauraft.handle import AsyncSignal, Reminder
 from tauraft.protocol.calls import PLUGIN_VERSION, VersionStanding
@@ -158,7 +159,12 @@ class AsyncCaller(CallerCore):
 
     async def query(self, query: Query[R], consistency: str, timeout: float | None) -> R:
         reply = self._question(AsyncPending, query, consistency, timeout)
-        answer: R = decode_answer(query, await reply.run(self._begin))
+        try:
+            answer: R = decode_answer(query, await reply.run(self._begin))
+        except errors.InvalidCommand:
+            if (older := MessageOptions(type(query)).older_form(query)) is None:
+                raise
+            return await self.query(older, consistency, timeout)
         return answer
 
     async def open_watch(self, request: WatchRequest) -> Subscription:

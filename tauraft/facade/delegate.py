@@ -23,6 +23,7 @@ from tauraft.fsm import Command, Query, TableName
 from tauraft.fsm.checks import check_count, check_id, check_seconds, check_text
 from tauraft.fsm.codec import INT_MAX
 from tauraft.fsm.misuse import wrong_message
+from tauraft.fsm.options import MessageOptions
 from tauraft.fsm.payloads import decode_answer, encode_part
 from tauraft.handle import AsyncWatch, check_timeout
 from tauraft.keys import Rank
@@ -159,7 +160,12 @@ class Delegate:
         """Run a read-only query and return its answer."""
         if not isinstance(query, Query):
             raise wrong_message("query takes a Query", query)
-        data = await self._ask(AskFor(self.peer, self.rank, (encode_part(query),)), consistency, timeout)
+        try:
+            data = await self._ask(AskFor(self.peer, self.rank, (encode_part(query),)), consistency, timeout)
+        except errors.InvalidCommand:
+            if (older := MessageOptions(type(query)).older_form(query)) is None:
+                raise
+            return await self.query(older, consistency=consistency, timeout=timeout)
         answer: R = decode_answer(query, data)
         return answer
 

@@ -9,19 +9,17 @@ import asyncio
 from copy import copy
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
-from tauraft.errors import InvalidCommand, Refused
+from tauraft.errors import Refused
 from tauraft.http import Call, Int32, route
 from tauraft_plugins.cron.job_options import DEFAULTS
 from tauraft_primitives.cron.messages import (
     Cancel,
     Delete,
     Delivery,
-    Described,
     FindJobs,
     Gap,
-    GetJob,
     History,
     JobInfo,
     Misfire,
@@ -35,8 +33,9 @@ from tauraft_primitives.cron.messages import (
 )
 from tauraft_primitives.cron.options import Changes, changed, optional_micros, plan_of, put_command, update_command
 from tauraft_primitives.cron.specs import read_spec
-from tauraft_primitives.cron.updating import find_job, send_update
+from tauraft_primitives.cron.updating import find_job, read_job, send_update
 
+T = TypeVar("T")
 _ABSENT: Final[Any] = object()  # the default of a field for which null has a meaning of its own
 
 
@@ -139,7 +138,7 @@ async def _updated_earlier(call: Call, name: str, changes: Changes) -> JobInfo:
     Such an update was built from the job's options at the time, so a retry builds a different command, which the cluster
     refuses. The retry must not be applied under another id, because it could undo a later change by somebody else.
     """
-    found = await _find(call, name)
+    found = _existing(name, await find_job(call, name))
     if await asyncio.to_thread(lambda: changed(found, changes) != changed(found, {})):
         raise Refused(
             "request-id-reused",
@@ -155,14 +154,7 @@ async def get_job(call: Call, name: str) -> JobInfo:
 
     With `details`, the response also has the job's options, and its `problem` if it is not succeeding.
     """
-    try:
-        found = await _find(call, name)
-    except InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
-        job = await call.query(GetJob(name))
-        if job is None:
-            raise _unknown(name) from None
-        return job
-    return with_plan(found.job, found.plan)
+    return _existing(name, await read_job(call, name))
 
 
 @route("GET", "/cron")
@@ -219,21 +211,13 @@ async def list_runs(call: Call, name: str, n: Int32 = 100) -> Runs:
 
     With `details`, the runs also have their exit codes and output.
     """
-    try:
-        return Runs(await call.query(History(name, n, with_output=call.details)))
-    except InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
-        return Runs(await call.query(History(name, n)))
+    return Runs(await call.query(History(name, n, with_output=call.details)))
 
 
-async def _find(call: Call, name: str) -> Described:
-    found = await find_job(call, name)
-    if found is None:
-        raise _unknown(name)
-    return found
-
-
-def _unknown(name: str) -> Refused:
-    return Refused("unknown-job", f"there is no cron job named {name!r}")
+def _existing(name: str, job: T | None) -> T:
+    if job is None:
+        raise Refused("unknown-job", f"there is no cron job named {name!r}")
+    return job
 
 
 ROUTES: Final = (

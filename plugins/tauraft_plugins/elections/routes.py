@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final
 
-from tauraft.errors import InvalidCommand
 from tauraft.fsm.checks import check_name
 from tauraft.http import Call, Event, Int32, route
 from tauraft_primitives.elections.handle import leaders_of
@@ -74,10 +73,7 @@ async def get_election(call: Call, name: str) -> ElectionInfo:
 
     The detail `delayed_until` is set while nobody can be elected, because the last leader's `min_tenure` has not passed.
     """
-    try:
-        return await call.query(AskElection(check_name(name), with_delays=True))
-    except InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
-        return await call.query(AskElection(name))
+    return await call.query(AskElection(check_name(name), with_delays=True))
 
 
 @route("GET", "/watch/elections/{name}")

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -82,7 +81,7 @@ def list_(client: Client) -> Listing[LockInfo]:
     """List the locks that are held, or unavailable during their lock_delay."""
     from tauraft_primitives.locks.messages import ListLocks
 
-    fetch = fetch_by_name(lambda after, most: _ask_with_delays(client, ListLocks(after, most)))
+    fetch = fetch_by_name(lambda after, most: client.query(ListLocks(after, most, with_delays=True)))
     return Listing("locks", fetch, to_json, in_words, "no lock is held")
 
 
@@ -164,7 +163,7 @@ def explain(client: Client, name: str) -> Output:
     from tauraft.handle import how_long_since
     from tauraft_primitives.locks.messages import ExplainLock
 
-    found = _ask_with_delays(client, ExplainLock(name))
+    found = client.query(ExplainLock(name, with_delays=True))
     lines = [in_words(found.info), f"  {found.ends}"]
     if found.ttl is not None and found.expires is not None:
         lines.append(f"  ttl {found.ttl:g} s, runs out {clock(found.expires)} unless it is renewed")
@@ -183,15 +182,6 @@ def explain(client: Client, name: str) -> Output:
     if last is not None:
         lines.append(f"  last broken {clock(last.at)} by {last.by} ({last.reason!r}), taken from {last.holder}")
     return to_json(found), "\n".join(lines)
-
-
-def _ask_with_delays(client: Client, query: Any) -> Any:
-    from tauraft.errors import InvalidCommand
-
-    try:
-        return client.query(replace(query, with_delays=True))
-    except InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
-        return client.query(query)
 
 
 def clock(instant: datetime) -> str:

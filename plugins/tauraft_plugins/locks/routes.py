@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 
-from tauraft.errors import InvalidCommand, WaitTimeout
+from tauraft.errors import WaitTimeout
 from tauraft.fsm.checks import check_count, check_name
 from tauraft.http import Call, Int32, route
 from tauraft.types import Owner
@@ -82,10 +82,7 @@ async def get_lock(call: Call, name: str) -> Lock:
     During a `lock_delay`, the lock has no holder but cannot be acquired, and `reason` says so. The details
     `delayed_until` and `lost_by` then say when the delay ends, and who lost the lock.
     """
-    try:
-        return _shown(await call.query(Info(check_name(name), with_delays=True)))
-    except InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
-        return _shown(await call.query(Info(name)))
+    return _shown(await call.query(Info(check_name(name), with_delays=True)))
 
 
 @route("GET", "/locks")

@@ -1,7 +1,7 @@
 # Generated from tauraft_primitives.cron.updating by `python -m tauraft.twin`; change that file, not this one.
-"""Changes some options of a job, for both ``schedules.update`` and its HTTP route.
+"""Reads a job and changes some of its options, for both ``cluster.schedules`` and the HTTP routes.
 
-Usually one ``Update`` does it. If the state machine cannot merge the changes, its answer has the job's options, and the
+One ``Update`` usually suffices. If the state machine cannot merge the changes, its answer has the job's options, and the
 caller merges them into a ``Put``. A retried HTTP request gets the same answer, and so builds the same ``Put``.
 
 The sync version, ``_blocking_updating.py``, is generated from this file.
@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar
 from tauraft import errors
 from tauraft.fsm import Command, Query
 from tauraft.handle import check_name
-from tauraft_primitives.cron.messages import Described, FindJobs, JobInfo, Update, Updated, with_plan
+from tauraft_primitives.cron.messages import Described, FindJobs, GetJob, JobInfo, Update, Updated, with_plan
 from tauraft_primitives.cron.options import Changes, changed
 
 R = TypeVar("R")
@@ -31,6 +31,14 @@ class Sender(Protocol):
 def find_job(sender: Sender, name: str) -> Described | None:
     found = sender.query(FindJobs(check_name(name), limit=1))  # a name sorts before all that begin with it
     return found[0] if found and found[0].job.name == name else None
+
+
+def read_job(sender: Sender, name: str) -> JobInfo | None:
+    try:
+        found = find_job(sender, name)
+    except errors.InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
+        return sender.query(GetJob(name))
+    return None if found is None else with_plan(found.job, found.plan)
 
 
 def send_update(new_sender: Callable[[], Sender], command: Update, changes: Changes) -> JobInfo:

@@ -26,7 +26,6 @@ from tauraft_primitives.cron.messages import (
     Delivery,
     FindJobs,
     Gap,
-    GetJob,
     History,
     JobInfo,
     Misfire,
@@ -44,7 +43,7 @@ from tauraft_primitives.cron.messages import (
 from tauraft_primitives.cron.options import Changes, optional_micros, plan_of, put_command, update_command
 from tauraft_primitives.cron.runner import AsyncCron, own_jobs
 from tauraft_primitives.cron.specs import read_spec
-from tauraft_primitives.cron.updating import find_job, send_update
+from tauraft_primitives.cron.updating import read_job, send_update
 
 __all__ = ["AsyncCron", "AsyncSchedules", "AsyncTick"]
 
@@ -142,11 +141,7 @@ class AsyncSchedules:
     async def get(self, name: str) -> JobInfo | None:
         """Return the job called ``name``, or None if it does not exist."""
         await self._after_declarations()
-        try:
-            found = await find_job(self._holder, name)
-        except errors.InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
-            return await self._ask(GetJob(name))
-        return None if found is None else with_plan(found.job, found.plan)
+        return await read_job(self._holder, name)
 
     async def list(self, prefix: str = "", *, after: str | None = None, limit: int | None = None) -> Sequence[JobInfo]:
         """Return the jobs whose names begin with ``prefix``, sorted by name.
@@ -238,11 +233,7 @@ class AsyncSchedules:
         found: list[TickRow] = []
         before: int | None = None
         while True:
-            query = History(name, min(n - len(found), MAX_PAGE), before)
-            try:
-                page = await self._ask(replace(query, with_output=True))
-            except errors.InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
-                page = await self._ask(query)
+            page = await self._ask(History(name, min(n - len(found), MAX_PAGE), before, with_output=True))
             found += page
             if len(page) < MAX_PAGE or len(found) == n:
                 return found

@@ -348,10 +348,7 @@ class Election:
 
     def info(self) -> ElectionInfo:
         """Return the current leader, and the candidates in the order in which they would be elected."""
-        try:
-            return self._holder.query(AskElection(self.name, with_delays=True))
-        except errors.InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
-            return self._holder.query(AskElection(self.name))
+        return self._holder.query(AskElection(self.name, with_delays=True))
 
     def observe(self, *, since_revision: int | None = None) -> Watch[Leader | None]:
         """Return a watch that yields the current leader, and then every change of the leader or of its value.

@@ -347,10 +347,7 @@ class AsyncElection:
 
     async def info(self) -> ElectionInfo:
         """Return the current leader, and the candidates in the order in which they would be elected."""
-        try:
-            return await self._holder.query(AskElection(self.name, with_delays=True))
-        except errors.InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
-            return await self._holder.query(AskElection(self.name))
+        return await self._holder.query(AskElection(self.name, with_delays=True))
 
     def observe(self, *, since_revision: int | None = None) -> AsyncWatch[Leader | None]:
         """Return a watch that yields the current leader, and then every change of the leader or of its value.

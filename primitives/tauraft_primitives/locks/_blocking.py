@@ -160,10 +160,7 @@ class Lock(Acquirable[Hold]):
 
         If the lock is in its ``lock_delay``, the result says until when, and who lost it.
         """
-        try:
-            return self._holder.query(Info(self.name, with_delays=True))
-        except errors.InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
-            return self._holder.query(Info(self.name))
+        return self._holder.query(Info(self.name, with_delays=True))
 
     def break_(self, reason: str, timeout: float | timedelta | None = None) -> bool:
         """Take the lock away from its holder. Return False if the lock was not held. This is meant for operators.

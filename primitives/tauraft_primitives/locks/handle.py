@@ -159,10 +159,7 @@ class AsyncLock(AsyncAcquirable[AsyncHold]):
 
         If the lock is in its ``lock_delay``, the result says until when, and who lost it.
         """
-        try:
-            return await self._holder.query(Info(self.name, with_delays=True))
-        except errors.InvalidCommand:  # a member that runs tauraft 0.4.0 or earlier was asked
-            return await self._holder.query(Info(self.name))
+        return await self._holder.query(Info(self.name, with_delays=True))
 
     async def break_(self, reason: str, timeout: float | timedelta | None = None) -> bool:
         """Take the lock away from its holder. Return False if the lock was not held. This is meant for operators.

@@ -28,6 +28,7 @@ from tauraft.facade.caller_core import (
     unpacked,
 )
 from tauraft.fsm import Command, Query
+from tauraft.fsm.options import MessageOptions
 from tauraft.fsm.payloads import decode_answer
 from tauraft.handle import Signal, Reminder
 from tauraft.protocol.calls import PLUGIN_VERSION, VersionStanding
@@ -159,7 +160,12 @@ class Caller(CallerCore):
 
     def query(self, query: Query[R], consistency: str, timeout: float | None) -> R:
         reply = self._question(Pending, query, consistency, timeout)
-        answer: R = decode_answer(query, reply.run(self._begin))
+        try:
+            answer: R = decode_answer(query, reply.run(self._begin))
+        except errors.InvalidCommand:
+            if (older := MessageOptions(type(query)).older_form(query)) is None:
+                raise
+            return self.query(older, consistency, timeout)
         return answer
 
     def open_watch(self, request: WatchRequest) -> Subscription:
