@@ -268,3 +268,7 @@ KEPT_DESCRIPTORS: Final = 64
 # The callers with one token name get more of a shared resource only while they have less than this many times what is
 # still free. One name can thus use three quarters, which suits a deployment with a single name and leaves room for others.
 NAME_SHARE_FACTOR: Final = 3
+
+# These cluster levels belong to ``machine.levels``, but clients need them without importing the machine.
+ENDS_IN_PORTIONS: Final = 2  # a ``@session_ended`` handler can ask to be called again, to work in batches
+IGNORES_ERROR_TEXTS: Final = 4  # the text of an error decides no checksum, limit or row (``machine.stored_errors``)

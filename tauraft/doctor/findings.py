@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias
 from tauraft.addresses import plain
 from tauraft.doctor.quorum import FREE_SPACE, check_quorum
 from tauraft.doctor.quota import quota_findings
-from tauraft.limits import KEPT_DESCRIPTORS, MAX_UNAUTHENTICATED, SAFE_NETWORK_CLIENTS
+from tauraft.limits import IGNORES_ERROR_TEXTS, KEPT_DESCRIPTORS, MAX_UNAUTHENTICATED, SAFE_NETWORK_CLIENTS
 from tauraft.types import Examination, Finding, MemberHealth
 
 Facts: TypeAlias = Mapping[str, Any]
@@ -24,7 +24,6 @@ MAX_CLOCK_S: Final = 1.0
 SLOW_SYNC_MS: Final = 20.0
 LITTLE_SPACE_BYTES: Final = 1 << 30
 FEW_DESCRIPTORS: Final = 1_024
-IGNORES_ERROR_TEXTS: Final = 4  # the cluster level from which replicas do not compare the text of errors
 ONE_AT_A_TIME: Final = "one member at a time, each when `tauraft can-stop` agrees"
 INCIDENT: Final = "a process reported an incident"
 # Members measure these figures at different moments.

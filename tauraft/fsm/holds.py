@@ -15,6 +15,7 @@ from typing import Annotated, Any, Final, TypeAlias, TypeVar
 from tauraft.errors import Refused
 from tauraft.fsm import FSM, Context
 from tauraft.fsm.checks import check_count
+from tauraft.limits import ENDS_IN_PORTIONS
 from tauraft.types import Owner
 
 __all__ = ["MAX_PRIORITY", "Grant", "IssuesTokens", "Priority", "QueuePosition", "WouldWait", "portion"]
@@ -26,7 +27,6 @@ MAX_PRIORITY: Final = 1 << 31
 Priority: TypeAlias = Annotated[int, partial(check_count, most=MAX_PRIORITY, least=-MAX_PRIORITY)]
 
 PORTION: Final = 100  # how many items one batch releases, which takes about 5 ms
-ENDS_IN_PORTIONS: Final = 2  # below this cluster level, a ``@session_ended`` handler is called only once
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,13 +19,13 @@ from __future__ import annotations
 from typing import Final
 
 from tauraft.errors import PluginMissing
+from tauraft.limits import ENDS_IN_PORTIONS as ENDS_IN_PORTIONS, IGNORES_ERROR_TEXTS as IGNORES_ERROR_TEXTS
 from tauraft.names import SYSTEM
 
 OLDEST: Final = 1
 RETIRES_PLUGINS: Final = 2  # the command ``Retire``
 SPREADS_TIMERS: Final = 2  # ``Timers.schedule`` limits how many timers share a deadline
 HAS_LABELS: Final = 2  # members have labels (``Announce.label``)
-ENDS_IN_PORTIONS: Final = 2  # a ``@session_ended`` handler can ask to be called again, to work in batches
 HAS_ID_FLOOR: Final = 3  # ``Context.id_floor``, which restore, recover and heal raise
 KEEPS_SCHEMAS: Final = 3  # the cluster stores the schema of each active plugin version
 FENCES_ANY_PLUGIN: Final = 3  # ``Context.is_held`` asks third-party plugins too, and skips suspended plugins
@@ -37,7 +37,6 @@ HAS_QUOTA: Final = 3  # the commands ``SetQuota``, ``AdaptQuota`` and ``ReportMe
 RESTS_SESSIONS: Final = 3  # the commands ``Rest`` and ``EndRest``
 DELEGATES: Final = 3  # the commands in ``protocol.delegation``: detached sessions and request ids
 FORGETS_MEMBERS: Final = 3  # the command ``ForgetMember``
-IGNORES_ERROR_TEXTS: Final = 4  # the text of an error decides no checksum, limit or row (``stored_errors``)
 IGNORES_IDENTITY: Final = 4  # checkpoints and the quota count a row as changed only if its bytes have changed
 IGNORES_THREAD_STATE: Final = 4  # handlers get a standard decimal context, and more overflows are retried
 EVICTS_HISTORY: Final = 4  # history gives way at the quota, and the command ``EvictHistory``
