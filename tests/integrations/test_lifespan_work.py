@@ -15,7 +15,7 @@ pytest.importorskip("starlette", reason="needs the package starlette")
 import tauraft
 from tauraft.engine import claim_gate
 from tauraft_integrations.starlette import lifespan
-from tauraft_primitives.cron import runs
+from tauraft_primitives.cron import runner, runs
 from tauraft_primitives.cron.messages import Plan, Put
 from tauraft_primitives.cron.specs import read_spec
 from tests.async_tests import on_both_backends
@@ -89,6 +89,24 @@ async def test_a_held_run_does_not_block_the_startup_for_ever(monkeypatch: pytes
 
     async with app.running(inside):
         assert app.steps == ["waiting", "own"]
+
+
+@on_both_backends
+async def test_a_startup_that_waits_for_a_declared_run_is_told_to_trigger_it(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(runner, "SLOW_STARTUP_S", 0)
+    app = Application()
+    app.cluster.cron(NEVER, name="due", run_now=True)(app.record)
+
+    async def inside(_: object) -> AsyncIterator[None]:
+        await until(lambda: "schedules.trigger()" in caplog.text)
+        await app.cluster.schedules.trigger("due")
+        await app.reach("due")
+        yield
+
+    async with app.running(inside):
+        pass
 
 
 @on_both_backends

@@ -59,6 +59,7 @@ logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used o
 # more jobs, it lists all jobs in one query and registers only the additions.
 FEW_JOBS: Final = 16
 RETRY_S: Final = 0.5
+SLOW_STARTUP_S: Final = 30.0
 PAUSE_S: Final = 0.05  # the polling interval while this process has as many runs as it may have
 
 
@@ -182,6 +183,16 @@ class AsyncCron(AsyncBackgroundWork):
             self._undeclared, self._unregistered = dict.fromkeys(self.functions), dict.fromkeys(self.functions)
         if self.functions:
             await self._join(is_start=True)
+        if self.admission.phase == "startup":
+            self.tasks.start(self._report_slow_startup)
+
+    async def _report_slow_startup(self) -> None:
+        await self.tasks.pause(SLOW_STARTUP_S)
+        if self.admission.phase == "startup" and self.functions:
+            logger.warning(
+                "this process takes no cron runs until the application's startup has finished. If the startup waits "
+                "for a job, it must call schedules.trigger() for that job first"
+            )
 
     async def application_started(self) -> None:
         """Register the functions that had to wait for the application's startup."""
