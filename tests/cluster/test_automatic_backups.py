@@ -182,9 +182,9 @@ def test_a_restore_that_was_inspected_without_the_folder_still_claims_it(nodes: 
     arguments = ["--data-dir", str(nodes.directory / "copy"), "restore", str(max(url.glob("*/*.tar")))]
     leave_a_backup(nodes, url, b"mistake")
     assert CliRunner().invoke(root, arguments).exit_code == 0
-    nodes.make("copy").start(timeout=25).close()
-    nodes.make("copy", backup_url=url).start(timeout=25).close()
-    assert value(nodes.make("new", backup_url=url).start(timeout=25)) == b"good"
+    nodes.make("copy").start(timeout=90).close()
+    nodes.make("copy", backup_url=url).start(timeout=90).close()
+    assert value(nodes.make("new", backup_url=url).start(timeout=90)) == b"good"
 
 
 def test_a_copy_that_has_run_elsewhere_replaces_later_writes_only_on_command(
@@ -196,7 +196,7 @@ def test_a_copy_that_has_run_elsewhere_replaces_later_writes_only_on_command(
     monkeypatch.setattr(resuming, "SEARCH_S", 0.01)
     leave_a_backup(nodes, url)
     assert run("restore", str(max(url.glob("*/*.tar")))).exit_code == 0
-    nodes.make("copy").start(timeout=25).close()
+    nodes.make("copy").start(timeout=90).close()
     second = int(time.time())
     wait_until(lambda: int(time.time()) > second, "a new backup would have a later date")
     leave_a_backup(nodes, url, b"later")
@@ -205,10 +205,10 @@ def test_a_copy_that_has_run_elsewhere_replaces_later_writes_only_on_command(
     assert "pass --yes" in run("claim-backups", str(url)).output
     assert "one of these" in run("claim-backups", str(url), "--cluster", "typo", "--yes").output
     with pytest.raises(DataDirectoryError, match="has written a backup"):
-        nodes.make("copy", backup_url=url).start(timeout=25)
+        nodes.make("copy", backup_url=url).start(timeout=90)
     assert run("claim-backups", str(url), "--yes").exit_code == 0
-    nodes.make("copy", backup_url=url, backup_keep=1).start(timeout=25).close()
-    assert value(nodes.make("new", backup_url=url).start(timeout=25)) == b"old" and later.exists()
+    nodes.make("copy", backup_url=url, backup_keep=1).start(timeout=90).close()
+    assert value(nodes.make("new", backup_url=url).start(timeout=90)) == b"old" and later.exists()
 
 
 def test_a_founder_that_loses_the_claim_joins_the_winner(

@@ -17,7 +17,7 @@ import tauraft
 from tests.docs.pages import DOCS
 from tests.polling import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 TIMEOUT_S = 150
 
 
@@ -43,8 +43,7 @@ def run(script: str, **variables: str) -> str:
 
 
 def node(url: str, **options: str) -> tauraft.Cluster:
-    cluster = tauraft.Cluster("/raft/app", backup_url=url, expect=1, preset="local", session_ttl=120, **options)
-    return cluster.start(timeout=TIMEOUT_S)
+    return tauraft.Cluster("/raft/app", backup_url=url, expect=1, preset="local", backup_interval=1, **options)
 
 
 def keys_of(cluster: tauraft.Cluster) -> list[str]:
@@ -60,7 +59,9 @@ def production(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[taur
         cluster.kv.put("monday", b"")
         Path("app.tar").write_bytes(b"".join(cluster.backup()))
         cluster.kv.put("tuesday", b"")
-        wait_until(lambda: cluster.status().backup_age_s is not None, "the first backup is complete")
+        wait_until(
+            lambda: cluster.status().backup_age_s is not None, "the first backup is complete", timeout_s=TIMEOUT_S
+        )
         yield cluster
 
 

@@ -503,6 +503,7 @@ async def test_only_a_restored_cluster_deletes_the_backups_of_another_one(world:
     own = await back_up(world, storage, b"0")
     late = replace(own, cluster_id=OTHER, revision=1)  # it arrived after this cluster had begun empty
     storage.files |= {late.name: bytes(own.size_bytes), Claim(2, own.cluster_id, (), (OTHER,)).name: b"x"}
+    storage.files[replace(late, index=late.index + 1).name] = bytes(own.size_bytes)  # the newest one is kept anyway
     await back_up(world, storage, b"1")
     assert late in stored(storage)
 
