@@ -14,21 +14,20 @@ import anyio
 
 from tauraft.engine.bridge import scope_here
 from tauraft.facade.sigterm import DRAIN_POLL_S
-from tauraft_primitives.cron.handle import AsyncCron
 
 if TYPE_CHECKING:
     from tauraft.facade.caller_core import CallerCore
     from tauraft.facade.primitives import AsyncPrimitives
+    from tauraft_primitives.cron.handle import AsyncCron
 
 T = TypeVar("T")
 
 
 @asynccontextmanager
 async def around(
-    cluster: AsyncPrimitives, application: Callable[[], AbstractAsyncContextManager[T]]
+    cluster: AsyncPrimitives, cron: AsyncCron, application: Callable[[], AbstractAsyncContextManager[T]]
 ) -> AsyncIterator[T]:
     """Enter ``cluster`` and then ``application()``, and yield the value of the latter."""
-    cron = cluster.background(AsyncCron)
     with cron.admission.from_startup(), ExitStack() as shutdown:
         async with cluster, application() as state:
             caller = cluster._caller

@@ -268,10 +268,11 @@ class AsyncPrimitives(AsyncWith):
             raise SystemExit(0)
 
     def _around(self: Any, application: Callable[[], Any]) -> Any:
-        """Return ``lifespan.around(self, application)``, for the integration with ASGI servers."""
+        """Return a context manager that runs this object around ``application()``. Only Starlette's lifespan uses it."""
         from tauraft.facade.lifespan import around
+        from tauraft_primitives.cron.handle import AsyncCron
 
-        return around(self, application)
+        return around(self, self.background(AsyncCron), application)
 
     # ---- building blocks for handles ----
 

@@ -269,10 +269,11 @@ class Primitives(With):
             raise SystemExit(0)
 
     def _around(self: Any, application: Callable[[], Any]) -> Any:
-        """Return ``lifespan.around(self, application)``, for the integration with ASGI servers."""
+        """Return a context manager that runs this object around ``application()``. Only Starlette's lifespan uses it."""
         from tauraft.facade.lifespan import around
+        from tauraft_primitives.cron._blocking import Cron
 
-        return around(self, application)
+        return around(self, self.background(Cron), application)
 
     # ---- building blocks for handles ----
 
