@@ -388,3 +388,17 @@ def test_peer_at_work_from_other_peers_does_not_keep_a_leader_in_office() -> Non
         network["a"].peer_at_work("somebody")
     assert network["a"].leader is None
     assert network["b"].leader in (B, C)
+
+
+def test_a_vote_in_a_term_that_is_already_stored_survives_a_restart() -> None:
+    voter = Replica(A, Disk(voters("abc"), [1]))
+
+    def grants(candidate, last_index):
+        voter.raft.step(VoteRequest(candidate, A, 2, CLUSTER, last_index, last_index))
+        (reply,) = voter.turn()
+        return reply.granted
+
+    assert not grants(B, last_index=0)  # the voter learns of the term from a candidate whose log is too short
+    assert grants(C, last_index=1)
+    voter.crash()
+    assert not grants(B, last_index=1), "a vote must be on disk before it is sent"

@@ -316,6 +316,9 @@ def test_the_default_hold_off_covers_the_longest_ttl_and_an_earlier_hold_off(rep
     assert replica.machine.needed_hold_off_ns() == MIN_DEFAULT_NS
     Caller.open(replica.open(ttl_s=40), ttl_s=90)
     assert replica.machine.needed_hold_off_ns() == 90 * SECOND_NS
+    replica.advance(30)
+    needed_ns = replica.machine.needed_hold_off_ns()
+    assert needed_ns == 90 * SECOND_NS, "a session may have been renewed after the backup, so its whole TTL counts"
 
 
 def test_the_default_hold_off_covers_every_default_ttl() -> None:

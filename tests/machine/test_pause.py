@@ -7,7 +7,7 @@ import pytest
 
 from tauraft.errors import PluginSuspended, Refused, TauraftError
 from tauraft.fsm import FSM, Command, Table, applies, migrates, session_ended
-from tauraft.fsm.holds import IssuesTokens
+from tauraft.fsm.holds import PORTION, IssuesTokens, portion
 from tauraft.keys import Rank
 from tauraft.limits import SECOND_NS
 from tauraft.machine import levels
@@ -339,3 +339,42 @@ def test_an_expired_token_of_another_plugin_is_not_accepted_while_its_timer_is_p
     checked = client.run(Check(token))
     finish(replica)
     assert checked.value is False
+
+
+@dataclass(frozen=True)
+class Book(Command[None], fsm="test.booked_seats"):
+    count: int
+
+
+class BookedSeats(FSM, name="test.booked_seats"):
+    held: Table[tuple[int, int], int]
+
+    @applies(Book)
+    def book(self, command, context):
+        for seat in range(command.count):
+            self.held[context.session, seat] = 0
+
+    @session_ended
+    def free(self, session, context):
+        batch, has_more = portion(self.held.under(session), context)
+        for key, _ in batch:
+            del self.held[key]
+        return has_more
+
+
+class BookedSeats2(BookedSeats, name="test.booked_seats", version=2):
+    @migrates(BookedSeats, "held")
+    def convert(self, key, row, context):
+        return key, row + 1
+
+
+def test_a_session_that_ends_during_a_migration_gives_back_every_portion():
+    replica = started(BookedSeats, BookedSeats2, rows=0)
+    session = replica.open()
+    session.run(Book(6 * PORTION))
+    activate(replica, BookedSeats2)
+    session.end()
+    assert replica.machine.paused
+    finish(replica)
+    replica.advance(60)
+    assert len(replica.fsm(BookedSeats2).held) == 0, "nothing may belong to an ended session after its cleanup"

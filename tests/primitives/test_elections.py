@@ -91,6 +91,7 @@ def test_a_transfer_elects_the_candidate_named_before_those_ahead_of_it(replica:
         _ = bob.run(Transfer("x", first.value.token + 100, carol.id)).value
     alice.run(Transfer("x", first.value.token, carol.id))
     assert leader(replica) == carol.id and not ahead.is_done
+    assert not replica.fsm(Elections).is_held(first.value.token), "the former leader's token must not pass"
     with pytest.raises(NotHolder):
         _ = alice.run(Resign("x", first.value.token)).value
     carol.run(Resign("x", second.value.token))

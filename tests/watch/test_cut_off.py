@@ -150,3 +150,16 @@ def test_a_client_without_watches_sends_no_probe() -> None:
     probed.contact.stop()
     probed.contact.answered()
     assert (probed.probes, probed.contact.due_ns) == (1, NEVER)
+
+
+def test_a_watch_that_reconnects_before_its_first_event_misses_no_change(cluster: SimulatedCluster) -> None:
+    leader, follower = roles(cluster)
+    writer = cluster.client(leader)
+    with cluster.client(follower).kv.watch(prefix="k/") as watch:
+        cluster.advance(1)
+        cluster.kill(follower)
+        writer.kv.put("k/1", b"")
+        cluster.restart(follower)
+        cluster.advance(5)
+        writer.kv.put("k/2", b"")
+        assert watch.next(timeout=5).key == "k/1", "a watch must resume at the revision at which it began"

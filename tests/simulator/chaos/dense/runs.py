@@ -16,6 +16,7 @@ from tauraft.engine.bridge import TrioMailbox, Waiter
 from tauraft.facade.cluster import AsyncClient
 from tauraft.simulator.world import SeedFailed, World, run_world
 from tests.simulator.chaos.checkers.cluster_time import checking_cluster_time
+from tests.simulator.chaos.checkers.durability import checking_durability
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.dense.allowances import Allowances
 from tests.simulator.chaos.dense.barriers import Barriers
@@ -80,7 +81,11 @@ def play_dense(seed: int, subject: str, *, rounds: int = ROUNDS) -> Outcome:
         found.append(await _Run(SUBJECTS[subject](Scene(world)), calls).play(rounds))
 
     try:
-        with scaled_down(Random(f"thresholds of {subject} {seed}")), containing_background_work():
+        with (
+            scaled_down(Random(f"thresholds of {subject} {seed}")),
+            containing_background_work(),
+            checking_durability(),
+        ):
             with checking_cluster_time(), recording() as logs, counting(methods) as calls, _no_tiny_waits():
                 run_world(seed, story)
             check_shadows(logs, seed, [])

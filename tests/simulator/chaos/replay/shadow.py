@@ -3,6 +3,7 @@
 The *reference* applies every entry of a recorded log, and never sees a snapshot. The *shadow* loads the reference's
 snapshot at random entries, and then follows for a stretch. It must produce the same answers, the same changes for
 watchers, and the same checksums at the same entries. At the end of a stretch, both must write the same snapshot.
+As on a real member, the rows of the loaded snapshot are read while the reference applies later entries.
 
 The shadow skips the entries between stretches, as a member does that is down or far behind. That also saves CPU time.
 """
@@ -11,14 +12,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import closing
+from itertools import chain
 from random import Random
-from typing import Final
+from typing import Final, TypeAlias
 
 from tauraft.core import Entry, EntryKind
 from tauraft.limits import SECOND_NS
 from tauraft.machine import Machine
 from tauraft.simulator.world import SeedFailed
 from tests.simulator.chaos.checkers.cron_log import CronLog
+from tests.simulator.chaos.checkers.hold_tables import HoldTables
 from tests.simulator.chaos.checkers.queue_items import check_attempts
 from tests.simulator.chaos.replay import steps
 from tests.simulator.chaos.replay.logs import Log, Snapshot
@@ -26,12 +30,13 @@ from tests.simulator.chaos.replay.steps import Differs
 
 STRETCHES: Final = 4  # for each log
 MAX_STRETCH_ENTRIES: Final = 200  # two or three checkpoints under load
+Stretch: TypeAlias = list[tuple[Entry, steps.Step]]
 
 
 def check_shadows(logs: Iterable[Log], seed: int, cron_logs: list[CronLog] | None = None) -> Counter[str]:
     """Replay each log with a shadow, and count what was compared. Raises ``SeedFailed``.
 
-    The same replay checks cron's rules, and adds each log's checker to ``cron_logs``.
+    The same replay checks the rules of holds and of cron, and adds each log's cron checker to ``cron_logs``.
     """
     random, reached = Random(f"shadow of {seed}"), Counter[str]()
     try:
@@ -45,27 +50,51 @@ def check_shadows(logs: Iterable[Log], seed: int, cron_logs: list[CronLog] | Non
 
 
 def _check(log: Log, random: Random, reached: Counter[str]) -> CronLog:
-    reference, shadow = log.new_machine(), Machine(log.release.registry())
-    entries, done, cron = log.entries, 0, CronLog(reference, stride=4)
+    reference, shadow = _Reference(log), Machine(log.release.registry())
+    entries, done = log.entries, 0
     starts = sorted(random.sample(range(len(entries)), min(STRETCHES, len(entries))))
     for start, next_start in zip(starts, [*starts[1:], len(entries)], strict=True):
-        _replay(reference, entries[done:start], cron)
-        shadow = _reload(shadow, Snapshot.of(reference), random)
+        reference.replay(entries[done:start])
         done = min(next_start, start + MAX_STRETCH_ENTRIES)
-        _follow(log, reference, shadow, entries[start:done], reached, cron)
+        snapshot, stretch = reference.replay_during_snapshot(entries[start:done], random.choice((1, 4, 50)))
+        shadow = _reload(shadow, snapshot, random)
+        _follow(log, reference.machine, shadow, stretch, reached)
         reached["shadow reloaded from a snapshot"] += 1
-    _replay(reference, entries[done:], cron)
-    return cron
+    reference.replay(entries[done:])
+    return reference.cron
 
 
-def _replay(reference: Machine, entries: Iterable[Entry], cron: CronLog) -> None:
-    for entry in entries:
-        if entry.kind is EntryKind.BATCH:
-            reference.apply(entry)
-            cron.after_entry(reference)
-            check_attempts(reference)
-        else:
-            reference.skip(entry.index, entry.term)
+class _Reference:
+    """Applies all entries of a log, and runs the checkers of the tables after each one."""
+
+    def __init__(self, log: Log) -> None:
+        self._log, self.machine = log, log.new_machine()
+        self.cron, self._holds = CronLog(self.machine, stride=4), HoldTables()
+
+    def replay(self, entries: Iterable[Entry]) -> None:
+        for entry in entries:
+            if entry.kind is EntryKind.BATCH:
+                self.machine.apply(entry)
+                self._check_tables()
+            else:
+                self.machine.skip(entry.index, entry.term)
+
+    def replay_during_snapshot(self, entries: Iterable[Entry], rows_at_once: int) -> tuple[Snapshot, Stretch]:
+        """Return a snapshot from before ``entries``, whose rows were read between them, and the entries' results."""
+        with closing(self.machine.freeze()) as view:
+            slices, rows, stretch = view.slices(rows_at_once), [], []
+            for entry in entries:
+                stretch.append((entry, steps.apply(self.machine, entry)))
+                self._log.check_revision(self.machine)
+                if entry.kind is EntryKind.BATCH:
+                    self._check_tables()
+                rows += next(slices, ())
+            return Snapshot(view.index, view.extra, [*rows, *chain.from_iterable(slices)]), stretch
+
+    def _check_tables(self) -> None:
+        self.cron.after_entry(self.machine)
+        self._holds.after_entry(self.machine)
+        check_attempts(self.machine)
 
 
 def _reload(shadow: Machine, snapshot: Snapshot, random: Random) -> Machine:
@@ -79,23 +108,16 @@ def _reload(shadow: Machine, snapshot: Snapshot, random: Random) -> Machine:
     return shadow
 
 
-def _follow(
-    log: Log, reference: Machine, shadow: Machine, entries: Iterable[Entry], reached: Counter[str], cron: CronLog
-) -> None:
+def _follow(log: Log, reference: Machine, shadow: Machine, stretch: Stretch, reached: Counter[str]) -> None:
     who = f"the shadow of {log.name} that was loaded at entry {shadow.applied_index}"
     loaded_in_second = shadow.now_ns // SECOND_NS
-    for entry in entries:
+    for entry, step in stretch:
         # A loaded machine does not know the answers since the last checkpoint, so it may skip the checkpoints up to and
         # including the first one of the next second (``Checkpoints.restart``).
         may_skip = shadow.now_ns // SECOND_NS == loaded_in_second
-        expected, found = steps.apply(reference, entry), steps.apply(shadow, entry)
-        if may_skip and found.checksums is None:
-            expected = expected._replace(checksums=None)
+        found = steps.apply(shadow, entry)
+        expected = step._replace(checksums=None) if may_skip and found.checksums is None else step
         steps.must_agree(expected, found, who, reference.registry, entry)
-        log.check_revision(reference)
-        if entry.kind is EntryKind.BATCH:
-            cron.after_entry(reference)
-            check_attempts(reference)
         reached["shadow's checkpoint compared"] += isinstance(found.checksums, dict)
     ours, theirs = _state(reference), _state(shadow)
     differing = sorted(key for key in ours.keys() | theirs.keys() if ours.get(key) != theirs.get(key))
