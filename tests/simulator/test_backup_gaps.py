@@ -12,9 +12,7 @@ from tauraft.node.backups import gaps
 from tauraft.node.backups.catalog import SIGN_FILE, Sign
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
-from tests.simulator.chaos.pods import assembling_pods
-from tests.simulator.deployment import Deployment
-from tests.simulator.test_automatic_backups import (
+from tests.simulator.backed_up_worlds import (
     INTERVAL_S,
     back_up,
     put,
@@ -23,6 +21,8 @@ from tests.simulator.test_automatic_backups import (
     stored,
     warnings,
 )
+from tests.simulator.chaos.pods import assembling_pods
+from tests.simulator.deployment import Deployment
 
 pytestmark = [pytest.mark.slow, pytest.mark.untimed]
 BEHIND, LOST = "behind its own backup", "acknowledged writes are lost"

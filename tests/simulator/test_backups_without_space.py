@@ -14,7 +14,7 @@ from tauraft.protocol.system import Tick
 from tauraft.simulator.world import SimulatedNode, World
 from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.snapshot_store import SnapshotStore
-from tests.simulator.test_automatic_backups import (
+from tests.simulator.backed_up_worlds import (
     INTERVAL_S,
     back_up,
     put,
