@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 import threading
 import time
 from pathlib import Path
@@ -287,3 +288,29 @@ def test_the_first_run_after_a_raise_to_level_4_reaches_its_callback(cluster, mo
     is_raised.set()
     cluster.schedules.trigger("job")
     wait_until(lambda: heard, "the callback was called")
+
+
+@pytest.mark.parametrize(("script", "state"), [("kill -TERM $$", "LOST"), ("exit 1", "FAILED")])
+@pytest.mark.parametrize("wrap", [lambda error: error, RuntimeError, lambda error: ExceptionGroup("", [error])])
+def test_a_run_whose_program_dies_of_sigterm_is_lost_before_the_server_begins_to_close(cluster, script, state, wrap):
+    """Covers: SAFETY 102."""
+
+    @cluster.cron("@yearly", name="job", run_now=True, delivery="at_most_once")
+    def job(tick):
+        try:
+            subprocess.run(["sh", "-c", script], check=True)
+        except subprocess.CalledProcessError as error:
+            raise wrap(error) from (error if wrap is RuntimeError else None)
+
+    wait_until(lambda: states(cluster) in (["LOST"], ["FAILED"]), "it has ended")
+    assert states(cluster) == [state]
+
+
+def test_the_shutdown_of_a_childs_python_does_not_delay_its_failure(cluster, monkeypatch):
+    monkeypatch.setattr(_blocking_runs, "EXIT_S", LONG_S)
+
+    @cluster.cron("@yearly", name="job", run_now=True, process=True)
+    def job(tick):
+        raise RuntimeError("cannot schedule new futures after interpreter shutdown")
+
+    wait_until(lambda: states(cluster) == ["FAILED"], "it has failed")

@@ -37,7 +37,7 @@ from tauraft.handle import (
     Tenure,
     in_words,
 )
-from tauraft_primitives.cron.child import STOP_S, Child, InChild, Outcome
+from tauraft_primitives.cron.child import STOP_S, Child, InChild, Outcome, is_from_sigterm
 from tauraft_primitives.cron.messages import MAX_ERROR_BYTES, Assigned, AwaitStop, Begun
 from tauraft_primitives.cron.tracebacks import traceback_of
 
@@ -189,7 +189,9 @@ class Attempt:
         except Exception as error:
             if not (isinstance(error, errors.LockLost) and error.token == assigned.token):
                 logger.error("job %r failed", assigned.job, exc_info=error)
-                outcome = Outcome(in_words(error, MAX_ERROR_BYTES), output=traceback_of(error))
+                outcome = Outcome(
+                    in_words(error, MAX_ERROR_BYTES), output=traceback_of(error), is_interrupted=is_from_sigterm(error)
+                )
                 return outcome, not self.is_lost or self.may_count_late
             outcome = Outcome(_WAS_LOST)
         if not self.is_lost and outcome.error != _WAS_LOST:

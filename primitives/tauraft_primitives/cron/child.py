@@ -14,6 +14,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
+from subprocess import CalledProcessError
 from types import SimpleNamespace
 from typing import Any, Final, Protocol
 
@@ -160,6 +161,15 @@ def outcome_of_exit(code: int, output: str = "") -> Outcome:
         return Outcome(f"the process exited with code {code}" if code else None, code, output)
     name = next((one.name for one in signal.Signals if one == -code), f"signal {-code}")
     return Outcome(f"the process was killed by {name}", 128 - code, output)
+
+
+def is_from_sigterm(error: BaseException) -> bool:
+    """Return whether ``error`` or one of its causes says that SIGTERM has killed a subprocess (SAFETY 102)."""
+    causes = [error]
+    for one in causes:
+        direct = (one.__cause__, *(one.exceptions if isinstance(one, BaseExceptionGroup) else ()))
+        causes += [cause for cause in direct if cause is not None and id(cause) not in map(id, causes)]
+    return any(isinstance(one, CalledProcessError) and one.returncode == -signal.SIGTERM for one in causes)
 
 
 class _TickInChild:

@@ -206,7 +206,8 @@ class AsyncRuns:
         """Return whether a run has failed while this process or its child was being stopped (SAFETY 102)."""
         if outcome.error is None:
             return False
-        if "interpreter shutdown" in outcome.error + outcome.output:
+        is_from_child = outcome.exit_code is not None or outcome.is_logged
+        if not is_from_child and "interpreter shutdown" in outcome.error + outcome.output:
             # Python shuts its pools down and waits for their threads before it runs the exit handler that closes.
             for _ in range(round(EXIT_S / POLL_S)):
                 if not self.is_closing:
