@@ -39,7 +39,8 @@ def lifespan(
 
     - A job that it triggers or creates runs at once.
     - If other runs of that job's function use up the function's ``concurrency``, they begin after 30 s.
-    - Its shutdown code can claim items. Workers that it has not stopped get items again after 5 s.
+    - Its shutdown code can claim items. Workers that it has not stopped get items again after 5 s, or after 1 s if
+      their claim has a timeout.
     """
     address = Address.parse(cluster)[0] if isinstance(cluster, str) else None
     if inspect.isasyncgenfunction(inside):  # its decorator was forgotten

@@ -841,9 +841,9 @@ class Work:
         """
         self._of.end_scope_of(self.number)
 
-    def _as_claim(self) -> ClaimGate:
-        """Count this work as a claimed queue item, for which a stopping application waits. Return the gate for claims."""
-        self._of.note_claim(self.number)
+    def _as_claim(self, is_in_use: Callable[[], bool] = lambda: True) -> ClaimGate:
+        """Count this work as a claim, for which a stopping application waits while ``is_in_use()``. Return the gate."""
+        self._of.note_claim(self.number, is_in_use)
         return self._of.claim_gate
 
     def __del__(self, is_at_exit: Callable[[], bool] = sys.is_finalizing) -> None:
@@ -862,7 +862,7 @@ class InFlightWork:
         self._scopes: dict[int, int] = {}  # maps each work number to the task or thread that began it
         self._loops: dict[int, AsyncioMailbox | TrioMailbox] = {}  # for the work that a task began
         self._closers: list[tuple[int, SignalState]] = []
-        self._claims: set[int] = set()  # work numbers
+        self._claims: dict[int, Callable[[], bool]] = {}  # by work number, whether each claim is in use
         self.claim_gate = ClaimGate()
 
     def begin(self) -> Work:
@@ -873,13 +873,14 @@ class InFlightWork:
             self._scopes[work.number] = thread_number()
         return work
 
-    def note_claim(self, number: int) -> None:
+    def note_claim(self, number: int, is_in_use: Callable[[], bool]) -> None:
         if ending_waits(blocks_here()) is None:  # the claims of a cron run are part of that run
-            self._claims.add(number)
+            self._claims[number] = is_in_use
 
     def claimants(self) -> set[int]:
         """Return the tasks and threads that have claimed a queue item which is not settled yet."""
-        return {scope for number, scope in self._scopes.copy().items() if number in self._claims}
+        claims = self._claims.copy()
+        return {scope for number, scope in self._scopes.copy().items() if number in claims and claims[number]()}
 
     def end_stranded(self) -> None:
         """End the work of tasks whose event loop has stopped. Call this at exit, when no loop will start again."""
@@ -896,7 +897,7 @@ class InFlightWork:
 
     def end(self, number: int) -> None:
         self._loops.pop(number, None)
-        self._claims.discard(number)
+        self._claims.pop(number, None)
         if self._scopes.pop(number, None) is not None and self._closers:
             self._post(self._look, None)
 

@@ -11,6 +11,7 @@ import pytest
 
 import tauraft
 from tauraft import errors
+from tauraft.commands import Ack
 from tauraft.facade._blocking.caller import Caller
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.facade.caller import AsyncCaller
@@ -171,3 +172,27 @@ def test_a_run_that_fails_while_the_block_exits_is_lost_and_the_cleanup_can_trig
     begun.clear()
     with cluster:
         assert begun.wait(30)
+
+
+@pytest.mark.parametrize("how", ["acknowledged in a transaction", "left to expire"])
+def test_a_worker_is_idle_once_it_is_done_with_a_claim_that_had_no_block(how: str) -> None:
+    with pytest.raises(SystemExit), tauraft.Cluster(NAMESPACE, **WORKER) as cluster:
+        cluster.queue("mail").put("first")
+        item = cluster.queue("mail").claim()
+        if how == "left to expire":
+            del item
+        else:
+            cluster.transaction(Ack(item.token))
+        signal.raise_signal(signal.SIGTERM)
+        pytest.fail("the handler returned")
+
+
+def test_a_block_may_finish_after_a_transaction_has_acknowledged_its_item() -> None:
+    finished = []
+    with pytest.raises(SystemExit), tauraft.Cluster(NAMESPACE, **WORKER) as cluster:
+        cluster.queue("mail").put("first")
+        with cluster.queue("mail").claim() as item:
+            cluster.transaction(Ack(item.token))
+            signal.raise_signal(signal.SIGTERM)
+            finished.append(item.body)
+    assert finished == [b"first"]

@@ -160,19 +160,22 @@ async def test_a_run_finishes_before_the_shutdown_and_only_the_shutdowns_own_run
 
 
 @on_both_backends
-async def test_a_worker_finishes_its_item_before_the_shutdown_and_gets_no_other() -> None:
+async def test_a_worker_finishes_its_item_before_the_shutdown_and_gets_no_other(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(claim_gate, "MAX_SHUTDOWN_S", 600)
+    monkeypatch.setattr(claim_gate, "MAX_SHUTDOWN_WITH_TIMEOUT_S", 600)
     app = Application()
 
     async def work() -> None:
         async with app.cluster.lock("only worker"):  # the drain must not wait for this block
-            with suppress(tauraft.QueueEmpty):
-                while True:
-                    async with app.mail.claim() as item:
-                        app.steps.append(item.body.decode())
-                        if item.body == b"first":
-                            await app.reach_drain()
-                            async with app.mail.claim() as part:
-                                app.steps.append(part.body.decode())
+            while True:
+                async with app.mail.claim(timeout=None) as item:
+                    app.steps.append(item.body.decode())
+                    if item.body == b"first":
+                        await app.reach_drain()
+                        async with app.mail.claim() as part:
+                            app.steps.append(part.body.decode())
 
     async def inside(_: object) -> AsyncIterator[None]:
         await app.mail.put_many(["first", "its part", "second"])
@@ -180,8 +183,9 @@ async def test_a_worker_finishes_its_item_before_the_shutdown_and_gets_no_other(
             tasks.start_soon(work)
             yield
             assert app.steps == ["first", "its part"]
-        async with app.mail.claim() as item:
-            assert (item.body, item.attempts) == (b"second", 1)
+            async with app.mail.claim(timeout=30) as item:
+                assert (item.body, item.attempts) == (b"second", 1)
+            tasks.cancel_scope.cancel()
 
     async with app.running(inside):
         await app.reach("first")
@@ -193,7 +197,7 @@ async def test_a_shutdown_can_stop_its_worker_with_a_last_item(monkeypatch: pyte
     app = Application()
 
     async def work() -> None:
-        async with app.mail.claim(timeout=30) as item:
+        async with app.mail.claim(timeout=None) as item:
             app.steps.append(item.body.decode())
 
     async def inside(_: object) -> AsyncIterator[None]:
@@ -223,3 +227,28 @@ async def test_the_shutdown_begins_after_the_timeout_although_a_run_hangs() -> N
     async with app.running(inside):
         await app.reach("begun")
     assert app.steps == ["begun", "shutdown"]
+
+
+@on_both_backends
+async def test_a_shutdown_can_wait_until_its_worker_has_emptied_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(claim_gate, "MAX_SHUTDOWN_WITH_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(claim_gate, "MAX_SHUTDOWN_S", 600)
+    app = Application()
+
+    async def work() -> None:
+        await app.reach("shutdown")
+        with suppress(tauraft.QueueEmpty):
+            while True:
+                async with app.mail.claim() as item:
+                    app.steps.append(item.body.decode())
+
+    async def inside(_: object) -> AsyncIterator[None]:
+        await app.mail.put_many(["first", "second"])
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(work)
+            yield
+            app.steps.append("shutdown")
+
+    async with app.running(inside):
+        pass
+    assert app.steps == ["shutdown", "first", "second"]

@@ -26,8 +26,8 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property, partial
 from types import MappingProxyType, TracebackType
-from typing import TYPE_CHECKING, Final, Self, TypeAlias
-from weakref import WeakKeyDictionary
+from typing import Final, Self, TypeAlias
+from weakref import WeakKeyDictionary, ref
 
 from tauraft import errors, tracing
 from tauraft.fsm import Command
@@ -86,9 +86,6 @@ from tauraft_primitives.queues.messages import (
     generated_id,
 )
 
-if TYPE_CHECKING:
-    from tauraft.engine.claim_gate import ClaimGate
-
 logger: Final = logging.getLogger("tauraft.queues")  # noqa: TID251 - never used on the engine's thread
 # If claiming took more than this fraction of the visibility timeout, extend the claim before returning it. Too little
 # time might be left otherwise.
@@ -135,12 +132,18 @@ class AsyncClaim:
         self._tenure = tenure
         self._visibility = visibility
         self._in_hand = queue._holder.begin_work()
-        self._in_hand._as_claim()
         tenure.state.add_hook(self._in_hand.ended)
         tenure.kind = "claim"
         tenure.declare_end(Ack(self.token))
         self._is_over = False
         self._work: tracing.Work | None = None
+        self._in_hand._as_claim(partial(self._is_in_use, ref(self)))
+
+    @staticmethod
+    def _is_in_use(reference: ref[AsyncClaim]) -> bool:
+        """Return False if the program has dropped the claim, or has acknowledged it in a transaction without a block."""
+        claim = reference()
+        return claim is not None and (claim._work is not None or not getattr(claim._tenure, "was_given_up", False))
 
     @cached_property
     def lost(self) -> AsyncSignal:
@@ -647,7 +650,7 @@ class AsyncQueue:
                 )
                 if not taken:
                     raise self._empty()
-                claims = await self._confirmed(taken, command.visibility, started, give_up)
+                claims = await self._confirmed(taken, command.visibility, started, has_timeout=give_up is not None)
             except errors.WaitTimeout:
                 raise self._empty() from None
             except (errors.Overloaded, errors.Suspended):
@@ -662,7 +665,7 @@ class AsyncQueue:
                 return claims
 
     async def _confirmed(
-        self, taken: Sequence[Claimed], visibility: float, started: float, give_up: float | None
+        self, taken: Sequence[Claimed], visibility: float, started: float, *, has_timeout: bool
     ) -> list[AsyncClaim]:
         """Build the claims for the items in ``taken``.
 
@@ -678,11 +681,12 @@ class AsyncQueue:
         try:
             if work.is_too_late:
                 raise errors.AlreadyClosed("this object is being closed and accepts no new work; nothing was claimed")
-            if not (gate := work._as_claim()).admits_caller(holder.now()):
+            if not (gate := work._as_claim()).admits_caller(holder.now(), has_timeout=has_timeout):
                 self._give_back(taken)
                 taken = ()
                 work.ended()
-                await self._wait_at(gate, give_up)
+                while not gate.admits_caller(holder.now(), has_timeout=has_timeout):
+                    await AsyncTasks().pause(GATE_POLL_S)
                 return []
             if holder.now() - started > visibility * CONFIRM_AFTER:
                 started = holder.now()
@@ -707,13 +711,6 @@ class AsyncQueue:
         with despite_lost_holds():
             for claimed in taken:
                 self._holder.submit_soon(GiveBack(claimed.token))
-
-    async def _wait_at(self, gate: ClaimGate, give_up: float | None) -> None:
-        while not gate.admits_caller(self._holder.now()):
-            is_overdue = give_up is not None and self._holder.now() >= give_up and not gate.is_draining
-            await AsyncTasks().pause(GATE_POLL_S)
-            if is_overdue:
-                raise self._empty()
 
     async def _declare(self) -> None:
         declaration = self._undeclared
