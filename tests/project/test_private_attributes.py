@@ -26,7 +26,7 @@ SOURCES: Final = (
 )
 ALLOWED: Final = {
     # These belong to objects that users get, so a name without the underscore would be public for ever.
-    "tauraft/cli": {"client._caller", "cluster._background", "cluster._caller"},
+    "tauraft/cli": {"client._caller", "cluster._background", "cluster._caller", "hold._tenure"},
     "tauraft/client": {"table._earlier"},
     "tauraft/twin.py": {"tauraft._EXPORTS"},
     "tauraft/types.py": {"tauraft._whole"},
@@ -40,7 +40,10 @@ ALLOWED: Final = {
     "tauraft_primitives/once": {"turn._end"},
     "tauraft_primitives/partitions": {"partition._end"},
     # These belong to a dependency or to tauraft 0.1.0, and only share their names with attributes of ours.
-    "tauraft/fsm": {"rows._list"},
+    "tauraft/fsm": {
+        "rows._list",
+        "self._kind._optional_flag",  # this one is an option that bundled queries declare for ``fsm.options``
+    },
     "tauraft/mesh": {"task._runner"},
     "tauraft/node": {"fsm._tables_of"},
     "tauraft/simulator": {"getattr(trio, '_core', None)._run"},
