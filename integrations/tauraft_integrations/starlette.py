@@ -35,9 +35,10 @@ def lifespan(
     lifespan of your own, which is entered after the cluster has started.
 
     This process takes cron runs only after the startup of ``inside``. Before its shutdown, runs and claimed queue items
-    get ``shutdown_timeout`` to finish, and no new ones begin. Three rules let ``inside`` wait for work of its own:
+    get ``shutdown_timeout`` to finish, and no new ones begin. These rules let ``inside`` wait for work of its own:
 
-    - A job that it triggers or creates runs at once.
+    - A job that it triggers or creates runs at once. Declared jobs with ``run_now=True`` wait for the startup for at
+      most 30 s, and all others for five minutes.
     - If other runs of that job's function use up the function's ``concurrency``, they begin after 30 s.
     - Its shutdown code can claim items. Workers that it has not stopped get items again after 5 s, or after 1 s if
       their claim has a timeout.

@@ -91,22 +91,26 @@ async def test_a_held_run_does_not_block_the_startup_for_ever(monkeypatch: pytes
         assert app.steps == ["waiting", "own"]
 
 
+@pytest.mark.parametrize(("stuck_s", "expected"), [(600, {"due"}), (0, {"due", "waiting"})])
 @on_both_backends
-async def test_a_startup_that_waits_for_a_declared_run_is_told_to_trigger_it(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+async def test_a_startup_that_waits_for_a_run_without_triggering_it_gets_it_in_the_end(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, stuck_s: float, expected: set[str]
 ) -> None:
     monkeypatch.setattr(runner, "SLOW_STARTUP_S", 0)
+    monkeypatch.setattr(runner, "STUCK_STARTUP_S", stuck_s)
     app = Application()
     app.cluster.cron(NEVER, name="due", run_now=True)(app.record)
+    app.cluster.cron(None, name="shared")(app.record)
 
     async def inside(_: object) -> AsyncIterator[None]:
-        await until(lambda: "schedules.trigger()" in caplog.text)
-        await app.cluster.schedules.trigger("due")
-        await app.reach("due")
+        await app.add_waiting_run("waiting", "shared")
+        await app.reach(*expected)
+        assert set(app.steps) == expected
         yield
 
     async with app.running(inside):
-        pass
+        await app.reach("waiting")
+    assert "schedules.trigger()" in caplog.text
 
 
 @on_both_backends

@@ -61,6 +61,7 @@ logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used o
 FEW_JOBS: Final = 16
 RETRY_S: Final = 0.5
 SLOW_STARTUP_S: Final = 30.0
+STUCK_STARTUP_S: Final = 270.0  # counted from the end of ``SLOW_STARTUP_S``
 PAUSE_S: Final = 0.05  # the polling interval while this process has as many runs as it may have
 
 
@@ -185,15 +186,21 @@ class Cron(BackgroundWork):
         if self.functions:
             self._join(is_start=True)
         if self.admission.phase == "startup":
-            self.tasks.start(self._report_slow_startup)
+            self.tasks.start(self._unblock_startup)
 
-    def _report_slow_startup(self) -> None:
+    def _unblock_startup(self) -> None:
+        """Take runs during a very long startup, because it may be waiting for one that it has not triggered."""
         self.tasks.pause(SLOW_STARTUP_S)
         if self.admission.phase == "startup" and self.functions:
             logger.warning(
-                "this process takes no cron runs until the application's startup has finished. If the startup waits "
-                "for a job, it must call schedules.trigger() for that job first"
-            )
+                "the application's startup may be waiting for a cron run, so jobs with run_now=True begin now, and all "
+                "others in %g s. To run a job at once, call schedules.trigger() in the startup", STUCK_STARTUP_S
+            )  # fmt: skip
+            for job in [one.job for one in self._declares.values() if one and one.run_now]:
+                self.exempt(job, job)
+        self.tasks.pause(STUCK_STARTUP_S)
+        if self.admission.phase == "startup":
+            self.application_started()
 
     def application_started(self) -> None:
         """Register the functions that had to wait for the application's startup."""
