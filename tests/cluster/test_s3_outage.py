@@ -140,3 +140,25 @@ trio.run(main)
 """
     with bucket.python("-c", source) as program:
         assert program.wait(300) == 0
+
+
+@pytest.mark.timeout(400)
+def test_a_new_key_from_a_helper_program_needs_no_new_instance(bucket: Bucket, tmp_path: Path) -> None:
+    (tmp_path / "credentials").write_text("[default]\ncredential_process = /bin/cat keys.json\n")
+    source = """
+import contextlib, json, pathlib
+from tauraft.node.backups import shared_instance
+
+shared_instance.HELPER_TIMEOUT_S = 120
+shared, used = shared_instance.SharedInstance("s3://bucket/app"), []
+for now_s, key in (0, "dummy-revoked"), (5, "dummy-revoked"), (10, "dummy-renewed"):
+    pathlib.Path("keys.json").write_text(json.dumps({"Version": 1, "AccessKeyId": key, "SecretAccessKey": "dummy"}))
+    used.append(shared.open(now_s)[0])
+    with contextlib.suppress(PermissionError):
+        used[-1].cat_file("bucket/app/file")
+    shared.has_failed = True
+assert used[-1] is used[-2]
+"""
+    with bucket.python("-c", source) as program:
+        assert program.wait(300) == 0
+    assert "dummy-renewed" in bucket.authorization

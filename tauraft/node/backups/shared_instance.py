@@ -3,7 +3,8 @@
 An instance reads its credentials only once, so renewed credentials need a new instance. But fsspec cannot close the old
 one. It stays in memory until a full garbage collection, which may be days away and which would pause the application if
 we forced it. An instance of adlfs is never freed. A failed instance is therefore replaced soon only if its credentials
-are seen to have changed. Otherwise each discarded instance that is still in memory doubles the wait.
+are seen to have changed. Otherwise each instance that the current outage has left in memory doubles the wait.
+s3fs gets the keys of a helper program without a new instance.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ from typing import Any, Final
 from tauraft.engine.exit_loop import exit_loop, is_exiting
 
 SHORTEST_USE_S: Final = 5.0
-MOST_DOUBLINGS: Final = 9  # so a renewal that cannot be seen, as with a credential helper, takes at most 43 minutes
+MOST_DOUBLINGS: Final = 9  # so a renewal that cannot be seen takes at most 43 minutes
+OUTAGE_ENDS_S: Final = 3_600.0  # failures that are further apart belong to different outages
+HELPER_TIMEOUT_S: Final = 5.0
 _VARIABLE_PREFIXES: Final = ("AWS_", "AZURE_", "FSSPEC_", "GOOGLE_")
 _DEFAULT_FILES: Final = ("~/.aws/credentials", "~/.aws/config", "~/.config/gcloud/application_default_credentials.json")
 
@@ -33,7 +36,7 @@ class SharedInstance:
         self._url = url
         self._lock = threading.Lock()
         self._opened: tuple[Any, str] | None = None
-        self._created_at_s = 0.0
+        self._created_at_s = self._failed_at_s = self._asked_at_s = 0.0
         self._credentials = b""
         self._discarded: list[weakref.ref[Any]] = []
 
@@ -41,11 +44,18 @@ class SharedInstance:
         """Return the file system and the URL's path in it."""
         with self._lock:
             has_failed, self.has_failed = self.has_failed, False
+            if has_failed:
+                if now_s - self._failed_at_s > OUTAGE_ENDS_S:
+                    self._discarded.clear()
+                self._failed_at_s = now_s
             if self._opened is not None:
                 files = self._opened[0]
                 if (has_failed and self._may_replace(now_s)) or (is_exiting() and files.loop is not exit_loop()):
                     self._discarded.append(weakref.ref(files))
                     self._opened, self.is_urgent = None, False
+                elif has_failed and now_s - max(self._created_at_s, self._asked_at_s) >= SHORTEST_USE_S:
+                    self._asked_at_s = now_s
+                    _ask_helper_again(files)
             if self._opened is None:
                 self._created_at_s, self._credentials = now_s, _credentials_digest()
                 self._opened = _create(self._url)
@@ -70,6 +80,22 @@ def _credentials_digest() -> bytes:
             found = os.stat(path)
             digest.update(b"%d %d %d" % (found.st_ino, found.st_size, found.st_mtime_ns))
     return digest.digest()
+
+
+def _ask_helper_again(files: Any) -> None:
+    """Give an instance of s3fs the current keys of its ``credential_process``. botocore renews only keys that expire."""
+    from fsspec.asyn import sync
+
+    async def renew() -> None:
+        used = await files.session.get_credentials()
+        if used.method == "custom-process" and not hasattr(used, "refresh_needed"):
+            found = await files.session.get_component("credential_provider").get_provider(used.method).load()
+            used.access_key, used.secret_key, used.token = found.access_key, found.secret_key, found.token
+
+    with suppress(Exception):  # the next instance runs the helper too, and reports its errors
+        # Without a helper, the search for credentials could make requests of its own.
+        if "credential_process" in files.session.get_scoped_config():
+            sync(files.loop, renew, timeout=HELPER_TIMEOUT_S)
 
 
 def _create(url: str) -> tuple[Any, str]:

@@ -99,6 +99,11 @@ def test_each_discarded_instance_in_memory_doubles_the_wait_for_the_next(instanc
     assert len(instances) == 7
 
 
+def test_an_earlier_outage_does_not_delay_the_next_instance(instances: list[object]) -> None:
+    fail_at(FsspecStorage("expired://bucket", "/raft/a"), [*range(0, 600, 5), 86_400, 86_410])
+    assert len(instances) == 9
+
+
 @pytest.mark.parametrize("event", ["file", "variable", "hurry", "freed"])
 def test_an_outage_does_not_delay_renewed_credentials(
     instances: list[object], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, event: str
