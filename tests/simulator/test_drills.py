@@ -139,9 +139,13 @@ async def test_a_recovery_serves_during_an_outage_and_claims_afterwards(world: W
 async def test_a_member_serves_with_a_rehearsed_copy_that_lacked_its_writes(world: World, url: str) -> None:
     """The copy has the original's URL if only the endpoint or the mounted volume differs."""
     deployment, original = await production(world)
-    await rehearse_in_a_copy(deployment, url)
+    copy = await rehearse_in_a_copy(deployment, url)
     await deployment.put(original, b"later")
     await original.terminate()
+    if url == deployment.storage.url:  # this looks like its own folder without its last backup, until that is copied
+        with pytest.raises(DataDirectoryError, match="claim-backups"):
+            await may_resume(original)
+        copy.files |= deployment.storage.files
     assert await may_resume(original)
 
 
@@ -242,3 +246,96 @@ async def test_a_successor_keeps_the_backup_whose_writes_it_lacks(world: World) 
     [new] = await add(deployment)
     await new.terminate()
     assert complete_backups(deployment.storage.sizes)[1:] == [last]
+
+
+async def withheld_backup(deployment: Deployment, pod: Pod) -> dict[str, bytes]:
+    """Back up a write, kill ``pod`` before it signs again, and take that backup out of the folder."""
+    before = dict(deployment.storage.files)
+    await deployment.put(pod, b"later")
+    await trio.sleep(3)
+    await pod.kill()
+    after, deployment.storage.files = deployment.storage.files, before
+    return {name: data for name, data in after.items() if name not in before}
+
+
+async def test_a_late_upload_of_a_dead_member_holds_nobody_up(world: World) -> None:
+    deployment, original = await production(world)
+    late = await withheld_backup(deployment, original)
+    [successor] = await add(deployment)
+    deployment.storage.files |= late
+    await deployment.put(successor, b"new")
+    await successor.terminate()
+    [new] = await add(deployment)
+    assert await deployment.get(new) == b"new"
+
+
+@pytest.mark.parametrize("evidence", ["date", "sign", "restart"])
+async def test_a_running_drill_does_not_take_copied_backups_for_late_uploads(world: World, evidence: str) -> None:
+    deployment, original = await production(world)
+    copy = world.backup_storage = MemoryBackupStorage()
+    copy.files = dict(deployment.storage.files)
+    await deployment.put(original, b"before the drill")
+    [drill] = await add(deployment, apart=[original])
+    await trio.sleep(3)
+    if evidence == "date":
+        await deployment.put(original, b"during the drill")
+    await original.terminate()
+    if evidence == "restart":
+        await drill.kill()
+        deployment.restart([drill])
+    copy.files |= {
+        name: data for name, data in deployment.storage.files.items() if ".tar" in name or evidence == "sign"
+    }
+    await trio.sleep(SILENCE_S)
+    assert FolderView(copy.files[SIGN_FILE], copy.sizes).rival
+
+
+async def test_new_nodes_wait_for_a_write_that_a_rehearsed_copy_had_only_in_its_sign(world: World) -> None:
+    deployment, original = await production(world)
+    await deployment.put(original, b"later")
+    await trio.sleep(15)
+    await original.kill()
+    name = complete_backups(deployment.storage.sizes)[0].name
+    data = deployment.storage.files.pop(name)
+    copy = await rehearse_in_a_copy(deployment)
+    copy.files[name] = data
+    assert FolderView(copy.files[SIGN_FILE], copy.sizes).rival
+
+
+async def test_a_member_whose_last_backup_was_moved_away_does_not_serve_beside_its_successor(world: World) -> None:
+    deployment, original = await production(world)
+    await withheld_backup(deployment, original)
+    await add(deployment)
+    with pytest.raises(DataDirectoryError, match="claim-backups"):
+        await may_resume(original)
+
+
+async def joined_during_an_outage(deployment: Deployment, original: Pod, storage: MemoryBackupStorage) -> Pod:
+    """Replace ``original`` with a pod that has never read ``storage``."""
+    deployment.world.backup_storage, storage.is_down = storage, True
+    [new] = await add(deployment)
+    await trio.sleep(5)
+    await original.terminate()
+    await deployment.put(new, b"later")
+    return new
+
+
+async def test_a_rollout_to_a_rehearsed_copy_that_is_unreachable_at_first_loses_nothing(world: World) -> None:
+    deployment, original = await production(world)
+    copy = await rehearse_in_a_copy(deployment)
+    new = await joined_during_an_outage(deployment, original, copy)
+    copy.is_down = False
+    await trio.sleep(2 * SILENCE_S)
+    assert await deployment.get(new) == b"later"
+    assert "claim-backups" in new.replica.backup_report.problems["outranked"]
+
+
+async def test_a_member_that_has_never_read_the_folder_gives_way_to_a_running_successor(world: World) -> None:
+    deployment, original = await production(world)
+    route = MemoryBackupStorage()
+    route.files = deployment.storage.files
+    new = await joined_during_an_outage(deployment, original, route)
+    world.backup_storage = deployment.storage
+    await add(deployment, apart=[new])
+    route.is_down = False
+    await world.wait_until(lambda: new.replica is None, SILENCE_S)

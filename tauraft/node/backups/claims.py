@@ -107,9 +107,14 @@ class FolderView:
         return next(iter(self._continued), "")
 
     @property
+    def unseen_backups(self) -> list[StoredBackup]:
+        """The newest backup of each predecessor, if its successor has not seen it."""
+        return [one for one in self._last_of_predecessors if self.is_unseen(one.cluster_id, one.revision)]
+
+    @property
     def _continued(self) -> list[str]:
-        """The predecessors with a backup that their successor has not seen. They have continued in another folder."""
-        return [one.cluster_id for one in self._last_of_predecessors if self.is_unseen(one.cluster_id, one.revision)]
+        """The predecessors that seem to have continued in another folder."""
+        return [one.cluster_id for one in self.unseen_backups]
 
     @property
     def _last_of_predecessors(self) -> list[StoredBackup]:
@@ -154,7 +159,7 @@ class FolderView:
         """Return whether a receipt proves that ``predecessor`` had not reached ``revision`` where it was replaced."""
         return revision > max((one.revision for one in self._receipts_for(predecessor)), default=revision)
 
-    def receipt_for(self, predecessor: str, revision: int, restored: StoredBackup | None = None) -> Receipt:
+    def receipt_for(self, predecessor: str, revision: int = 0, restored: StoredBackup | None = None) -> Receipt:
         """Return a receipt that covers ``revision``, and all that this view shows of ``predecessor``."""
         shown = [one.revision for one in self.backups if one.cluster_id == predecessor]
         shown += [one.revision for one in self.receipts if one.predecessor == predecessor]
@@ -214,6 +219,8 @@ class FolderView:
         if is_replaced and not self.is_unseen(own.cluster_id, saved_revision):
             # Another URL may lead to a complete copy or to the same folder, and only an operator can tell which.
             return Standing.EXCLUDED if has_moved else Standing.SUPERSEDED
+        if is_replaced and not has_moved and own.cluster_id not in self._continued:
+            return Standing.EXCLUDED  # this may be its own folder, from which an operator has removed its last backup
         if self.excludes(own):
             return Standing.EXCLUDED
         if is_unnamed:

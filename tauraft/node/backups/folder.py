@@ -65,6 +65,7 @@ class BackupFolder:
         self.record = FolderRecord()  # also from its disk
         self.on_read: Callable[[FolderView], object] | None = None
         self.upload: StoredBackup | None = None  # the last one that this member has begun
+        self.claimed_for = ""  # the last cluster for which this process has replaced another one
         self.gaps = Gaps(storage.url)
         self._random = random
         self._bids_seen_at_s: dict[str, float] = {}
@@ -210,7 +211,6 @@ class BackupFolder:
 
         Return the receipts to write after the turn. ``restored`` is the backup from which the cluster begins.
         """
-        last = self.view.sign
         if predecessors or not self.view.names(own.cluster_id):
             for start in range(0, len(predecessors) or 1, PREDECESSORS_PER_CLAIM):
                 some = predecessors[start : start + PREDECESSORS_PER_CLAIM]
@@ -219,8 +219,10 @@ class BackupFolder:
         await self.sign(own)
         if not (await self.read()).names(own.cluster_id):
             raise StorageProblem(f"{self.storage.url} does not show the claim that this node has written")
+        if predecessors:
+            self.claimed_for = own.cluster_id
         return [
-            self.view.receipt_for(one, last.revision if last.cluster_id == one else 0, restored)
+            self.view.receipt_for(one, restored=restored)
             for one in predecessors
             if one in self.view.lineage and self.view.newest_of(one)
         ]

@@ -78,6 +78,8 @@ class FolderChecks:
         self._recovered_from = self._records.load_predecessors()
         healed = (one.cluster_id.hex() for one in self._records.load_dissolved() if one.into == disk.member.cluster_id)
         folder.predecessors, folder.on_read, folder.upload = (*self._recovered_from, *healed), self._note_read, None
+        if folder.view.current == self._cluster_id:  # this node has read the folder before it joined
+            self._note_read(folder.view)
 
     def close(self) -> None:
         self._folder.on_read = None

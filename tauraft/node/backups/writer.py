@@ -67,6 +67,10 @@ class BackupWriter:
         self._cluster_id = replica.cluster_id.hex()
         self._report = replica.backup_report = BackupReport(replica.clock)
         self._has_signed = False
+        self._began_wall_s = replica.clock.wall_ns() / SECOND_NS
+        self._has_seen_other_sign = False
+        self._first_activity: object = None
+        self._led_at_s = -math.inf  # when this member last knew a leader
         self._leaders_sign: tuple[bytes | None, float] | None = None  # with the time at which it was first read
         self._rival_until_s = -math.inf
         self._logged: dict[str, tuple[str, float]] = {}  # the last logged text of each problem, with the time
@@ -157,6 +161,8 @@ class BackupWriter:
         """
         replica = self._replica
         while True:
+            if replica.raft.leader is not None:
+                self._led_at_s = trio.current_time()
             if not self._has_rival:
                 self._resolve("rival")
             must_claim = self._folder.may_succeed(self._own_sign())  # the leader's disk may lack the proof
@@ -219,7 +225,17 @@ class BackupWriter:
     def _standing(self) -> Standing:
         """What the last read of the folder means for this member. A cluster that has a leader has not stopped."""
         standing = self._folder.standing(self._own_sign())
+        if standing is Standing.SUPERSEDED and self._may_have_joined_with_a_copy:
+            return Standing.EXCLUDED
         return Standing.CURRENT if standing is Standing.STOPPED and self._replica.raft.leader is not None else standing
+
+    @property
+    def _may_have_joined_with_a_copy(self) -> bool:
+        """Whether this member has never seen its cluster as current, and that cluster serves while the successor is silent."""
+        view = self._folder.view
+        is_led = self._replica.raft.leader is not None or trio.current_time() - self._led_at_s < SILENCE_S
+        is_silent = view.activity == self._first_activity or view.sign.cluster_id == self._cluster_id
+        return not self._folder.record.url and is_led and is_silent
 
     @property
     def _has_rival(self) -> bool:
@@ -300,6 +316,11 @@ class BackupWriter:
     async def _list(self) -> Listing:
         """Read the folder, and update the report and ``cluster_ended``."""
         view = await self._folder.read()
+        self._first_activity = self._first_activity or view.activity
+        self._has_seen_other_sign |= view.sign.cluster_id not in ("", self._cluster_id)
+        if late := self._late_uploads(view):
+            await self._folder.write_receipts([view.receipt_for(one.cluster_id) for one in late])
+            view = await self._folder.read()
         listing, own, standing = view.listing, self._newest_own(view.listing), self._standing
         self._report.newest_at_s = None if own is None else own.taken_at.timestamp()
         if view.ends_cluster(standing):
@@ -309,6 +330,15 @@ class BackupWriter:
         else:
             self._resolve("outranked")
         return listing
+
+    def _late_uploads(self, view: FolderView) -> list[StoredBackup]:
+        """Return the backups that this process's claim has overtaken. Their writers may have died without noticing that.
+
+        Files that an operator copies into a drill's folder are later than the claim, or come with their cluster's sign.
+        """
+        if self._has_seen_other_sign or not self._folder.claimed_for == view.current == self._cluster_id:
+            return []
+        return [one for one in view.unseen_backups if one.taken_at.timestamp() <= self._began_wall_s]
 
     @property
     def _is_current(self) -> bool:
