@@ -207,7 +207,7 @@ async def test_an_upload_that_a_claim_overtakes_is_kept_and_holds_nobody_up(worl
     await deployment.put(original, b"late")
     await trio.sleep(5)
     view = FolderView(storage.files[SIGN_FILE], storage.sizes)
-    assert len(view.receipts) == 2 and not view.rival and view.backups[0].name not in view.prunable
+    assert len(view.cutoffs) == 2 and not view.rival and view.backups[0].name not in view.prunable
 
 
 @pytest.mark.parametrize("sign", ["whole", "half-written"])

@@ -14,7 +14,7 @@ from tauraft.node.backups.catalog import Listing, Sign, StoredBackup, all_backup
 from tauraft.records import dataclass
 
 _CLAIM: Final = re.compile(r"claim-(\d{20})-([0-9a-f]+)((?:-[0-9a-f]{8})*)((?:-after-[0-9a-f]+)*)")
-_RECEIPT: Final = re.compile(r"replaced-(\d{20})-([0-9a-f]+)-(\d{1,20})(-restored)?")
+_CUTOFF: Final = re.compile(r"replaced-(\d{20})-([0-9a-f]+)-(\d{1,20})(-restored)?")
 _BID: Final = re.compile(r"bid-([0-9a-f]+)-[0-9a-f]{16}")
 
 
@@ -44,7 +44,7 @@ class Claim:
 
 
 @dataclass(frozen=True, slots=True)
-class Receipt:
+class Cutoff:
     """Records how far a predecessor had come in the folder, once the claim of ``generation`` was visible there."""
 
     generation: int
@@ -68,8 +68,8 @@ class FolderView:
             Claim(int(one[1]), one[2], tuple(one[3].split("-")[1:]), tuple(one[4].split("-after-")[1:]))
             for one in matches
         )
-        matches = filter(None, map(_RECEIPT.fullmatch, listing))
-        self.receipts = [Receipt(int(one[1]), one[2], int(one[3]), bool(one[4])) for one in matches]
+        matches = filter(None, map(_CUTOFF.fullmatch, listing))
+        self.cutoffs = [Cutoff(int(one[1]), one[2], int(one[3]), bool(one[4])) for one in matches]
         complete = complete_backups(listing)
         self._newest = next(iter(complete), None)
         self._newest_by_cluster = {backup.cluster_id: backup for backup in reversed(complete)}
@@ -125,9 +125,9 @@ class FolderView:
         """The listing without each predecessor's newest backup, unless a backup of its successor has all of its writes."""
 
         def is_inherited(backup: StoredBackup) -> bool:
-            receipts, heir = self._receipts_for(backup.cluster_id), self._successor_of(backup.cluster_id).cluster_id
-            is_restored = all(one.is_restored and one.revision >= backup.revision for one in receipts)
-            return bool(receipts and is_restored and self.newest_of(heir))
+            cutoffs, heir = self._cutoffs_for(backup.cluster_id), self._successor_of(backup.cluster_id).cluster_id
+            is_restored = all(one.is_restored and one.revision >= backup.revision for one in cutoffs)
+            return bool(cutoffs and is_restored and self.newest_of(heir))
 
         kept = {backup.name for backup in self._last_of_predecessors if not is_inherited(backup)}
         return {name: size for name, size in self.listing.items() if name not in kept}
@@ -148,23 +148,23 @@ class FolderView:
     def _successor_of(self, predecessor: str) -> Claim:
         return max(claim for claim in self.claims if predecessor in claim.predecessors)
 
-    def _receipts_for(self, predecessor: str) -> list[Receipt]:
+    def _cutoffs_for(self, predecessor: str) -> list[Cutoff]:
         generation = self._successor_of(predecessor).generation
-        return [one for one in self.receipts if (one.generation, one.predecessor) == (generation, predecessor)]
+        return [one for one in self.cutoffs if (one.generation, one.predecessor) == (generation, predecessor)]
 
     def newest_of(self, cluster_id: str) -> StoredBackup | None:
         return self._newest_by_cluster.get(cluster_id)
 
     def is_unseen(self, predecessor: str, revision: int) -> bool:
-        """Return whether a receipt proves that ``predecessor`` had not reached ``revision`` where it was replaced."""
-        return revision > max((one.revision for one in self._receipts_for(predecessor)), default=revision)
+        """Return whether a cutoff proves that ``predecessor`` had not reached ``revision`` where it was replaced."""
+        return revision > max((one.revision for one in self._cutoffs_for(predecessor)), default=revision)
 
-    def receipt_for(self, predecessor: str, revision: int = 0, restored: StoredBackup | None = None) -> Receipt:
-        """Return a receipt that covers ``revision``, and all that this view shows of ``predecessor``."""
+    def cutoff_for(self, predecessor: str, revision: int = 0, restored: StoredBackup | None = None) -> Cutoff:
+        """Return a cutoff that covers ``revision``, and all that this view shows of ``predecessor``."""
         shown = [one.revision for one in self.backups if one.cluster_id == predecessor]
-        shown += [one.revision for one in self.receipts if one.predecessor == predecessor]
+        shown += [one.revision for one in self.cutoffs if one.predecessor == predecessor]
         is_restored = restored is not None and restored == self.newest_of(predecessor)
-        return Receipt(self._successor_of(predecessor).generation, predecessor, max([revision, *shown]), is_restored)
+        return Cutoff(self._successor_of(predecessor).generation, predecessor, max([revision, *shown]), is_restored)
 
     def displaced_by(self, cluster_id: str) -> tuple[str, ...]:
         """Return the clusters that a claim must replace so that new nodes restore ``cluster_id``."""

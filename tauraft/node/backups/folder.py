@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 from tauraft.node.backups.catalog import SIGN_FILE, Listing, Sign, StoredBackup, generation_at
-from tauraft.node.backups.claims import Claim, FolderView, Receipt, Standing, bids
+from tauraft.node.backups.claims import Claim, Cutoff, FolderView, Standing, bids
 from tauraft.node.backups.gaps import Gaps
 from tauraft.node.backups.storage import BackupStorage, StorageProblem, read_sign
 from tauraft.node.formation_records import FolderRecord
@@ -80,11 +80,11 @@ class BackupFolder:
         return view
 
     async def _excuse_late_upload(self, view: FolderView) -> None:
-        """Write a receipt for an upload that a claim has overtaken, so that new nodes do not take the folder for a copy."""
+        """Write a cutoff for an upload that a claim has overtaken, so that new nodes do not take the folder for a copy."""
         if (late := self.upload) and self._standing_in(view, Sign(late.cluster_id)) is Standing.SUPERSEDED:
-            receipt = view.receipt_for(late.cluster_id, late.revision)
-            if late.revision > self.record.saved_revision and receipt not in view.receipts:
-                await self.write_receipts([receipt])
+            cutoff = view.cutoff_for(late.cluster_id, late.revision)
+            if late.revision > self.record.saved_revision and cutoff not in view.cutoffs:
+                await self.write_cutoffs([cutoff])
 
     def standing(self, own: Sign) -> Standing:
         """Return what the last read means for the member that would write ``own``."""
@@ -132,8 +132,8 @@ class BackupFolder:
             if (standing := self.standing(own)) is not Standing.CURRENT:
                 return standing
             replaced = (self.view.current,) if self.may_succeed(own) else ()
-            receipts = await self.claim(own, self._next_generation(own), replaced)
-        await self.write_receipts(receipts)
+            cutoffs = await self.claim(own, self._next_generation(own), replaced)
+        await self.write_cutoffs(cutoffs)
         return standing
 
     async def succeed(self, own: Sign, judged: FolderView) -> bool:
@@ -141,8 +141,8 @@ class BackupFolder:
         async with self.turn(own.cluster_id):
             if (self.view.activity, self.view.backups) != (judged.activity, judged.backups):
                 return False
-            receipts = await self.claim(own, self._next_generation(own), (judged.current,))
-        await self.write_receipts(receipts)
+            cutoffs = await self.claim(own, self._next_generation(own), (judged.current,))
+        await self.write_cutoffs(cutoffs)
         return True
 
     async def give_to(self, cluster_id: str, shown: FolderView) -> bool:
@@ -156,8 +156,8 @@ class BackupFolder:
             else:
                 own = Sign(cluster_id, has_data=bool(self.view.backups))
             # The generation keeps the next restore above the revision of the sign that this claim overwrites.
-            receipts = await self.claim(own, self._next_generation(sign), displaced)
-        await self.write_receipts(receipts)
+            cutoffs = await self.claim(own, self._next_generation(sign), displaced)
+        await self.write_cutoffs(cutoffs)
         return True
 
     def _next_generation(self, own: Sign) -> int:
@@ -206,10 +206,10 @@ class BackupFolder:
 
     async def claim(
         self, own: Sign, generation: int, predecessors: tuple[str, ...], restored: StoredBackup | None = None
-    ) -> list[Receipt]:
+    ) -> list[Cutoff]:
         """Make the folder name the cluster of ``own``, sign, and read the result back. Call this during a turn.
 
-        Return the receipts to write after the turn. ``restored`` is the backup from which the cluster begins.
+        Return the cutoffs to write after the turn. ``restored`` is the backup from which the cluster begins.
         """
         if predecessors or not self.view.names(own.cluster_id):
             for start in range(0, len(predecessors) or 1, PREDECESSORS_PER_CLAIM):
@@ -222,15 +222,15 @@ class BackupFolder:
         if predecessors:
             self.claimed_for = own.cluster_id
         return [
-            self.view.receipt_for(one, restored=restored)
+            self.view.cutoff_for(one, restored=restored)
             for one in predecessors
             if one in self.view.lineage and self.view.newest_of(one)
         ]
 
-    async def write_receipts(self, receipts: list[Receipt]) -> None:
+    async def write_cutoffs(self, cutoffs: list[Cutoff]) -> None:
         with suppress(StorageProblem):  # a claim is valid without them, like those of tauraft 0.6.0
-            for receipt in receipts:
-                await self.storage.write(receipt.name, [b"A cluster was replaced when it had reached this revision.\n"])
+            for cutoff in cutoffs:
+                await self.storage.write(cutoff.name, [b"A cluster was replaced when it had reached this revision.\n"])
 
     async def sign(self, own: Sign, *, is_announcement: bool = False) -> bytes:
         """Write a sign of life, and return its encoding. An announcement keeps what the last sign said."""
@@ -252,9 +252,9 @@ class BackupFolder:
         if len(self.view.claims) > KEPT_CLAIMS:
             with suppress(StorageProblem):
                 oldest = self.view.claims[0]
-                for receipt in self.view.receipts:
-                    if receipt.generation <= oldest.generation:
-                        await self.storage.delete(receipt.name)
+                for cutoff in self.view.cutoffs:
+                    if cutoff.generation <= oldest.generation:
+                        await self.storage.delete(cutoff.name)
                 await self.storage.delete(oldest.name)
 
     async def _list(self) -> Listing:

@@ -220,8 +220,8 @@ class Restorer:
             await wait(max(CLAIM_S, 4 * (trio.current_time() - began_s)))
             if (await folder.read()).encoded_sign != written:
                 return False
-            receipts = await folder.claim(own, generation, predecessors, self._loaded.backup if self._loaded else None)
-        await folder.write_receipts(receipts)
+            cutoffs = await folder.claim(own, generation, predecessors, self._loaded.backup if self._loaded else None)
+        await folder.write_cutoffs(cutoffs)
         return True
 
     async def _poll(self, own: str, *, is_founder: bool) -> None:

@@ -319,7 +319,7 @@ class BackupWriter:
         self._first_activity = self._first_activity or view.activity
         self._has_seen_other_sign |= view.sign.cluster_id not in ("", self._cluster_id)
         if late := self._late_uploads(view):
-            await self._folder.write_receipts([view.receipt_for(one.cluster_id) for one in late])
+            await self._folder.write_cutoffs([view.cutoff_for(one.cluster_id) for one in late])
             view = await self._folder.read()
         listing, own, standing = view.listing, self._newest_own(view.listing), self._standing
         self._report.newest_at_s = None if own is None else own.taken_at.timestamp()
