@@ -277,6 +277,7 @@ MECHANISMS: Final = (
     Mechanism("cron function at its limit", Cron, "_is_at_limit", lambda call: call.result),
     Mechanism("late cron result accepted", Cron, "_finish_late", lambda call: call.result),
     Mechanism("late cron result rejected", Cron, "_finish_late", lambda call: not call.result),
+    Mechanism("cron run failed during a stop", Cron, "_run_interrupted"),
     Mechanism("cron repeat deferred", Cron, "_rest"),
     Mechanism("cron run replaced", Cron, "_stop_all"),
     Mechanism("cron run handed back", Cron, "_give_back"),

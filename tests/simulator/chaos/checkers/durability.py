@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections import defaultdict
 from contextlib import AbstractContextManager, closing
 from dataclasses import dataclass, field
+from typing import Any
 
 from tauraft.core.messages import AppendReply, HardState, Member, VoteReply, VoteRequest
 from tauraft.core.roles.leader import Leader
@@ -86,7 +87,7 @@ class _Disks:
         log, snapshot, *hard_state = call.arguments
         self._wrote(log, (snapshot.index, snapshot.term), *hard_state)
 
-    def _wrote(self, log: SegmentLog, last: tuple[int, int] | None, hard_state: HardState | None = None) -> None:
+    def _wrote(self, log: Any, last: tuple[int, int] | None, hard_state: HardState | None = None) -> None:
         if (stored := self._of.get(log)) is None:
             return
         before = stored.term, stored.vote, stored.segment
@@ -132,7 +133,7 @@ class _Disks:
                 )
 
 
-def _rehearse_power_cut(log: SegmentLog, stored: Stored) -> None:
+def _rehearse_power_cut(log: Any, stored: Stored) -> None:
     """Open a copy of the log that has only the synced files and bytes, and compare it with ``stored``."""
     copy = MemoryFileSystem()
     for name, inode in log._files._look_up(log._directory).durable_children.items():

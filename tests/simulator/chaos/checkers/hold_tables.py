@@ -81,7 +81,7 @@ class Kind(NamedTuple):
     is_hold: Callable[[Any], object] = lambda row: True
 
 
-KINDS: Final = {
+KINDS: Final[dict[type, Kind]] = {
     Locks: Kind("holds", "requests", _check_locks),
     RwLocks: Kind("holds", "waiters", _check_rwlocks),
     Semaphores: Kind("holds", "waiters", _check_semaphores),

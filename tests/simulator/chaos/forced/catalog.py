@@ -135,6 +135,7 @@ _PLANS: Final = (
             cron.cancel_a_run_that_waits_for_a_lock,
             cron.exceed_the_limit_of_a_function,
             cron.report_results_late,
+            cron.fail_runs_during_a_close,
             cron.stall_a_voter_with_a_run,
         ),
     ),

@@ -164,6 +164,23 @@ async def report_results_late(stage: Stage) -> None:
             assert states == ["OK", "RUNNING", "LOST"] and all(job.calls == 1 for job in jobs.values()), states
 
 
+@forces("cron run failed during a stop")
+async def fail_runs_during_a_close(stage: Stage) -> None:
+    for delivery, expected in ("at_least_once", ("OK", 1)), ("at_most_once", ("LOST", 0)):
+        first, repeat = Job(delivery, is_broken=True, delivery=delivery), Job(delivery, delivery=delivery)
+        repeat.may_end.set()
+        async with stage.program(first.declare) as (_, cluster), trio.open_nursery() as tasks:
+            await first.begin(cluster)
+            tasks.start_soon(cluster.close)
+            await trio.sleep(0.1)
+            first.may_end.set()
+        async with stage.program(repeat.declare) as (_, cluster):
+            await repeat.was_reported.wait()
+            await trio.sleep(1)
+            (tick,) = await cluster.schedules.history(delivery)
+            assert (tick.state, repeat.calls) == expected, f"delivery did not decide about an interrupted run: {tick}"
+
+
 @forces("cron repeat deferred")
 async def stall_a_voter_with_a_run(stage: Stage) -> None:
     first, repeat = Job("stalling"), Job("stalling")

@@ -82,7 +82,8 @@ class _Reference:
     def replay_during_snapshot(self, entries: Iterable[Entry], rows_at_once: int) -> tuple[Snapshot, Stretch]:
         """Return a snapshot from before ``entries``, whose rows were read between them, and the entries' results."""
         with closing(self.machine.freeze()) as view:
-            slices, rows, stretch = view.slices(rows_at_once), [], []
+            slices, stretch = view.slices(rows_at_once), []
+            rows: list[tuple[str, bytes, bytes]] = []
             for entry in entries:
                 stretch.append((entry, steps.apply(self.machine, entry)))
                 self._log.check_revision(self.machine)
