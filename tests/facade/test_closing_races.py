@@ -30,10 +30,10 @@ def test_a_waiting_close_returns_when_another_close_has_finished(monkeypatch):
 def test_an_item_is_returned_if_the_close_has_stopped_waiting_for_work(monkeypatch):
     granted, rested, confirmed = threading.Event(), threading.Event(), tauraft.Queue._confirmed
 
-    def late(*arguments):
+    def late(*arguments, **options):
         granted.set()
         assert rested.wait(5)
-        return confirmed(*arguments)
+        return confirmed(*arguments, **options)
 
     monkeypatch.setattr(tauraft.Queue, "_confirmed", late)
     host = MachineHost(HOLDERS)
