@@ -841,10 +841,16 @@ class Work:
         """
         self._of.end_scope_of(self.number)
 
-    def _as_claim(self, is_in_use: Callable[[], bool] = lambda: True) -> ClaimGate:
-        """Count this work as a claim, for which a stopping application waits while ``is_in_use()``. Return the gate."""
-        self._of.note_claim(self.number, is_in_use)
+    def _as_claim(self, tenure: object = None) -> ClaimGate:
+        """Count this work as a claim, for which a stopping application waits, and return the gate for claims.
+
+        With a ``tenure``, that wait also ends once the claim has been acknowledged in a transaction.
+        """
+        self._of.note_claim(self.number, tenure)
         return self._of.claim_gate
+
+    def _drop_claim(self) -> None:
+        self._of.drop_claim(self.number)
 
     def __del__(self, is_at_exit: Callable[[], bool] = sys.is_finalizing) -> None:
         if hasattr(self, "number") and not is_at_exit():  # ``number`` is missing if Ctrl-C interrupted ``__init__``.
@@ -862,7 +868,7 @@ class InFlightWork:
         self._scopes: dict[int, int] = {}  # maps each work number to the task or thread that began it
         self._loops: dict[int, AsyncioMailbox | TrioMailbox] = {}  # for the work that a task began
         self._closers: list[tuple[int, SignalState]] = []
-        self._claims: dict[int, Callable[[], bool]] = {}  # by work number, whether each claim is in use
+        self._claims: dict[int, Any] = {}  # by work number, the tenure of each claim that is outside a block
         self.claim_gate = ClaimGate()
 
     def begin(self) -> Work:
@@ -873,14 +879,17 @@ class InFlightWork:
             self._scopes[work.number] = thread_number()
         return work
 
-    def note_claim(self, number: int, is_in_use: Callable[[], bool]) -> None:
+    def note_claim(self, number: int, tenure: object) -> None:
         if ending_waits(blocks_here()) is None:  # the claims of a cron run are part of that run
-            self._claims[number] = is_in_use
+            self._claims[number] = tenure
+
+    def drop_claim(self, number: int) -> None:
+        self._claims.pop(number, None)
 
     def claimants(self) -> set[int]:
         """Return the tasks and threads that have claimed a queue item which is not settled yet."""
-        claims = self._claims.copy()
-        return {scope for number, scope in self._scopes.copy().items() if number in claims and claims[number]()}
+        claims = {number for number, tenure in self._claims.copy().items() if tenure is None or not tenure.was_given_up}
+        return {scope for number, scope in self._scopes.copy().items() if number in claims}
 
     def end_stranded(self) -> None:
         """End the work of tasks whose event loop has stopped. Call this at exit, when no loop will start again."""

@@ -27,7 +27,7 @@ from datetime import timedelta
 from functools import cached_property, partial
 from types import MappingProxyType, TracebackType
 from typing import Final, Self, TypeAlias
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary
 
 from tauraft import errors, tracing
 from tauraft.fsm import Command
@@ -137,13 +137,12 @@ class AsyncClaim:
         tenure.declare_end(Ack(self.token))
         self._is_over = False
         self._work: tracing.Work | None = None
-        self._in_hand._as_claim(partial(self._is_in_use, ref(self)))
+        self._in_hand._as_claim(tenure)
 
-    @staticmethod
-    def _is_in_use(reference: ref[AsyncClaim]) -> bool:
-        """Return False if the program has dropped the claim, or has acknowledged it in a transaction without a block."""
-        claim = reference()
-        return claim is not None and (claim._work is not None or not getattr(claim._tenure, "was_given_up", False))
+    def __del__(self) -> None:
+        # Nobody can finish a claim that the program has dropped, so a stopping application does not wait for it.
+        if hasattr(self, "_in_hand"):
+            self._in_hand._drop_claim()
 
     @cached_property
     def lost(self) -> AsyncSignal:
@@ -203,6 +202,7 @@ class AsyncClaim:
         self.check()
         self._tenure.renew_by(Extend((self.token,), self._visibility))
         self._tenure.when_applied(Ack(self.token), self._was_acked)
+        self._in_hand._as_claim()  # the block may go on after an acknowledgement
         self._work = tracing.Work(self._queue.name, self.id, self.headers, self.attempts)
         self._tenure.block_begins(self._stale, delays_close=False)
         return self
