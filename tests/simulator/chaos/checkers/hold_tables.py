@@ -99,6 +99,7 @@ class HoldTables:
 
     def __init__(self) -> None:
         self._tokens: dict[Kind, set[int]] = {}  # of the holds after the previous entry
+        self._misdirected: set[int] = set()  # the tokens of leases that were transferred to no live session
         self._has_run_old_level = False
 
     def after_entry(self, machine: Machine) -> None:
@@ -113,7 +114,11 @@ class HoldTables:
         waiters = dict.values(getattr(fsm, kind.waiters).rows) if kind.waiters else ()
         if not (holds or waiters or self._tokens.get(kind)):
             return
-        sessions = [row.session if hasattr(row, "session") else row.owner.session for row in holds]
+        if type(fsm) is KeyValue:  # a transfer does not check its recipient, so such a lease ends with its TTL
+            known = {*fsm.leases, *self._tokens.get(kind, ())}  # an untransferred lease's id is its token
+            self._misdirected |= {row.token for row in holds if machine.sessions.get(row.session) is None} - known
+        owned = [row for row in holds if row.token not in self._misdirected]
+        sessions = [row.session if hasattr(row, "session") else row.owner.session for row in owned]
         for session in {*sessions, *(row.ticket.session for row in waiters)}:
             if machine.sessions.get(session) is None:
                 yield f"the ended session {session} still holds or waits for something"
