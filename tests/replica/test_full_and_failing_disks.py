@@ -12,6 +12,7 @@ import trio
 from tauraft.errors import DataDirectoryError, Suspended, TauraftError, Unavailable
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft.storage.log_store import StorageFailed, StorageFull
+from tauraft.storage.memory_file_system import SECTOR_BYTES
 from tauraft.storage.segment_log import SegmentLog
 from tauraft_primitives.kv.messages import Get, Put
 from tests.simulator.helpers import ask_stale, make_full, make_room
@@ -214,7 +215,10 @@ async def test_after_a_power_cut_of_all_during_a_write_the_cluster_comes_back_by
             await client.submit(Put("under way", world.random.randbytes(16_000)), timeout_s=2)
         for node in world.nodes:
             await node.ended()
-            first, *_, last = node.disk.unsynced_sectors()
+            sectors = node.disk.unsynced_sectors()
+            # Only the middle of the write is lost. An older segment may have an unsynced sector too.
+            first, *lost, last = (sector for sector in sectors if sector.path == sectors[-1].path)
+            assert len(lost) >= 16_000 // SECTOR_BYTES - 2
             for sector in (first, last):
                 node.disk.write_back(sector)
             node.disk.reboot()
