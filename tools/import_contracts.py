@@ -1,4 +1,4 @@
-"""Defines two types of contract for import-linter, which pyproject.toml uses.
+"""Defines two types of contract for import-linter, which .importlinter uses.
 
 - ``only``: the ``sources`` may directly import only the ``allowed`` modules and the standard library. Any other import
   breaks the contract, so a new module is forbidden without being listed.

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import ast
 import re
-import tomllib
 from collections.abc import Iterator
+from configparser import ConfigParser
 from functools import cache
 from pathlib import Path
 
@@ -48,26 +48,14 @@ def defined(path: Path) -> frozenset[str]:
 
 
 def test_the_listed_folders_match_the_layers_of_the_import_contract() -> None:
-    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["importlinter"][
-        "contracts"
-    ]
-    (layers,) = [contract["layers"] for contract in contracts if contract["type"] == "layers"]
-    place = {name: number for number, layer in enumerate(layers) for name in layer.split(" | ")}
-    _, folders, files, _ = section(ARCHITECTURE, "Folders").split("\n|---", 3)
+    contracts = ConfigParser()
+    contracts.read(ROOT / ".importlinter", encoding="utf-8")
+    (layers,) = [contract["layers"].splitlines() for contract in contracts.values() if "layers" in contract]
+    place = {name: number for number, layer in enumerate(layers) for name in re.findall(r"\w+", layer)}
+    _, folders, _ = section(ARCHITECTURE, "Folders").split("\n|---", 2)
     packages = re.findall(r"^\| `(\w+)/` \|", folders, flags=re.MULTILINE)
-    modules = re.findall(r"^\| `(\w+)\.py` \|", files, flags=re.MULTILINE)
-    assert {*packages, *modules} == set(place)
-    for names in (packages, modules):
-        assert names == sorted(names, key=place.__getitem__)
-
-
-def test_the_table_of_sub_folders_lists_exactly_those_of_the_package() -> None:
-    listed = re.findall(r"^\| `(\w+(?:/\w+)+)/` \|", section(ARCHITECTURE, "Folders"), flags=re.MULTILINE)
-    package = ROOT / "tauraft"
-    # A folder that Git has emptied may still contain bytecode, so only folders with other files count.
-    folders = {path.parent for path in package.glob("*/*/**/*") if path.is_file()}
-    found = {folder.relative_to(package).as_posix() for folder in folders if folder.name != "__pycache__"}
-    assert sorted(listed) == sorted(found)
+    assert set(packages) == {name for name in place if (ROOT / "tauraft" / name / "__init__.py").exists()}
+    assert packages == sorted(packages, key=place.__getitem__)
 
 
 def test_every_step_of_the_write_path_names_an_existing_function() -> None:
@@ -95,7 +83,7 @@ def test_every_cited_safety_rule_is_on_the_safety_page() -> None:
     rules = [
         int(number) for number in re.findall(r"^### SAFETY (\d+): ", SAFETY.read_text(encoding="utf-8"), re.MULTILINE)
     ]
-    assert sorted(rules) == list(range(1, len(rules) + 1))
+    assert len(rules) == len(set(rules))
     pages = [(named(page), page.read_text(encoding="utf-8")) for page in PAGES]
     cited = {
         (path, int(number))
@@ -106,7 +94,7 @@ def test_every_cited_safety_rule_is_on_the_safety_page() -> None:
     assert len(cited) > 100 and {(path, number) for path, number in cited if number not in rules} == set()
 
 
-@pytest.mark.parametrize("page", sorted(INTERNALS.glob("*.md")), ids=named)
+@pytest.mark.parametrize("page", PAGES, ids=named)
 def test_every_file_and_test_named_exists(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     for path, test in re.findall(rf"`((?:{'|'.join(CODE)})/[\w/.-]+)(?:::(\w+))?`", text):

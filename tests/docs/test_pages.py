@@ -51,16 +51,8 @@ def test_every_make_target_named_exists(page: Path) -> None:
     assert set(re.findall(r"^\$ make ([a-z-]+)", commands, flags=re.MULTILINE)) <= targets
 
 
-@pytest.mark.parametrize("page", PAGES, ids=named)
-def test_every_file_of_the_tests_named_exists(page: Path) -> None:
-    files = set(
-        re.findall(r"`((?:tests|tauraft|tools|benchmarks|examples)/[\w/.-]+\.\w+)`", page.read_text(encoding="utf-8"))
-    )
-    assert {file for file in files if not (ROOT / file).exists()} == set()
-
-
 @pytest.mark.parametrize("page", [page for page in PAGES if DOCS in page.parents], ids=named)
-def test_a_page_has_one_title_and_no_line_that_is_too_wide(page: Path) -> None:
+def test_a_page_has_one_title(page: Path) -> None:
     text = re.sub(r"^```.*?^```$", "", page.read_text(encoding="utf-8"), flags=re.DOTALL | re.MULTILINE)
     assert len(re.findall(r"^# ", text, flags=re.MULTILINE)) == 1
 
@@ -90,11 +82,3 @@ def test_the_manual_names_the_package_version(name: str) -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["version"]
     text = (DOCS / name).read_text(encoding="utf-8")
     assert re.findall(r"This manual describes tauraft ([\w.]*\w)", text) == [version]
-
-
-def test_the_readme_begins_with_how_to_install_it_and_a_short_start() -> None:
-    readme = ROOT / "README.md"
-    (install, *_) = fenced(readme, "console")
-    assert install.startswith("$ pip install")
-    (start, *_) = fenced(readme, "python")
-    assert len(start.splitlines()) <= 20

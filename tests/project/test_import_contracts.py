@@ -1,4 +1,4 @@
-"""Tests that the tree satisfies the import contracts in pyproject.toml, and that forbidden imports break them."""
+"""Tests that the tree satisfies the import contracts in .importlinter, and that forbidden imports break them."""
 
 from __future__ import annotations
 

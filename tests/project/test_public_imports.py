@@ -1,6 +1,6 @@
 """The bundled primitives import only what every plugin gets.
 
-The import contracts in pyproject.toml check this for modules. These tests check the names, too.
+The import contracts in .importlinter check this for modules. These tests check the names, too.
 """
 
 from __future__ import annotations
