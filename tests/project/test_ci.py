@@ -106,13 +106,17 @@ def test_the_script_passes_if_every_command_passes(tree: Path) -> None:
     code, commands = run(tree, ".ci/run")
     assert code == 0
     assert "ruff check" in commands[0]
+
+
+def test_each_suite_is_run_once_by_the_script_or_the_soak(tree: Path) -> None:
+    commands = run(tree, ".ci/run")[1] + run(tree, "make", "soak")[1]
     assert Counter(re.findall(r"tools.suites (\S+)", "\n".join(commands))) == dict.fromkeys(SUITES, 1)
 
 
 def test_a_suite_that_fails_once_fails_the_script(tree: Path) -> None:
-    code, commands = run(tree, ".ci/run", failing="tools.suites kazoo")
+    code, commands = run(tree, ".ci/run", failing="tools.suites celery")
     assert code == 1
-    assert sum("tools.suites kazoo" in command for command in commands) == 1
+    assert sum("tools.suites celery" in command for command in commands) == 1
     assert any("and guard" in command for command in commands), "the later steps still run"
 
 

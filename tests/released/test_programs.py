@@ -1,6 +1,7 @@
 """Pages and examples of each release run with today's tauraft, by the tests that the release had for them.
 
 Each program runs only once. A page or an example is left out if a later release, or the working tree, has the same code.
+CI runs the programs of the first release and of the last two. The soak, which every release must pass, runs the others.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ def unpacked(release: str, where: Path) -> Path:
     return where
 
 
-@pytest.fixture(params=RELEASES)
+@pytest.fixture(
+    params=[RELEASES[0], *(pytest.param(one, marks=pytest.mark.soak) for one in RELEASES[1:-2]), *RELEASES[-2:]]
+)
 def trees(request: pytest.FixtureRequest, tmp_path: Path) -> list[Path]:
     """The tree of a release, followed by those of all later releases and by the working tree."""
     releases = RELEASES[RELEASES.index(request.param) :]

@@ -1,4 +1,4 @@
-"""Tests each fault on its own under client load, so that every run of CI exercises every fault.
+"""Tests each fault on its own under client load, so that every soak exercises every fault.
 
 ``test_seeds.py`` mixes the faults. Both files check the same properties: the history is linearizable, locks are
 exclusive, no acknowledged write is lost, the replicas agree, and the cluster recovers soon after the last fault.
@@ -80,6 +80,7 @@ LIMITS_OF_SEEDS = {
 }
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("fault", FAULTS)
 def test_invariants_hold_under_each_single_fault(fault: str) -> None:
     seed, rounds = FAULTS[fault]
@@ -88,6 +89,7 @@ def test_invariants_hold_under_each_single_fault(fault: str) -> None:
     assert outcome.acknowledged > 10, "the workload hardly worked"
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("hazard", "seed"), HAZARD_RUNS)
 def test_invariants_hold_and_writes_continue_under_each_hazard(hazard: str, seed: int) -> None:
     expected = [LIMITS_OF_SEEDS[seed]] if hazard == "go_to_the_limits" else []

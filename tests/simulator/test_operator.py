@@ -39,9 +39,9 @@ def test_a_few_seeds_of_operations_keep_the_quorum() -> None:
     assert any(event.startswith(("stop of", "removal of")) for event in counts), counts
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("first", [100, pytest.param(150, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("first", [100, 150])
 def test_fifty_seeds_of_operations_keep_the_quorum_and_contain_every_step(first: int) -> None:
     counts = sum((play(seed).counts for seed in range(first, first + 50)), Counter[str]())
     for event in (*STEPS, "removal of a voter of a degraded cluster", "removal refused: quorum-at-risk", "new host"):

@@ -35,7 +35,7 @@ REPLAYED_SEED = next(
     seed for seed in count() if (plan := draw_plan(seed)).restores and plan.delegates and plan.other_namespaces
 )
 SEEDS = [
-    pytest.param(seed, marks=() if seed == QUICK_SEED else SLOW if seed < 30 else SOAK)
+    pytest.param(seed, marks=() if seed == QUICK_SEED else SLOW if seed in BUSY_SEEDS else SOAK)
     for seed in range(200)
     if seed != REPLAYED_SEED
 ]

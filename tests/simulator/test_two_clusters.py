@@ -69,14 +69,16 @@ async def test_a_member_that_missed_a_merge_joins_the_surviving_cluster(hosts: S
     await hosts.until(lambda: hosts.clusters() == {stays})
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(40))
+def seeds(count: int) -> list[object]:
+    return [pytest.param(seed, marks=pytest.mark.slow if seed < 8 else pytest.mark.soak) for seed in range(count)]
+
+
+@pytest.mark.parametrize("seed", seeds(40))
 def test_no_acknowledged_write_is_lost_when_two_clusters_meet(seed: int) -> None:
     play(seed, 2 + seed % 4, met)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(20))
 def test_concurrent_conflicting_heals_leave_one_cluster_and_keep_or_archive_all_writes(
     seed: int, tmp_path: Path
 ) -> None:
