@@ -31,6 +31,7 @@ LISTS: dict[str, tuple[Any, list[str], str, Callable[[MemoryCluster, str], Any]]
 
 
 @pytest.mark.parametrize("field", LISTS)
+@pytest.mark.slow
 def test_a_list_has_pages_on_a_terminal_and_is_whole_elsewhere(
     field: str, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -202,6 +202,7 @@ async def crowd_after_a_freeze(nursery, has_stepped_down=False):
 
 @pytest.mark.parametrize("has_stepped_down", [False, True])
 @pytest.mark.virtual_clock
+@pytest.mark.slow
 async def test_clients_that_left_a_frozen_leader_get_new_spare_links_without_dialling_it(nursery, has_stepped_down):
     cluster = await crowd_after_a_freeze(nursery, has_stepped_down)
     await trio.sleep(2 * (CONFIRM_S + SPREAD_S))

@@ -20,6 +20,7 @@ from tests.polling import wait_until
 NAMESPACE = "/raft/test"
 
 
+@pytest.mark.slow
 def test_a_restarted_cluster_object_keeps_its_data_and_cron_functions(tmp_path: Path) -> None:
     cluster = Cluster(NAMESPACE, data_dir=tmp_path, discovery=[], expect=1)
     ran: list[int] = []

@@ -88,6 +88,7 @@ def polls(monkeypatch):
     return asked
 
 
+@pytest.mark.slow
 def test_a_start_returns_once_the_newest_version_is_active(node, warned):
     with node(First, Second, Third) as cluster:
         assert cluster.submit(Third.run()) == 3
@@ -219,6 +220,7 @@ def test_a_standby_warns_at_once_if_its_node_lacks_the_version(node, tmp_path):
 
 
 @pytest.mark.parametrize("method", ["submit", "submit_soon", "transaction", "query"])
+@pytest.mark.slow
 def test_a_message_of_a_version_that_is_not_installed_warns_once(warned, method):
     for versions in ([First, Second, Second], [First]):
         with MemoryCluster(plugins=[First]) as cluster:

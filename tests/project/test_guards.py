@@ -2,7 +2,7 @@
 
 ``guards.toml`` lists edits that each remove a rule from the code, together with a test that must then fail. ``make
 guards`` applies the edits in a copy of the tree, and ``make guards ARGS="-k SAFETY-4-"`` applies only those of one
-rule. The quick tests check that each edit still matches the source, and that the edited file is still valid Python. An
+rule. Two other tests check that each edit still matches the source, and that the edited file is still valid Python. An
 edit that causes a ``SyntaxError`` or a ``NameError`` would fail its test whether or not the test checks the rule.
 
 A guard's test must also pass without the edit. ``.ci/run`` sets ``PASSED_TESTS`` to a folder with the JUnit reports of
@@ -154,6 +154,8 @@ def test_each_safety_rule_has_a_guard() -> None:
     assert [rule for rule in rules if f"SAFETY-{rule}-1" not in GUARDS] == []
 
 
+@pytest.mark.slow
+@pytest.mark.untimed
 def test_each_edited_file_compiles_and_has_no_undefined_names(tmp_path: Path) -> None:
     sources = {name: guard.edited_source(ROOT) for name, guard in GUARDS.items()}
     assert static_errors(sources, tmp_path) == {}

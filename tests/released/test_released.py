@@ -112,7 +112,9 @@ def install_plugins(processes: Processes, release: str) -> None:
 
 
 @pytest.mark.alone
-@pytest.mark.parametrize("release", RELEASES[1:])
+@pytest.mark.parametrize(
+    "release", [*(pytest.param(one, marks=pytest.mark.slow) for one in RELEASES[1:-1]), RELEASES[-1]]
+)
 def test_three_members_start_from_a_releases_data_directories_with_all_data(opened: Opened, release: str) -> None:
     _, members = opened(release)
     has_orders = release != "26de0d3"

@@ -31,6 +31,7 @@ def connected(cluster):
     return client
 
 
+@pytest.mark.slow
 def test_close_delivers_a_command_that_was_sent_without_waiting(cluster):
     sender = connected(cluster)
     sender.submit_soon(Write(-1, "late/report"))
@@ -46,6 +47,7 @@ def test_a_query_sees_the_command_that_its_client_sent_without_waiting(cluster):
     assert sender.query(Count()) == 2_001
 
 
+@pytest.mark.slow
 def test_a_command_with_timeout_0_for_a_free_resource_succeeds(cluster):
     assert connected(cluster).submit(Take(), timeout=0)
 

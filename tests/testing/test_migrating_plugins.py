@@ -150,6 +150,7 @@ def test_pytest_shows_the_warning_and_passes_with_warnings_as_errors(tmp_path):
 
 
 @pytest.mark.parametrize(("rows", "is_warned"), [(STALLING_ROWS, True), (10, False)])
+@pytest.mark.slow
 def test_the_trial_warns_in_the_status_if_upgrade_would_stall_the_cluster(rows, is_warned):
     with SimulatedCluster(replicas=1, plugins=[First]) as cluster:
         client = cluster.client()

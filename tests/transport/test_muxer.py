@@ -174,6 +174,7 @@ def listening() -> set[tuple[str, int]]:
 # Relays.
 
 
+@pytest.mark.slow
 def test_a_relayed_connection_carries_channels_and_streams() -> None:
     """The two ends share no socket, so their records go through the Noise session, over streams to a third node."""
 

@@ -50,6 +50,7 @@ def stalled(api: Served, path: str = "/kv", token: str = CLIENT) -> Iterator[htt
             yield response
 
 
+@pytest.mark.slow
 def test_a_caller_with_unread_pages_is_refused_large_ones_while_others_are_served(
     cluster: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

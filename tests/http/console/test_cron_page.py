@@ -69,6 +69,7 @@ def test_the_first_page_shows_every_kind_of_problem(address: str) -> None:
     assert any(row.startswith("remind/00 ") and row.endswith(" none") for row in rows)
 
 
+@pytest.mark.slow
 def test_a_running_job_is_listed_with_its_duration_and_its_time_zone(address: str) -> None:
     first, found = Visitor(address).see("cron"), Visitor(address).see("cron", search="slow")
     assert any(re.fullmatch(r"slow .* UTC web@host pid 1", row) for row in rows_of(first))

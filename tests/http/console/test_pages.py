@@ -159,6 +159,7 @@ def test_an_anonymous_visitor_sees_names_but_no_values(
     assert "tell nobody" in reader.see("kv")
 
 
+@pytest.mark.slow
 def test_the_overview_names_the_tables_that_use_the_quota(reader: Visitor, cluster: tauraft.Cluster) -> None:
     cluster.kv.put("large", bytes(500_000))
     _, _, section = reader.see("cluster").partition("Size of the state")
@@ -338,6 +339,7 @@ def test_pages_can_show_the_state_at_a_past_time(operator: Visitor, cluster: tau
     assert operator.ask("GET", "/console/kv?at=yesterday")[0] == 503
 
 
+@pytest.mark.slow
 def test_pagination_lists_all_keys_in_the_present_and_the_past(operator: Visitor, cluster: tauraft.Cluster) -> None:
     for number in range(120):
         cluster.kv.put(f"page/{number:03}", b"")
