@@ -5,6 +5,7 @@ These tests need Linux and s3fs, which may be in the directory ``S3FS_PACKAGES``
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -28,14 +29,24 @@ NODES = {
     # Python makes a full collection only after the heap has grown by a quarter.
     "application": ["-c", f"import tauraft; heap = [[] for _ in range(2_000_000)]; {MEMBER}.wait_until_stopped()"],
 }
+HELPER = "[default]\ncredential_process = /bin/cat keys.json\n"
+ROLE = """
+[default]
+role_arn = arn:aws:iam::000000000000:role/dummy
+source_profile = user
+[user]
+aws_access_key_id = dummy-user
+aws_secret_access_key = dummy
+"""
 
 
 class Bucket(ThreadingHTTPServer):
-    """Answers every request with 403, and records the last access key."""
+    """Answers every request to S3 with 403, and records the last access key. It also plays the token service of a role."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(("127.0.0.1", 0), _Refusal)
         self.authorization, self.requests = "", 0
+        self.key_file = directory / "keys.json"  # what the helper program and the token service return
         self._directory = directory
         self.issue_key("dummy-revoked")
 
@@ -72,11 +83,18 @@ class _Refusal(BaseHTTPRequestHandler):
             super().handle()
 
     def do_GET(self) -> None:
-        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        if self.rfile.read(int(self.headers.get("Content-Length", 0))).startswith(b"Action=AssumeRole"):
+            keys = json.loads(self.server.key_file.read_text())
+            fields = "".join(f"<{name}>{value}</{name}>" for name, value in keys.items())
+            self._answer(200, f"<R><AssumeRoleResult><Credentials>{fields}</Credentials></AssumeRoleResult></R>")
+            return
         self.server.authorization = self.headers["Authorization"]
         self.server.requests += 1
-        body = f"<Error><Code>InvalidAccessKeyId</Code><Message>{REASON}</Message></Error>".encode()
-        self.send_response_only(403)
+        self._answer(403, f"<Error><Code>InvalidAccessKeyId</Code><Message>{REASON}</Message></Error>")
+
+    def _answer(self, status: int, text: str) -> None:
+        body = text.encode()
+        self.send_response_only(status)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         if self.command != "HEAD":
@@ -142,23 +160,48 @@ trio.run(main)
         assert program.wait(300) == 0
 
 
-@pytest.mark.timeout(400)
-def test_a_new_key_from_a_helper_program_needs_no_new_instance(bucket: Bucket, tmp_path: Path) -> None:
-    (tmp_path / "credentials").write_text("[default]\ncredential_process = /bin/cat keys.json\n")
-    source = """
-import contextlib, json, pathlib
-from tauraft.node.backups import shared_instance
+RENEWAL = """
+import contextlib, json, os, pathlib, sys
+from tauraft.node.backups import s3_session, shared_instance
 
-shared_instance.HELPER_TIMEOUT_S = 120
-shared, used = shared_instance.SharedInstance("s3://bucket/app"), []
-for now_s, key in (0, "dummy-revoked"), (5, "dummy-revoked"), (10, "dummy-renewed"):
-    pathlib.Path("keys.json").write_text(json.dumps({"Version": 1, "AccessKeyId": key, "SecretAccessKey": "dummy"}))
+def issue(key):
+    keys = {"AccessKeyId": key, "SecretAccessKey": "dummy", "SessionToken": "dummy", "Expiration": "2200-01-01T00:00:00Z"}
+    pathlib.Path("keys.json").write_text(json.dumps({"Version": 1, **keys}))
+
+def fail_at(now_s):
     used.append(shared.open(now_s)[0])
-    with contextlib.suppress(PermissionError):
+    with contextlib.suppress(Exception):
         used[-1].cat_file("bucket/app/file")
     shared.has_failed = True
-assert used[-1] is used[-2]
+    return int(open("/proc/self/statm").read().split()[1]) * os.sysconf("SC_PAGESIZE") >> 20
+
+s3_session.SEARCH_TIMEOUT_S = 120
+shared, used, outage_s = shared_instance.SharedInstance("s3://bucket/app"), [], int(sys.argv[1])
+heap = [[] for _ in range(outage_s * 3_000)]  # this makes full collections rare
+issue("dummy-revoked")
+sizes_mib = [fail_at(now_s) for now_s in range(0, outage_s, 5)]
+issue("dummy-renewed")
+pathlib.Path(".boto").write_text("[Credentials]\\naws_access_key_id=dummy-renewed\\naws_secret_access_key=dummy")
+fail_at(outage_s)
+print(sizes_mib[::12])
+assert sizes_mib[-1] - sizes_mib[0] < 30
 """
-    with bucket.python("-c", source) as program:
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    ("profile", "outage_s"),
+    [
+        pytest.param(HELPER, 10, id="helper"),
+        pytest.param(HELPER, 600, id="helper-long", marks=pytest.mark.soak),
+        pytest.param(ROLE, 600, id="role-long", marks=pytest.mark.soak),
+        pytest.param("", 600, id="no-keys-long", marks=pytest.mark.soak),
+    ],
+)
+def test_keys_that_are_renewed_out_of_sight_are_used_within_seconds(
+    bucket: Bucket, tmp_path: Path, profile: str, outage_s: int
+) -> None:
+    (tmp_path / "credentials").write_text(profile)
+    with bucket.python("-c", RENEWAL, str(outage_s)) as program:
         assert program.wait(300) == 0
     assert "dummy-renewed" in bucket.authorization

@@ -4,7 +4,7 @@ An instance reads its credentials only once, so renewed credentials need a new i
 one. It stays in memory until a full garbage collection, which may be days away and which would pause the application if
 we forced it. An instance of adlfs is never freed. A failed instance is therefore replaced soon only if its credentials
 are seen to have changed. Otherwise each instance that the current outage has left in memory doubles the wait.
-s3fs gets the keys of a helper program without a new instance.
+s3fs needs no new instance for new keys, because ``s3_session`` searches for them.
 """
 
 from __future__ import annotations
@@ -13,16 +13,15 @@ import os
 import threading
 import weakref
 from contextlib import suppress
-from functools import cache
 from hashlib import blake2b
 from typing import Any, Final
 
 from tauraft.engine.exit_loop import exit_loop, is_exiting
+from tauraft.node.backups.s3_session import S3Session
 
 SHORTEST_USE_S: Final = 5.0
 MOST_DOUBLINGS: Final = 9  # so a renewal that cannot be seen takes at most 43 minutes
 OUTAGE_ENDS_S: Final = 3_600.0  # failures that are further apart belong to different outages
-HELPER_TIMEOUT_S: Final = 5.0
 _VARIABLE_PREFIXES: Final = ("AWS_", "AZURE_", "FSSPEC_", "GOOGLE_")
 _DEFAULT_FILES: Final = ("~/.aws/credentials", "~/.aws/config", "~/.config/gcloud/application_default_credentials.json")
 
@@ -36,6 +35,7 @@ class SharedInstance:
         self._url = url
         self._lock = threading.Lock()
         self._opened: tuple[Any, str] | None = None
+        self._s3: S3Session | None = None
         self._created_at_s = self._failed_at_s = self._asked_at_s = 0.0
         self._credentials = b""
         self._discarded: list[weakref.ref[Any]] = []
@@ -50,15 +50,14 @@ class SharedInstance:
                 self._failed_at_s = now_s
             if self._opened is not None:
                 files = self._opened[0]
-                if (has_failed and self._may_replace(now_s)) or (is_exiting() and files.loop is not exit_loop()):
+                is_outdated = is_exiting() and files.loop is not exit_loop()
+                if is_outdated or (has_failed and (self._may_replace(now_s) or self._finds_first_keys(now_s))):
                     self._discarded.append(weakref.ref(files))
                     self._opened, self.is_urgent = None, False
-                elif has_failed and now_s - max(self._created_at_s, self._asked_at_s) >= SHORTEST_USE_S:
-                    self._asked_at_s = now_s
-                    _ask_helper_again(files)
             if self._opened is None:
                 self._created_at_s, self._credentials = now_s, _credentials_digest()
                 self._opened = _create(self._url)
+                self._s3 = S3Session.attach_to(self._opened[0])
             return self._opened
 
     def _may_replace(self, now_s: float) -> bool:
@@ -67,6 +66,13 @@ class SharedInstance:
         if self.is_urgent or age_s >= SHORTEST_USE_S * 2 ** min(len(self._discarded), MOST_DOUBLINGS):
             return True
         return age_s >= SHORTEST_USE_S and _credentials_digest() != self._credentials
+
+    def _finds_first_keys(self, now_s: float) -> bool:
+        """Renew the keys of s3fs, and return whether it needs a new instance because it began without any."""
+        if self._s3 is None or now_s - max(self._created_at_s, self._asked_at_s) < SHORTEST_USE_S:
+            return False
+        self._asked_at_s = now_s
+        return self._s3.renew_keys()
 
 
 def _credentials_digest() -> bytes:
@@ -82,45 +88,9 @@ def _credentials_digest() -> bytes:
     return digest.digest()
 
 
-def _ask_helper_again(files: Any) -> None:
-    """Give an instance of s3fs the current keys of its ``credential_process``. botocore renews only keys that expire."""
-    from fsspec.asyn import sync
-
-    async def renew() -> None:
-        used = await files.session.get_credentials()
-        if used.method == "custom-process" and not hasattr(used, "refresh_needed"):
-            found = await files.session.get_component("credential_provider").get_provider(used.method).load()
-            used.access_key, used.secret_key, used.token = found.access_key, found.secret_key, found.token
-
-    with suppress(Exception):  # the next instance runs the helper too, and reports its errors
-        # Without a helper, the search for credentials could make requests of its own.
-        if "credential_process" in files.session.get_scoped_config():
-            sync(files.loop, renew, timeout=HELPER_TIMEOUT_S)
-
-
 def _create(url: str) -> tuple[Any, str]:
     import fsspec
 
     options = {"loop": exit_loop()} if is_exiting() else {}
     files, path = fsspec.core.url_to_fs(url, skip_instance_cache=True, use_listings_cache=False, **options)
-    if type(files).__module__.startswith("s3fs."):
-        with suppress(ImportError, AttributeError):  # another version of s3fs also works without this
-            _tune_s3fs(files)
     return files, path
-
-
-def _tune_s3fs(files: Any) -> None:
-    from aiobotocore.session import AioSession
-
-    files.max_concurrency = 1  # otherwise a read begins with a HEAD request, whose refusal gives no reason
-    if files.session is None:
-        files.session = AioSession(**files.kwargs)
-        files.session.register_component("data_loader", _botocore_loader())
-
-
-@cache
-def _botocore_loader() -> Any:
-    """Return one cache for botocore's descriptions of the AWS services, which make up most of an instance's size."""
-    from botocore.loaders import create_loader
-
-    return create_loader(os.environ.get("AWS_DATA_PATH"))
