@@ -101,6 +101,7 @@ class Formed:
 
     genesis: Genesis
     members: tuple[messages.MemberAddresses, ...] = ()
+    predecessors: tuple[str, ...] = ()  # as in ``JoinAccepted``
 
 
 @dataclass(slots=True)
@@ -466,14 +467,14 @@ class Formation:
             asked.add(via)
             answer = await self._call(via, self._request)
             match answer:
-                case messages.JoinAccepted(genesis, members, keys):
+                case messages.JoinAccepted(genesis, members, keys, predecessors):
                     if genesis.namespace != self._namespace:
                         raise FormationRefused(f"{via} is a member of {genesis.namespace}, not of {self._namespace}")
                     if keys:
                         self._keep_keys(keys)  # store the keys first, because the genesis is useless without them
                     self._store.save_genesis(genesis)
                     self._genesis = genesis
-                    return Formed(genesis, members)
+                    return Formed(genesis, members, predecessors)
                 case messages.JoinRefused(code, message):
                     raise FormationRefused(f"{via} refused this node ({code}): {message}")
                 case messages.NotLeader(leader) if leader is not None:

@@ -102,6 +102,7 @@ class JoinAccepted:
     genesis: Genesis
     members: tuple[MemberAddresses, ...]
     keys: tuple[bytes, ...] = ()  # the member keys, sent only to a node that joined with a join token
+    predecessors: tuple[str, ...] = ()  # of a recovered cluster that has not claimed its backup folder; from level 6
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import astuple, replace
 from random import Random
 from typing import Final, TypeVar
 
@@ -38,24 +38,34 @@ MAX_DISSOLVED: Final = 8  # how many former clusters a node remembers
 
 
 @dataclass(frozen=True, slots=True)
+class LogEnd:
+    """The last entry that a state includes."""
+
+    cluster_id: str
+    term: int
+    index: int
+
+
+@dataclass(frozen=True, slots=True)
 class FolderRecord:
     """What a member remembers about the backup folder (SAFETY 84, 85)."""
 
     url: str = ""  # where its cluster was last current
     saved_revision: int = 0  # of its cluster's newest backup there
-    # The other fields describe a manual restore that has not claimed a folder yet.
+    # The next three fields describe a manual restore that has not claimed a folder yet.
     restored_from: tuple[str, ...] = ()
     first_run_ns: int = 0  # the wall time at which it first served
     has_seen_life: bool = False  # whether it has seen that the folder's cluster runs
+    source: LogEnd | None = None  # set if a recovery or a manual restore has kept all writes up to that entry
 
     def encode(self) -> bytes:
-        fields = self.url, self.saved_revision, self.restored_from, self.first_run_ns, self.has_seen_life
-        return json.dumps(fields).encode()
+        return json.dumps(astuple(self)).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> FolderRecord:
-        url, saved_revision, restored_from, first_run_ns, has_seen_life, *_ = json.loads(data)
-        return cls(url, saved_revision, tuple(restored_from), first_run_ns, has_seen_life)
+        url, saved_revision, restored_from, first_run_ns, has_seen_life, *later = json.loads(data)
+        source = LogEnd(*later[0]) if later and later[0] else None
+        return cls(url, saved_revision, tuple(restored_from), first_run_ns, has_seen_life, source)
 
 
 class Records:
@@ -109,12 +119,14 @@ class Records:
     def save_folder_record(self, record: FolderRecord) -> None:
         write_checked(self._files, self._backup_folder, record.encode())
 
-    def save_origin(self, source: str, earlier: Records, *, is_restore: bool) -> None:
+    def save_origin(self, source: str, earlier: Records, *, is_restore: bool, kept: LogEnd | None = None) -> None:
         """Record that an operator has made this cluster from the cluster ``source``, in place of the folder ``earlier``."""
         self.save_predecessors((*earlier.load_predecessors(), source))
         record = earlier.load_folder_record()
         if is_restore or record.restored_from:  # a drill stays a drill if it also rehearses a recovery
-            self.save_folder_record(replace(record, restored_from=(*record.restored_from, source)))
+            self.save_folder_record(replace(record, restored_from=(*record.restored_from, source), source=kept))
+        else:
+            self.save_folder_record(FolderRecord(source=kept))
 
     def note_unclaimed_run(self, now_ns: int) -> None:
         """Record that this member serves without a claim, so that it cannot replace what its original writes later."""

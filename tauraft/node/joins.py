@@ -20,7 +20,9 @@ from tauraft.formation import (
     NotLeader,
 )
 from tauraft.logs import get_logger
+from tauraft.machine import levels
 from tauraft.node import join_tokens
+from tauraft.node.formation_records import Records
 from tauraft.replica import (
     Replica,
     confirm_read,
@@ -47,8 +49,9 @@ class Joins:
         genesis: Genesis,
         transport: Transport,
         node: NamespaceHost,
+        records: Records,
     ) -> None:
-        self._replica, self._administration = replica, administration
+        self._replica, self._administration, self._records = replica, administration, records
         self._genesis, self._transport, self._node = genesis, transport, node
 
     def leader(self) -> KnownPeer | None:
@@ -85,7 +88,9 @@ class Joins:
             for one in sorted(membership.all_members())
         )
         keys = tuple(key.secret for key in self._node.keys) if request.token else ()
-        return JoinAccepted(self._genesis, members, keys)
+        # A recovered member may be replaced before it could claim the backup folder (SAFETY 85).
+        predecessors = self._records.load_predecessors() if replica.machine.level >= levels.NAMES_PREDECESSORS else ()
+        return JoinAccepted(self._genesis, members, keys, predecessors)
 
     async def _why_not(self, request: JoinRequest) -> str:
         """Return the reason why the request's join token is refused, or "" if it is accepted. Raises ``TauraftError``."""

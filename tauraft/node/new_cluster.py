@@ -49,7 +49,7 @@ from tauraft.names import is_bundled
 from tauraft.node import copies, directory_swap
 from tauraft.node.evidence_file import Evidence, EvidenceFile
 from tauraft.node.fatal_entries import OfflineReplay
-from tauraft.node.formation_records import Records, incarnation_of, open_log
+from tauraft.node.formation_records import LogEnd, Records, incarnation_of, open_log
 from tauraft.node.host import NodeHost
 from tauraft.node.host_interface import NamespaceHost
 from tauraft.node.replay_audit import ReplayAudit, commands_in
@@ -97,6 +97,13 @@ class OldState:
     not_run: int = 0  # commands since the last snapshot that were skipped because their plugin was left out
     replay: OfflineReplay | None = None  # set if the state came from a member's log
     warnings: tuple[str, ...] = ()  # about the writes that the replay of the log has lost, or may have lost
+
+    @property
+    def kept_log(self) -> LogEnd | None:
+        """The entry up to which this state has all writes, or None if it may lack some."""
+        machine = self.machine
+        is_partial = self.warnings or (isinstance(machine, RecoveryMachine) and (machine.without or machine.skipped))
+        return None if is_partial else LogEnd(self.cluster_id, machine.applied_term, machine.applied_index)
 
 
 @dataclass(frozen=True, slots=True)
@@ -333,7 +340,7 @@ async def begin_cluster(
     cluster_id = cluster_id or os.urandom(CLUSTER_ID_BYTES)
     highest = max(machine.revision, tokens_above, *_revisions_set_aside(node, options))
     floor = choose_floor(highest, node.clock.wall_ns(), machine.wall_ns)
-    warnings = list(old.warnings)
+    warnings, kept = list(old.warnings), old.kept_log  # before the new cluster's first entries are applied
     if not floor.is_certain and not tokens_above:
         warnings.append(WRONG_CLOCK)
     if not keep_ids and machine.level < levels.HAS_ID_FLOOR:
@@ -354,7 +361,8 @@ async def begin_cluster(
         )
         genesis = Genesis(cluster_id, options.namespace, (Voter(me.peer_id, me.incarnation),), peer_id)
         Records(_files, paths).save_genesis(genesis)
-        Records(_files, paths).save_origin(old.cluster_id, Records(_files, NamespacePaths(path)), is_restore=is_restore)
+        earlier = Records(_files, NamespacePaths(path))
+        Records(_files, paths).save_origin(old.cluster_id, earlier, is_restore=is_restore, kept=kept)
         save_member(_files, paths.path, MemberRecord(peer_id, me.incarnation, cluster_id, (me,)))
         old_folder = directory_swap.put_in_place(_files, path)
     copies.forget(node.data_dir)  # a recovered copy is a cluster of its own, and may run beside the original

@@ -21,6 +21,10 @@ class MemoryBackupStorage:
         self.delay_s: Callable[[], float] = lambda: 0.01  # the duration of each request
 
     @property
+    def location(self) -> str:
+        return self.url
+
+    @property
     def sizes(self) -> Listing:
         return {name: len(data) for name, data in self.files.items()}
 

@@ -177,6 +177,23 @@ def test_an_older_backup_that_is_restored_by_hand_becomes_the_newest(nodes: Node
     assert value(nodes.make("new", backup_url=url).start(timeout=25)) == b"good"
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize(("command", "is_kept"), [("recover", False), ("restore", False), ("restore", True)])
+def test_a_cluster_that_is_made_by_hand_keeps_the_last_backup_only_if_it_lacks_its_writes(
+    nodes: Nodes, url: Path, command: str, is_kept: bool
+) -> None:
+    leave_a_backup(nodes, url, b"first")
+    first = max(url.glob("*/*.tar"))
+    leave_a_backup(nodes, url, b"last")
+    last = max(url.glob("*/*.tar"))
+    disk, argument = ("old", "--yes") if command == "recover" else ("new", str(first if is_kept else last))
+    result = CliRunner().invoke(root, ["-n", NAMESPACE, "--data-dir", str(nodes.directory / disk), command, argument])
+    assert result.exit_code == 0, result.output
+    nodes.make(disk, backup_url=url, backup_keep=1).start(timeout=90)
+    wait_until(lambda: not first.exists(), "the backups are pruned, from the newest to the oldest")
+    assert last.exists() == is_kept
+
+
 def test_a_restore_that_was_inspected_without_the_folder_still_claims_it(nodes: Nodes, url: Path) -> None:
     leave_a_backup(nodes, url, b"good")
     arguments = ["--data-dir", str(nodes.directory / "copy"), "restore", str(max(url.glob("*/*.tar")))]

@@ -113,6 +113,19 @@ async def may_resume(pod: Pod, key: str = KEY, *, is_disposable: bool = True, ha
         return await checks_of(pod, key, is_disposable=is_disposable).may_resume(print, pytest.fail, has_run=has_run)
 
 
+async def is_in_doubt(pod: Pod, *, finds_leaders: bool = False) -> bool:
+    """Return whether a stopped pod would wait, because the folder may be a copy."""
+
+    async def has_leader(cluster_id: str) -> bool:
+        return finds_leaders
+
+    reasons = [""]
+    with trio.move_on_after(SILENCE_S):
+        await checks_of(pod).may_resume(reasons.append, has_leader, has_run=True)
+        return False
+    return "claim-backups" in reasons[-1]
+
+
 async def made_by_hand(deployment: Deployment, key: str = KEY, *, is_restore: bool = True) -> Pod:
     """Return a stopped pod with a disk like the one that `tauraft restore` or `tauraft recover` leaves."""
     world, source = deployment.world, deployment.sign.cluster_id

@@ -11,6 +11,7 @@ from tauraft.errors import DataDirectoryError
 from tauraft.node.backups.catalog import SIGN_FILE, complete_backups
 from tauraft.node.backups.claims import FolderView
 from tauraft.node.backups.folder import SILENCE_S, BackupFolder
+from tauraft.node.formation_records import FolderRecord, LogEnd
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
 from tests.simulator.chaos.pods import Pod, assembling_pods
@@ -21,6 +22,7 @@ from tests.simulator.deployment import (
     add,
     checks_of,
     clusters_of,
+    is_in_doubt,
     made_by_hand,
     may_resume,
     records_of,
@@ -135,6 +137,21 @@ async def test_a_recovery_serves_during_an_outage_and_claims_afterwards(world: W
     assert not await may_resume(original) and not records_of(recovered).load_predecessors()
 
 
+async def test_the_replacement_of_a_recovered_pod_claims_when_the_storage_returns(world: World) -> None:
+    deployment, original = await production(world)
+    recovered = await made_by_hand(deployment, is_restore=False)
+    await original.kill()
+    deployment.storage.is_down = True
+    deployment.restart([recovered])
+    await deployment.until_ready([recovered])
+    replacement = await joined_during_an_outage(deployment, recovered, deployment.storage)
+    deployment.storage.is_down = False
+    await trio.sleep(3)
+    await replacement.terminate()
+    [new] = await add(deployment)
+    assert await deployment.get(new) == b"later" and not records_of(replacement).load_predecessors()
+
+
 @pytest.mark.parametrize("url", ["memory://copy", "memory://backups"])
 async def test_a_member_serves_with_a_rehearsed_copy_that_lacked_its_writes(world: World, url: str) -> None:
     """The copy has the original's URL if only the endpoint or the mounted volume differs."""
@@ -143,8 +160,7 @@ async def test_a_member_serves_with_a_rehearsed_copy_that_lacked_its_writes(worl
     await deployment.put(original, b"later")
     await original.terminate()
     if url == deployment.storage.url:  # this looks like its own folder without its last backup, until that is copied
-        with pytest.raises(DataDirectoryError, match="claim-backups"):
-            await may_resume(original)
+        assert await is_in_doubt(original)
         copy.files |= deployment.storage.files
     assert await may_resume(original)
 
@@ -160,8 +176,45 @@ async def test_a_member_keeps_its_data_and_does_not_serve_if_another_url_shows_a
     else:
         deployment.storage.url = "memory://alias"
         await add(deployment)
-    with pytest.raises(DataDirectoryError, match="claim-backups"):
-        await may_resume(original)
+    assert await is_in_doubt(original)
+
+
+@pytest.mark.parametrize("doubt", ["another-url", "no-record"])
+async def test_a_member_in_doubt_joins_a_successor_once_that_runs_among_its_peers(world: World, doubt: str) -> None:
+    deployment, original = await production(world)
+    await original.terminate()
+    if doubt == "another-url":
+        deployment.storage.url = "memory://alias"
+    else:
+        records_of(original).save_folder_record(FolderRecord())
+    [first] = await add(deployment)
+    await deployment.put(first, b"new")
+    await first.terminate()
+    deployment.restart([original])
+    await trio.sleep(10)
+    await deployment.until_united([original, *await add(deployment)])
+    assert await deployment.get(original) == b"new"
+
+
+async def test_a_member_without_a_record_keeps_its_data_on_a_rehearsed_copy(world: World) -> None:
+    deployment, original = await production(world)
+    await rehearse_in_a_copy(deployment)
+    await deployment.put(original, b"later")
+    await original.terminate()
+    records_of(original).save_folder_record(FolderRecord())  # as tauraft 0.6.0 leaves it
+    deployment.restart([original])
+    await trio.sleep(SILENCE_S)
+    assert "claim-backups" in original.namespace.unavailable_reason
+    await claim_backups(world, original)
+    await deployment.until_ready([original])
+    assert await deployment.get(original) == b"later"
+
+
+async def test_a_member_in_doubt_does_not_leave_its_leader_for_a_drill_in_reach(world: World) -> None:
+    deployment, original = await production(world)
+    await original.terminate()
+    await rehearse_in_a_copy(deployment)
+    assert await is_in_doubt(original, finds_leaders=True)
 
 
 async def test_a_new_node_does_not_restore_a_rehearsal_beside_a_leader(world: World) -> None:
@@ -248,6 +301,21 @@ async def test_a_successor_keeps_the_backup_whose_writes_it_lacks(world: World) 
     assert complete_backups(deployment.storage.sizes)[1:] == [last]
 
 
+@pytest.mark.parametrize("log", ["whole", "shorter", "deposed"])
+async def test_a_recovered_cluster_prunes_the_last_backup_only_if_its_log_had_it(world: World, log: str) -> None:
+    world.backup_keep = 1
+    deployment, original = await production(world)
+    recovered, term = await made_by_hand(deployment, is_restore=False), original.replica.raft.term
+    await original.kill()
+    [last] = complete_backups(deployment.storage.sizes)
+    source = LogEnd(last.cluster_id, term - (log == "deposed"), last.index - (log == "shorter"))
+    records_of(recovered).save_folder_record(FolderRecord(source=source))
+    deployment.restart([recovered])
+    await deployment.until_ready([recovered])
+    await trio.sleep(3)
+    assert (last.name in deployment.storage.files) == (log != "whole")
+
+
 async def withheld_backup(deployment: Deployment, pod: Pod) -> dict[str, bytes]:
     """Back up a write, kill ``pod`` before it signs again, and take that backup out of the folder."""
     before = dict(deployment.storage.files)
@@ -306,8 +374,7 @@ async def test_a_member_whose_last_backup_was_moved_away_does_not_serve_beside_i
     deployment, original = await production(world)
     await withheld_backup(deployment, original)
     await add(deployment)
-    with pytest.raises(DataDirectoryError, match="claim-backups"):
-        await may_resume(original)
+    assert await is_in_doubt(original)
 
 
 async def joined_during_an_outage(deployment: Deployment, original: Pod, storage: MemoryBackupStorage) -> Pod:
@@ -330,12 +397,18 @@ async def test_a_rollout_to_a_rehearsed_copy_that_is_unreachable_at_first_loses_
     assert "claim-backups" in new.replica.backup_report.problems["outranked"]
 
 
-async def test_a_member_that_has_never_read_the_folder_gives_way_to_a_running_successor(world: World) -> None:
+async def test_a_member_that_has_never_read_the_folder_stops_for_a_running_successor(world: World) -> None:
     deployment, original = await production(world)
     route = MemoryBackupStorage()
     route.files = deployment.storage.files
     new = await joined_during_an_outage(deployment, original, route)
     world.backup_storage = deployment.storage
-    await add(deployment, apart=[new])
+    [successor] = await add(deployment, apart=[new])
     route.is_down = False
     await world.wait_until(lambda: new.replica is None, SILENCE_S)
+    await successor.terminate()
+    await trio.sleep(10)
+    assert not new.disk.exists("/node.old-1")  # the successor may have been a drill
+    await claim_backups(world, new)
+    await deployment.until_ready([new])
+    assert await deployment.get(new) == b"later"

@@ -50,7 +50,7 @@ class Cutoff:
     generation: int
     predecessor: str
     revision: int
-    is_restored: bool = False  # whether the successor began from the predecessor's newest backup
+    is_restored: bool = False  # whether the successor has all writes of the backup with this revision
 
     @property
     def name(self) -> str:
@@ -126,8 +126,8 @@ class FolderView:
 
         def is_inherited(backup: StoredBackup) -> bool:
             cutoffs, heir = self._cutoffs_for(backup.cluster_id), self._successor_of(backup.cluster_id).cluster_id
-            is_restored = all(one.is_restored and one.revision >= backup.revision for one in cutoffs)
-            return bool(cutoffs and is_restored and self.newest_of(heir))
+            is_restored = any(one.is_restored and one.revision >= backup.revision for one in cutoffs)
+            return bool(is_restored and self.newest_of(heir))
 
         kept = {backup.name for backup in self._last_of_predecessors if not is_inherited(backup)}
         return {name: size for name, size in self.listing.items() if name not in kept}
@@ -159,12 +159,15 @@ class FolderView:
         """Return whether a cutoff proves that ``predecessor`` had not reached ``revision`` where it was replaced."""
         return revision > max((one.revision for one in self._cutoffs_for(predecessor)), default=revision)
 
-    def cutoff_for(self, predecessor: str, revision: int = 0, restored: StoredBackup | None = None) -> Cutoff:
+    def cutoff_for(self, predecessor: str, revision: int = 0) -> Cutoff:
         """Return a cutoff that covers ``revision``, and all that this view shows of ``predecessor``."""
         shown = [one.revision for one in self.backups if one.cluster_id == predecessor]
         shown += [one.revision for one in self.cutoffs if one.predecessor == predecessor]
-        is_restored = restored is not None and restored == self.newest_of(predecessor)
-        return Cutoff(self._successor_of(predecessor).generation, predecessor, max([revision, *shown]), is_restored)
+        return Cutoff(self._successor_of(predecessor).generation, predecessor, max([revision, *shown]))
+
+    def cutoff_inheriting(self, backup: StoredBackup) -> Cutoff:
+        """Return the cutoff which says that the successor of this backup's cluster has all of the backup's writes."""
+        return Cutoff(self._successor_of(backup.cluster_id).generation, backup.cluster_id, backup.revision, True)
 
     def displaced_by(self, cluster_id: str) -> tuple[str, ...]:
         """Return the clusters that a claim must replace so that new nodes restore ``cluster_id``."""

@@ -1,10 +1,11 @@
 """Tells whether the newest automatic backup has data that a member's log lacks (SAFETY 83).
 
-This module only reads the storage. `tauraft recover` decides what to do about the result.
+This module only reads the storage. `tauraft recover` and ``folder`` decide what to do about the result.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -51,6 +52,13 @@ async def compare_with_backups(
     return Comparison("", (f"an automatic backup may be newer than this log, and checking that failed: {problem}",))
 
 
+async def is_within(storage: BackupStorage, backup: catalog.StoredBackup, term: int, index: int) -> bool:
+    """Return whether a log of the backup's cluster that ends at this term and index is known to have all of its writes."""
+    with suppress(SnapshotCorrupt):
+        return backup.index <= index and (await _read_manifest(storage, backup.name)).meta.term <= term
+    return False
+
+
 async def _is_ahead(
     storage: BackupStorage, backup: catalog.StoredBackup, machine: Machine, cluster_id: str, log_end: tuple[int, int]
 ) -> bool:
@@ -77,5 +85,5 @@ async def _read_manifest(storage: BackupStorage, name: str) -> Manifest:
     with download:
         await storage.read(name, collect)
     if (manifest := manifest_in_head(bytes(head))) is None:
-        raise StorageProblem(f"{storage.url}/{name} has no readable manifest")
+        raise SnapshotCorrupt(f"{storage.url}/{name} has no readable manifest")
     return manifest

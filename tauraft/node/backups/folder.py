@@ -16,6 +16,7 @@ import trio
 
 from tauraft.node.backups.catalog import SIGN_FILE, Listing, Sign, StoredBackup, generation_at
 from tauraft.node.backups.claims import Claim, Cutoff, FolderView, Standing, bids
+from tauraft.node.backups.comparison import is_within
 from tauraft.node.backups.gaps import Gaps
 from tauraft.node.backups.storage import BackupStorage, StorageProblem, read_sign
 from tauraft.node.formation_records import FolderRecord
@@ -68,6 +69,7 @@ class BackupFolder:
         self.claimed_for = ""  # the last cluster for which this process has replaced another one
         self.gaps = Gaps(storage.url)
         self._random = random
+        self._compared: StoredBackup | None = None  # the last backup that was found to be ahead of ``record.source``
         self._bids_seen_at_s: dict[str, float] = {}
 
     async def read(self) -> FolderView:
@@ -98,7 +100,7 @@ class BackupFolder:
             replace(own, key_names=self.key_names()),
             self.predecessors,
             saved_revision=record.saved_revision,
-            has_moved=record.url not in ("", self.storage.url),
+            has_moved=record.url not in ("", self.storage.location),
         )
 
     def why_not_restored(self, cluster_id: str) -> str:
@@ -221,11 +223,22 @@ class BackupFolder:
             raise StorageProblem(f"{self.storage.url} does not show the claim that this node has written")
         if predecessors:
             self.claimed_for = own.cluster_id
-        return [
-            self.view.cutoff_for(one, restored=restored)
-            for one in predecessors
-            if one in self.view.lineage and self.view.newest_of(one)
-        ]
+        view = self.view
+        cutoffs = [view.cutoff_for(one) for one in predecessors if one in view.lineage and view.newest_of(one)]
+        if restored is None or restored.cluster_id not in view.lineage[1:]:
+            return cutoffs
+        inherited = view.cutoff_inheriting(restored)
+        return [*(one for one in cutoffs if replace(one, is_restored=True) != inherited), inherited]
+
+    async def release_inherited_backup(self) -> None:
+        """Let the current cluster prune its predecessor's newest backup, if it was made by hand from data that includes it."""
+        view, source = self.view, self.record.source
+        kept = view.newest_of(source.cluster_id) if source else None
+        if source and kept and kept != self._compared and kept.name not in view.prunable:
+            if await is_within(self.storage, kept, source.term, source.index):
+                await self.write_cutoffs([view.cutoff_inheriting(kept)])
+            else:
+                self._compared = kept
 
     async def write_cutoffs(self, cutoffs: list[Cutoff]) -> None:
         with suppress(StorageProblem):  # a claim is valid without them, like those of tauraft 0.6.0

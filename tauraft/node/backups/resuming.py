@@ -21,6 +21,7 @@ from tauraft.discovery.discovery import Discoverer
 from tauraft.errors import DataDirectoryError
 from tauraft.formation import Dissolved, Formation, PeerReport
 from tauraft.limits import SECOND_NS
+from tauraft.logs import get_logger
 from tauraft.machine import read_header
 from tauraft.node.backups.catalog import Sign
 from tauraft.node.backups.claims import FolderView, Standing
@@ -37,6 +38,7 @@ from tauraft.transport.transport import PeerUnreachable, Transport
 R = TypeVar("R")
 LASTING_TIMEOUT_S: Final = 5.0  # how long a member with a lasting disk waits for the storage
 SEARCH_S: Final = 5.0  # how long to search for a leader before trying the storage again
+_log = get_logger("tauraft.node")
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,16 +86,45 @@ class FolderChecks:
     def close(self) -> None:
         self._folder.on_read = None
 
+    @property
+    def lacks_proof(self) -> bool:
+        """Whether the folder shows a successor, but this member has never seen its own cluster as current anywhere."""
+        return not self._folder.record.url and self._folder.is_superseded(self._disk.member.cluster_id)
+
     async def may_resume(
-        self, waiting: Callable[[str], object], is_running: Callable[[], Awaitable[bool]], *, has_run: bool
+        self, waiting: Callable[[str], object], has_leader: Callable[[str], Awaitable[bool]], *, has_run: bool
     ) -> bool:
         """Return True if the member may serve, and False if it must become a new node.
 
-        While the storage fails, a disposable member waits, unless an operator has just recovered it or ``is_running``
-        finds that its cluster runs anyway. Raises ``DataDirectoryError`` if only an operator can decide about its data.
+        ``has_leader`` asks the discovered nodes about the cluster with a given id. A disposable member waits while the
+        folder may be a copy. Raises ``DataDirectoryError`` if only an operator can decide about any other member's data.
         """
-        folder, own, is_disposable = self._folder, self._own, self._disk.is_disposable
+        folder, is_disposable, doubt = self._folder, self._disk.is_disposable, ""
         needs_answer = is_disposable and not self._recovered_from
+        while standing := await self._enter(waiting, has_leader, needs_answer=needs_answer or bool(doubt)):
+            if is_disposable and not has_run and standing not in (Standing.CURRENT, Standing.STOPPED):
+                return False
+            is_replaced = folder.is_superseded(self._disk.member.cluster_id)
+            if not is_replaced or standing not in (Standing.SUPERSEDED, Standing.EXCLUDED):
+                return not (is_disposable and folder.view.ends_cluster(standing))
+            if not is_disposable:
+                raise self._replaced()
+            if standing is Standing.SUPERSEDED and not self.lacks_proof:
+                return False
+            waiting(reason := self._why_in_doubt())
+            # A drill is isolated, so a successor that runs among this node's peers is their real cluster.
+            if await has_leader(folder.view.current) and not await has_leader(self._cluster_id):
+                return False
+            if reason != doubt:
+                _log.warning("%s: %s", self._disk.path, doubt := reason)
+            await trio.sleep(POLL_S)
+        return True
+
+    async def _enter(
+        self, waiting: Callable[[str], object], has_leader: Callable[[str], Awaitable[bool]], *, needs_answer: bool
+    ) -> Standing | None:
+        """Return this member's standing, or None if the storage fails and the member may serve anyway."""
+        folder, own = self._folder, self._own
         while True:
             standing = None
             try:
@@ -106,21 +137,12 @@ class FolderChecks:
                 if standing is not None and folder.record.restored_from:
                     await self._settle_restore(waiting)
                     standing = await folder.enter(own)
-                break
+                return standing
             except StorageProblem as problem:
                 waiting(f"this member does not serve until it knows that its cluster has not been replaced: {problem}")
-                if not isinstance(problem, Outbid) and (not needs_answer or await is_running()):
-                    return True
+                if not isinstance(problem, Outbid) and (not needs_answer or await has_leader(self._cluster_id)):
+                    return None
                 await trio.sleep(POLL_S * self._random.uniform(0.5, 2))
-        if standing is None:
-            return True
-        if is_disposable and folder.view.ends_cluster(standing):
-            return False
-        if standing is Standing.SUPERSEDED or (
-            standing is Standing.EXCLUDED and folder.is_superseded(self._disk.member.cluster_id)
-        ):
-            raise self._replaced()
-        return has_run or not is_disposable or standing not in (Standing.FOREIGN, Standing.EXCLUDED)
 
     async def run(self) -> None:
         """Make up for the check of a manual restore that serves without a claim. Raises ``DataDirectoryError``."""
@@ -139,8 +161,8 @@ class FolderChecks:
     def _note_read(self, view: FolderView) -> None:
         with suppress(OSError):  # a full disk must not stop the backups, and the next read tries again
             if view.current == self._cluster_id:
-                newest = view.newest_of(self._cluster_id)
-                self._save(FolderRecord(self._folder.storage.url, newest.revision if newest else 0))
+                newest, source = view.newest_of(self._cluster_id), self._folder.record.source
+                self._save(FolderRecord(self._folder.storage.location, newest.revision if newest else 0, source=source))
             is_elsewhere = view.current and set(self._recovered_from).isdisjoint(view.lineage)
             if self._recovered_from and (view.names(self._cluster_id) or is_elsewhere):
                 self._records.delete_predecessors()  # a copy that has run elsewhere must not replace its original later
@@ -197,6 +219,13 @@ class FolderChecks:
             path=self._disk.path,
         )
 
+    def _why_in_doubt(self) -> str:
+        return (
+            f"{self._folder.storage.url} shows that the cluster {self._folder.view.current} has replaced this member's, but "
+            "that may have been a drill in a copy of the folder. If it was, run `tauraft claim-backups`. Otherwise this "
+            "member joins that cluster once it finds it running, or after you stop it and run `tauraft set-aside`"
+        )
+
     def _replaced(self) -> DataDirectoryError:
         return DataDirectoryError(
             f"{self._disk.path} belongs to the cluster {self._cluster_id}, but {self._folder.storage.url} shows that the "
@@ -208,12 +237,12 @@ class FolderChecks:
 
 
 async def finds_leader(
-    cluster_id: bytes, formation: Formation, discoverers: Sequence[Discoverer], transport: Transport
+    formation: Formation, discoverers: Sequence[Discoverer], transport: Transport, cluster_id: str
 ) -> bool:
     """Return whether a discovered member of ``cluster_id`` knows a leader other than this node."""
 
     def leader_in(report: PeerReport) -> str | None:
-        leader = report.leader if report.cluster_id == cluster_id else None
+        leader = report.leader if report.cluster_id and report.cluster_id.hex() == cluster_id else None
         return leader.peer_id if leader and leader.peer_id != transport.peer_id else None
 
     return await _ask_peers(leader_in, formation, discoverers, transport) is not None

@@ -48,6 +48,10 @@ class BackupStorage(Protocol):
     def url(self) -> str:
         """The folder's URL for messages, without credentials."""
 
+    @property
+    def location(self) -> str:
+        """The URL in its standard spelling, as of the last listing. One folder may still have two locations."""
+
     async def list(self) -> Listing:
         """Return the files. A folder that does not exist has none, so an empty result does not prove much."""
 
@@ -78,13 +82,19 @@ class FsspecStorage:
 
     def __init__(self, url: str, namespace: str) -> None:
         self._url, self._folder_name = url, encode_namespace(namespace)
-        self.url = f"{shown_url(url).rstrip('/')}/{self._folder_name}"
+        self.url = self.location = f"{shown_url(url).rstrip('/')}/{self._folder_name}"
         self._is_local = url.startswith("file://")
         self._threads = trio.CapacityLimiter(MOST_THREADS)
         self._connections = Connections(url)
 
     async def list(self) -> Listing:
-        return await self._run("list", lambda files, folder, in_loop: _listing(files, folder), SHORT_STALL_S)
+        def work(files: Any, folder: str, in_loop: InLoop) -> tuple[Listing, str]:
+            scheme = files.protocol if isinstance(files.protocol, str) else files.protocol[0]
+            place = os.path.realpath(folder) if self._is_local else self.url.partition("://")[2]
+            return _listing(files, folder), f"{scheme}://{place}"
+
+        listing, self.location = await self._run("list", work, SHORT_STALL_S)
+        return listing
 
     async def read(self, name: str, sink: Callable[[bytes], object]) -> bool:
         def work(files: Any, folder: str, in_loop: InLoop) -> bool:

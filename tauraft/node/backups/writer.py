@@ -423,6 +423,9 @@ class BackupWriter:
         view = self._folder.view
         only_own = self._has_rival or view.current != self._cluster_id or not self._replica.machine.system.id_floor
         predecessors = [] if only_own else view.lineage
+        if not only_own:
+            with suppress(StorageProblem):  # an unreadable backup must not keep the others from being deleted
+                await self._folder.release_inherited_backup()
         try:
             listing = FolderView(view.encoded_sign, await self._storage.list()).prunable
             for backup in catalog.obsolete_backups(listing, written, self._keep, predecessors=predecessors):

@@ -161,6 +161,20 @@ def test_a_backend_may_report_a_missing_folder_by_its_errno(monkeypatch: pytest.
     assert trio.run(FsspecStorage("memory://bucket", "/raft/a").list) == {}
 
 
+def test_a_link_has_the_location_of_the_directory_to_which_it_leads(tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to("real")
+    real, link, copy = (FsspecStorage(f"file://{tmp_path}/{name}", "/raft/a") for name in ("real", "link/", "copy"))
+    for storage in real, link, copy:
+        trio.run(storage.list)
+    assert real.location == link.location != copy.location
+
+
+def test_each_name_of_a_scheme_gives_the_same_location() -> None:
+    fsspec.register_implementation("alias", MemoryFileSystem, clobber=True)
+    trio.run((storage := FsspecStorage("alias://bucket", "/raft/a")).list)
+    assert storage.location == "memory://bucket/raft-a"
+
+
 def test_a_local_folder_is_private(tmp_path: Path) -> None:
     trio.run(FsspecStorage(f"file://{tmp_path}", "/raft/a").write, "x", [b""])
     assert stat.S_IMODE((tmp_path / "raft-a").stat().st_mode) == 0o700
