@@ -114,6 +114,14 @@ def _spared_collector() -> None:
     gc.freeze()
 
 
+def pytest_runtest_call() -> None:
+    """Check the invariants in every simulation. The import is slow, so it waits until a test needs the simulator."""
+    if "tauraft.simulator.world" in sys.modules:
+        from tests.simulator.chaos.checkers.invariants import check_simulated_replicas
+
+        check_simulated_replicas()
+
+
 @pytest.fixture
 def own_shared_clusters(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Close the clusters that a test opens by an address such as ``tauraft:///app``.

@@ -17,9 +17,16 @@ from tauraft.simulator import world
 from tauraft.storage.segment_log import SegmentLog
 from tauraft.testing import SimulatedCluster
 from tests.counting import Counter, budget
+from tests.simulator.chaos.checkers import invariants
 from tests.simulator.counted_operations import Operation, getting, make_links_alike, putting
 
 CALLS = 40  # few enough to end before the next snapshot, which simulated nodes take very often
+
+
+@pytest.fixture(autouse=True)
+def _without_checkers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leave out the checkers, because their calls of tauraft's functions would be counted."""
+    monkeypatch.setattr(invariants, "attach_checkers", lambda replica: None)
 
 
 def locking(client: Any) -> Operation:

@@ -38,6 +38,7 @@ from tauraft.storage.file_system import read_whole
 from tauraft.storage.memory_file_system import MemoryFileSystem, PowerLost
 from tauraft.transport.memory import MemoryNetwork
 from tauraft_primitives.kv.messages import Get, Keys, Put
+from tests.simulator.chaos.checkers.invariants import check_simulated_replicas
 
 NAMESPACE = "/raft/met"
 
@@ -364,5 +365,6 @@ def play(seed: int, count: int, story: Callable[[SimulatedHosts], Awaitable[None
                 await story(SimulatedHosts(seed, count, nursery))
                 nursery.cancel_scope.cancel()
 
+    check_simulated_replicas()
     with deterministic_scheduling(seed):
         trio.run(main, clock=WorldTime())

@@ -24,7 +24,7 @@ from tauraft.doctor.quorum import GONE_AFTER_S
 from tauraft.errors import TauraftError
 from tauraft.simulator.world import SeedFailed, World, run_world
 from tauraft_primitives.kv.messages import Get, Put
-from tests.simulator.chaos.checkers.durability import checking_durability
+from tests.simulator.chaos.checkers.invariants import check_simulated_replicas
 from tests.simulator.chaos.hosts import Outages, Site
 from tests.simulator.chaos.scale import scaled_down
 from tests.simulator.chaos.scripted_operator import Lapse, Operator
@@ -91,9 +91,9 @@ def run_site(seed: int, script: Script, voters: int = 3, *, is_far: bool = False
             tasks.cancel_scope.cancel()
         world.observe()
 
+    check_simulated_replicas()
     try:
-        with checking_durability():
-            run_world(seed, story, replicas=voters)
+        run_world(seed, story, replicas=voters)
     except SeedFailed as failed:
         failed.add_note("\n".join(line for site in sites for line in site.log))
         raise

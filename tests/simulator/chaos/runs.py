@@ -25,7 +25,7 @@ from tauraft_primitives.locks.messages import Info
 from tests.simulator.chaos.automatic_backups import AutomaticBackups
 from tests.simulator.chaos.checkers.cluster_time import checking_cluster_time
 from tests.simulator.chaos.checkers.cron_log import CronLog
-from tests.simulator.chaos.checkers.durability import checking_durability
+from tests.simulator.chaos.checkers.invariants import check_simulated_replicas
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.checkers.receipts import checking_receipts
 from tests.simulator.chaos.cron_jobs import CronPrograms, check_callbacks
@@ -104,9 +104,10 @@ def play(
     async def story(world: World) -> None:
         found.append(await _story(world, plan, rounds, only, workloads, forced, reached))
 
+    check_simulated_replicas()
     lowered = scaled_down(draw, has_far_member="far_member" in plan.hazards, has_few_request_ids=plan.fills_a_share)
     try:
-        with lowered, containing_background_work(), checking_receipts(), checking_durability():
+        with lowered, containing_background_work(), checking_receipts():
             with checking_cluster_time(), recording() as logs, counting(MECHANISMS) as reached, assembling_pods():
                 run_world(seed, story, replicas=plan.replicas)
             reached += check_shadows(logs, seed, cron_logs)

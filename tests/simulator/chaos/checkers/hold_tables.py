@@ -95,7 +95,7 @@ KINDS: Final[dict[type, Kind]] = {
 
 
 class HoldTables:
-    """Follows one machine. Call ``after_entry`` whenever it has applied an entry."""
+    """Follows one log. Call ``after_entry`` once for each entry, with a machine that has just applied it."""
 
     def __init__(self) -> None:
         self._tokens: dict[Kind, set[int]] = {}  # of the holds after the previous entry

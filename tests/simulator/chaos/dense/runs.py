@@ -16,7 +16,7 @@ from tauraft.engine.bridge import TrioMailbox, Waiter
 from tauraft.facade.cluster import AsyncClient
 from tauraft.simulator.world import SeedFailed, World, run_world
 from tests.simulator.chaos.checkers.cluster_time import checking_cluster_time
-from tests.simulator.chaos.checkers.durability import checking_durability
+from tests.simulator.chaos.checkers.invariants import check_simulated_replicas
 from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.dense.allowances import Allowances
 from tests.simulator.chaos.dense.barriers import Barriers
@@ -80,12 +80,9 @@ def play_dense(seed: int, subject: str, *, rounds: int = ROUNDS) -> Outcome:
         world.random.seed(f"{subject} of {seed}")  # otherwise all subjects would get the same faults
         found.append(await _Run(SUBJECTS[subject](Scene(world)), calls).play(rounds))
 
+    check_simulated_replicas()
     try:
-        with (
-            scaled_down(Random(f"thresholds of {subject} {seed}")),
-            containing_background_work(),
-            checking_durability(),
-        ):
+        with scaled_down(Random(f"thresholds of {subject} {seed}")), containing_background_work():
             with checking_cluster_time(), recording() as logs, counting(methods) as calls, _no_tiny_waits():
                 run_world(seed, story)
             check_shadows(logs, seed, [])

@@ -22,7 +22,6 @@ from tauraft.limits import SECOND_NS
 from tauraft.machine import Machine
 from tauraft.simulator.world import SeedFailed
 from tests.simulator.chaos.checkers.cron_log import CronLog
-from tests.simulator.chaos.checkers.hold_tables import HoldTables
 from tests.simulator.chaos.checkers.queue_items import check_attempts
 from tests.simulator.chaos.replay import steps
 from tests.simulator.chaos.replay.logs import Log, Snapshot
@@ -36,7 +35,7 @@ Stretch: TypeAlias = list[tuple[Entry, steps.Step]]
 def check_shadows(logs: Iterable[Log], seed: int, cron_logs: list[CronLog] | None = None) -> Counter[str]:
     """Replay each log with a shadow, and count what was compared. Raises ``SeedFailed``.
 
-    The same replay checks the rules of holds and of cron, and adds each log's cron checker to ``cron_logs``.
+    The same replay checks the rules of queue items and of cron, and adds each log's cron checker to ``cron_logs``.
     """
     random, reached = Random(f"shadow of {seed}"), Counter[str]()
     try:
@@ -69,7 +68,7 @@ class _Reference:
 
     def __init__(self, log: Log) -> None:
         self._log, self.machine = log, log.new_machine()
-        self.cron, self._holds = CronLog(self.machine, stride=4), HoldTables()
+        self.cron = CronLog(self.machine, stride=4)
 
     def replay(self, entries: Iterable[Entry]) -> None:
         for entry in entries:
@@ -94,7 +93,6 @@ class _Reference:
 
     def _check_tables(self) -> None:
         self.cron.after_entry(self.machine)
-        self._holds.after_entry(self.machine)
         check_attempts(self.machine)
 
 
