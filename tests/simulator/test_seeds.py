@@ -21,7 +21,7 @@ from tauraft.simulator.world import SeedFailed
 from tests.simulator.chaos.batches import quickly
 from tests.simulator.chaos.forced import script
 from tests.simulator.chaos.forced.catalog import FORCED_PLANS
-from tests.simulator.chaos.mechanisms import NAMES
+from tests.simulator.chaos.mechanisms import BOUNDARIES, NAMES
 from tests.simulator.chaos.plans import draw_plan
 from tests.simulator.chaos.reach import Mechanism, counting, never_reached
 from tests.simulator.chaos.runs import play
@@ -53,6 +53,8 @@ def _without_logs_and_frequent_collections() -> Iterator[None]:
 def test_invariants_hold_for_each_seed(seed: int) -> None:
     outcome = play(seed)
     assert outcome.acknowledged > 0, "the workload did not work"
+    if seed == QUICK_SEED:
+        assert never_reached(BOUNDARIES, [outcome.reached]) == []
     if seed in BUSY_SEEDS:
         assert outcome.acknowledged > 50, "the workload hardly worked"
         assert outcome.counted > 0

@@ -16,6 +16,7 @@ In some runs, ``orchestrator.py`` replaces and scales the members, which are the
 
 Without a named plan, the seed's number selects these kinds of run, which can coincide:
 
+- Odd seeds have small log segments, and clean up sessions in portions of one or two. So do the odd seeds of dense runs.
 - In every sixth seed (4, 10, 16 and so on), the orchestrator rolls out, scales, kills and replaces replicas during the
   faults. Pass ``4 --stride 6`` to play only those seeds. Every 96th seed from 10 on scales to ten replicas and to one.
 - In every twelfth seed from 1 on, nodes with standbys are frozen during the faults, and once more in a healthy cluster.

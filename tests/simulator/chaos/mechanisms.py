@@ -12,7 +12,7 @@ from tauraft.client.detour.route import DetourRoute
 from tauraft.client.renewals import Renewals
 from tauraft.client.session import Session
 from tauraft.client.spare import Spare
-from tauraft.core import StepKind
+from tauraft.core import Raft, StepKind
 from tauraft.core.log import RaftLog
 from tauraft.errors import Refused, StaleToken
 from tauraft.facade.caller_core import CallerCore
@@ -43,6 +43,7 @@ from tauraft.replica.snapshots.mover import SnapshotMover
 from tauraft.service.dead_processes import DeadProcesses
 from tauraft.service.lagging_reads import LaggingReads
 from tauraft.service.relay.link import RelayedLink
+from tauraft.storage.segment_log import SegmentLog
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_plugins.queues import fsm as queues
@@ -146,7 +147,22 @@ def _raised_to(level: int) -> Mechanism:
     return Mechanism(f"change to level {level}", Machine, "_raise_level", is_upgrade, lambda machine: machine.level)
 
 
+_BOUNDARIES: Final = (
+    Mechanism("log continued in a new segment", SegmentLog, "_take_next"),
+    Mechanism("waits of an ended session withdrawn in portions", SessionRunner, "_end_some_waits"),
+    Mechanism("unacknowledged grants undone in portions", SessionRunner, "_undo_some_grants"),
+    Mechanism("holds of an ended session released in portions", SessionRunner, "_end_rest_later"),
+)
+BOUNDARIES: Final = tuple(one.name for one in _BOUNDARIES)  # what a run with ``Plan.portion`` is meant to cross
 MECHANISMS: Final = (
+    *_BOUNDARIES,
+    Mechanism(
+        "vote cast in a term that was already stored",
+        Raft,
+        "_answer_vote_request",
+        lambda call: call.arguments[0].is_term_saved,
+        lambda raft: raft.vote,
+    ),
     Mechanism("election won", Upkeep, "begin_leading"),
     Mechanism("snapshot taken", SnapshotMover, "take"),
     Mechanism("snapshot loaded at a start", SnapshotMover, "restore_newest", _returned),

@@ -10,6 +10,7 @@ from typing import Final, Literal, TypeAlias
 from tauraft.limits import KIB
 from tauraft.machine import levels
 from tauraft.records import dataclass
+from tests.simulator.chaos.scale import SMALL_SEGMENT_BYTES, portion_of
 from tests.simulator.chaos.tally import RELEASES
 
 IdleSpell: TypeAlias = Literal["no client", "held lock"]
@@ -56,6 +57,7 @@ class Plan:
         ends_delays: Whether an operator ends the delays of locks (``lock_delays.py``).
         fills_a_share: Whether a token name uses up its share of a lowered number of request ids (``name_shares.py``).
         acks_in_background: Whether queue workers acknowledge without waiting (``queue_workers.py``).
+        portion: Unless it is 0, sessions are cleaned up in portions of this size, and ``hoarders.py`` needs several.
     """
 
     replicas: int
@@ -84,6 +86,7 @@ class Plan:
     ends_delays: bool = False
     fills_a_share: bool = False
     acks_in_background: bool = False
+    portion: int = 0
 
     @property
     def starts_anew(self) -> bool:
@@ -134,6 +137,8 @@ def draw_plan(seed: int, *, is_narrow: bool = False, hazards: Sequence[str] | No
         plan = replace(plan, acks_in_background=True, idle_spell=None)
     if seed % 12 == 1 and plan.replicas > 1 and not is_narrow and hazards is None:
         plan = replace(plan, freezes_nodes=True, favourites=(*plan.favourites, "freeze_node"))
+    if portion_of(seed) and not is_narrow and hazards is None:
+        plan = replace(plan, portion=portion_of(seed), segment_bytes=SMALL_SEGMENT_BYTES)
     if seed % 6 == 4 and not is_narrow and hazards is None:
         plan = replace(plan, is_orchestrated=True, other_namespaces=0, idle_spell=None, restores=False)
     if not is_narrow and hazards is None and plan.idle_spell is None:

@@ -15,6 +15,7 @@ import trio
 from tauraft.core import Member
 from tauraft.errors import TauraftError
 from tauraft.facade.cluster import AsyncClient
+from tauraft.limits import SECOND_NS
 from tauraft.machine import Machine, choose_floor
 from tauraft.node import new_cluster
 from tauraft.replica import SnapshotMover, run_at_once
@@ -66,11 +67,14 @@ class Backup:
             file.flush()
             new_cluster.load_backup(BackupFile(file.name), SnapshotStore("/snapshots", files=scratch), machine)
         folder = node.make_folder(world.namespace)
-        await new_cluster.write_first_state(
+        ttl_s, began_s = max([0, *(one.ttl_ns for one in machine.sessions)]) / SECOND_NS, trio.current_time()
+        left_s = await new_cluster.write_first_state(
             new_cluster.OldState(machine, ""),
             everybody[0],
             choose_floor(machine.revision, node.clock.wall_ns(), machine.wall_ns).revision,
             SnapshotMover(SnapshotStore(f"{folder}/snapshots", files=node.disk), node.clock, run_at_once),
             partial(SegmentLog, f"{folder}/log", files=node.disk, segment_bytes=world.segment_bytes),
         )
+        hold_off_s = round(trio.current_time() - began_s + left_s, 6)
+        assert hold_off_s >= ttl_s, f"a hold-off must last for a session's whole TTL of {ttl_s} s, not {hold_off_s} s"
         save_member(node.disk, folder, world.founding_record(node, world.namespace))

@@ -34,6 +34,7 @@ from tests.simulator.chaos.forced.catalog import FORCED_PLANS
 from tests.simulator.chaos.forced.script import ForcedPlan, Stage
 from tests.simulator.chaos.frozen_nodes import can_spare_a_node, freeze_beside_a_holder
 from tests.simulator.chaos.hazards import Hazards
+from tests.simulator.chaos.hoarders import Hoarder
 from tests.simulator.chaos.holders import DetachedCaller, hold_the_lock, leave_a_holder_behind
 from tests.simulator.chaos.lock_delays import end_a_delay
 from tests.simulator.chaos.mechanisms import MECHANISMS
@@ -105,7 +106,9 @@ def play(
         found.append(await _story(world, plan, rounds, only, workloads, forced, reached))
 
     check_simulated_replicas()
-    lowered = scaled_down(draw, has_far_member="far_member" in plan.hazards, has_few_request_ids=plan.fills_a_share)
+    lowered = scaled_down(
+        draw, has_far_member="far_member" in plan.hazards, has_few_request_ids=plan.fills_a_share, portion=plan.portion
+    )
     try:
         with lowered, containing_background_work(), checking_receipts():
             with checking_cluster_time(), recording() as logs, counting(MECHANISMS) as reached, assembling_pods():
@@ -254,6 +257,8 @@ def _start_clients(nursery: trio.Nursery, plan: Plan, workloads: Sequence[Worklo
     if plan.revokes_tokens:
         nursery.start_soon(workload.repeat, partial(revoke_a_token, workload, _fork(world)))
     stream = f"{world.seed} at {trio.current_time()}"  # a restored cluster must not get the same names and ids again
+    if plan.portion:
+        nursery.start_soon(workload.repeat, Hoarder(world, Random(f"hoarder of {stream}")).use_one_session)
     if plan.ends_delays:
         nursery.start_soon(workload.repeat, partial(end_a_delay, workload, Random(f"delays of {stream}")))
     if plan.fills_a_share:

@@ -19,8 +19,9 @@ from tauraft import holds
 from tauraft.client import acknowledging
 from tauraft.core import log
 from tauraft.engine import bridge
+from tauraft.fsm import holds as fsm_holds
 from tauraft.limits import BATCH_NS, KEPT_LOG_BYTES, SECOND_NS
-from tauraft.machine import activation, apply, request_ledger, successor
+from tauraft.machine import activation, apply, request_ledger, session_runner, successor
 from tauraft.replica import applying
 from tauraft.replica.health import slow_leader
 from tauraft.replica.maintenance import quota_keeper, replacement
@@ -28,22 +29,31 @@ from tauraft.replica.snapshots import retention, rows as snapshot_rows, transfer
 
 MAX_OUTSTANDING: Final = 64
 FEW_REQUEST_IDS: Final = 160
+SMALL_SEGMENT_BYTES: Final = 8 << 10
+
+
+def portion_of(seed: int) -> int:
+    """Return the ``portion`` for a seed. Even seeds keep the usual size, so that their sessions end in one entry."""
+    return (0, 1, 0, 2)[seed % 4]
 
 
 @contextmanager
 def scaled_down(
-    random: Random | None, *, has_far_member: bool = False, has_few_request_ids: bool = False
+    random: Random | None, *, has_far_member: bool = False, has_few_request_ids: bool = False, portion: int = 0
 ) -> Iterator[None]:
     """Lower the limits in the whole process for the duration of the block.
 
     With ``has_far_member``, a snapshot transfer to that member takes seconds, during which the leader's log grows.
     With ``has_few_request_ids``, one caller can use up its share of the request ids within seconds.
+    With ``portion``, one entry cleans up only that many of an ended session's waits, or of its holds in each plugin.
     If ``random`` is None, each limit gets the lowest of its values, on which the forced plans rely.
     """
     choose: Callable[[Sequence[int]], int] = min if random is None else random.choice
     lowered: Mapping[ModuleType, Mapping[str, Any]] = {
         apply: {"MAX_OUTSTANDING": MAX_OUTSTANDING},
         request_ledger: {"MAX_REQUEST_IDS": FEW_REQUEST_IDS} if has_few_request_ids else {},
+        fsm_holds: {"PORTION": portion} if portion else {},
+        session_runner: {"MAX_WAITS_ENDED": portion} if portion else {},
         acknowledging: {"ACKNOWLEDGE_EVERY": MAX_OUTSTANDING // 16},
         log: {"_CACHED_ENTRIES": 4 if has_far_member else choose((4, 64, 512))},
         snapshot_rows: {"LARGE_BYTES": choose((1, 1, snapshot_rows.LARGE_BYTES))},

@@ -40,7 +40,7 @@ from tests.simulator.chaos.reach import counting, never_reached
 from tests.simulator.chaos.replay.logs import recording
 from tests.simulator.chaos.replay.shadow import check_shadows
 from tests.simulator.chaos.runs import ROUNDS, Outcome
-from tests.simulator.chaos.scale import scaled_down
+from tests.simulator.chaos.scale import SMALL_SEGMENT_BYTES, portion_of, scaled_down
 
 SUBJECTS: Final[dict[str, type[Subject]]] = {
     "locks": Locks,
@@ -82,7 +82,10 @@ def play_dense(seed: int, subject: str, *, rounds: int = ROUNDS) -> Outcome:
 
     check_simulated_replicas()
     try:
-        with scaled_down(Random(f"thresholds of {subject} {seed}")), containing_background_work():
+        with (
+            scaled_down(Random(f"thresholds of {subject} {seed}"), portion=portion_of(seed)),
+            containing_background_work(),
+        ):
             with checking_cluster_time(), recording() as logs, counting(methods) as calls, _no_tiny_waits():
                 run_world(seed, story)
             check_shadows(logs, seed, [])
@@ -115,6 +118,8 @@ class _Run:
         subject, scene, world = self._subject, self._scene, self._scene.world
         world.timing = replace(world.timing, heartbeat_s=0.2)
         world.snapshot_commands = world.random.choice((40, 200, 1_000))
+        if portion_of(world.seed):
+            world.segment_bytes = SMALL_SEGMENT_BYTES
         nemesis = DenseNemesis(subject)
         world.start_all()
         await world.wait_for_leader()

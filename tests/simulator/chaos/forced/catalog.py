@@ -91,6 +91,11 @@ _PLANS: Final = (
         _PLAIN,
         (holds.renew_a_lease_across_a_failover, holds.renew_a_lock_behind_a_backlog, holds.confirm_grants_slowly),
     ),
+    ForcedPlan(
+        "boundaries",
+        replace(_PLAIN, portion=1),
+        (members.vote_for_the_second_candidate, holds.end_sessions_of_each_age),
+    ),
     ForcedPlan("full-queues", _PLAIN, (holds.renew_while_other_commands_are_refused,)),
     ForcedPlan(
         "expiry",

@@ -18,6 +18,8 @@ from tauraft.simulator.world import NEAR_S
 from tauraft_primitives.locks.messages import LOCKS, Acquire, AwaitRecall, Break, Release
 from tests.simulator.chaos.dense.holds import passes
 from tests.simulator.chaos.forced.script import Stage, forces, without_workload
+from tests.simulator.chaos.hoarders import AGES_IN_TTLS, Hoarder
+from tests.simulator.chaos.mechanisms import BOUNDARIES
 
 
 @forces(f"change to level {levels.NEWEST}")
@@ -133,3 +135,12 @@ async def confirm_grants_slowly(stage: Stage) -> None:
         hold = await slow.lock("always slow", ttl=1, renew=False).acquire()
         await other.lock("always slow").acquire(timeout=5)
         assert not passes(hold), "a lock has two holders after repeated confirmations"
+
+
+@forces(*BOUNDARIES)
+@without_workload
+async def end_sessions_of_each_age(stage: Stage) -> None:
+    hoarder = Hoarder(stage.world, stage.random)
+    for _ in AGES_IN_TTLS:
+        await hoarder.use_one_session()
+    await stage.reached()

@@ -5,9 +5,10 @@ from __future__ import annotations
 import trio
 
 from tauraft.core import StepKind
+from tauraft.simulator.world import SimulatedNode
 from tauraft_primitives.kv.messages import Put
 from tests.simulator.chaos.faults import _changing
-from tests.simulator.chaos.forced.script import Stage, forces
+from tests.simulator.chaos.forced.script import Stage, forces, without_workload
 
 
 @forces("election won")
@@ -71,3 +72,25 @@ async def remove_a_stopped_member(stage: Stage) -> None:
     removed.start()
     await stage.reached()
     await stage.nemesis._bring_back([])
+
+
+@forces("vote cast in a term that was already stored")
+@without_workload
+async def vote_for_the_second_candidate(stage: Stage) -> None:
+    """Let a member learn of a term from a candidate whose log is too short, and then vote for another one."""
+
+    def last_index(node: SimulatedNode) -> int:
+        return node.replica.raft.log.last_index if node.replica else 0
+
+    await trio.sleep(1)  # a further entry would leave both candidates behind
+    voter, (behind, ahead), network = stage.leader, stage.followers, stage.world.network
+    network.link(voter.peer_id, behind.peer_id).delay_s = 0.6, 0.6
+    async with stage.client(home=voter):  # opening a session commits an entry
+        await stage.world.wait_until(lambda: last_index(behind) < last_index(ahead) == last_index(voter))
+        network.link(ahead.peer_id, voter.peer_id).delay_s = 0.05, 0.05
+        for node in (behind, ahead):
+            assert node.replica is not None
+            node.replica.raft.start_campaign(is_transfer=True)  # this skips the pre-vote, which only one would win
+            node.replica.wake()
+        await stage.reached()
+    stage.world.calm_links()
