@@ -17,6 +17,7 @@ import signal
 import sys
 import tempfile
 import time
+from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 from random import Random
@@ -25,10 +26,11 @@ from typing import Final
 from tests.hosts.deployments import Controller, Fault
 from tests.hosts.manifest import EXAMPLE, Manifest, read_manifest
 from tests.hosts.pods import Pods, RequestFailed
-from tests.hosts.steps import KINDS, Steps
+from tests.hosts.steps import DRILLS_AND_MOVES, FIXED_STEPS, KINDS, Steps
 from tests.hosts.traffic import Traffic, lock_faults, longest_pause_s, write_faults
 
 MAX_REPLICAS: Final = 10
+FULL_RUN_STEPS: Final = 100
 
 
 class Checker:
@@ -38,12 +40,12 @@ class Checker:
         self._manifest, self._pods, self._until, self._traffic = manifest, pods, controller.until, traffic
         self.peak_memory_bytes = 0
 
-    def check(self) -> None:
+    def check(self, faults_of_step: list[str]) -> None:
         self._traffic.collect_init_steps()
         now = time.time()
         self._until(lambda: any(hold.began > now for hold in self._traffic.holds[-2:]), "the lock to be granted")
         acknowledged = dict(self._traffic.notes)
-        faults = write_faults(acknowledged, self._read_notes())
+        faults = faults_of_step + write_faults(acknowledged, self._read_notes())
         self.peak_memory_bytes = max(self.peak_memory_bytes, *(pod.memory_bytes() for pod in self._pods.running))
         if self.peak_memory_bytes > self._manifest.memory_bytes:
             faults.append(f"a pod exceeded its memory limit, with {self.peak_memory_bytes >> 20} MiB")
@@ -77,16 +79,18 @@ def run(options: argparse.Namespace, logs: Path) -> int:
         controller, traffic, random = Controller(manifest, pods), Traffic(pods), Random(options.seed)
         steps = Steps(manifest, pods, controller, traffic, options.max_replicas)
         checker = Checker(manifest, pods, controller, traffic)
+        fixed, passed = dict(enumerate(options.only, start=1)) if options.only else FIXED_STEPS, Counter[str]()
         for number in range(1 + (len(options.only) if options.only else options.steps)):
-            step = "start" if number == 0 else options.only[number - 1] if options.only else steps.choose(random)
+            step = "start" if number == 0 else fixed.get(number) or steps.choose(random)
             print(f"{number:3} {time.strftime('%X')} {step:17} ", end="", flush=True)
             began_s, failed = time.monotonic(), len(traffic.failed_writes)
             try:
                 description = steps.perform(step, random.random())
-                checker.check()
+                checker.check(steps.faults)
             finally:
                 (logs / "failed-writes.log").write_text("\n".join(traffic.failed_writes))
                 checker.check_lock()  # two holders matter more than any other fault of this step
+            passed[step] += 1
             ended_s = time.monotonic()
             pause_s = longest_pause_s(traffic.written_at_s[:], began_s, ended_s)
             is_too_long = number > 0 and KINDS[step].is_graceful and pause_s > options.max_pause
@@ -98,6 +102,9 @@ def run(options: argparse.Namespace, logs: Path) -> int:
                 flush=True,
             )
         checker.check_cron()
+        print(f"Drills and moves: {', '.join(f'{passed[step]} {step}' for step in DRILLS_AND_MOVES)}.")
+        if not options.only and options.steps >= FULL_RUN_STEPS and not all(passed[step] for step in DRILLS_AND_MOVES):
+            raise Fault("a full run must contain each kind of drill and move")
         print(
             f"All guarantees held for {len(traffic.notes)} writes, {len(traffic.holds)} holds and {len(pods.all)} pods. "
             f"The slowest stop took {max(pod.stop_took_s for pod in pods.all):.1f} s, and the largest pod used "
@@ -110,7 +117,7 @@ def run(options: argparse.Namespace, logs: Path) -> int:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("seed", type=int)
-    parser.add_argument("--steps", type=int, default=100, help="the number of random steps")
+    parser.add_argument("--steps", type=int, default=FULL_RUN_STEPS, help="the number of random steps")
     parser.add_argument("--only", nargs="+", choices=KINDS, help="perform these steps instead of random ones")
     parser.add_argument("--max-replicas", type=int, default=MAX_REPLICAS)
     parser.add_argument("--max-pause", type=float, default=2.0, help="the limit for graceful steps, in seconds")

@@ -20,7 +20,8 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
@@ -50,6 +51,7 @@ class Template:
 
     has_init_step: bool = False
     is_broken: bool = False  # whether the server exits before it has used tauraft
+    restores: Path | None = None  # a backup that the init step restores by hand, instead of using the cluster
 
 
 class Pod:
@@ -73,10 +75,12 @@ class Pod:
         self._manifest, self._faults, self._bridge_space = manifest, faults, bridge_space
         self._space, self._directory = f"{bridge_space}-{number}", root / self.name
         self._log = root / f"{self.name}.log"
-        self._init_step = (sys.executable, "-m", "tests.hosts.init_step", str(root / INIT_RESULTS))
+        self._init_step: tuple[str, ...] = (sys.executable, "-m", "tests.hosts.init_step", str(root / INIT_RESULTS))
+        if template.restores:
+            self._init_step = ("tauraft", "restore", str(template.restores))
         self._changing = threading.Lock()
         self._server: subprocess.Popen[bytes] | None = None  # the container's process, if it is expected to serve
-        self._environment = self._make_disk(root / "bucket")
+        self._environment = self._make_disk()
         self._plug_in()
 
     def start(self) -> None:
@@ -102,7 +106,8 @@ class Pod:
             try:
                 return process.wait(self._manifest.grace_s) == 0
             finally:
-                process.kill()
+                with suppress(ProcessLookupError):  # a script that fails may leave a node running
+                    os.killpg(process.pid, signal.SIGKILL)
 
     def read_log(self) -> str:
         return self._log.read_text(errors="replace")
@@ -150,7 +155,7 @@ class Pod:
                     pids += map(int, children.read_text().split())
         return total
 
-    def _make_disk(self, bucket: Path) -> dict[str, str]:
+    def _make_disk(self) -> dict[str, str]:
         """Create the pod's files, and return its environment, in which the paths of volumes lead to these files."""
         here, mounts = self._directory, self._manifest.mounts
         for mount in mounts:
@@ -166,7 +171,7 @@ class Pod:
         Path(variables["TAURAFT_KEY_FILE"]).write_bytes(KEY)
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.defpath}"
         home = str(here / "home")
-        return variables | {"TAURAFT_BACKUP_URL": str(bucket), "HOME": home, "PATH": path, "PYTHONPATH": str(ROOT)}
+        return variables | {"HOME": home, "PATH": path, "PYTHONPATH": str(ROOT)}
 
     def _plug_in(self) -> None:
         run_ip("netns", "add", self._space)
@@ -283,12 +288,12 @@ class Pods:
     def __init__(self, manifest: Manifest, root: Path) -> None:
         self.all: list[Pod] = []
         self.faults: list[str] = []
-        self._manifest, self._root, self._space = manifest, root, f"tauraft-{os.getpid()}-pods"
-        self.bucket, self.init_results = root / "objects", root / INIT_RESULTS
+        self._manifest, self.root, self._space = manifest, root, f"tauraft-{os.getpid()}-pods"
+        self._pod_numbers, self._bucket_numbers = count(1), count(1)
+        self.bucket = self.create_bucket()  # the backup_url of the pods that start from now on
+        self.init_results = root / INIT_RESULTS
         self._cut_off: list[Pod] = []
-        self.bucket.mkdir()
         self.init_results.touch()
-        self._link_bucket(self.bucket)
 
     def __enter__(self) -> Pods:
         run_ip("netns", "add", self._space)
@@ -319,12 +324,25 @@ class Pods:
         return [pod for pod in self.running if pod.is_ready]
 
     def start(self, template: Template) -> Pod:
-        pod = Pod(self._manifest, template, len(self.all) + 1, self._space, self._root, self.faults)
-        for other in self._cut_off:
-            pod.cut_off_from(other)
-        pod.start()
-        self.all.append(pod)
-        return pod
+        self.all.append(self._start(template, self._cut_off, TAURAFT_BACKUP_URL=str(self.bucket)))
+        return self.all[-1]
+
+    def create_bucket(self) -> Path:
+        """Return a link to a new directory."""
+        number = next(self._bucket_numbers)
+        bucket, objects = self.root / f"bucket-{number}", self.root / f"objects-{number}"
+        objects.mkdir()
+        bucket.symlink_to(objects)
+        return bucket
+
+    @contextmanager
+    def isolated(self, bucket: Path) -> Iterator[Pod]:
+        """Run a lone replica that reaches no existing pod, and that no Service lists."""
+        pod = self._start(Template(), self.existing, TAURAFT_BACKUP_URL=str(bucket), TAURAFT_EXPECT="1")
+        try:
+            yield pod
+        finally:
+            pod.remove()
 
     @contextmanager
     def partition(self, side: list[Pod]) -> Iterator[None]:
@@ -341,13 +359,22 @@ class Pods:
     @contextmanager
     def outage(self) -> Iterator[None]:
         """Let every request to the bucket fail. A link to itself does that, whereas a missing directory looks empty."""
-        self._link_bucket(self._root / "bucket")
-        yield
+        objects = self.bucket.readlink()
         self._link_bucket(self.bucket)
+        yield
+        self._link_bucket(objects)
+
+    def _start(self, template: Template, unreachable: list[Pod], **variables: str) -> Pod:
+        manifest = replace(self._manifest, variables=self._manifest.variables | variables)
+        pod = Pod(manifest, template, next(self._pod_numbers), self._space, self.root, self.faults)
+        for other in unreachable:
+            pod.cut_off_from(other)
+        pod.start()
+        return pod
 
     def _link_bucket(self, target: Path) -> None:
-        (self._root / "bucket.new").symlink_to(target)
-        (self._root / "bucket.new").replace(self._root / "bucket")
+        (self.root / "bucket.new").symlink_to(target)
+        (self.root / "bucket.new").replace(self.bucket)
 
     def _serve_names(self) -> None:
         name, cached_until_s = f"{self._manifest.headless_service}.{DOMAIN} A", 0.0

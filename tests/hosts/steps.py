@@ -1,6 +1,6 @@
-"""Provides the orchestrator's steps, which cover the table "What happens" in docs/deployment.md.
+"""Provides the orchestrator's steps, which cover the table "What happens" in docs/deployment.md, drills and moves.
 
-A step forgives lost writes, or acts as an operator, only where that table says so. No step cuts a running cluster off from
+A step forgives lost writes, or repairs the cluster, only where that table says so. No step cuts a running cluster off from
 both the bucket and new pods, because docs/guarantees.md allows two clusters then.
 """
 
@@ -11,12 +11,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from random import Random
 from typing import Final
 
 import tauraft
-from tauraft.node.backups.catalog import complete_backups
 from tests.hosts.deployments import Controller, Deployment, Fault
+from tests.hosts.drills import Drills
 from tests.hosts.manifest import Manifest
 from tests.hosts.pods import KEY, Pod, Pods, Template
 from tests.hosts.traffic import WRITE_EVERY_S, Traffic
@@ -35,6 +36,15 @@ class Kind:
     needs_three: bool = False  # whether the step needs a spare voter, or as many replicas as a restore
 
 
+DRILLS_AND_MOVES: Final = {
+    "drill": Kind(1, is_graceful=True),
+    "drill-careless": Kind(1, is_graceful=True),
+    "drill-restart": Kind(1),
+    "drill-copy": Kind(1, is_graceful=True),
+    "move": Kind(1, is_graceful=True),
+    "move-rehearsed": Kind(1, is_graceful=True),
+    "move-careless": Kind(1, is_graceful=True),
+}
 KINDS: Final = {
     "rollout": Kind(3, is_graceful=True),
     "scale": Kind(6, is_graceful=True),
@@ -58,6 +68,13 @@ KINDS: Final = {
     "outage-restart": Kind(1),
     "outage-crash": Kind(1, needs_three=True),
     "outage-return": Kind(1, needs_three=True),
+    **DRILLS_AND_MOVES,
+}
+# These steps of a random run are fixed, by their number. Only a restore shows what a drill or move has done to the folder.
+FIXED_STEPS: Final = {
+    8 * position + offset: step
+    for position, kind in enumerate(DRILLS_AND_MOVES, start=1)
+    for offset, step in enumerate((kind, "restart"))
 }
 
 
@@ -69,7 +86,9 @@ class Steps:
         self._traffic, self._most = traffic, most
         self._until, self._run_for = controller.until, controller.run_for
         self._deployment = controller.create(manifest.replicas, Template())
+        self._drills = Drills(pods, controller, traffic)
         self._random = Random()
+        self.faults: list[str] = []  # these let their step finish, so that the checks can report the damage too
 
     def choose(self, random: Random) -> str:
         names = [name for name, kind in KINDS.items() if self._deployment.replicas >= 3 or not kind.needs_three]
@@ -80,8 +99,7 @@ class Steps:
         self._random.seed(seed)
         before = self._deployment.replicas
         details = getattr(self, f"_{step.replace('-', '_')}")()
-        self._until_complete()
-        self._until(lambda: self._pods.existing == self._deployment.pods, "the old pods to stop")
+        self._until_settled()
         self._until_each_writes(self._deployment.pods)
         return f"{before} to {self._deployment.replicas}{f', {details}' if details else ''}"
 
@@ -140,7 +158,7 @@ class Steps:
         return role
 
     def _kill_majority(self) -> str:
-        """Destroy a majority of the voters. This is the only step with an operator, whom a log must have called."""
+        """Destroy a majority of the voters. Only this failure needs an operator, whom a log must have called."""
         voters = self._voters()
         victims = self._random.sample(voters, len(voters) // 2 + 1)
         survivors = [pod for pod in self._deployment.pods if pod not in victims]
@@ -253,6 +271,69 @@ class Steps:
         """Let replaced containers return while the bucket fails, so that only the check at start holds them back."""
         return self._crash_and_return(has_outage=True)
 
+    def _drill(self) -> str:
+        return f"{self._drills.rehearse()} notes"
+
+    def _drill_careless(self) -> str:
+        is_cut_off = self._random.random() < 0.5
+        with self._pods.partition(self._deployment.pods if is_cut_off else []), self._careless_drill():
+            return "cut off" if is_cut_off else "connected"
+
+    def _drill_restart(self) -> None:
+        """Scale to zero beside a careless drill, whose server keeps trying, and so finds the folder's cluster stopped."""
+        with self._careless_drill() as drill:
+            self._deployment.replicas = 0
+            self._until(lambda: self._pods.existing == [drill], "production to stop")
+            self._expect_refusal(drill)
+        self._start_anew(Template())
+
+    def _drill_copy(self) -> str:
+        is_killed = self._random.random() < 0.5
+        self._drills.rehearse_in_a_copy(is_killed=is_killed)
+        return "killed" if is_killed else "stopped"
+
+    def _move(self) -> None:
+        self._move_to(self._pods.create_bucket())
+
+    def _move_rehearsed(self) -> None:
+        self._move_to(self._drills.take_rehearsed_copy())
+
+    def _move_careless(self) -> str:
+        """Roll out the URL of a copy that a drill has claimed, and turn to the runbook only later."""
+        old, self._pods.bucket = self._pods.bucket, self._drills.take_rehearsed_copy()
+        self._rollout()
+        self._run_for(RESTORED_AFTER_S)
+        details = "joined" if self._deployment.is_complete() else "waited"
+        self._drills.copy_and_claim(old, self._pods.bucket)
+        self._until_settled()
+        self._drills.finish_move(old)
+        return details
+
+    def _move_to(self, new: Path) -> None:
+        old, self._pods.bucket = self._pods.bucket, new
+        self._drills.copy_and_claim(old, new)
+        self._rollout()
+        self._until_settled()
+        self._drills.finish_move(old)
+
+    @contextmanager
+    def _careless_drill(self) -> Iterator[Pod]:
+        """Restore a backup by hand in a copy of production's Deployment, which gets requests if it becomes ready."""
+        file, _ = self._drills.download()
+        drill = self._controller.create(1, Template(has_init_step=True, restores=file))
+        self._until(lambda: drill.pods, "the drill to start")
+        self._expect_refusal(drill.pods[0])
+        yield drill.pods[0]
+        drill.replicas = 0
+        self._until(drill.started[0].is_gone.is_set, "the drill to stop")
+
+    def _expect_refusal(self, drill: Pod) -> None:
+        logged = len(drill.read_log())
+        self._until(lambda: drill.is_ready or "For a drill" in drill.read_log()[logged:], "the drill to be refused")
+        if drill.is_ready:
+            self.faults.append(f"the drill in {drill.name} served with production's folder")
+            self._run_for(RESTORED_AFTER_S)
+
     def _add_green(self) -> Deployment:
         """Start a second Deployment, wait until it is ready, and return the first."""
         blue, self._deployment = self._deployment, self._controller.create(self._deployment.replicas, Template())
@@ -281,8 +362,7 @@ class Steps:
             pod.is_broken = False
 
     def _forgive_writes_since_backup(self) -> str:
-        listing = {file.name: file.stat().st_size for file in self._pods.bucket.glob("*/*.tar")}
-        return self._forgive_writes_after(max((backup.revision for backup in complete_backups(listing)), default=0))
+        return self._forgive_writes_after(max((one.revision for one in self._drills.production_backups()), default=0))
 
     def _forgive_writes_after(self, revision: int) -> str:
         self._run_for(2)  # an answer may still be on its way
@@ -325,6 +405,10 @@ class Steps:
 
     def _until_complete(self) -> None:
         self._until(self._deployment.is_complete, f"{self._deployment.replicas} pods of the last template to be ready")
+
+    def _until_settled(self) -> None:
+        self._until_complete()
+        self._until(lambda: self._pods.existing == self._deployment.pods, "the old pods to stop")
 
     def _until_restarted(self, pods: list[Pod]) -> None:
         self._until(lambda: all(pod.is_alive() for pod in pods), "the containers to restart", every_s=1.0)

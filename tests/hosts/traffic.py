@@ -20,6 +20,7 @@ from tests.hosts.pods import Pod, Pods, RequestFailed
 WRITE_EVERY_S: Final = 0.1
 REQUEST_TIMEOUT_S: Final = 6.0  # longer than the application waits for the lock
 ENDPOINT_LAG_S: Final = 1.0  # how long the load balancer still uses a pod that has been deleted
+DRILL_NOTE: Final = "notes/drill"  # only drills write it, so production must never have it
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -43,7 +44,10 @@ def lock_faults(holds: Iterable[Hold]) -> list[str]:
 
 def write_faults(acknowledged: Mapping[str, str], stored: Mapping[str, str]) -> list[str]:
     lost = [key for key, value in acknowledged.items() if stored.get(key) != value]
-    return [f"{len(lost)} acknowledged writes are lost, from {lost[0]} to {lost[-1]}"] if lost else []
+    faults = [f"{len(lost)} acknowledged writes are lost, from {lost[0]} to {lost[-1]}"] if lost else []
+    if DRILL_NOTE in stored:
+        faults.append(f"the data comes from the drill in {stored[DRILL_NOTE]}")
+    return faults
 
 
 def longest_pause_s(times_s: Iterable[float], began_s: float, ended_s: float) -> float:
@@ -82,6 +86,9 @@ class Traffic:
 
     def revision_at(self, time_s: float) -> int:
         return max((revision for revision, at_s in self._receipts.copy().values() if at_s <= time_s), default=0)
+
+    def notes_up_to(self, revision: int) -> dict[str, str]:
+        return {key: key for key, (written, _) in self._receipts.copy().items() if written <= revision}
 
     def forgive_writes_after(self, revision: int) -> int:
         """Stop expecting the notes so far that are newer than ``revision``, and return their number."""
