@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -14,18 +13,11 @@ from pathlib import Path
 import pytest
 
 import tauraft
-from tests.docs.pages import DOCS
+from tests.docs.runbooks import steps_of
 from tests.polling import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 TIMEOUT_S = 150
-
-
-def steps_of(heading: str) -> list[str]:
-    """Return each block of commands under ``heading`` as a script."""
-    section = (DOCS / "backups.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    blocks = re.findall(r"```console\n(.*?)```", section, re.DOTALL)
-    return ["\n".join(re.findall(r"^ *\$ (.*)", block, re.MULTILINE)) for block in blocks]
 
 
 def run(script: str, **variables: str) -> str:

@@ -6,6 +6,7 @@ restores a backup. ``workload.py``, ``holders.py``, ``cron_jobs.py`` and ``hazar
 The simulated cluster itself is in ``tauraft.simulator``.
 
 In some runs, ``orchestrator.py`` replaces and scales the members, which are then the disposable replicas of ``pods.py``.
+If ``--only`` names its steps, it takes them in that order, one in each round. Only such runs have drills and moves.
 
 ``operations.py`` is a second kind of run, in which a scripted operator works on the cluster during the faults.
 

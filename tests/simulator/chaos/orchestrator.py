@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from itertools import count
+from itertools import count, cycle
 from random import Random
 from typing import Final
 
@@ -29,8 +29,11 @@ from tauraft.administration.administration import Administration
 from tauraft.core import MembershipChange, MembershipChangeRefused, Step, StepKind
 from tauraft.limits import MIB, STANDBYS_TIMEOUT_S
 from tauraft.machine import MemoryRow
+from tauraft.node.backups.catalog import complete_backups
+from tauraft.node.backups.folder import SILENCE_S
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
+from tests.simulator.chaos.drills import Drill, claim_backups, copy_of
 from tests.simulator.chaos.faults import Nemesis
 from tests.simulator.chaos.pods import SERVICE, Pod
 
@@ -44,6 +47,15 @@ STEPS: Final = (
     "return_after_stop",
     "cut_off_until_forgotten",
     "fix_broken_deployment",
+)
+# No seed draws these steps, because most of them wait out a silence, which costs much CPU time.
+DRILLS_AND_MOVES: Final = (
+    "drill_in_a_copy",
+    "drill_carelessly",
+    "stop_all_beside_a_drill",
+    "move",
+    "move_to_rehearsed_copy",
+    "move_carelessly",
 )
 MOST_PODS: Final = 10
 # How much later a pod's second process closes. The longer delays make it take over the node.
@@ -66,8 +78,10 @@ class Orchestrator(Nemesis):
     ``world.nodes`` holds the current pods. Create the orchestrator before the nodes start, because it replaces them.
     """
 
-    def __init__(self, world: World, random: Random, *arguments: object) -> None:
-        super().__init__(world, random, *arguments)  # type: ignore[arg-type]
+    def __init__(self, world: World, random: Random, only: Sequence[str], *arguments: object) -> None:
+        super().__init__(world, random, only, *arguments)  # type: ignore[arg-type]
+        self._script = cycle(only)
+        self._rehearsed: list[MemoryBackupStorage] = []  # claimed by a drill, and not used by production yet
         self._storage = world.backup_storage = MemoryBackupStorage()
         self._storage.delay_s = lambda: random.uniform(0.001, 0.05)
         world.backup_interval_s, world.backup_keep = random.choice((5, 60, 60)), random.choice((1, 3))
@@ -83,7 +97,7 @@ class Orchestrator(Nemesis):
         self._create_cluster(size)
 
     async def torment(self, rounds: int) -> None:
-        """Take ``rounds`` random steps, each under faults."""
+        """Take ``rounds`` steps, each under faults. They are random, unless ``only`` has listed them."""
         async with self.supervising():
             for number in range(rounds):
                 is_done = trio.Event()
@@ -92,7 +106,9 @@ class Orchestrator(Nemesis):
                         if self._random.random() < 0.8:
                             faults.start_soon(self._keep_injecting, lane, is_done)
                     step = getattr(self, f"_{self._random.choice(self._next_steps)}")
-                    if number == 0 and self.world.seed % 96 == 10:  # so that both extremes also meet faults
+                    if name := next(self._script, ""):
+                        step = getattr(self, f"_{name}")
+                    elif number == 0 and self.world.seed % 96 == 10:  # so that both extremes also meet faults
                         step = self._scale_to_both_extremes
                     else:
                         self._next_steps = STEPS
@@ -177,6 +193,9 @@ class Orchestrator(Nemesis):
     async def _stop_all(self) -> None:
         """Terminate all pods while the clients write, and then start new ones, which must restore the final backup."""
         await self._terminate(self._shuffled())
+        await self._start_anew()
+
+    async def _start_anew(self) -> None:
         with self.resting():
             await trio.sleep(self._pause())
             self._choose_release()
@@ -284,6 +303,80 @@ class Orchestrator(Nemesis):
             running = list(replicas)
             await trio.sleep(0.05)
 
+    # Drills and moves.
+
+    async def _drill_in_a_copy(self) -> None:
+        drill, copy = await self._restore_a_copy()
+        await trio.sleep(self._pause())
+        await (drill.kill() if self._random.random() < 0.5 else drill.terminate())
+        self._rehearsed.append(copy)
+
+    async def _drill_carelessly(self) -> Drill:
+        """Start a manual restore with production's folder."""
+        drill, _ = await self._restore_a_copy()
+        await drill.kill()
+        drill.mark_as_restored_from(self._cluster_id())
+        drill.storage = self._storage
+        await self._try_to_serve(drill)
+        return drill
+
+    async def _stop_all_beside_a_drill(self) -> None:
+        """Start a careless drill again when production has stopped."""
+        drill = await self._drill_carelessly()
+        await self._terminate(self._shuffled())
+        await self._try_to_serve(drill)
+        await self._start_anew()
+
+    async def _move(self) -> None:
+        await self._move_to(self._copy_folder())
+
+    async def _move_to_rehearsed_copy(self, *, is_careless: bool = False) -> None:
+        if not self._rehearsed:
+            await self._drill_in_a_copy()
+        await self._move_to(self._rehearsed.pop(), is_careless=is_careless)
+
+    async def _move_carelessly(self) -> None:
+        await self._move_to_rehearsed_copy(is_careless=True)
+
+    async def _move_to(self, new: MemoryBackupStorage, *, is_careless: bool = False) -> None:
+        """Follow the runbook. A careless operator first starts enough pods with the new folder to restore from it."""
+        old, cluster_id, size = self._storage, self._cluster_id(), len(self._pods)
+        self._storage = self.world.backup_storage = new
+        if is_careless:
+            for _ in range(self._expect):
+                self._create().start()
+            with self.resting():
+                await trio.sleep(SILENCE_S + 10)
+        new.files |= old.files
+        with trio.fail_after(WAIT_S):
+            await claim_backups(new, cluster_id, self._random)
+        await self._until_ready()
+        await self._scale_down(size)
+        await self._roll_out_with_surge()
+
+    async def _restore_a_copy(self) -> tuple[Drill, MemoryBackupStorage]:
+        await self._until("there is no backup", lambda: bool(complete_backups(self._storage.sizes)))
+        drill = Drill(self.world, next(self._numbers), expect=1)
+        drill.storage = copy = self._copy_folder()
+        self._install(drill, self._release)
+        drill.start()
+        with self.resting():
+            await self._until("a drill has not restored its copy", lambda: drill.is_ready)
+        return drill, copy
+
+    async def _try_to_serve(self, drill: Drill) -> None:
+        """Run ``drill`` until it is refused. If it serves instead, the clients' checks report the damage."""
+        drill.start()
+        await self._until("a drill neither serves nor exits", lambda: drill.is_ready or not drill.is_running)
+        if drill.is_running:
+            await drill.terminate()
+
+    def _copy_folder(self) -> MemoryBackupStorage:
+        return copy_of(self._storage, f"memory://copy-{next(self._numbers)}")
+
+    def _cluster_id(self) -> str:
+        return next(pod.replica.cluster_id.hex() for pod in self._pods if pod.replica is not None)
+
     # Pods.
 
     def _choose_release(self) -> None:
@@ -298,6 +391,7 @@ class Orchestrator(Nemesis):
 
     def _create(self) -> Pod:
         pod = Pod(self.world, next(self._numbers), self._expect)
+        pod.storage = self._storage
         self._install(pod, self._release)
         if self._knows_memory:
             pod.memory = MemoryRow(self._random.choice((2_048, 4_096)) * MIB, 1)
@@ -417,6 +511,7 @@ class Orchestrator(Nemesis):
             disk.set_capacity(1 << 40)
 
     async def _fail_backup_storage(self) -> None:
-        self._storage.is_down = True
+        storage = self._storage  # a move may replace it meanwhile
+        storage.is_down = True
         await trio.sleep(self._pause())
-        self._storage.is_down = False
+        storage.is_down = False

@@ -28,6 +28,7 @@ from tauraft.machine import MemoryRow
 from tauraft.node import namespace as product
 from tauraft.node.assembly import Assembly, assemble
 from tauraft.node.backups.restorer import Restorer
+from tauraft.node.backups.storage import BackupStorage
 from tauraft.node.copies import CopyCheck
 from tauraft.node.hook_calls import HookCalls
 from tauraft.node.plugin_code import PluginCode
@@ -67,6 +68,7 @@ class Pod(SimulatedNode):
         self._standby_until_s = -math.inf  # when the other process of this pod closes
         self._is_taking_over = False
         self.key_names: tuple[str, ...] = ()  # as the backup folder sees them
+        self.storage: BackupStorage | None = None  # None means the storage that the world has at each start
 
     @property
     def is_ready(self) -> bool:
@@ -120,7 +122,8 @@ class Pod(SimulatedNode):
                     host = _Host(self)
                     tasks.start_soon(host.coalescer.run)
                     self.namespace = namespace = _Namespace(host, self._options, None)
-                    namespace._backup_storage, namespace.scratch = self.world.backup_storage, f"{scratch}/restoring"
+                    namespace._backup_storage = self.storage or self.world.backup_storage
+                    namespace.scratch = f"{scratch}/restoring"
                     namespace.has_ended = trio.Event()
                     namespace.users = 1
                     if namespace._backup_folder is not None:
@@ -130,13 +133,14 @@ class Pod(SimulatedNode):
                     await namespace.run(transport)
                     self.replica, self.assemblies = None, {}
                     if namespace.has_failed.is_set():
-                        raise AssertionError(
-                            f"{self.peer_id} has failed: {namespace.fatal_error}"
-                        ) from namespace.fatal_error
+                        self._on_failure(namespace.fatal_error)
         finally:
             self.replica = self._task = None
             self.assemblies = {}
             self._ended.set()
+
+    def _on_failure(self, error: BaseException | None) -> None:
+        raise AssertionError(f"{self.peer_id} has failed: {error}") from error
 
     def discoverers(self) -> list[Discoverer]:
         return [DnsDiscoverer(SERVICE)]

@@ -41,7 +41,7 @@ from tests.simulator.chaos.mechanisms import MECHANISMS
 from tests.simulator.chaos.migrations.callers import LedgerCallers
 from tests.simulator.chaos.migrations.rollouts import FIRST_PACKAGE, Rollouts
 from tests.simulator.chaos.name_shares import GreedyCaller
-from tests.simulator.chaos.orchestrator import Orchestrator
+from tests.simulator.chaos.orchestrator import DRILLS_AND_MOVES, STEPS, Orchestrator
 from tests.simulator.chaos.plans import AWKWARD, Plan, draw_plan
 from tests.simulator.chaos.pods import assembling_pods
 from tests.simulator.chaos.programs import containing_background_work
@@ -97,6 +97,8 @@ def play(
     """
     forced = None if plan_name is None else FORCED_PLANS[plan_name]
     plan = forced.plan if forced else draw_plan(seed, is_narrow=bool(only), hazards=hazards)
+    if only and set(only) <= {*STEPS, *DRILLS_AND_MOVES}:
+        plan = replace(plan, is_orchestrated=True, other_namespaces=0, think_s=3.0, heartbeat_s=0.2)
     draw = None if forced else Random(f"thresholds of {seed}")
     found: list[Outcome] = []
     workloads: list[Workload] = []
