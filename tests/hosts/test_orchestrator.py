@@ -11,8 +11,8 @@ import pytest
 from tests.cluster.harness import ROOT
 from tests.hosts import network
 from tests.hosts.rules import back_off_s, next_move
-from tests.hosts.steps import KINDS
-from tests.hosts.traffic import Hold, lock_faults, longest_pause_s, write_faults
+from tests.hosts.steps import DRILLS_AND_MOVES, FIXED_STEPS, KINDS
+from tests.hosts.traffic import DRILL_NOTE, Hold, lock_faults, longest_pause_s, write_faults
 
 COMMON_STEPS = ("kill", "blue-green", "scale", "outage-rollout", "restart")
 
@@ -40,7 +40,14 @@ def test_the_example_application_keeps_its_guarantees_through_the_common_steps()
 @pytest.mark.alone
 @pytest.mark.timeout(3600)
 def test_the_example_application_keeps_its_guarantees_through_each_other_kind_of_step() -> None:
-    play(*(step for step in KINDS if step not in COMMON_STEPS))
+    play(*(step for step in KINDS if step not in (*COMMON_STEPS, *DRILLS_AND_MOVES)))
+
+
+@pytest.mark.soak
+@pytest.mark.alone
+@pytest.mark.timeout(1800)
+def test_the_example_application_keeps_its_guarantees_through_each_drill_and_move() -> None:
+    play(*FIXED_STEPS.values())
 
 
 @dataclass
@@ -89,6 +96,10 @@ def test_a_missing_or_changed_write_is_a_fault_and_an_unacknowledged_one_is_not(
     assert write_faults({"a": "1"}, {})
     assert write_faults({"a": "1"}, {"a": "2"})
     assert not write_faults({"a": "1"}, {"a": "1", "b": "2"})
+
+
+def test_the_note_of_a_drill_is_a_fault() -> None:
+    assert write_faults({}, {DRILL_NOTE: "app-4"}) == ["the data comes from the drill in app-4"]
 
 
 def test_a_pause_may_reach_the_beginning_or_the_end_of_a_step() -> None:
