@@ -128,6 +128,16 @@ class Records:
         else:
             self.save_folder_record(FolderRecord(source=kept))
 
+    def note_new_member(self, predecessors: Sequence[str]) -> None:
+        """Begin the records of a member with a ``backup_url``. ``predecessors`` come from the leader that has admitted it."""
+        if predecessors:
+            self.save_predecessors(predecessors)
+        self.save_folder_record(FolderRecord())
+
+    def has_folder_record(self) -> bool:
+        """Return False if this member may have written backups without recording them, as it did up to tauraft 0.6.0."""
+        return self._files.exists(self._backup_folder)
+
     def note_unclaimed_run(self, now_ns: int) -> None:
         """Record that this member serves without a claim, so that it cannot replace what its original writes later."""
         self.delete_predecessors()

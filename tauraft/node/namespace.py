@@ -111,7 +111,6 @@ _log = get_logger("tauraft.node")
 class _Next(Enum):
     """What a member does after it has stopped serving, if its cluster was not dissolved."""
 
-    CHECK_AGAIN = auto()  # the backup folder shows a successor, but it may be a copy
     RECOVER = auto()
     BECOME_NEW_NODE = auto()
 
@@ -392,8 +391,8 @@ class Namespace:
                 record = MemberRecord(
                     transport.peer_id, incarnation, formed.genesis.cluster_id, tuple(formed.genesis.members)
                 )
-                if formed.predecessors:
-                    records.save_predecessors(formed.predecessors)
+                if folder is not None:
+                    records.note_new_member(formed.predecessors)
                 save_member(files, paths.path, record)
                 is_running = record.me not in record.founders  # a leader has just admitted this node
             ended: Dissolved | _Next | None = None
@@ -404,8 +403,6 @@ class Namespace:
                 ended = await self._check_folder(checks, transport, record, formation, discoverers, has_run)
             if ended is None:
                 ended = await self._serve(transport, files, paths, record, formed, formation, discoverers, before)
-                if ended is _Next.BECOME_NEW_NODE and checks is not None and checks.lacks_proof:
-                    ended = _Next.CHECK_AGAIN
         finally:
             self._formation = None
             with trio.CancelScope(shield=True):
@@ -422,8 +419,6 @@ class Namespace:
             await self._recover(files, paths, record)
             return
         self._backup_writer = None
-        if ended is _Next.CHECK_AGAIN:
-            return
         if ended is _Next.BECOME_NEW_NODE:
             _log.warning(
                 "%s: the backup storage shows that the cluster %s has ended or has been replaced, so this node continues "
@@ -467,10 +462,10 @@ class Namespace:
         """Return None if this member may start its cluster, and otherwise how that cluster has ended (SAFETY 84)."""
         from tauraft.node.backups.resuming import find_dissolution, finds_leader
 
-        has_leader = partial(finds_leader, formation, discoverers, transport)
+        is_running = partial(finds_leader, record.cluster_id, formation, discoverers, transport)
         self.shutdown.begin_resuming(has_run=has_run)
         try:
-            may_serve = await checks.may_resume(self._waits_for, has_leader, has_run=has_run)
+            may_serve = await checks.may_resume(self._waits_for, is_running, has_run=has_run)
             ended: Dissolved | _Next | None = None if may_serve else _Next.BECOME_NEW_NODE
         except DataDirectoryError as refusal:
             self._waits_for(str(refusal))

@@ -113,15 +113,15 @@ async def may_resume(pod: Pod, key: str = KEY, *, is_disposable: bool = True, ha
         return await checks_of(pod, key, is_disposable=is_disposable).may_resume(print, pytest.fail, has_run=has_run)
 
 
-async def is_in_doubt(pod: Pod, *, finds_leaders: bool = False) -> bool:
+async def is_in_doubt(pod: Pod, *, finds_leader: bool = False) -> bool:
     """Return whether a stopped pod would wait, because the folder may be a copy."""
 
-    async def has_leader(cluster_id: str) -> bool:
-        return finds_leaders
+    async def is_running() -> bool:
+        return finds_leader
 
     reasons = [""]
     with trio.move_on_after(SILENCE_S):
-        await checks_of(pod).may_resume(reasons.append, has_leader, has_run=True)
+        await checks_of(pod).may_resume(reasons.append, is_running, has_run=True)
         return False
     return "claim-backups" in reasons[-1]
 

@@ -145,6 +145,9 @@ async def test_the_replacement_of_a_recovered_pod_claims_when_the_storage_return
     deployment.restart([recovered])
     await deployment.until_ready([recovered])
     replacement = await joined_during_an_outage(deployment, recovered, deployment.storage)
+    with trio.move_on_after(1):  # unlike the recovered pod, it would not restart without the storage or a leader
+        await checks_of(replacement).may_resume(print, trio.sleep_forever, has_run=True)
+        pytest.fail("the replacement would have served")
     deployment.storage.is_down = False
     await trio.sleep(3)
     await replacement.terminate()
@@ -179,42 +182,47 @@ async def test_a_member_keeps_its_data_and_does_not_serve_if_another_url_shows_a
     assert await is_in_doubt(original)
 
 
-@pytest.mark.parametrize("doubt", ["another-url", "no-record"])
-async def test_a_member_in_doubt_joins_a_successor_once_that_runs_among_its_peers(world: World, doubt: str) -> None:
-    deployment, original = await production(world)
-    await original.terminate()
-    if doubt == "another-url":
-        deployment.storage.url = "memory://alias"
-    else:
-        records_of(original).save_folder_record(FolderRecord())
-    [first] = await add(deployment)
-    await deployment.put(first, b"new")
-    await first.terminate()
-    deployment.restart([original])
-    await trio.sleep(10)
-    await deployment.until_united([original, *await add(deployment)])
-    assert await deployment.get(original) == b"new"
+def as_left_by_0_6_0(pod: Pod) -> None:
+    pod.disk.unlink(f"{pod.make_folder(pod.world.namespace)}/backup-folder")
 
 
-async def test_a_member_without_a_record_keeps_its_data_on_a_rehearsed_copy(world: World) -> None:
+async def test_an_upgraded_member_keeps_its_data_even_if_new_nodes_restore_a_rehearsed_copy(world: World) -> None:
     deployment, original = await production(world)
     await rehearse_in_a_copy(deployment)
     await deployment.put(original, b"later")
     await original.terminate()
-    records_of(original).save_folder_record(FolderRecord())  # as tauraft 0.6.0 leaves it
+    as_left_by_0_6_0(original)
     deployment.restart([original])
-    await trio.sleep(SILENCE_S)
+    [new] = await add(deployment)
+    await trio.sleep(10)
     assert "claim-backups" in original.namespace.unavailable_reason
+    await new.terminate()
     await claim_backups(world, original)
     await deployment.until_ready([original])
     assert await deployment.get(original) == b"later"
 
 
-async def test_a_member_in_doubt_does_not_leave_its_leader_for_a_drill_in_reach(world: World) -> None:
+async def test_an_upgraded_member_gives_way_in_its_own_folder(world: World) -> None:
     deployment, original = await production(world)
     await original.terminate()
-    await rehearse_in_a_copy(deployment)
-    assert await is_in_doubt(original, finds_leaders=True)
+    await (await add(deployment))[0].terminate()
+    as_left_by_0_6_0(original)
+    deployment.restart([original])
+    await deployment.until_ready([original])
+    assert original.disk.exists("/node.old-1")
+
+
+async def test_a_member_that_has_never_read_the_folder_suspects_a_copy_only_with_evidence(world: World) -> None:
+    deployment, original = await production(world)
+    copy = await rehearse_in_a_copy(deployment)
+    await deployment.put(original, b"later")
+    await original.terminate()
+    as_left_by_0_6_0(original)
+    records_of(original).note_new_member(())
+    assert not await is_in_doubt(original)
+    assert await is_in_doubt(original, finds_leader=True)
+    copy.files |= deployment.storage.files
+    assert await is_in_doubt(original)
 
 
 async def test_a_new_node_does_not_restore_a_rehearsal_beside_a_leader(world: World) -> None:
@@ -397,18 +405,12 @@ async def test_a_rollout_to_a_rehearsed_copy_that_is_unreachable_at_first_loses_
     assert "claim-backups" in new.replica.backup_report.problems["outranked"]
 
 
-async def test_a_member_that_has_never_read_the_folder_stops_for_a_running_successor(world: World) -> None:
+async def test_a_member_that_has_never_read_the_folder_gives_way_to_a_running_successor(world: World) -> None:
     deployment, original = await production(world)
     route = MemoryBackupStorage()
     route.files = deployment.storage.files
     new = await joined_during_an_outage(deployment, original, route)
     world.backup_storage = deployment.storage
-    [successor] = await add(deployment, apart=[new])
+    await add(deployment, apart=[new])
     route.is_down = False
     await world.wait_until(lambda: new.replica is None, SILENCE_S)
-    await successor.terminate()
-    await trio.sleep(10)
-    assert not new.disk.exists("/node.old-1")  # the successor may have been a drill
-    await claim_backups(world, new)
-    await deployment.until_ready([new])
-    assert await deployment.get(new) == b"later"

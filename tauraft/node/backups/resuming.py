@@ -86,22 +86,19 @@ class FolderChecks:
     def close(self) -> None:
         self._folder.on_read = None
 
-    @property
-    def lacks_proof(self) -> bool:
-        """Whether the folder shows a successor, but this member has never seen its own cluster as current anywhere."""
-        return not self._folder.record.url and self._folder.is_superseded(self._disk.member.cluster_id)
-
     async def may_resume(
-        self, waiting: Callable[[str], object], has_leader: Callable[[str], Awaitable[bool]], *, has_run: bool
+        self, waiting: Callable[[str], object], is_running: Callable[[], Awaitable[bool]], *, has_run: bool
     ) -> bool:
         """Return True if the member may serve, and False if it must become a new node.
 
-        ``has_leader`` asks the discovered nodes about the cluster with a given id. A disposable member waits while the
-        folder may be a copy. Raises ``DataDirectoryError`` if only an operator can decide about any other member's data.
+        A disposable member waits while the folder may be a copy. It also waits while the storage fails, unless an operator
+        has just recovered it or ``is_running`` finds a leader of its cluster. Any other member that finds a successor raises
+        ``DataDirectoryError``.
         """
         folder, is_disposable, doubt = self._folder, self._disk.is_disposable, ""
-        needs_answer = is_disposable and not self._recovered_from
-        while standing := await self._enter(waiting, has_leader, needs_answer=needs_answer or bool(doubt)):
+        is_recovered = self._recovered_from and self._disk.member.me in self._disk.member.founders
+        needs_answer = is_disposable and not is_recovered
+        while standing := await self._enter(waiting, is_running, needs_answer=needs_answer or bool(doubt)):
             if is_disposable and not has_run and standing not in (Standing.CURRENT, Standing.STOPPED):
                 return False
             is_replaced = folder.is_superseded(self._disk.member.cluster_id)
@@ -109,19 +106,24 @@ class FolderChecks:
                 return not (is_disposable and folder.view.ends_cluster(standing))
             if not is_disposable:
                 raise self._replaced()
-            if standing is Standing.SUPERSEDED and not self.lacks_proof:
+            if standing is Standing.SUPERSEDED and (folder.record.url or not await self._suspects_copy(is_running)):
                 return False
             waiting(reason := self._why_in_doubt())
-            # A drill is isolated, so a successor that runs among this node's peers is their real cluster.
-            if await has_leader(folder.view.current) and not await has_leader(self._cluster_id):
-                return False
             if reason != doubt:
                 _log.warning("%s: %s", self._disk.path, doubt := reason)
             await trio.sleep(POLL_S)
         return True
 
+    async def _suspects_copy(self, is_running: Callable[[], Awaitable[bool]]) -> bool:
+        """Return whether anything suggests that this cluster has continued elsewhere. This stands in for a recorded URL."""
+        view, newest = self._folder.view, self._folder.view.newest_of(self._cluster_id)
+        # Each backup has left a snapshot on the disk of the member that wrote it.
+        written = 0 if self._records.has_folder_record() else self._own.revision
+        is_ahead = written > newest.revision if newest else view.is_unseen(self._cluster_id, written)
+        return is_ahead or newest in view.unseen_backups or await is_running()
+
     async def _enter(
-        self, waiting: Callable[[str], object], has_leader: Callable[[str], Awaitable[bool]], *, needs_answer: bool
+        self, waiting: Callable[[str], object], is_running: Callable[[], Awaitable[bool]], *, needs_answer: bool
     ) -> Standing | None:
         """Return this member's standing, or None if the storage fails and the member may serve anyway."""
         folder, own = self._folder, self._own
@@ -140,7 +142,7 @@ class FolderChecks:
                 return standing
             except StorageProblem as problem:
                 waiting(f"this member does not serve until it knows that its cluster has not been replaced: {problem}")
-                if not isinstance(problem, Outbid) and (not needs_answer or await has_leader(self._cluster_id)):
+                if not isinstance(problem, Outbid) and (not needs_answer or await is_running()):
                     return None
                 await trio.sleep(POLL_S * self._random.uniform(0.5, 2))
 
@@ -222,8 +224,8 @@ class FolderChecks:
     def _why_in_doubt(self) -> str:
         return (
             f"{self._folder.storage.url} shows that the cluster {self._folder.view.current} has replaced this member's, but "
-            "that may have been a drill in a copy of the folder. If it was, run `tauraft claim-backups`. Otherwise this "
-            "member joins that cluster once it finds it running, or after you stop it and run `tauraft set-aside`"
+            "that may have been a drill in a copy of the folder. If it was, run `tauraft claim-backups`. Otherwise "
+            "replace this replica, or stop it and run `tauraft set-aside`"
         )
 
     def _replaced(self) -> DataDirectoryError:
@@ -237,12 +239,12 @@ class FolderChecks:
 
 
 async def finds_leader(
-    formation: Formation, discoverers: Sequence[Discoverer], transport: Transport, cluster_id: str
+    cluster_id: bytes, formation: Formation, discoverers: Sequence[Discoverer], transport: Transport
 ) -> bool:
     """Return whether a discovered member of ``cluster_id`` knows a leader other than this node."""
 
     def leader_in(report: PeerReport) -> str | None:
-        leader = report.leader if report.cluster_id and report.cluster_id.hex() == cluster_id else None
+        leader = report.leader if report.cluster_id == cluster_id else None
         return leader.peer_id if leader and leader.peer_id != transport.peer_id else None
 
     return await _ask_peers(leader_in, formation, discoverers, transport) is not None
