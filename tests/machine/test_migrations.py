@@ -55,6 +55,7 @@ def test_a_migration_runs_in_bounded_batches_and_resumes_from_a_snapshot():
         before = replica.machine.row_digests()
         replica.restore()
         assert replica.machine.row_digests() == before
+        assert replica.machine.paused == NAME, "a snapshot from a migration must keep the plugin paused"
         replica.advance(PORTION_S)
     assert len(progress) > 4
     assert all(0 < after - before <= PORTION_ROWS for before, after in pairwise(progress))

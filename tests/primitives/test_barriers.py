@@ -118,6 +118,10 @@ def test_latch_reset_breaks_its_waiters_and_an_unused_latch_is_deleted(replica: 
     assert bob.run(ResetLatch("l")).value is False
     bob.withdraw(bob.run(AwaitLatch("l", 5)))
     assert replica.query(AskLatch("l")) is None
+
+
+def test_a_latch_keeps_its_count_when_its_last_waiter_gives_up(replica: Harness) -> None:
+    alice, bob = replica.open(), replica.open()
     bob.run(CountDown("l", 2))
     alice.withdraw(alice.run(AwaitLatch("l", 2)))
     assert replica.query(AskLatch("l")).left == 1  # type: ignore[union-attr]

@@ -197,7 +197,7 @@ def test_compare_evaluates_each_field_and_operator(
 ) -> None:
     alice.run(Put("k", b"a"))
     alice.run(Put("k", b"b"))
-    assert alice.run(transact(compare, then=[])).value.succeeded is holds
+    assert alice.run(transact(compare, then=[])).value.succeeded is holds, f"{compare} must be {holds}"
 
 
 @pytest.mark.parametrize(
