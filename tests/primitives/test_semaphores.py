@@ -51,6 +51,11 @@ def test_a_request_for_many_permits_is_not_overtaken_by_a_smaller_one(replica: H
     assert one.is_done
 
 
+def test_a_request_for_more_permits_than_are_free_waits(replica: Harness) -> None:
+    assert replica.open().run(AcquirePermits("s", 3, 2)).value
+    assert not replica.open().run(AcquirePermits("s", 3, 2)).is_done
+
+
 def test_another_number_of_permits_is_a_mismatch(replica: Harness) -> None:
     alice = replica.open()
     first = alice.run(AcquirePermits("x", 2))

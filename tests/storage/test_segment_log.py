@@ -216,6 +216,15 @@ def test_any_flipped_byte_of_a_sealed_segment_is_found_when_opening() -> None:
     assert 0 < harmless < 500
 
 
+def test_a_new_segment_keeps_the_term_and_the_vote() -> None:
+    files, voted = MemoryFileSystem(), HardState(1, ALICE, 0)
+    log, _ = open_log(files, segment_bytes=1024)
+    log.save_hard_state(voted)
+    log.append(make_entries(1, 1, size=2000))
+    files.reboot()
+    assert open_log(files)[1].hard_state == voted
+
+
 def test_a_missing_segment_is_named() -> None:
     files = MemoryFileSystem()
     rolled_log(files)
