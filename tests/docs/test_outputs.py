@@ -159,7 +159,7 @@ SCENARIOS: list[tuple[str, str, Callable[..., list[str]]]] = [
     ("docs/recovery.md", "recover --dry-run$", a_stopped_node),
     ("docs/recovery.md", "recover --dry-run --skip-entry", a_log_entry_that_crashes_the_node),
     ("docs/recovery.md", "kv (put|get) recovery-check", a_running_node),
-    ("docs/updating.md", "migrate --dry-run", data_of_the_first_release),
+    ("docs/older-versions.md", "migrate --dry-run", data_of_the_first_release),
 ]
 
 # The `text` fences that have no mark, by page and beginning, and the test that compares each one.
