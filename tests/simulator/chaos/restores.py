@@ -30,9 +30,10 @@ from tests.simulator.chaos.workload import Workload
 
 
 class Backup:
-    """One backup, and the times between which it was taken."""
+    """One backup, and the times between which it was taken. The session that takes it is ``session_age_s`` old."""
 
-    def __init__(self) -> None:
+    def __init__(self, session_age_s: float = 0) -> None:
+        self._session_age_s = session_age_s
         self.data = b""
         self.began_s = self.ended_s = 0.0
 
@@ -45,6 +46,10 @@ class Backup:
             await trio.sleep(0.5)
 
     async def _download(self, cluster: AsyncClient, random: Random) -> None:
+        if self._session_age_s:
+            await trio.sleep(self._session_age_s)
+            with suppress(TauraftError):
+                await cluster.kv.delete("missing")  # the cluster's time advances only with an entry
         self.began_s = trio.current_time()
         with suppress(TauraftError):
             self.data = b"".join([piece async for piece in cluster.backup()])

@@ -146,9 +146,12 @@ async def _story(
     package = FIRST_PACKAGE if plan.ledger_release else ()
     nemesis = kind(world, _fork(world), only, releases, plan.first_release, plan.favourites, package)
     rollouts = Rollouts(nemesis, _fork(world)) if plan.ledger_release else None
-    backup: Backup | AutomaticBackups | LostMajority | None
-    backup = AutomaticBackups(world, _fork(world)) if plan.backs_up else Backup() if plan.restores else None
-    if backup is None and plan.recovers and plan.replicas > 1:
+    backup: Backup | AutomaticBackups | LostMajority | None = None
+    if plan.backs_up:
+        backup = AutomaticBackups(world, _fork(world))
+    elif plan.restores:
+        backup = Backup(session_age_s=2 if plan.portion else 0)
+    elif plan.recovers and plan.replicas > 1:
         backup = LostMajority(world, _fork(world))
     world.start_all()
     stage = Stage(nemesis, rollouts, reached)

@@ -9,6 +9,7 @@ pods and the hosts of ``two_clusters``. ``tests/conftest.py`` calls ``check_simu
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Callable
 from functools import cache
@@ -102,7 +103,9 @@ def _fail_the_story(error: Exception) -> None:
         raise error
 
     if isinstance(trio.lowlevel.current_clock(), WorldTime):
-        task, nurseries = trio.lowlevel.current_task(), []
+        main = task = trio.lowlevel.current_task()
         while task.parent_nursery is not None:
-            nurseries, task = task.child_nurseries, task.parent_nursery.parent_task
-        nurseries[0].start_soon(fail)
+            main, task = task, task.parent_nursery.parent_task
+        main.child_nurseries[0].start_soon(fail)
+    else:  # a ``SimulatedCluster`` stops, but its waiting caller may only see a timeout
+        logging.getLogger(__name__).error("an invariant is broken: %r", error)

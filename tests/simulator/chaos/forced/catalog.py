@@ -193,7 +193,7 @@ _PLANS: Final = (
     ),
     ForcedPlan(
         "restore",
-        replace(_PLAIN, restores=True),
+        replace(_PLAIN, restores=True, portion=2),
         (),
         after_restore=(state.wait_out_the_hold_off,),
         also_forces=("backup served", "cluster restored from a backup"),
