@@ -201,8 +201,8 @@ class Leader:
 
     def membership_applied(self) -> None:
         """Recheck pending commits and reads after a membership change, because the quorum may have become smaller."""
-        if not self._advance_commit():
-            self._confirm_reads()
+        self._advance_commit()
+        self._confirm_reads()
 
     def leave_joint_when_due(self) -> None:
         raft = self._raft
@@ -379,6 +379,7 @@ class Leader:
             self._advance_commit()
 
     def _advance_commit(self) -> bool:
+        """Commit the entries that a majority has stored. Return True if the commit index advanced."""
         raft = self._raft
         log = raft.log
         index = joint_committed_index(raft.membership, self._match.__getitem__)
