@@ -274,6 +274,14 @@ class Raft:
             return False
         return state.is_quiet if isinstance(state, Leader) else self.leader is not None
 
+    def may_hold_replaced_entries(self, leader_term: Term) -> bool:
+        """Return whether uncommitted entries may differ from those that this member acknowledged (SAFETY 23).
+
+        ``may_vote`` is False after the disk has lost its last write. If that write replaced entries, they are back in
+        the log. A log that ends with an entry of the leader's term matches the leader's log, so it has none of them.
+        """
+        return not self.may_vote and self.log.last_term != leader_term
+
     def status(self) -> Status:
         state = self._state
         progress: dict[Member, MemberProgress] = {}

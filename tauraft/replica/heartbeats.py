@@ -54,7 +54,8 @@ class LeaderSays:
 class MemberSays:
     """The payload of a member's reply to heartbeat number ``round``.
 
-    ``boot`` is a random id of the member's process, and ``last_index`` is the last index of its log on disk.
+    ``boot`` is a random id of the member's process, and ``last_index`` is the last index of its log on disk. That
+    index leaves out entries that a lost write may have replaced (SAFETY 23).
     """
 
     round: int

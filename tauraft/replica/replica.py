@@ -1000,8 +1000,11 @@ class Replica:
         self.results.heard_leader(message.term, says.last_index)
         self.health.heard_leader(says.last_index, self.clock.monotonic_ns())
         checkpoint, digest = (0, b"") if self.applying.is_renewing else self.machine.checkpoints.answer(says.asked)
+        last_index = self._log.last_index()
+        if self.raft.may_hold_replaced_entries(message.term):
+            last_index = min(last_index, self.raft.commit)
         mine = MemberSays(
-            says.round, self.clock.monotonic_ns(), self.clock.wall_ns(), self._boot, self._log.last_index(),
+            says.round, self.clock.monotonic_ns(), self.clock.wall_ns(), self._boot, last_index,
             self.trust.is_tail_suspect, checkpoint, digest,
         )  # fmt: skip
         return mine.encode()

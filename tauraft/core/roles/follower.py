@@ -49,7 +49,8 @@ class Follower:
                     # member has lost entries. If ``may_vote`` is False, this is no error: the member already knows that
                     # it lost the end of its log, and the leader resends those entries (SAFETY 23).
                     raise AcknowledgedEntriesLost(message.commit, raft.log.last_index)
-                raft.log.commit_to(message.commit)
+                if message.commit > raft.log.commit and not raft.may_hold_replaced_entries(message.term):
+                    raft.log.commit_to(message.commit)
                 # The leader counts this reply towards a quorum, so the term must survive a crash of this member.
                 send = raft.send_now if raft.is_term_saved else raft.send_after_persist
                 send(
