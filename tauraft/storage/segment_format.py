@@ -8,8 +8,9 @@ Offsets here do not count the marks. All numbers are little-endian::
     trailer = crc:u32 payload_length:u32 "\\x9fEND"
     entry   = data_length:u32 index:u64 term:u64 kind:u8 crc:u32 data
 
-In a frame's header, ``chain`` is the CRC32C of all earlier bytes of the segment. A frame is therefore valid only if the
-frames before it are unchanged. The trailer's crc covers the header and the payload. ``synced_up_to`` is a position
+The trailer's crc covers the header and the payload. In a frame's header, ``chain`` is the CRC32C of all earlier bytes
+of the segment. It detects damage to earlier frames. It cannot tell two intact frames of the same length apart, because
+a frame's own CRC cancels its content out of the running CRC. ``synced_up_to`` is a position
 (``segment << 32 | offset``); everything before it was durable when this frame was written.
 
 Each position of a segment is written once, over zeros. An invalid frame is classified as the first of these that
