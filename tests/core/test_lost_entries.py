@@ -109,3 +109,9 @@ def test_a_heartbeat_does_not_commit_entries_that_a_lost_write_may_have_replaced
     one.raft.may_vote = False
     assert recipients(HeartbeatReply, one.receive(Heartbeat, B, commit=2, term=2)) == [B]
     assert one.data == []
+
+
+def test_a_heartbeat_commits_entries_of_an_earlier_term_on_an_intact_disk() -> None:
+    one = started([1, 1])
+    one.receive(Heartbeat, B, commit=2, term=2)
+    assert one.data == [b"1", b"2"]
