@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 import pytest
 
 from tauraft.errors import InvalidArgument, InvalidCommand, NoCandidate, NotHolder, TooLarge
 from tauraft.testing import check_fsm
+from tauraft.types import instant
 from tauraft_plugins.elections.fsm import Elections
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_primitives.elections.messages import (
+    MAX_LISTED_BYTES,
     AskElection,
     Campaign,
     CampaignStanding,
+    EndDelay,
     GetLeader,
     GiveBackTerm,
     Leads,
@@ -144,6 +149,29 @@ def test_min_tenure_does_not_delay_a_handover_after_it_ends_or_on_transfer(repli
         _ = alice.run(TenureEnds("x")).value
 
 
+def test_the_rest_of_a_minimum_tenure_is_shown_only_to_a_client_that_asks_for_it(replica: Harness) -> None:
+    alice = replica.open()
+    token = stand(alice, min_tenure=10.0).value.token
+    ends = instant(replica.wall_ns) + timedelta(seconds=10)
+    assert replica.query(AskElection("x", with_delays=True)).delayed_until is None
+    replica.advance(4)
+    alice.run(Resign("x", token))
+    assert replica.query(AskElection("x", with_delays=True)).delayed_until == ends
+    assert replica.query(AskElection("x")).delayed_until is None
+
+
+def test_end_delay_elects_the_next_candidate_only_if_there_is_no_leader(replica: Harness) -> None:
+    alice, bob = replica.open(), replica.open()
+    session_deadline_ns = replica.machine.next_deadline_ns()
+    first, second = stand(alice, min_tenure=10.0), stand(bob)
+    assert bob.run(EndDelay("x")).value is False
+    assert not second.is_done
+    alice.run(Resign("x", first.value.token))
+    assert bob.run(EndDelay("x")).value is True
+    assert second.value.token > first.value.token
+    assert replica.machine.next_deadline_ns() == session_deadline_ns, "the delay must leave no timer"
+
+
 def test_a_failed_non_blocking_campaign_leaves_no_candidate(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     stand(alice)
@@ -164,6 +192,53 @@ def test_withdrawing_a_campaign_removes_the_candidate_or_ends_its_term(replica: 
     assert leader(replica) is None
 
 
+@pytest.mark.parametrize("how", ["withdrew", "was elected", "got a transfer"])
+def test_a_former_candidate_has_no_position_and_gets_no_transfer(replica: Harness, how: str) -> None:
+    alice, bob, carol = (replica.open() for _ in range(3))
+    token, former, last = stand(alice).value.token, stand(bob), stand(carol)
+    if how == "withdrew":
+        bob.withdraw(former)
+    alice.run(Transfer("x", token, bob.id) if how == "got a transfer" else Resign("x", token))
+    if how != "withdrew":
+        bob.run(Resign("x", former.value.token))
+    assert leader(replica) == carol.id
+    assert replica.query(CampaignStanding("x", bob.id, 0)) is None
+    with pytest.raises(NoCandidate):
+        _ = carol.run(Transfer("x", last.value.token, bob.id)).value
+
+
+def test_another_session_cannot_use_the_leaders_token_or_attempt(replica: Harness) -> None:
+    alice, bob = replica.open(), replica.open()
+    token = stand(alice, attempt=1).value.token
+    stand(bob)
+    for command in (Proclaim("x", token, b""), Resign("x", token), Transfer("x", token, bob.id)):
+        with pytest.raises(NotHolder):
+            _ = bob.run(command).value
+    bob.run(GiveBackTerm("x", 1))
+    assert leader(replica) == alice.id
+
+
+@pytest.mark.parametrize("is_same_session", [False, True])
+def test_withdrawing_an_ended_term_does_not_end_the_next(replica: Harness, is_same_session: bool) -> None:
+    alice = replica.open()
+    ended = stand(alice)
+    alice.run(Resign("x", ended.value.token))
+    token = stand(alice if is_same_session else replica.open()).value.token
+    alice.withdraw(ended)
+    assert replica.query(Leads("x", token))
+
+
+def test_giving_up_a_term_that_has_ended_is_no_error(replica: Harness) -> None:
+    failures: list[BaseException] = []
+    replica.machine.on_plugin_error = failures.append
+    alice = replica.open()
+    ended = stand(alice)
+    alice.run(Resign("x", ended.value.token))
+    alice.withdraw(ended)
+    assert alice.run(GiveBackTerm("x", 0)).value is None
+    assert not failures
+
+
 def test_elections_are_listed_by_name(replica: Harness) -> None:
     alice = replica.open()
     for name in ("b", "a", "c"):
@@ -176,6 +251,13 @@ def test_elections_are_listed_by_name(replica: Harness) -> None:
         stand(alice, name, value=b"x" * (1 << 20))
     page = replica.query(ListElections("c"))
     assert ([info.name for info in page.elections], page.after) == (["d"], "d"), "no answer is too large to send"
+
+
+def test_a_page_of_elections_is_filled_up_to_its_size_and_is_never_empty(replica: Harness) -> None:
+    alice = replica.open()
+    for name in "ab":
+        stand(alice, name, value=bytes(MAX_LISTED_BYTES // 2))
+    assert [len(replica.query(ListElections(limit=limit)).elections) for limit in (0, 2)] == [1, 2]
 
 
 def test_candidates_and_min_tenure_survive_a_snapshot(replica: Harness) -> None:

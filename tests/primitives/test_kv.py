@@ -8,7 +8,9 @@ import pytest
 
 from tauraft import errors
 from tauraft.fsm import Message
+from tauraft.fsm.holds import PORTION
 from tauraft.fsm.payloads import decode_answer, encode_message
+from tauraft.machine import levels
 from tauraft.types import Compare, Page
 from tauraft_plugins.fencing.fsm import Fencing
 from tauraft_plugins.kv import fsm as kv_fsm
@@ -17,9 +19,11 @@ from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.fencing.messages import CheckHold
 from tauraft_primitives.kv.messages import (
     AdoptLease,
+    CompareAndSet,
     Count,
     Delete,
     DeleteRange,
+    DescribeLease,
     Expire,
     Get,
     GrantLease,
@@ -93,6 +97,45 @@ def test_a_key_expires_by_cluster_time_and_a_later_put_clears_its_ttl(replica: H
     assert keys(replica) == ["kept"]
 
 
+def test_a_put_if_absent_writes_only_a_missing_key(replica: Harness, alice: SessionOf) -> None:
+    assert alice.run(PutIf("k", b"", if_absent=True)).value.previous is None
+    with pytest.raises(errors.CompareFailed):
+        _ = alice.run(PutIf("k", b"2", if_absent=True)).value
+    assert [entry.value for entry in replica.query(Items())] == [b""]
+
+
+@pytest.mark.parametrize("stored", [None, b"", b"old"])
+@pytest.mark.parametrize("expected", [None, b"", b"old"])
+def test_compare_and_set_writes_only_over_the_expected_value(
+    replica: Harness, alice: SessionOf, stored: bytes | None, expected: bytes | None
+) -> None:
+    alice.run(WriteBatch((Write("k", stored),)))
+    before = replica.query(Get("k"))
+    revision = alice.run(CompareAndSet("k", expected, b"new")).value
+    after = replica.query(Get("k"))
+    if stored == expected:
+        assert after is not None and (after.value, after.revision) == (b"new", revision)
+    else:
+        assert (revision, after) == (None, before)
+
+
+def test_a_put_with_keep_ttl_expires_at_the_earlier_deadline(replica: Harness, alice: SessionOf) -> None:
+    alice.run(Put("k", b"1", 5))
+    replica.advance(3)
+    alice.run(PutIf("k", b"2", keep_ttl=True))
+    replica.advance(1)
+    assert [entry.value for entry in replica.query(Items())] == [b"2"]
+    replica.advance(1)
+    assert keys(replica) == []
+
+
+def test_a_ttl_that_no_longer_applies_leaves_no_timer(replica: Harness, alice: SessionOf) -> None:
+    for command in (Put("a", b"", 5), Put("a", b""), Put("b", b"", 5), Delete("b"), GrantLease(5)):
+        assert alice.run(command).value
+    alice.end()
+    assert replica.machine.next_deadline_ns() is None
+
+
 def test_sessions_cannot_send_key_or_lease_expiry_commands(replica: Harness, alice: SessionOf) -> None:
     revision = alice.run(Put("k", b"", 5)).value
     grant = alice.run(GrantLease(5)).value
@@ -154,6 +197,33 @@ def test_a_malformed_or_foreign_cursor_is_refused(replica: Harness, alice: Sessi
     alice.run(Put("k", b""))
     with pytest.raises(errors.InvalidCommand):
         replica.query(Keys("k", 1, cursor))
+
+
+@pytest.mark.parametrize(("page_bytes", "count"), [(1, 1), (7, 1), (8, 2)])
+def test_a_page_is_filled_up_to_its_size_and_is_never_empty(
+    replica: Harness, alice: SessionOf, page_bytes: int, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(kv_fsm, "PAGE_BYTES", page_bytes)
+    for key in "abc":
+        alice.run(Put(key, b"123"))
+    assert len(replica.query(Items())) == count
+
+
+def test_a_cursor_needs_ascii_digits_from_level_4_on() -> None:
+    replica = Harness(KeyValue, level=3)
+    revision = replica.open().run(Put("k", b"")).value
+    query = Keys(cursor=f"\N{ARABIC-INDIC DIGIT ZERO}{revision}:k")
+    assert list(replica.query(query)) == ["k"]
+    replica.raise_level(4)
+    with pytest.raises(errors.InvalidCommand, match="cursor"):
+        replica.query(query)
+
+
+def test_a_cursor_has_at_most_18_digits(replica: Harness, alice: SessionOf) -> None:
+    revision = alice.run(Put("k", b"")).value
+    assert list(replica.query(Keys(cursor=f"{revision:018}:k"))) == ["k"]
+    with pytest.raises(errors.InvalidCommand, match="cursor"):
+        replica.query(Keys(cursor=f"{revision:019}:k"))
 
 
 def test_a_prefix_is_counted_without_walking_it(replica: Harness, alice: SessionOf) -> None:
@@ -280,7 +350,10 @@ def test_lease_expiry_deletes_its_attached_keys_in_one_revision(replica: Harness
         alice.run(PutIf("d", b"", attach=grant.id)).value  # noqa: B018
 
 
-def test_a_lease_renewal_restarts_the_ttl_and_needs_the_current_token(replica: Harness, alice: SessionOf) -> None:
+@pytest.mark.parametrize("level", [4, levels.NEWEST])
+def test_a_lease_renewal_restarts_the_ttl_and_needs_the_current_token(level: int) -> None:
+    replica = Harness(KeyValue, level=level)
+    alice = replica.open()
     grant = alice.run(GrantLease(5)).value
     replica.advance(4)
     alice.run(RenewLease(grant.id, grant.token)).value  # noqa: B018
@@ -292,6 +365,18 @@ def test_a_lease_renewal_restarts_the_ttl_and_needs_the_current_token(replica: H
     assert not replica.fsm(KeyValue).is_held(grant.token)
     with pytest.raises(errors.NotHolder):
         alice.run(RenewLease(grant.id, grant.token)).value  # noqa: B018
+
+
+def test_a_lease_renewal_stops_rewriting_the_rows_of_the_lease_at_level_5() -> None:
+    replica = Harness(KeyValue, level=4)
+    alice, written = replica.open(), []
+    grant = alice.run(GrantLease(5)).value
+    for level in (4, 5):
+        replica.raise_level(level)
+        before = replica.machine.changed_rows
+        alice.run(RenewLease(grant.id, grant.token))
+        written.append(replica.machine.changed_rows - before)
+    assert written[1] < written[0]
 
 
 def test_a_transferred_lease_keeps_its_keys_and_fences_the_old_holder(replica: Harness, alice: SessionOf) -> None:
@@ -330,6 +415,18 @@ def test_session_end_deletes_its_leases_and_attached_keys(replica: Harness, alic
     assert frame.session is None
 
 
+@pytest.mark.parametrize("has_leases", [False, True])
+def test_session_end_deletes_more_keys_than_fit_in_one_batch(
+    replica: Harness, alice: SessionOf, has_leases: bool
+) -> None:
+    for number in range(PORTION + 1):
+        alice.run(PutIf(str(number), b"", attach=alice.run(GrantLease(500)).value.id if has_leases else 0))
+    alice.learn()
+    alice.end()
+    replica.advance(1)
+    assert keys(replica) == []
+
+
 def test_revoke_deletes_a_leases_keys_and_a_second_revoke_is_refused(replica: Harness, alice: SessionOf) -> None:
     grant = alice.run(GrantLease(5)).value
     alice.run(PutIf("k", b"", attach=grant.id))
@@ -346,6 +443,41 @@ def test_withdrawing_a_lease_grant_ends_the_lease(replica: Harness, alice: Sessi
     alice.withdraw(reply)
     assert reply.is_withdrawn
     assert not replica.fsm(KeyValue).is_held(token)
+
+
+def test_an_expired_lease_cannot_be_adopted_and_its_withdrawal_is_no_error(replica: Harness, alice: SessionOf) -> None:
+    failures: list[BaseException] = []
+    replica.machine.on_plugin_error = failures.append
+    reply = alice.run(GrantLease(5))
+    replica.advance(5)
+    with pytest.raises(errors.NotHolder):
+        _ = alice.run(AdoptLease(reply.value.id, 5)).value
+    alice.withdraw(reply)
+    assert not failures
+
+
+def test_another_session_cannot_use_a_leases_token(replica: Harness, alice: SessionOf) -> None:
+    bob, grant = replica.open(), alice.run(GrantLease(5)).value
+    lease = grant.id, grant.token
+    before = replica.query(DescribeLease(grant.id))
+    for command in (RenewLease(*lease), RevokeLease(*lease), TransferLease(*lease, bob.id)):
+        with pytest.raises(errors.NotHolder):
+            _ = bob.run(command).value
+    assert replica.query(DescribeLease(grant.id)) == before
+
+
+@pytest.mark.parametrize("first", ["none", "short", "long"])
+@pytest.mark.parametrize("last", ["none", "short", "long"])
+def test_a_key_ends_only_with_the_lease_of_its_last_write(
+    replica: Harness, alice: SessionOf, first: str, last: str
+) -> None:
+    leases = {"none": None, "short": alice.run(GrantLease(5)).value.id, "long": alice.run(GrantLease(10)).value.id}
+    for lease in (first, last):
+        assert alice.run(PutIf("k", b"", attach=leases[lease])).value
+    replica.advance(5)
+    assert bool(keys(replica)) == (last != "short")
+    replica.advance(5)
+    assert bool(keys(replica)) == (last == "none")
 
 
 def test_a_key_and_a_lease_of_one_name_have_timers_of_their_own(replica: Harness, alice: SessionOf) -> None:
@@ -378,3 +510,11 @@ def test_a_range_too_large_to_be_deleted_at_once_is_refused_whole(monkeypatch: p
     with pytest.raises(errors.TooLarge, match="in_parts=True"):
         _ = alice.run(DeleteRange("a", "d")).value
     assert [alice.run(DeleteRange(*part)).value for part in ("ac", "cd")] == [2, 1]
+
+
+def test_a_range_is_deleted_only_if_its_values_fit_in_most_bytes(alice: SessionOf) -> None:
+    for key in "ab":
+        alice.run(Put(key, b"123"))
+    with pytest.raises(errors.TooLarge):
+        _ = alice.run(DeleteRange("a", "c", most_bytes=5)).value
+    assert alice.run(DeleteRange("a", "c", most_bytes=6)).value == 2

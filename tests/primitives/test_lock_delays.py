@@ -8,6 +8,7 @@ import pytest
 
 from tauraft.errors import NotHolder
 from tauraft.holds import position_in_words
+from tauraft.machine import levels
 from tauraft.types import instant
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.locks.messages import NO_HOLDER, Acquire, AskStanding, Break, GiveBack, Info, ListLocks, Release
@@ -57,8 +58,9 @@ def test_delayed_locks_are_listed_among_the_held_ones() -> None:
     assert [one.name for one in replica.query(ListLocks())] == ["a", "c"]
 
 
-def test_a_break_ends_the_delay_and_is_recorded() -> None:
-    replica = Harness(Locks)
+@pytest.mark.parametrize("level", [4, levels.NEWEST])
+def test_a_break_ends_the_delay_and_is_recorded(level: int) -> None:
+    replica = Harness(Locks, level=level)
     _, token = lose(replica)
     waiting = replica.open().run(Acquire("b"))
     assert replica.open().run(Break("b", "it is gone")).value == token
@@ -66,6 +68,31 @@ def test_a_break_ends_the_delay_and_is_recorded() -> None:
     last = replica.query(Info("b")).last_break
     assert last is not None
     assert (last.token, last.reason) == (token, "it is gone")
+
+
+def test_a_delay_that_was_broken_leaves_no_timer() -> None:
+    replica = Harness(Locks)
+    lose(replica)
+    operator = replica.open()
+    operator.run(Break("b", "it is gone"))
+    operator.end()
+    assert replica.machine.next_deadline_ns() is None
+
+
+def test_the_delay_follows_an_acknowledged_grant_whose_session_ends() -> None:
+    replica = Harness(Locks)
+    holder = replica.open()
+    holder.run(Acquire("b", lock_delay=100))
+    holder.learn()
+    holder.end()
+    assert not replica.open().run(Acquire("b")).is_done
+
+
+def test_no_delay_follows_a_grant_that_its_caller_withdraws() -> None:
+    replica = Harness(Locks)
+    holder = replica.open()
+    holder.withdraw(holder.run(Acquire("b", lock_delay=100)))
+    assert replica.open().run(Acquire("b")).value.token
 
 
 def test_a_break_that_is_aimed_at_a_holder_never_ends_the_delay() -> None:

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 import pytest
 
 from tauraft.errors import Deadlock, InvalidArgument, InvalidCommand, NotHolder
+from tauraft.fsm.holds import QueuePosition
 from tauraft.types import Owner
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.locks.messages import (
@@ -135,6 +136,26 @@ def test_release_and_renewal_with_an_old_token_change_nothing(replica: Harness) 
         with pytest.raises(NotHolder):
             _ = alice.run(command).value
     assert replica.query(Holds("x", second.value.token))
+
+
+def test_a_token_holds_only_its_own_lock_for_its_own_session(replica: Harness) -> None:
+    alice, bob = replica.open(), replica.open()
+    token, _ = tokens(take(alice, "x", "y", ttl=10.0))
+    assert not replica.query(Holds("y", token))
+    for command in (Release("x", token), Renew("x", token)):
+        with pytest.raises(NotHolder):
+            _ = bob.run(command).value
+    assert replica.query(Holds("x", token))
+
+
+@pytest.mark.parametrize("is_same_session", [False, True])
+def test_withdrawing_an_expired_grant_does_not_free_the_next_hold(replica: Harness, is_same_session: bool) -> None:
+    alice = replica.open()
+    (expired,) = take(alice, "x", ttl=1.0)
+    replica.advance(1)
+    (token,) = tokens(take(alice if is_same_session else replica.open(), "x"))
+    alice.withdraw(expired)
+    assert replica.query(Holds("x", token))
 
 
 def test_a_ttl_expires_by_cluster_time_and_a_renewal_restarts_it(replica: Harness) -> None:
@@ -357,6 +378,38 @@ def test_lock_all_does_not_starve(replica: Harness) -> None:
     assert later.is_done and not later_b.is_done
 
 
+def test_lock_all_does_not_take_a_lock_that_is_reserved_for_an_earlier_request(replica: Harness) -> None:
+    alice, bob, carol = (replica.open() for _ in range(3))
+    (token,) = tokens(take(alice, "c"))
+    earlier, later = bob.run(AcquireAll(("b", "c"))), carol.run(AcquireAll(("a", "b")))
+    alice.run(Release("c", token))
+    assert earlier.is_done and not later.is_done
+
+
+@pytest.mark.parametrize("level", [3, 4])
+def test_a_higher_priority_takes_a_reserved_lock_at_once_from_level_4_on(level: int) -> None:
+    replica = Harness(Locks, level=level)
+    take(replica.open(), "b")
+    replica.open().run(AcquireAll(("a", "b")))
+    assert replica.open().run(Acquire("a", priority=1)).is_done == (level == 4)
+
+
+def test_the_position_behind_a_reservation_names_no_holder_and_no_delay(replica: Harness) -> None:
+    alice, bob, carol = (replica.open() for _ in range(3))
+    take(alice, "b")
+    bob.run(AcquireAll(("a", "b")))
+    take(carol, "a", attempt=1)
+    assert replica.query(AskStanding("a", carol.id, 1)) == QueuePosition(None, None, None, 1)
+
+
+def test_withdrawing_a_partly_released_lock_all_frees_the_remaining_locks(replica: Harness) -> None:
+    alice = replica.open()
+    both = alice.run(AcquireAll(("a", "b")))
+    alice.run(Release("a", both.value.tokens[0]))
+    alice.withdraw(both)
+    assert replica.query(ListLocks()) == ()
+
+
 def test_lock_all_in_different_orders_does_not_deadlock(replica: Harness) -> None:
     holder, alice, bob = (replica.open() for _ in range(3))
     held = take(holder, "a", "b", "c")
@@ -411,6 +464,22 @@ def test_a_holder_that_blocks_lock_all_overtakes_it_when_the_lock_is_freed_later
     (nested,) = take(alice, "a")
     dave.run(Release("a", of_dave.value.token))
     assert nested.is_done and not both.is_done
+
+
+def test_a_request_overtakes_lock_all_only_if_all_of_its_locks_are_free(replica: Harness) -> None:
+    alice, bob, carol = (replica.open() for _ in range(3))
+    take(alice, "b")
+    (token,) = tokens(take(carol, "c"))
+    bob.run(AcquireAll(("a", "b")))
+    with pytest.raises(Deadlock):
+        _ = alice.run(AcquireAll(("a", "c"))).value
+    assert replica.query(Info("c")).token == token
+
+
+def test_a_non_blocking_acquire_gets_a_free_lock_while_others_wait_for_another(replica: Harness) -> None:
+    for _ in range(2):
+        take(replica.open(), "a")
+    assert replica.open().run(Acquire("b", patience=0.0)).value.token
 
 
 def test_lock_all_requires_a_tuple_of_distinct_non_empty_names() -> None:
@@ -506,6 +575,20 @@ def test_a_cycle_closed_by_a_grant_is_found(replica: Harness) -> None:
     assert first.is_done and not also.is_done
     with pytest.raises(Deadlock):
         _ = second.value
+
+
+def test_a_lock_all_that_is_refused_for_a_deadlock_gives_up_its_reservations(replica: Harness) -> None:
+    alice, bob, carol, dave = (replica.open() for _ in range(4))
+    (token,) = tokens(take(carol, "a"))
+    take(bob, "b")
+    take(alice, "a", "b")
+    refused = bob.run(AcquireAll(("a", "c")))
+    (behind,) = take(dave, "c")
+    assert not behind.is_done
+    carol.run(Release("a", token))
+    with pytest.raises(Deadlock):
+        _ = refused.value
+    assert behind.value.waited
 
 
 # ---- scaling ----

@@ -24,8 +24,10 @@ from tauraft_primitives.kv.messages import Get, Put
 from tauraft_primitives.locks.messages import Acquire
 from tauraft_primitives.queues.messages import (
     Ack,
+    AckedBy,
     Bury,
     Claimed,
+    ClaimedFrom,
     Dead,
     Declare,
     Due,
@@ -204,6 +206,32 @@ def test_the_claims_of_a_lost_session_return_at_once(replica: Harness) -> None:
     assert (second.value[0].body, second.value[0].attempts) == (b"a", 2)
 
 
+def test_claimed_from_names_the_queues_of_current_claims_and_any_queue_for_a_future_token(replica: Harness) -> None:
+    alice = replica.open()
+    put(alice)
+    (job,) = alice.run(TakeItems("q")).value
+    assert [replica.query(ClaimedFrom((job.token + step,))) for step in (-1, 0, 1)] == [(), ("q",), ("",)]
+
+
+def test_acked_by_names_a_claim_only_after_its_acknowledgement(replica: Harness) -> None:
+    alice = replica.open()
+    assert replica.query(AckedBy("q", "i")) is None
+    put(alice, id="i")
+    (job,) = alice.run(TakeItems("q")).value
+    assert replica.query(AckedBy("q", "i")) is None
+    alice.run(Ack(job.token))
+    assert replica.query(AckedBy("q", "i")) == job.token
+
+
+def test_only_a_snooze_replaces_the_previous_snooze_in_an_items_history(replica: Harness) -> None:
+    alice = replica.open()
+    put(alice)
+    for snooze in (True, True, False, True):
+        alice.run(Nack(alice.run(TakeItems("q")).value[0].token, snooze=snooze))
+    item = replica.query(Peek("q"))
+    assert item is not None and item.history == ("snoozed", "nack", "snoozed")
+
+
 # ---- waiting ----
 
 
@@ -372,6 +400,16 @@ def test_an_acknowledged_item_leaves_no_timer(replica: Harness) -> None:
     assert job is not None
     alice.run(Ack(job.token))
     assert len(replica.machine.system.timers) == 1  # the session's timer
+
+
+@pytest.mark.parametrize(("seconds", "left"), [(4, 1), (5, 0)])
+def test_a_returned_item_stays_only_before_the_end_of_its_ttl(replica: Harness, seconds: int, left: int) -> None:
+    alice = replica.open()
+    put(alice, ttl=5)
+    (job,) = alice.run(TakeItems("q")).value
+    replica.advance(seconds)
+    alice.run(Nack(job.token))
+    assert replica.query(Length("q")) == left
 
 
 # ---- dead letters ----
@@ -608,6 +646,36 @@ def test_a_claim_with_groups_gets_only_their_items_by_priority(replica: Harness)
     assert len(replica.fsm(Queues).wanted) == 0
 
 
+@pytest.mark.parametrize("how", ["expired", "purged", "deleted in batches"])
+def test_a_waiter_gets_the_next_item_of_a_group_whose_first_item_is_removed(
+    replica: Harness, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fsm, "MAX_SWEPT", 2)
+    alice = replica.open()
+    first = put(alice, "first", group="g", delay=10, ttl=5)
+    put(alice, "next", group="g")
+    waiting = wait_for_claim(alice)
+    if how == "expired":
+        replica.advance(5)
+    else:
+        alice.run(Purge("q", up_to=first.revision, everything=how != "purged"))
+    assert [job.body for job in waiting.value] == [b"next"]
+
+
+@pytest.mark.parametrize("level", [5, 6])
+def test_every_waiter_is_served_when_an_exhausted_item_unblocks_its_group(level: int) -> None:
+    replica = Harness(Queues, level=level)
+    alice, bob = replica.open(), replica.open()
+    alice.run(Declare("q", 2))
+    for body, group in (("exhausted", "g"), ("returned", None), ("unblocked", "g")):
+        put(alice, body, group=group)
+    alice.run(Nack(alice.run(TakeItems("q")).value[0].token))
+    assert claim_bodies(alice) == ["exhausted", "returned"]
+    waits = [wait_for_claim(bob), wait_for_claim(bob)]
+    alice.end()
+    assert [wait.value[0].body for wait in waits] == [b"returned", b"unblocked"]
+
+
 # ---- ids ----
 
 
@@ -646,6 +714,25 @@ def test_a_generated_item_id_does_not_collide_with_an_existing_one(replica: Harn
     assert claim_bodies(alice) == ["a", "b"]
 
 
+def test_deleting_a_queue_forgets_only_the_ids_that_were_put_before_it_began(replica: Harness) -> None:
+    alice = replica.open()
+    old = put(alice, id="old", dedupe_for=60)
+    put(alice, id="new")
+    for job in alice.run(TakeItems("q", count=2)).value:
+        alice.run(Ack(job.token))
+    alice.run(Purge("q", everything=True, up_to=old.revision))
+    alice.end()
+    assert replica.query(Peek("q", "old")) is None
+    assert replica.query(Peek("q", "new")) is not None
+    assert replica.machine.next_deadline_ns() is None, "dedupe_for must leave no timer"
+
+
+def test_an_item_can_be_read_by_its_id_at_level_3() -> None:
+    replica = Harness(Queues, level=3)
+    put(replica.open(), id="i")
+    assert replica.query(Peek("q", "i")) is not None
+
+
 # ---- the ledger ----
 
 
@@ -671,6 +758,15 @@ def test_an_empty_queue_with_default_settings_has_no_row(replica: Harness) -> No
     alice.run(Pause("q", False))
     alice.run(Pop("q"))
     assert len(replica.fsm(Queues).queues) == 0
+
+
+def test_a_queue_can_be_deleted_while_the_ledger_is_full(replica: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fsm, "MAX_LEDGER", 1)
+    alice = replica.open()
+    for id_ in "ba":
+        put(alice, id=id_)
+    alice.run(Pop("q"))
+    assert alice.run(Purge("q", everything=True)).value.count == 1
 
 
 # ---- pause, purge, pop, peek and statistics ----
@@ -734,6 +830,20 @@ def test_stats_report_the_age_of_the_oldest_unfinished_item(replica: Harness) ->
     claimed = claim_bodies(alice, count=2)
     assert claimed == ["new", "old"]
     assert stats(alice).oldest_age == 6
+
+
+@pytest.mark.parametrize(("level", "count"), [(1, 101), (2, 100)])
+def test_a_purge_removes_at_most_100_items_from_level_2_on(level: int, count: int) -> None:
+    alice = Harness(Queues, level=level).open()
+    for _ in range(101):
+        put(alice)
+    assert alice.run(Purge("q")).value.count == count
+
+
+def test_the_age_of_the_oldest_item_is_measured(replica: Harness) -> None:
+    put(replica.open())
+    replica.advance(3)
+    assert replica.measured("tauraft_queue_oldest_seconds") == {(("queue", "q"),): 3.0}
 
 
 # ---- together with other primitives ----
@@ -930,3 +1040,27 @@ def test_headers_count_towards_the_size_of_claims_and_of_a_page_of_dead_items(re
         session.run(Bury(one.token, "bad"))
     page = replica.machine.answer(Dead("q", 1_000))
     assert len(page.items) < 300 and page.after is not None
+
+
+@pytest.mark.parametrize(("level", "count"), [(2, 2), (3, 1)])
+def test_headers_limit_a_batch_of_claims_from_level_3_on(
+    level: int, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fsm, "PAGE_BYTES", 10)
+    alice = Harness(Queues, level=level).open()
+    for _ in range(2):
+        put(alice, headers={"name": "value"})
+    assert len(claim_bodies(alice)) == count
+
+
+@pytest.mark.parametrize(("page_bytes", "count"), [(1, 1), (5, 1), (6, 3)])
+def test_claims_and_dead_letters_fill_an_answer_up_to_its_size_with_at_least_one_item(
+    replica: Harness, page_bytes: int, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fsm, "PAGE_BYTES", page_bytes)
+    alice = replica.open()
+    for body in ("abc", "def", "", "g"):
+        put(alice, body, "buried")
+        alice.run(Bury(alice.run(TakeItems("buried")).value[0].token, "bad"))
+        put(alice, body)
+    assert (len(claim_bodies(alice)), len(dead(replica, "buried"))) == (count, count)
