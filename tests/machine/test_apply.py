@@ -11,9 +11,10 @@ from tauraft import errors
 from tauraft.core.messages import Entry, EntryKind, SnapshotMeta
 from tauraft.errors import CommandFailed, InvalidCommand, PluginMissing, Refused, SessionLost, TooManyOutstanding
 from tauraft.fsm import FSM, Command, Table
+from tauraft.fsm.codec import pack_bytes
 from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.limits import MAX_OUTSTANDING
-from tauraft.machine import apply
+from tauraft.machine import apply, levels
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Item, encode_batch
 from tauraft.machine.registry import Registry
@@ -22,10 +23,31 @@ from tauraft.machine.sessions import Outcome
 from tauraft.machine.tables import MAX_WALL_STEPS
 from tauraft.machine.timers import MAX_FIRED_PER_ENTRY
 from tauraft.machine.tokens import TOKENS_KEPT_S
+from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind
-from tauraft.protocol.system import Activate, Close, KeepAlive, Open, SetWall, Tick, Transaction, UseToken, Withdraw
-from tests.machine.desk_plugin import _TIMED, Desk, Fail, Later, Leave, Lines, Note, OnWall, Take
-from tests.primitives.harness import SECOND_NS, Harness, Reply, SessionOf
+from tauraft.protocol.order import BACKGROUND_NS, FOLLOWS, TOO_EARLY
+from tauraft.protocol.system import (
+    Activate,
+    Close,
+    Describe,
+    EndRest,
+    Keep,
+    KeepAlive,
+    NoteAbsence,
+    Open,
+    Resume,
+    Retire,
+    SetWall,
+    Suspend,
+    Tick,
+    Transaction,
+    TryVersion,
+    UseToken,
+    VersionTried,
+    Withdraw,
+)
+from tests.machine.desk_plugin import _TIMED, DESK, Desk, Fail, Later, Leave, Lines, Note, OnWall, Take
+from tests.primitives.harness import SECOND_NS, WALL_START_NS, Harness, Reply, SessionOf
 
 
 @pytest.fixture
@@ -77,12 +99,91 @@ def test_the_parts_of_a_transaction_and_a_timer_have_revisions_too(desk: Harness
     assert alice.run(Note("c")).value == before + 5
 
 
+def test_a_withdrawal_and_a_session_end_each_have_a_revision_of_their_own(desk: Harness) -> None:
+    alice, bob, carol = desk.open(), desk.open(), desk.open()
+    first, second, third = alice.run(Take()), bob.run(Take()), carol.run(Take())
+    before = desk.machine.revision
+    alice.withdraw(first)
+    bob.end()
+    assert (second.value, third.value) == (before + 1, before + 2)
+
+
 def test_a_duplicate_command_gets_the_stored_answer_and_does_not_run_again(desk: Harness) -> None:
     alice = desk.open()
     first = alice.run(Note("once"))
     copy = again(desk, alice, first)
     assert copy is not None and decode_answer(first.message, copy.data) == first.value
     assert lines(desk) == ("once",)
+
+
+def test_a_duplicate_of_a_waiting_command_does_not_join_the_queue_again(desk: Harness) -> None:
+    alice, bob = desk.open(), desk.open()
+    alice.run(Take())
+    waits = bob.run(Take())
+    assert again(desk, bob, waits) is None
+    alice.run(Leave())
+    bob.run(Leave())
+    assert alice.run(Take()).is_done, "a resent wait must be granted only once"
+
+
+@pytest.mark.parametrize(
+    "stale",
+    [
+        Activate(SYSTEM, levels.NEWEST, levels.DIGEST),
+        Activate(SYSTEM, levels.NEWEST - 1, levels.DIGEST),
+        Activate(DESK, 1, b"another digest"),
+        TryVersion(DESK, 1, b""),
+        VersionTried(DESK, 1, "peer", 1, b"", ""),
+        Describe(DESK, 2, b""),
+        Describe("test.absent", 1, b""),
+        Suspend(DESK, 2, "test"),
+        Suspend("test.absent", 1, "test"),
+        Resume(DESK),
+        Resume("test.absent"),
+        Retire("test.absent"),
+        Keep(1, b"other", 0),
+        Keep(2, b"kept", 0),
+        SetWall(WALL_START_NS),
+        EndRest(((12345, 1, 0),)),
+    ],
+    ids=lambda command: command.tag,
+)
+def test_a_repeated_or_outdated_system_command_changes_nothing(desk: Harness, stale: Command[None]) -> None:
+    desk.system(Keep(2, b"kept", 0))
+    before = desk.machine.revision, desk.machine.row_digests()
+    desk.system(stale)
+    assert (desk.machine.revision, desk.machine.row_digests()) == before
+
+
+@pytest.mark.parametrize("level", [4, 5])
+@pytest.mark.parametrize("first", [Note("first"), Take()], ids=["answered", "waiting"])
+def test_a_command_runs_only_after_its_predecessor_from_level_5_on(level: int, first: Command[int]) -> None:
+    desk = Harness(Desk, level=level)
+    desk.open().run(Take())
+    alice, reply = desk.open(), Reply(Note("second"), 2)
+    second = Item(alice.id, 2, 0, 0, encode_message(reply.message), kept=(FOLLOWS, 1))
+    desk.expect(alice.id, reply)
+    desk.commit([second])
+    assert reply.outcome is not None
+    assert (reply.outcome.data == TOO_EARLY) == (lines(desk) == ()) == (level == 5)
+    alice.run(first)
+    desk.commit([second])
+    assert lines(desk).count("second") == 1
+
+
+@pytest.mark.parametrize("level", [4, 5])
+def test_a_background_command_of_a_full_session_can_be_resent_from_level_5_on(
+    level: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(apply, "MAX_OUTSTANDING", 1)
+    desk = Harness(Desk, level=level)
+    alice, reply = desk.open(), Reply(Note("second"), 2)
+    alice.run(Note("first"))
+    desk.expect(alice.id, reply)
+    desk.commit([Item(alice.id, 2, 0, BACKGROUND_NS, encode_message(reply.message))])
+    assert reply.outcome is not None
+    again(desk, alice, reply, acked_below=2)
+    assert (reply.outcome.data == TOO_EARLY) == ("second" in lines(desk)) == (level == 5)
 
 
 def test_a_refusal_and_a_failure_are_stored_answers_too(desk: Harness) -> None:
@@ -273,6 +374,17 @@ def test_withdrawing_an_unacknowledged_grant_passes_it_to_the_next_waiter(desk: 
     assert second.value
 
 
+def test_an_acknowledgement_covers_a_grant_only_below_its_sequence_and_unless_it_is_kept(desk: Harness) -> None:
+    alice = desk.open()
+    alice.run(Note("no grant"))
+    granted, has_grants = alice.run(Take()).sequence, desk.machine.has_grants
+    assert has_grants(alice.id, granted + 1, ())
+    assert not has_grants(alice.id, granted, ())
+    assert not has_grants(alice.id, granted + 1, (granted,))
+    alice.end()
+    assert not has_grants(alice.id, granted + 1, ())
+
+
 def test_withdrawing_an_irreversible_command_returns_its_original_value(desk: Harness) -> None:
     alice = desk.open()
     reply = alice.run(Note("once"))
@@ -388,6 +500,16 @@ def test_system_commands_with_extreme_arguments_do_not_stop_a_replica(
     desk.system(command())
     desk.advance(1)
     assert desk.open().run(Note("on it goes")).value
+
+
+def test_a_malformed_command_in_the_entry_that_activates_its_plugin_is_refused() -> None:
+    desk = Harness(Desk, activate=False)
+    alice, reply = desk.open(), Reply(Note(""), 1)
+    desk.expect(alice.id, reply)
+    activation = encode_message(Activate(DESK, 1, desk.registry.digest_of(DESK, 1)))
+    desk.commit([Item(0, 0, 0, 0, activation), Item(alice.id, 1, 0, 0, pack_bytes([DESK, Note.tag, {"text": 1}]))])
+    with pytest.raises(InvalidCommand):
+        _ = reply.value
 
 
 def test_a_wait_accepts_the_maximum_timeout(desk: Harness) -> None:
@@ -570,3 +692,21 @@ def test_a_learner_only_token_keeps_a_peer_a_learner_until_it_uses_a_voter_token
     assert dict(learners.items()) == {"a": "one"}, "the token was used up"
     desk.system(UseToken("two", end_s, "a", 1))
     assert not dict(learners.items())
+
+
+def test_a_revoked_join_token_is_remembered_through_the_last_second_of_its_retention(desk: Harness) -> None:
+    end_s = desk.wall_ns // SECOND_NS
+    desk.system(UseToken("one", end_s))
+    desk.wall_ns += TOKENS_KEPT_S * SECOND_NS
+    desk.system(UseToken("one", end_s, "a", 1))
+    assert desk.machine.system.tokens["one"].is_revoked
+
+
+def test_an_absence_counts_from_its_first_report_and_only_for_that_incarnation(desk: Harness) -> None:
+    since_ns, absent_since_ns = desk.now_ns, desk.machine.system.absent_since_ns
+    for _ in range(2):
+        desk.system(NoteAbsence("peer", 1, False))
+        desk.advance(1)
+    assert (absent_since_ns("peer", 1), absent_since_ns("peer", 2)) == (since_ns, None)
+    desk.system(NoteAbsence("peer", 1, True))
+    assert absent_since_ns("peer", 1) is None

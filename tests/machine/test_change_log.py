@@ -5,9 +5,12 @@ from __future__ import annotations
 import pytest
 from hypothesis import given, settings, strategies as st
 
+from tauraft.core.messages import Membership, SnapshotMeta
 from tauraft.errors import Compacted
+from tauraft.protocol.system import Retire
 from tauraft_plugins.kv.fsm import KeyValue
-from tauraft_primitives.kv.messages import PutIf
+from tauraft_primitives.kv.messages import KV, Get, PutIf
+from tests.machine.desks import activate
 from tests.primitives.harness import Harness
 from tests.watch.board import Board, Clear, Note, Pin, PinMany
 
@@ -80,14 +83,26 @@ def test_loading_a_snapshot_restarts_the_change_log_at_its_revision() -> None:
     revision = alice.run(Pin("a", "x")).value
     view = replica.machine.freeze()
     rows = [row for rows in view.slices(100) for row in rows]
-    from tauraft.core.messages import Membership, SnapshotMeta
-
     replica.machine.load(SnapshotMeta(view.index, view.term, Membership()), view.extra, iter(rows))
     view.close()
     assert (log.base, log.revision) == (revision, revision)
     table = log.table("acme.board/notes")
     assert table is not None
     assert log.at(table, revision).get("a") == Note("x", alice.id, revision)
+
+
+def test_the_history_of_a_retired_plugin_is_gone_until_a_snapshot_replaces_the_state() -> None:
+    replica = Harness(KeyValue)
+    read = Get("k", replica.open().run(PutIf("k", b"")).value.revision)
+    view = replica.machine.freeze()
+    rows = [row for rows in view.slices(100) for row in rows]
+    view.close()
+    replica.system(Retire(KV))
+    activate(replica, KeyValue)
+    with pytest.raises(Compacted):
+        replica.query(read)
+    replica.machine.load(SnapshotMeta(view.index, view.term, Membership()), view.extra, rows)
+    assert replica.query(read) is not None
 
 
 COMMANDS = st.lists(

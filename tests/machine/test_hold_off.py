@@ -17,6 +17,7 @@ from tauraft.fsm.payloads import encode_message
 from tauraft.http.session_routes import open_session
 from tauraft.machine import Item
 from tauraft.machine.hold_off import MIN_DEFAULT_NS
+from tauraft.machine.session_runner import MAX_WAITS_ENDED
 from tauraft.protocol.delegation import WAIT_TIMED_OUT
 from tauraft.protocol.system import Deferred, EvictHistory, Retire, RunDeferred, SetQuota, Transaction
 from tauraft.replica.proposing.admission import Admission
@@ -276,10 +277,21 @@ def test_a_deferred_command_that_was_given_up_never_runs(replica: Harness, how: 
 
 def test_a_deferred_command_that_its_client_has_acknowledged_never_runs(replica: Harness) -> None:
     session = replica.open()
-    session.run(Sit(), wait_s=100)
+    reply = session.run(Sit(), wait_s=100)
     session.learn()
     replica.advance(20)
+    assert reply.is_withdrawn
     assert not replica.fsm(Seats).seats and not timers(replica)
+
+
+def test_a_deferred_command_of_a_session_that_is_ending_in_batches_never_runs(replica: Harness) -> None:
+    session = replica.open()
+    for _ in range(MAX_WAITS_ENDED + 1):
+        session.run(Transaction((encode_message(Sit()), encode_message(Put("key", b"")))))
+    replica.advance(19.999)
+    session.end()
+    replica.advance(1)
+    assert replica.query(Get("key")) is None
 
 
 def test_a_grant_that_its_caller_cancels_after_the_hold_off_is_released(replica: Harness) -> None:
@@ -319,6 +331,11 @@ def test_the_default_hold_off_covers_the_longest_ttl_and_an_earlier_hold_off(rep
     replica.advance(30)
     needed_ns = replica.machine.needed_hold_off_ns()
     assert needed_ns == 90 * SECOND_NS, "a session may have been renewed after the backup, so its whole TTL counts"
+
+
+def test_a_hold_off_of_zero_replaces_the_earlier_one(replica: Harness) -> None:
+    replica.machine.hold_off(0)
+    assert replica.open().run(Acquire("lock")).value.token
 
 
 def test_the_default_hold_off_covers_every_default_ttl() -> None:

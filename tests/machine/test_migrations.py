@@ -106,6 +106,29 @@ def test_a_snapshot_from_a_migration_at_level_4_needs_both_versions_except_for_a
     assert (version_of(replica), replica.query(Count())) == (1, 2_000)
 
 
+@pytest.mark.parametrize("level", [2, 3, 4])
+def test_an_upgrade_keeps_the_rows_of_an_unchanged_table(level):
+    class Same(First, version=2):
+        pass
+
+    replica, errors = upgraded(Same, rows=3, level=level)
+    assert (version_of(replica), replica.query(Count()), errors) == (2, 3, [])
+
+
+@pytest.mark.parametrize(
+    ("row", "fits"),
+    [(tuple[int | None], True), (tuple[str], False), (tuple[int, int], False), (tuple[int, ...], False)],
+)
+def test_below_level_3_a_tuple_must_keep_its_length_and_its_items_must_fit(row, fits):
+    class Old(FSM, name=NAME):
+        rows: Table[int, tuple[int]]
+
+    class New(FSM, name=NAME, version=2):
+        rows: Table[int, row]
+
+    assert (not why_not_after(New, Old, 2)) == fits
+
+
 def migrating(convert, **options):
     class Next(Desk, FSM, name=NAME, version=2, **options):
         notes: Table[int, str]

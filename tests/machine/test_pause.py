@@ -133,6 +133,16 @@ def test_a_timer_runs_before_later_commands_and_below_level_5_also_before_earlie
         assert reply.value is None
 
 
+def test_postponed_acquires_are_granted_in_order_and_otherwise_keep_waiting(replica):
+    activate(replica, Second)
+    alice, bob = replica.open(), replica.open()
+    first, second = alice.run(Take()), bob.run(Take())
+    finish(replica)
+    assert first.value and not second.is_done
+    alice.end()
+    assert second.value
+
+
 def test_sessions_end_on_time_and_the_plugin_learns_of_it_afterwards(replica):
     holder, leaver, waiter = replica.open(), replica.open(), replica.open()
     token, leaving, waiting = holder.run(Take()).value, leaver.run(Take()), waiter.run(Take())
@@ -339,6 +349,21 @@ def test_an_expired_token_of_another_plugin_is_not_accepted_while_its_timer_is_p
     checked = client.run(Check(token))
     finish(replica)
     assert checked.value is False
+
+
+@pytest.mark.parametrize("level", [4, 5])
+def test_an_expired_token_is_not_accepted_while_its_timer_waits_behind_a_backlog(level):
+    replica = started(Second, Leases, level=level)
+    client = replica.open()
+    token = client.run(Lease()).value
+    activate(replica, Second)
+    for _ in range(2 * CATCH_UP_STEPS):
+        client.run(Write(0, "a/b"))
+    checks = []
+    for _ in range(30):
+        replica.advance(PORTION_S)
+        checks.append(client.run(Check(token)))
+    assert not any(check.value for check in checks)
 
 
 @dataclass(frozen=True)

@@ -101,6 +101,18 @@ def test_a_transaction_is_judged_by_its_net_effect() -> None:
     assert not is_refused(session, transaction(Put("a", bytes(3_000)), Delete("4000/0")))
 
 
+def test_a_command_that_adds_a_row_is_not_a_small_update() -> None:
+    replica = Harness(Things)
+    session = replica.open()
+    session.run(Store("large", 5_000))
+    before = used(replica)
+    session.run(Store("a", 0))
+    row_bytes = used(replica) - before
+    replica.system(SetQuota(used(replica), False))
+    assert is_refused(session, transaction(Store("large", 5_001 - row_bytes), Store("b", 0)))
+    assert not is_refused(session, transaction(Store("large", 5_000 - row_bytes), Store("b", 0)))
+
+
 def test_a_transaction_uses_the_reserve_only_if_all_its_parts_may() -> None:
     _, session = filled()
     assert not is_refused(session, transaction(Hold("a", 0), Hold("b", 0)))

@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from tauraft.errors import Refused
-from tauraft.fsm import FSM, Command, Context, Table, applies
+from tauraft.fsm import FSM, Command, Context, Table, applies, session_ended
 from tauraft.fsm.holds import IssuesTokens
 from tauraft.machine import REVISIONS
 from tauraft_plugins.kv.fsm import KeyValue
@@ -101,6 +101,20 @@ def test_revisions_are_never_taken_back_from_a_plugin_that_issues_tokens():
     first, replay = run_and_replay(Order(), shop(IssuesTokens, tokens=1), shop(IssuesTokens, tokens=3))
     assert replay.revision == first.revision + 2
     assert (replay.receipts.difference.what, replay.receipts.difference.suspects) == (REVISIONS, {SHOP})
+
+
+def test_revisions_are_never_taken_back_from_tokens_that_the_end_of_a_session_issues():
+    class OrdersAtTheEnd(IssuesTokens):
+        @session_ended
+        def order_again(self, session: int, context: Context) -> None:
+            self.order(Order(), context)
+
+    first, replay = (Harness(shop(OrdersAtTheEnd, tokens=tokens)) for tokens in (1, 3))
+    first.open().end()
+    replay.machine.receipts.expect(first.machine.receipts.unlogged.values(), replay.machine.applied_index)
+    replay.open().end()
+    assert replay.machine.revision == first.machine.revision + 2
+    assert replay.machine.receipts.difference.suspects == {SHOP}
 
 
 def test_a_plugin_that_issues_fewer_tokens_skips_the_unused_revisions():

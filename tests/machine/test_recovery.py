@@ -6,8 +6,8 @@ from tauraft.core import Entry, EntryKind, SnapshotMeta
 from tauraft.fsm.payloads import encode_message
 from tauraft.machine import Item, Machine, Registry, encode_batch
 from tauraft.machine.recovery import RecoveryMachine, certain_session_ids
-from tauraft.protocol.system import Barrier, Close, KeepAlive, Open
-from tests.machine.desks import NAME, Second, Write, activate, finish, started
+from tauraft.protocol.system import Barrier, Close, KeepAlive, Open, Resume
+from tests.machine.desks import NAME, First, Second, Take, Write, activate, finish, started
 
 
 def entry_of(step):
@@ -64,3 +64,20 @@ def test_a_due_timer_of_a_plugin_whose_code_is_missing_is_kept():
     continue_in(RecoveryMachine(registry), replica)
     replica.advance(1)
     assert (NAME, "due") in replica.machine.system.timer_places
+
+
+@pytest.mark.parametrize("has_code", [False, True])
+def test_a_plugin_learns_of_withdrawals_and_session_ends_during_a_recovery_or_after_it(has_code):
+    replica, registry = started(rows=0), Registry([First] if has_code else [])
+    holder, leaver, waiter = (replica.open() for _ in range(3))
+    _, leaving, waiting = (session.run(Take()) for session in (holder, leaver, waiter))
+    holder.learn()
+    registry.keeps_unknown = True
+    continue_in(RecoveryMachine(registry), replica)
+    leaver.withdraw(leaving)
+    holder.end()
+    assert waiting.is_done == has_code
+    replica.machine.begin_anew(1_000, raises_ids=False)
+    replica.restore()
+    replica.system(Resume(NAME))
+    assert waiting.value

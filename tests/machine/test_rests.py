@@ -87,6 +87,12 @@ def test_a_delayed_end_of_a_rest_does_not_shorten_a_hold(desk: Harness) -> None:
     assert_ends_after(desk, session, TTL_S)
 
 
+def test_a_duplicate_of_the_keepalive_that_began_a_rest_does_not_end_it(desk: Harness) -> None:
+    session = resting(desk)
+    desk.system(KeepAlive(((session.id, 5),)))
+    assert_ends_after(desk, session, TTL_S + REST_NS / SECOND_NS)
+
+
 def test_stale_messages_of_an_earlier_rest_do_not_end_a_later_rest(desk: Harness) -> None:
     session = resting(desk)
     desk.system(EndRest(((session.id, 4, 7 * SECOND_NS),)))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hypothesis import given, strategies as st
+from hypothesis import example, given, strategies as st
 
 from tauraft.machine.sessions import Session, StoredAnswer
 from tauraft.protocol import AnswerKind
@@ -10,6 +10,7 @@ from tauraft.protocol import AnswerKind
 STEPS = st.lists(st.tuples(st.integers(1, 30), st.frozensets(st.integers(1, 29), max_size=4)), max_size=12)
 
 
+@example([(4, frozenset({1, 2})), (2, frozenset())], list(range(1, 30)))
 @given(STEPS, st.permutations(range(1, 30)))
 def test_exactly_the_answers_that_are_not_acknowledged_are_kept(
     steps: list[tuple[int, frozenset[int]]], sequences: list[int]
@@ -23,6 +24,6 @@ def test_exactly_the_answers_that_are_not_acknowledged_are_kept(
                 stored.add(sequence)
         del sequences[:3]
         session.acknowledge(below, sorted(kept))
-        stored = {sequence for sequence in stored if sequence not in session.acknowledged}
+        stored = {sequence for sequence in stored if sequence >= below or sequence in kept}
         assert session.answers.keys() == stored
         assert session.kept_bytes == sum(stored)

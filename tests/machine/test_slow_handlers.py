@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -207,3 +208,11 @@ def test_measuring_a_collection_runs_no_python_code_that_could_swallow_ctrl_c() 
     finally:
         sys.setprofile(before)
     assert files and gc_time.__file__ not in files
+
+
+def test_an_observer_follows_nested_handlers_even_if_they_raise() -> None:
+    monitor, running = HandlerMonitor(), list[object]()
+    monitor.observer = SimpleNamespace(entering=running.append, left=running.append)
+    with pytest.raises(ZeroDivisionError):
+        monitor.call(NAME, "outer", monitor.call, NAME, "inner", lambda: 1 / 0)
+    assert running == [(NAME, "outer"), (NAME, "inner"), (NAME, "outer"), None]
