@@ -21,6 +21,7 @@ from tauraft.machine import Machine, levels
 from tauraft.machine.activation import Activation
 from tauraft.machine.conversion import Conversion
 from tauraft.machine.delegation_runner import DelegationRunner
+from tauraft.machine.hold_off import HoldOff
 from tauraft.machine.lines import Lines
 from tauraft.machine.notifications import Notifications
 from tauraft.machine.receipts import Receipts
@@ -93,6 +94,11 @@ def _has_live_tick(call: Call) -> bool:
 def _is_after_hold_off(call: Call) -> bool:
     """The commands that a migration has postponed are run by the same method."""
     return not call.arguments[0]._system.migrations
+
+
+def _outlasts_all_sessions(call: Call) -> bool:
+    runner = call.arguments[0]._runner
+    return bool(runner.sessions) and all(one.expires_ns < runner.now_ns + call.result for one in runner.sessions)
 
 
 def _has_revoked_token(call: Call) -> bool:
@@ -178,6 +184,7 @@ MECHANISMS: Final = (
     Mechanism("large snapshot installed", SnapshotMover, "replace_state"),
     Mechanism("backup served", Backups, "read"),
     Mechanism("cluster restored from a backup", new_cluster, "write_first_state"),
+    Mechanism("hold-off computed from aged sessions", HoldOff, "needed_ns", _outlasts_all_sessions),
     Mechanism("running survivor recovered", new_cluster, "apply_whole_log"),
     Mechanism("command deferred until a hold-off ended", Scheduler, "run_deferred", _is_after_hold_off),
     Mechanism("automatic backup written", BackupWriter, "_back_up"),

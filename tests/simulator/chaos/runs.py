@@ -150,7 +150,7 @@ async def _story(
     if plan.backs_up:
         backup = AutomaticBackups(world, _fork(world))
     elif plan.restores:
-        backup = Backup(session_age_s=2 if plan.portion else 0)
+        backup = Backup(session_age_s=0.5 if plan.portion else 0)  # after a second, the session may be renewed
     elif plan.recovers and plan.replicas > 1:
         backup = LostMajority(world, _fork(world))
     world.start_all()

@@ -196,7 +196,7 @@ _PLANS: Final = (
         replace(_PLAIN, restores=True, portion=2),
         (),
         after_restore=(state.wait_out_the_hold_off,),
-        also_forces=("backup served", "cluster restored from a backup"),
+        also_forces=("backup served", "cluster restored from a backup", "hold-off computed from aged sessions"),
     ),
     ForcedPlan("scaling", _PODS, (deployments.scale_to_both_extremes,)),
     ForcedPlan("rollouts", _PODS, (deployments.fail_frequent_backups, deployments.roll_out_and_kill_a_voter)),
