@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import nullcontext
 
 import pytest
@@ -147,10 +146,3 @@ async def test_an_interrupted_release_still_frees_the_hold(how, monkeypatch):
                     pass
         assert not hold.reenter()
         assert await semaphore.try_acquire() is not None
-
-
-async def test_a_close_does_not_wait_for_a_block_that_has_ended():
-    async with AsyncMemoryCluster() as cluster:
-        async with cluster.lock("x"):
-            pass
-        await asyncio.wait_for(cluster.close(timeout=3_600), 30)

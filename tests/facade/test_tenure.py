@@ -12,7 +12,7 @@ from tauraft.client.session import Session
 from tauraft.commands import Put
 from tauraft.fsm.codec import names_of
 from tauraft.testing import MemoryCluster
-from tauraft_primitives.locks.messages import Acquire, AwaitEnd, Holds, Release, Renew
+from tauraft_primitives.locks.messages import Acquire, AwaitEnd, Break, Holds, Release, Renew
 
 TTL_S = 6
 RELIED_S = 0.97 * TTL_S  # the TTL without the margin for clock drift
@@ -241,7 +241,7 @@ def test_a_lock_that_is_broken_after_its_local_expiry_is_given_back_and_keeps_it
     lock = cluster.lock("x", ttl=20, renew=False)
     hold = lock.acquire()
     cluster.advance(19.5)
-    lock.break_("test")
+    cluster.submit(Break("x", "test"))
     cluster.advance(0.1)
     assert lock.info().holder is None
     with pytest.raises(errors.LockLost, match="its TTL"):

@@ -16,6 +16,8 @@ from tauraft.machine.batch import Item
 from tauraft.protocol import TRY_NS
 from tauraft.protocol.delegation import RunFor
 from tauraft.protocol.system import Transaction
+from tauraft_plugins.locks.fsm import Locks
+from tauraft_primitives.locks.messages import Acquire, Release
 from tests.machine.desks import (
     NAME,
     PORTION_S,
@@ -141,6 +143,17 @@ def test_postponed_acquires_are_granted_in_order_and_otherwise_keep_waiting(repl
     assert first.value and not second.is_done
     alice.end()
     assert second.value
+
+
+def test_a_postponed_release_answers_the_next_waiter_without_a_further_command():
+    replica = started(Second, Locks)
+    holder = replica.open()
+    token, waiting = holder.run(Acquire("x")).value.token, replica.open().run(Acquire("x"))
+    activate(replica, Second)
+    holder.run(Transaction(tuple(map(replica.registry.encode, (Release("x", token), Write(0, "a/b"))))))
+    assert not waiting.is_done
+    finish(replica)
+    assert waiting.value.token > token
 
 
 def test_sessions_end_on_time_and_the_plugin_learns_of_it_afterwards(replica):
