@@ -333,6 +333,12 @@ def test_the_default_hold_off_covers_the_longest_ttl_and_an_earlier_hold_off(rep
     assert needed_ns == 90 * SECOND_NS, "a session may have been renewed after the backup, so its whole TTL counts"
 
 
+def test_a_write_during_the_hold_off_is_in_the_next_snapshot(replica: Harness) -> None:
+    replica.open().run(Put("key", b""))
+    replica.restore()
+    assert replica.query(Get("key")) is not None
+
+
 def test_a_hold_off_of_zero_replaces_the_earlier_one(replica: Harness) -> None:
     replica.machine.hold_off(0)
     assert replica.open().run(Acquire("lock")).value.token

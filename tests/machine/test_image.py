@@ -83,7 +83,10 @@ def test_a_used_replica_that_loads_a_snapshot_continues_like_its_source(discards
         used.machine.discard_rows()
         with pytest.raises(Suspended):
             used.machine.must_have_rows()
+    generation = used.machine.generation
     load(used, source)
+    assert used.machine.generation != generation
+    assert used.machine.receipts.to_log(0) == []
     assert used.machine.sessions.presences("peer") == {}
     assert used.machine.sessions.of_place("peer", "host") == 0
     source.now_ns = used.now_ns
