@@ -57,6 +57,7 @@ class FolderRecord:
     first_run_ns: int = 0  # the wall time at which it first served
     has_seen_life: bool = False  # whether it has seen that the folder's cluster runs
     source: LogEnd | None = None  # set if a recovery or a manual restore has kept all writes up to that entry
+    suspects_copy: bool = False  # whether a member without ``url`` has had evidence that the folder is a copy
 
     def encode(self) -> bytes:
         return json.dumps(astuple(self)).encode()
@@ -65,7 +66,7 @@ class FolderRecord:
     def decode(cls, data: bytes) -> FolderRecord:
         url, saved_revision, restored_from, first_run_ns, has_seen_life, *later = json.loads(data)
         source = LogEnd(*later[0]) if later and later[0] else None
-        return cls(url, saved_revision, tuple(restored_from), first_run_ns, has_seen_life, source)
+        return cls(url, saved_revision, tuple(restored_from), first_run_ns, has_seen_life, source, any(later[1:2]))
 
 
 class Records:

@@ -221,6 +221,8 @@ async def test_a_member_that_has_never_read_the_folder_suspects_a_copy_only_with
     records_of(original).note_new_member(())
     assert not await is_in_doubt(original)
     assert await is_in_doubt(original, finds_leader=True)
+    assert await is_in_doubt(original)  # it remembers that leader
+    records_of(original).note_new_member(())
     copy.files |= deployment.storage.files
     assert await is_in_doubt(original)
 
@@ -403,6 +405,8 @@ async def test_a_rollout_to_a_rehearsed_copy_that_is_unreachable_at_first_loses_
     await trio.sleep(2 * SILENCE_S)
     assert await deployment.get(new) == b"later"
     assert "claim-backups" in new.replica.backup_report.problems["outranked"]
+    await new.kill()
+    assert await is_in_doubt(new)
 
 
 async def test_a_member_that_has_never_read_the_folder_gives_way_to_a_running_successor(world: World) -> None:

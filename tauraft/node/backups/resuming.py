@@ -72,7 +72,7 @@ class FolderChecks:
     def __init__(self, folder: BackupFolder, disk: MemberDisk, host: str, clock: Clock, random: Random) -> None:
         self._folder, self._disk, self._host, self._clock, self._random = folder, disk, host, clock, random
         self._records, self._cluster_id = disk.records, disk.member.cluster_id.hex()
-        self._silence = Silence()
+        self._silence, self._is_serving = Silence(), False
         self._first_activity: object = None  # what a manual restore first saw of the folder's cluster
         folder.record = self._stored = self._records.load_folder_record()
         if folder.record.restored_from:
@@ -120,7 +120,10 @@ class FolderChecks:
         # Each backup has left a snapshot on the disk of the member that wrote it.
         written = 0 if self._records.has_folder_record() else self._own.revision
         is_ahead = written > newest.revision if newest else view.is_unseen(self._cluster_id, written)
-        return is_ahead or newest in view.unseen_backups or await is_running()
+        if self._folder.record.suspects_copy or is_ahead or newest in view.unseen_backups or await is_running():
+            with suppress(OSError):  # record it, because the leader goes once enough members wait like this one
+                self._save(replace(self._folder.record, suspects_copy=True))
+        return self._folder.record.suspects_copy
 
     async def _enter(
         self, waiting: Callable[[str], object], is_running: Callable[[], Awaitable[bool]], *, needs_answer: bool
@@ -148,6 +151,7 @@ class FolderChecks:
 
     async def run(self) -> None:
         """Make up for the check of a manual restore that serves without a claim. Raises ``DataDirectoryError``."""
+        self._is_serving = True
         if not (record := self._folder.record).restored_from:
             return None
         self._save(replace(record, first_run_ns=record.first_run_ns or self._clock.wall_ns()))
@@ -165,6 +169,8 @@ class FolderChecks:
             if view.current == self._cluster_id:
                 newest, source = view.newest_of(self._cluster_id), self._folder.record.source
                 self._save(FolderRecord(self._folder.storage.location, newest.revision if newest else 0, source=source))
+            elif self._is_serving and not self._folder.record.url and self._cluster_id in view.lineage:
+                self._save(replace(self._folder.record, suspects_copy=True))
             is_elsewhere = view.current and set(self._recovered_from).isdisjoint(view.lineage)
             if self._recovered_from and (view.names(self._cluster_id) or is_elsewhere):
                 self._records.delete_predecessors()  # a copy that has run elsewhere must not replace its original later
