@@ -14,6 +14,7 @@ The model leaves out Raft, differences among a cluster's members, formation, and
 
 from __future__ import annotations
 
+import math
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -154,23 +155,26 @@ def explore(nodes: int, generations: int, without: str = "") -> tuple[int, list[
 
 
 def search(
-    first: S, moves_from: Callable[[S], Iterable[tuple[str, S]]], violation_in: Callable[[S], str]
+    first: S,
+    moves_from: Callable[[S], Iterable[tuple[str, S]]],
+    violation_in: Callable[[S], str],
+    steps: float = math.inf,
 ) -> tuple[int, list[str]]:
     """Return the number of states visited, and the shortest history that ends in a violation, if there is one."""
     reached: dict[S, tuple[S, str] | None] = {first: None}
-    queue = deque([first])
+    queue = deque([(first, 0)])
     while queue:
-        state = queue.popleft()
+        state, depth = queue.popleft()
         if problem := violation_in(state):
             history = [problem]
             while (origin := reached[state]) is not None:
                 state, action = origin
                 history.append(action)
             return len(reached), history[::-1]
-        for action, after in moves_from(state):
+        for action, after in moves_from(state) if depth < steps else ():
             if after not in reached:
                 reached[after] = state, action
-                queue.append(after)
+                queue.append((after, depth + 1))
     return len(reached), []
 
 
