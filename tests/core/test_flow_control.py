@@ -145,6 +145,15 @@ def test_a_late_shorter_append_does_not_truncate_committed_entries() -> None:
     assert network["b"].log.last_index == 4
 
 
+def test_the_reply_to_an_append_below_the_commit_index_acknowledges_only_committed_entries() -> None:
+    one = Replica(B, Disk(voters("abc")))
+    entries = tuple(Entry(index, 1, EntryKind.BATCH, b"x") for index in (1, 2, 3))
+    one.raft.step(Append(A, B, 1, CLUSTER, 0, 0, entries, commit=2))
+    one.turn()
+    one.raft.step(Append(C, B, 2, CLUSTER, 1, 1, entries[1:2], commit=1))
+    assert one.turn() == [AppendReply(B, C, 2, CLUSTER, ok=True, match=2)], "the new leader may have another entry 3"
+
+
 def test_a_late_shorter_append_does_not_truncate_uncommitted_entries() -> None:
     one = Replica(B, Disk(voters("abc")))
     entries = tuple(Entry(index, 1, EntryKind.BATCH, b"x") for index in (1, 2, 3))

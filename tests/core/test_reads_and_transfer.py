@@ -9,13 +9,14 @@ from tauraft.core.messages import (
     Append,
     Heartbeat,
     HeartbeatReply,
+    Membership,
     ReadIndexReply,
     ReadState,
     TimeoutNow,
     VoteRequest,
 )
 from tauraft.core.raft import ProposalDropped, TransferRefused
-from tests.core.network import CLUSTER, Network, member
+from tests.core.network import CLUSTER, Network, member, members
 
 A, B, C = member("a"), member("b"), member("c")
 
@@ -41,6 +42,23 @@ def test_a_followers_read_index_returns_the_commit_index_with_its_context() -> N
     network["b"].read_index(4)
     network.settle()
     assert network.replicas["b"].reads == [ReadState(3, leader.commit), ReadState(4, leader.commit)]
+
+
+@pytest.mark.parametrize("silent", ["bc", "de"], ids=["old voters", "new voters"])
+def test_a_read_in_a_joint_configuration_needs_both_majorities(silent: str) -> None:
+    joint = Membership(voters=frozenset(members("ade")), outgoing=frozenset(members("abc")))
+    network = Network("")
+    for name in "abcde":
+        network.add(name, joint)
+    leader = network.elect("a")
+    for name in silent:
+        network.isolate(name)
+    leader.read_index(7)
+    network.tick()
+    assert network.replicas["a"].reads == [], "one majority alone has confirmed the read"
+    network.heal()
+    network.tick()
+    assert network.replicas["a"].reads == [ReadState(7, leader.commit)]
 
 
 def test_a_deposed_leader_answers_no_read() -> None:

@@ -385,6 +385,14 @@ def test_an_acknowledgement_covers_a_grant_only_below_its_sequence_and_unless_it
     assert not has_grants(alice.id, granted + 1, ())
 
 
+def test_a_late_duplicate_is_not_answered_with_a_grant_that_was_withdrawn(desk: Harness) -> None:
+    alice = desk.open()
+    granted = alice.run(Take())
+    assert granted.value
+    alice.withdraw(granted)
+    assert again(desk, alice, granted) == Outcome(alice.id, granted.sequence, AnswerKind.WITHDRAWN, b"")
+
+
 def test_withdrawing_an_irreversible_command_returns_its_original_value(desk: Harness) -> None:
     alice = desk.open()
     reply = alice.run(Note("once"))

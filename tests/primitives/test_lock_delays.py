@@ -11,7 +11,17 @@ from tauraft.holds import position_in_words
 from tauraft.machine import levels
 from tauraft.types import instant
 from tauraft_plugins.locks.fsm import Locks
-from tauraft_primitives.locks.messages import NO_HOLDER, Acquire, AskStanding, Break, GiveBack, Info, ListLocks, Release
+from tauraft_primitives.locks.messages import (
+    NO_HOLDER,
+    Acquire,
+    AcquireAll,
+    AskStanding,
+    Break,
+    GiveBack,
+    Info,
+    ListLocks,
+    Release,
+)
 from tests.primitives.harness import Harness
 
 
@@ -47,6 +57,16 @@ def test_a_reminder_names_the_delay_from_level_4_on(level: int, words: str) -> N
     position = replica.query(AskStanding("b", waiter.id, 1))
     assert position is not None
     assert position_in_words(position) == f"{words}; 0 ahead of you"
+
+
+def test_lock_all_waits_for_the_delay_of_each_of_its_locks() -> None:
+    replica = Harness(Locks)
+    _, token = lose(replica)
+    waiting = replica.open().run(AcquireAll(("a", "b")))
+    replica.advance(99)
+    assert not waiting.is_done, "a lock was granted during its lock_delay"
+    replica.advance(1)
+    assert min(waiting.value.tokens) > token
 
 
 def test_delayed_locks_are_listed_among_the_held_ones() -> None:

@@ -295,6 +295,27 @@ def test_a_withdrawn_claim_returns_its_items_without_counting_an_attempt(replica
     assert again.attempts == 1
 
 
+def test_withdrawing_a_claim_keeps_the_sessions_other_claims(replica: Harness) -> None:
+    alice, bob = replica.open(), replica.open()
+    put(alice, "in progress")
+    put(alice, "withdrawn")
+    claim(alice)
+    alice.withdraw(alice.run(TakeItems("q")))
+    assert claim_bodies(bob) == ["withdrawn"]
+
+
+def test_an_item_keeps_its_delay_when_it_becomes_the_first_of_its_group(replica: Harness) -> None:
+    alice = replica.open()
+    put(alice, "first", group="g")
+    put(alice, "delayed", group="g", delay=10)
+    first = claim(alice)
+    assert first is not None
+    alice.run(Ack(first.token))
+    assert claim_bodies(alice) == []
+    replica.advance(10)
+    assert claim_bodies(alice) == ["delayed"]
+
+
 def test_a_claim_given_back_does_not_count_as_an_attempt(replica: Harness) -> None:
     alice = replica.open()
     put(alice)

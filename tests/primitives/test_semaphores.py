@@ -117,6 +117,13 @@ def test_give_back_frees_only_a_permit_of_the_same_session_and_makes_its_token_s
         _ = alice.run(ReleasePermits("x", first.value.token)).value
 
 
+def test_give_back_keeps_the_permits_of_the_sessions_other_attempts(replica: Harness) -> None:
+    alice = replica.open()
+    tokens = [alice.run(AcquirePermits("x", 3, attempt=attempt)).value.token for attempt in (1, 2, 3)]
+    alice.run(GiveBackPermits("x", 2))
+    assert [replica.query(HoldsPermits("x", token)) for token in tokens] == [True, False, True]
+
+
 def test_a_lost_session_gives_all_its_permits_back(replica: Harness) -> None:
     alice, bob = replica.open(), replica.open()
     alice.run(AcquirePermits("x", 2))
