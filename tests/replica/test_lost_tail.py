@@ -5,15 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tauraft.core import EntryKind
-from tauraft.storage.file_system import read_whole
-from tests.replica.cluster import Cluster, Node
-
-
-def damage_last_record(node: Node) -> None:
-    paths = [f"/node/log/{name}" for name in node.files.list_directory("/node/log")]
-    path, end = max((path, end) for path in paths if (end := len(read_whole(node.files, path).rstrip(b"\0"))))
-    for offset in (end - 20, end - 21):  # one of the two may be a sector's marker byte
-        node.files.flip(path, offset)
+from tests.replica.cluster import Cluster
+from tests.simulator.helpers import damage_last_record
 
 
 @pytest.mark.parametrize("replaced", [1, 20])
@@ -32,7 +25,7 @@ def test_entries_that_a_lost_record_had_replaced_are_replaced_again_and_never_co
     assert leader.acknowledged()[node.me] >= index
 
     node.crash()
-    damage_last_record(node)
+    damage_last_record(node.files)
     member = node.start().raft
     assert member.log.term(index) == old_term and not member.may_vote
     for _ in range(10):

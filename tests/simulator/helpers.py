@@ -10,6 +10,8 @@ import trio
 from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.machine.batch import decode_batch
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
+from tauraft.storage.file_system import read_whole
+from tauraft.storage.memory_file_system import MemoryFileSystem
 from tauraft_primitives.kv.messages import Put
 
 
@@ -60,3 +62,10 @@ def committed(node: SimulatedNode, after: int) -> Counter[str]:
     entries = log.entries(after + 1, log.commit + 1, 1 << 30)
     items = [item for entry in entries for item in decode_batch(entry.data).items]
     return Counter(replica.decode(item[-1]).tag for item in items) + Counter({"entries": len(entries)})
+
+
+def damage_last_record(files: MemoryFileSystem) -> None:
+    paths = [f"/node/log/{name}" for name in files.list_directory("/node/log")]
+    path, end = max((path, end) for path in paths if (end := len(read_whole(files, path).rstrip(b"\0"))))
+    for offset in (end - 20, end - 21):  # one of the two may be a sector's marker byte
+        files.flip(path, offset)

@@ -169,6 +169,7 @@ MECHANISMS: Final = (
         lambda call: call.arguments[0].is_term_saved,
         lambda raft: raft.vote,
     ),
+    Mechanism("progress of a member with a damaged log forgotten", Raft, "forget_progress"),
     Mechanism("election won", Upkeep, "begin_leading"),
     Mechanism("snapshot taken", SnapshotMover, "take"),
     Mechanism("snapshot loaded at a start", SnapshotMover, "restore_newest", _returned),

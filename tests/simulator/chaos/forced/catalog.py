@@ -96,6 +96,7 @@ _PLANS: Final = (
         replace(_PLAIN, portion=1),
         (members.vote_for_the_second_candidate, holds.end_sessions_of_each_age),
     ),
+    ForcedPlan("damaged-log", _PLAIN, (members.damage_a_record_that_replaced_entries,)),
     ForcedPlan("full-queues", _PLAIN, (holds.renew_while_other_commands_are_refused,)),
     ForcedPlan(
         "expiry",

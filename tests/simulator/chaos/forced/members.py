@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import trio
 
-from tauraft.core import StepKind
+from tauraft.core import EntryKind, Raft, StepKind
 from tauraft.simulator.world import SimulatedNode
 from tauraft_primitives.kv.messages import Put
 from tests.simulator.chaos.faults import _changing
 from tests.simulator.chaos.forced.script import Stage, forces, without_workload
+from tests.simulator.helpers import damage_last_record
 
 
 @forces("election won")
@@ -94,3 +95,32 @@ async def vote_for_the_second_candidate(stage: Stage) -> None:
             node.replica.wake()
         await stage.reached()
     stage.world.calm_links()
+
+
+@forces("progress of a member with a damaged log forgotten")
+@without_workload
+async def damage_a_record_that_replaced_entries(stage: Stage) -> None:
+    """Bring back a former leader's uncommitted entries, after it has acknowledged their replacements (SAFETY 23)."""
+
+    def raft(node: SimulatedNode) -> Raft:
+        assert node.replica is not None
+        return node.replica.raft
+
+    await trio.sleep(1)
+    old, world = stage.leader, stage.world
+    stage.isolate(old.peer_id)
+    index, term = raft(old).propose([b""] * 20, EntryKind.NOOP)
+    await world.wait_until(lambda: world.leader not in (None, old))
+    await trio.sleep(1)
+    world.network.heal()
+    await world.wait_until(lambda: raft(stage.leader).acknowledged()[raft(old).me] >= index)
+    await old.kill()
+    damage_last_record(old.disk)
+    stage.isolate(old.peer_id)
+    old.start()
+    await world.wait_until(lambda: old.replica is not None)
+    assert raft(old).log.matches(index, term), "the damaged record had replaced no entry"
+    world.network.heal()
+    await world.wait_until(lambda: raft(old).commit >= index)
+    assert not raft(old).log.matches(index, term), "a member must never commit an entry that its leader has replaced"
+    await world.wait_until(lambda: raft(old).may_vote)
