@@ -249,6 +249,7 @@ async def test_a_reservation_survives_a_change_of_leader_and_holds_back_removals
 
 
 @pytest.mark.simulation(seed=1)
+@pytest.mark.slow
 async def test_the_status_and_doctor_show_a_reservation_until_it_expires(world: World) -> None:
     leader, _, reserved = await started(world)
 

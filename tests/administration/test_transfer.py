@@ -46,6 +46,7 @@ async def test_the_asked_node_knows_the_new_leader_when_the_transfer_returns(wor
 
 @pytest.mark.parametrize("asked", [0, 2])
 @pytest.mark.simulation(seed=1)
+@pytest.mark.slow
 async def test_a_transfer_to_the_leader_itself_succeeds_without_an_election(world: World, asked: int) -> None:
     nodes = await started(world)
     term = nodes[0].replica.raft.term
@@ -80,6 +81,7 @@ async def test_a_follower_no_longer_lists_a_member_when_its_removal_returns(worl
 
 @pytest.mark.parametrize("asked", range(3))
 @pytest.mark.simulation(seed=1)
+@pytest.mark.slow
 async def test_a_refusal_says_when_to_retry_on_every_node(world: World, asked: int) -> None:
     nodes = await started(world)
     nodes[1].replica.raft.may_lead = False

@@ -164,6 +164,7 @@ def test_expect_3_waits_with_two_nodes_and_forms_one_cluster_of_three_or_more(st
 
 
 @pytest.mark.parametrize("expect", [3, 5])
+@pytest.mark.slow
 def test_new_nodes_that_meet_each_other_first_join_the_running_cluster(expect: int) -> None:
     """Only x reaches the members at first, and it cannot join yet. The others hear of the members from x."""
     world, old, new = World(), list("abcde")[:expect], list("uvwx")
@@ -280,6 +281,7 @@ def form(world: World, *nodes: Callable[[], Awaitable[None]], patience_s: float 
 
 @pytest.mark.parametrize("expect", [None, 3])
 @pytest.mark.parametrize("gap_s", [0.0, 1.0])
+@pytest.mark.slow
 def test_nodes_that_know_only_addresses_form_one_cluster(expect: int | None, gap_s: float) -> None:
     """All nodes get the same list, which includes their own address and one address at which nobody listens."""
     world = World(3)
@@ -363,6 +365,7 @@ def test_a_node_whose_only_seed_has_another_key_raises_wrong_key(expect: int | N
 
 
 @pytest.mark.parametrize("before_s", [pytest.param(0.0, marks=pytest.mark.slow), 20.0])
+@pytest.mark.slow
 def test_a_peer_that_reports_thousands_of_peers_does_not_block_joining(before_s: float) -> None:
     """The peer sends its lists either before or after the cluster has formed."""
     world = World()

@@ -29,6 +29,7 @@ async def passed(world: World, seconds: float) -> float:
 
 
 @pytest.mark.simulation(seed=1)
+@pytest.mark.slow
 async def test_cluster_time_advances_after_a_voter_reboots(world: World) -> None:
     """A reboot resets the voter's monotonic clock. If cluster time stalled, dead clients' locks would not expire."""
     world.start_all()
@@ -43,6 +44,7 @@ async def test_cluster_time_advances_after_a_voter_reboots(world: World) -> None
 
 
 @pytest.mark.simulation(seed=1)
+@pytest.mark.slow
 async def test_cluster_time_advances_when_round_trips_exceed_the_heartbeat_interval(world: World) -> None:
     for one in world.nodes:
         for other in world.nodes:

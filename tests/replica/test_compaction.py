@@ -158,6 +158,7 @@ async def test_changed_rows_count_towards_the_snapshot_threshold(world: World) -
 
 
 @pytest.mark.simulation(seed=7, replicas=1)
+@pytest.mark.slow
 async def test_replay_after_a_restart_is_bounded_by_a_fraction_of_the_row_count(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

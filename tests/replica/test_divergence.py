@@ -306,6 +306,7 @@ async def test_a_diverged_plugin_is_resynced_first_and_suspended_if_it_diverges_
 
 
 @pytest.mark.simulation(seed=3)
+@pytest.mark.slow
 async def test_a_plugin_that_diverges_everywhere_is_suspended_while_others_serve(world: World) -> None:
     start_biased(world, (0, 1, 2))
     await world.wait_for_leader()
@@ -335,6 +336,7 @@ async def move_leadership(world: World, target: SimulatedNode) -> None:
 
 
 @pytest.mark.simulation(seed=3)
+@pytest.mark.slow
 async def test_replicas_suspend_but_do_not_halt_if_no_majority_agrees(world: World) -> None:
     start_biased(world, (0, 0, 0))
     await world.wait_for_leader()
@@ -362,6 +364,7 @@ async def test_replicas_suspend_but_do_not_halt_if_no_majority_agrees(world: Wor
 
 
 @pytest.mark.simulation(seed=3)
+@pytest.mark.slow
 async def test_a_suspended_cluster_resumes_once_a_majority_agrees(world: World) -> None:
     start_biased(world, (0, 0, 0))
     await world.wait_for_leader()
@@ -384,6 +387,7 @@ async def test_a_suspended_cluster_resumes_once_a_majority_agrees(world: World) 
 
 
 @pytest.mark.simulation(seed=3)
+@pytest.mark.slow
 async def test_resyncing_followers_elect_a_leader_when_the_leader_dies(world: World) -> None:
     """The followers that await the leader's state form a majority, and may have entries that nobody else has."""
     start_biased(world, (0, 0, 0))

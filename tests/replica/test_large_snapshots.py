@@ -224,6 +224,7 @@ async def test_a_loading_member_relays_the_stale_reads_that_it_cannot_answer(wor
 
 
 @pytest.mark.simulation(seed=8)
+@pytest.mark.slow
 async def test_a_watch_gets_a_complete_state_if_a_snapshot_loads_while_it_is_sent(world: World) -> None:
     async with scene(world) as it, Roamer(world, "roamer", 600.0) as roamer:
         roamer.stays_with = it.node.peer_id

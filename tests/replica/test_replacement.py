@@ -35,6 +35,7 @@ def without(cluster: Cluster, *letters: str) -> None:
     cluster.drops = lambda sender, to, frame: sender in letters or to in letters
 
 
+@pytest.mark.slow
 def test_a_learner_replaces_a_dead_voter_which_returns_as_a_learner() -> None:
     cluster, leader = with_learners(D)
     without(cluster, "c")
@@ -61,6 +62,7 @@ def test_an_intermittently_reachable_voter_is_not_replaced() -> None:
     assert leader.raft.membership.voters == {A, B, C}
 
 
+@pytest.mark.slow
 def test_a_long_unreachable_learner_is_removed() -> None:
     cluster, leader = with_learners(D, E)
     for node in cluster.nodes.values():
@@ -84,6 +86,7 @@ def test_a_pause_of_the_leader_does_not_count_as_an_absence_of_other_members() -
     assert upkeep.change(now_ns + 3 * DEAD_AFTER_NS) is None
 
 
+@pytest.mark.slow
 def test_an_unreachable_learner_does_not_replace_a_dead_voter() -> None:
     cluster, leader = with_learners(D)
     without(cluster, "c", "d")
@@ -91,6 +94,7 @@ def test_an_unreachable_learner_does_not_replace_a_dead_voter() -> None:
     assert leader.raft.membership.voters == {A, B, C}
 
 
+@pytest.mark.slow
 def test_a_learner_that_has_just_returned_replaces_a_voter_only_after_staying_healthy() -> None:
     cluster, leader = with_learners(D)
     without(cluster, "c", "d")
@@ -147,6 +151,7 @@ def test_two_dead_voters_of_five_are_demoted_and_vote_again_when_they_return() -
     assert leader.raft.membership.voters == {A, B, C, D, E}
 
 
+@pytest.mark.slow
 def test_dead_voters_are_not_demoted_if_they_would_not_be_promoted_again() -> None:
     cluster, leader = with_learners(voters="abcde")
     leader.membership_upkeep._max_voters = 3
@@ -176,6 +181,7 @@ def test_dead_voters_are_demoted_only_to_tolerate_more_failures(
     assert len(choose_demotions(voters, working, [A, B, C][:dead], expect)) == demoted
 
 
+@pytest.mark.slow
 def test_a_dead_voter_does_not_count_towards_five_voters() -> None:
     cluster, leader = with_learners(D, E)
     without(cluster, *"cde")
@@ -209,6 +215,7 @@ def test_dead_members_are_replaced_and_forgotten_on_time_although_the_leader_kee
     assert not leader.machine.system.absences
 
 
+@pytest.mark.slow
 def test_an_absence_that_has_ended_does_not_count_under_the_next_leader() -> None:
     cluster, leader = with_learners(D)
     without(cluster, "c")

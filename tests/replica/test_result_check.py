@@ -68,6 +68,7 @@ async def test_a_replay_with_a_difference_answers_no_stale_read(world):
         await ask_stale(client, Get("a/0"))
 
 
+@pytest.mark.slow
 async def test_a_replay_with_a_difference_is_not_stored_in_a_snapshot(world):
     member = await restart_alone_with_a_difference(world)
     with suppress(SnapshotNotFound):

@@ -59,12 +59,14 @@ def test_a_write_waits_for_a_lost_background_write(cluster):
     assert program.kv.get("key").value == b"second"
 
 
+@pytest.mark.slow
 def test_a_watch_starts_after_a_lost_background_write(cluster):
     program = after_a_lost_write(cluster)
     with program.kv.watch("key"):
         assert cluster.client().kv.get("key").value == b"first"
 
 
+@pytest.mark.slow
 def test_closing_delivers_background_writes_in_their_order(cluster):
     program = after_a_lost_write(cluster)
     for value in (b"second", b"third"):
@@ -73,6 +75,7 @@ def test_closing_delivers_background_writes_in_their_order(cluster):
     assert cluster.client().kv.get("key").value == b"third"
 
 
+@pytest.mark.slow
 def test_a_wait_that_times_out_before_its_turn_does_not_report_the_lock_as_taken(cluster):
     program = after_a_lost_write(cluster)
     with pytest.raises(errors.Unavailable, match="earlier background commands") as raised:
@@ -81,6 +84,7 @@ def test_a_wait_that_times_out_before_its_turn_does_not_report_the_lock_as_taken
     assert program.lock("free").try_acquire() is not None
 
 
+@pytest.mark.slow
 def test_a_burst_that_fills_its_session_keeps_its_order(cluster, monkeypatch):
     monkeypatch.setattr(apply, "MAX_OUTSTANDING", 20)
     program, _ = on_a_follower(cluster)
@@ -90,6 +94,7 @@ def test_a_burst_that_fills_its_session_keeps_its_order(cluster, monkeypatch):
     assert (len(revisions), revisions) == (50, sorted(revisions))
 
 
+@pytest.mark.slow
 def test_a_write_that_the_quota_refused_delays_nothing_and_is_repeated_until_there_is_room(cluster):
     program, _ = on_a_follower(cluster)
     program.set_quota(1 << 20)
@@ -109,6 +114,7 @@ def test_closing_waits_for_a_backlog_that_keeps_shrinking(cluster):
     assert cluster.client().kv.get("key").version == 1_200
 
 
+@pytest.mark.slow
 def test_closing_reports_the_commands_that_it_could_not_deliver(cluster, caplog):
     program, follower = on_a_follower(cluster)
     cluster.partition({follower}, {(follower + 1) % 3})
@@ -118,6 +124,7 @@ def test_closing_reports_the_commands_that_it_could_not_deliver(cluster, caplog)
     wait_until(lambda: "before 20 background commands were confirmed" in caplog.text, "the warning is logged")
 
 
+@pytest.mark.slow
 def test_identical_commands_do_not_take_a_round_trip_each(cluster):
     program, _ = on_a_follower(cluster)
     began_s = program._caller.now()
@@ -134,6 +141,7 @@ def test_a_thread_cannot_build_a_backlog_that_stops_its_calls(cluster):
     assert program.query(Get("key"), timeout=1).value == b"499"
 
 
+@pytest.mark.slow
 def test_an_event_loop_is_never_paused(cluster):
     program, _ = on_a_follower(cluster)
     began_s = program._caller.now()
@@ -141,6 +149,7 @@ def test_an_event_loop_is_never_paused(cluster):
     assert program._caller.now() == began_s
 
 
+@pytest.mark.slow
 def test_an_outage_pauses_a_sender_once_and_only_below_level_5(cluster):
     program, follower = on_a_follower(cluster)
     cluster.partition({follower}, {(follower + 1) % 3})

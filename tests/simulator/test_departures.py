@@ -259,6 +259,7 @@ async def test_the_last_voter_gives_up_leaving_at_once_if_its_only_learner_is_lo
 
 
 @pytest.mark.simulation(seed=1)
+@pytest.mark.slow
 async def test_a_member_without_a_majority_gives_up_and_stays_a_voter(world: World) -> None:
     leaving, *others = await form(world, 3)
     for node in others:
@@ -272,6 +273,7 @@ async def test_a_member_without_a_majority_gives_up_and_stays_a_voter(world: Wor
 
 @pytest.mark.parametrize("number", [2, 3], ids=["voter", "learner"])
 @pytest.mark.simulation(seed=1, replicas=4)
+@pytest.mark.slow
 async def test_a_member_that_missed_its_removal_learns_of_it_and_can_be_stopped(world: World, number: int) -> None:
     nodes = await form(world, 3)
     removed = nodes.pop(number)

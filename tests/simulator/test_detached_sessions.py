@@ -221,6 +221,7 @@ async def test_the_leader_authorizes_a_forwarded_command_as_its_caller(world: Wo
 
 
 @pytest.mark.simulation(seed=1)
+@pytest.mark.slow
 async def test_a_session_in_an_idle_namespace_expires_on_time(world: World) -> None:
     world.other_namespaces = 1
     world.start_all()

@@ -50,6 +50,7 @@ def test_nodes_with_different_discovery_windows_form_one_cluster(seed: int, coun
     play(seed, count, with_different_windows)
 
 
+@pytest.mark.slow
 def test_two_competing_founders_do_not_deadlock() -> None:
     """In this seed, two nodes with different bootstrap timeouts each choose themselves as the founder.
 
@@ -80,6 +81,7 @@ def test_any_number_of_nodes_that_reach_each_other_form_one_cluster(count: int) 
 
 
 @pytest.mark.parametrize("count", [2, 4, 5])
+@pytest.mark.slow
 def test_nodes_that_have_met_form_one_cluster_despite_later_partitions(count: int) -> None:
     play(count, count, split_after_meeting)
 

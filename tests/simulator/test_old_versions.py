@@ -187,6 +187,7 @@ async def test_a_learner_that_missed_the_upgrade_is_named_until_it_has_caught_up
 
 
 @pytest.mark.simulation(seed=0, replicas=4)
+@pytest.mark.slow
 async def test_the_leader_keeps_the_old_entries_for_a_connected_member_that_is_behind(world: World) -> None:
     voters, learner = await start_with_a_row(world), world.nodes[3]
     await join(world, learner, BOTH)
@@ -203,6 +204,7 @@ async def test_the_leader_keeps_the_old_entries_for_a_connected_member_that_is_b
 
 
 @pytest.mark.simulation(seed=0)
+@pytest.mark.slow
 async def test_a_member_without_space_for_a_snapshot_is_named_until_it_has_taken_one(world: World) -> None:
     nodes = await start_with_a_row(world)
     await upgrade(world, nodes)

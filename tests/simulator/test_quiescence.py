@@ -133,6 +133,7 @@ async def test_the_followers_give_up_a_failed_leader_within_the_election_timeout
 
 
 @pytest.mark.simulation(seed=3)
+@pytest.mark.slow
 async def test_a_leader_that_is_cut_off_steps_down_within_two_election_timeouts(world: World) -> None:
     leader = await become_idle(world)
     isolate(world, leader)

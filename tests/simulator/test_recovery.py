@@ -77,6 +77,7 @@ async def test_only_the_survivor_with_the_best_log_may_be_recovered(world: World
 
 
 @pytest.mark.simulation(seed=1, replicas=5)
+@pytest.mark.slow
 async def test_a_member_that_is_cut_off_from_its_leader_is_not_recovered(world: World) -> None:
     leader, first, second, _, cut_off = await start(world)
     for node in (leader, first, second):
@@ -151,6 +152,7 @@ async def test_a_survivor_is_not_recovered_while_a_silent_member_may_be_recoveri
 
 
 @pytest.mark.simulation(seed=1, replicas=5)
+@pytest.mark.slow
 async def test_a_survivor_may_be_recovered_at_once_after_the_recovery_of_another_has_failed(world: World) -> None:
     first, second = await lose_three_of_five(world)
     await try_to_recover(first)

@@ -130,6 +130,7 @@ def test_a_slow_leader_stays_unless_a_majority_without_it_is_known_to_be_fast(
 
 
 @pytest.mark.simulation(seed=4)
+@pytest.mark.slow
 async def test_an_operator_can_transfer_leadership_away_from_a_slow_leader_through_a_follower(world: World) -> None:
     async with busy_cluster(world, think_s=0.02) as (leader, successors):
         leader.slow_disk(lambda: 0.4)

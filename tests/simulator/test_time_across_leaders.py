@@ -74,6 +74,7 @@ async def test_a_lock_stays_exclusive_when_a_member_remembers_a_time_that_the_cl
 
 
 @pytest.mark.simulation(seed=1)
+@pytest.mark.slow
 async def test_the_time_of_an_idle_cluster_survives_a_change_of_leader(world: World) -> None:
     leader, second, third = await start_members(world)
     await trio.sleep(60)
@@ -97,6 +98,7 @@ async def test_the_time_of_an_idle_cluster_survives_a_leader_that_sends_no_heart
 
 @pytest.mark.parametrize("is_at_leader", [False, True])
 @pytest.mark.simulation(seed=1)
+@pytest.mark.slow
 async def test_read_time_does_not_go_back_after_all_members_restart(world: World, is_at_leader: bool) -> None:
     leader, follower, third = await start_members(world)
     client = await connect(world, leader if is_at_leader else follower)

@@ -113,6 +113,7 @@ def test_a_rollback_is_possible_only_until_all_members_are_upgraded(seed: int) -
 
 
 @pytest.mark.simulation(seed=3)
+@pytest.mark.slow
 async def test_a_plugin_is_retired_while_the_cluster_works_and_members_start_without_it(world: World) -> None:
     for node in world.nodes:
         install(node, FIRST)

@@ -122,6 +122,7 @@ async def test_a_replica_without_the_plugin_version_stops_applying_but_stores_en
 
 
 @pytest.mark.simulation(seed=0)
+@pytest.mark.slow
 async def test_a_voter_that_blocks_the_election_is_named_and_installing_its_package_loses_nothing(world: World) -> None:
     laggard = world.nodes[0]
     await upgraded_without(world, laggard)
@@ -179,6 +180,7 @@ async def with_snapshots_of_both(world: World) -> None:
 
 
 @pytest.mark.simulation(seed=1)
+@pytest.mark.slow
 async def test_a_member_downgraded_below_its_snapshots_plugin_version_still_votes(world: World) -> None:
     await with_snapshots_of_both(world)
     laggard = world.nodes[0]
@@ -282,6 +284,7 @@ async def test_a_version_that_fails_its_trial_is_not_activated_until_it_is_fixed
 
 
 @pytest.mark.simulation(seed=4)
+@pytest.mark.slow
 async def test_activation_waits_for_a_voter_that_crashed_during_the_trial(
     world: World,
 ) -> None:
