@@ -1,10 +1,14 @@
-"""Counts the locks that healthy network clients lose when the leader fails.
+"""Counts the locks that healthy network clients lose when a member fails.
 
 Run it with ``python -m benchmarks.many_clients``. Three members run with default settings, each in its own process. Each
 client has its own connections and session, and holds one lock. Four processes play all the clients.
 
-The rounds take turns to kill the leader and to freeze it. When a lost session would have expired, the leader is
-restarted or resumed. At the end, the cluster must still list every lock. The exit code is 1 if a lock was lost.
+The rounds take turns to kill the leader and to freeze it, unless ``--faults`` lists other faults. When a lost session
+would have expired, the member is restarted or resumed. At the end, the cluster must still list every lock. The exit
+code is 1 if a lock was lost.
+
+Each round reports how many cores the clients and each running member used on average. If the sum is near the number of
+the machine's cores, the result shows the limit of the machine, and not that of the members.
 """
 
 from __future__ import annotations
@@ -20,8 +24,9 @@ import socket
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import cycle, islice
 from multiprocessing.connection import Connection
 from typing import Any, Final
 
@@ -31,6 +36,7 @@ NAMESPACE: Final = "/raft/crowd"
 CROWDS: Final = 4
 DOWN_S: Final = 11.0  # longer than a session's TTL
 SETTLE_S: Final = 4.0
+FAULTS: Final = ("kill-leader", "freeze-leader", "kill-follower", "freeze-follower")
 
 
 def member(pipe: Connection, directory: str, address: str, peers: list[str], key: bytes) -> None:
@@ -61,7 +67,7 @@ def crowd(pipe: Connection, addresses: list[str], key: bytes, count: int) -> Non
             holds.append(await clients[-1].lock(f"{os.getpid()}/{number}").acquire())
         while True:
             await asyncio.to_thread(pipe.recv)
-            pipe.send(sum(hold.lost.is_set() for hold in holds))
+            pipe.send((sum(hold.lost.is_set() for hold in holds), time.process_time()))
 
     asyncio.run(run())
 
@@ -113,25 +119,42 @@ def free_address() -> str:
         return f"/ip4/127.0.0.1/tcp/{listener.getsockname()[1]}"
 
 
-def fail_leader(members: list[Child], *, freezes: bool) -> float:
-    """Take the leader down for a while, and return the processor seconds that the busier survivor used meanwhile."""
-    while not any((states := {one: one.ask() for one in members})[one][0] for one in members):
+def observe(title: str, members: list[Child], crowds: list[Child], wait: Callable[[], object]) -> None:
+    """Print the processor load while ``wait`` runs, and how many locks have been lost by then."""
+    began_s, before = time.monotonic(), {one: one.ask() for one in members + crowds}
+    wait()
+    took_s, after = time.monotonic() - began_s, {one: one.ask() for one in before}
+    cores = {one: (after[one][1] - before[one][1]) / took_s for one in before}
+    of_members = ", ".join(f"{'leader' if after[one][0] else 'follower'} {cores[one]:.2f}" for one in members)
+    print(
+        f"{title}: {sum(after[one][0] for one in crowds)} locks lost so far; {sum(cores.values()):.2f} of "
+        f"{os.cpu_count()} cores used (clients {sum(cores[one] for one in crowds):.2f}, {of_members})",
+        flush=True,
+    )
+
+
+def play(fault: str, members: list[Child], crowds: list[Child]) -> None:
+    """Take one member down for a while, and bring it back."""
+    action, role = fault.split("-")
+    while sum((leads := {one: one.ask()[0] for one in members}).values()) != 1:
         time.sleep(0.2)
-    leader = max(members, key=states.__getitem__)
-    leader.signal(signal.SIGSTOP if freezes else signal.SIGKILL)
-    time.sleep(DOWN_S)
-    used_s = max(float(one.ask()[1] - states[one][1]) for one in members if one is not leader)
-    if freezes:
-        leader.signal(signal.SIGCONT)
+    victim = next(one for one in members if leads[one] == (role == "leader"))
+
+    def take_down() -> None:
+        victim.signal(signal.SIGSTOP if action == "freeze" else signal.SIGKILL)
+        time.sleep(DOWN_S)
+
+    observe(fault, [one for one in members if one is not victim], crowds, take_down)
+    if action == "freeze":
+        victim.signal(signal.SIGCONT)
     else:
-        leader.end()
-        leader.start()
-    leader.ask()
+        victim.end()
+        victim.start()
+    victim.ask()
     time.sleep(SETTLE_S)
-    return used_s
 
 
-def measure(directory: str, clients: int, rounds: int, children: list[Child]) -> int:
+def measure(directory: str, clients: int, faults: Sequence[str], children: list[Child]) -> int:
     """Return how many locks were lost, according to their holders or to the cluster."""
     key, addresses = os.urandom(32), [free_address() for _ in range(3)]
     members = [Child(member, f"{directory}/{n}", address, addresses, key) for n, address in enumerate(addresses)]
@@ -140,17 +163,15 @@ def measure(directory: str, clients: int, rounds: int, children: list[Child]) ->
         one.ask()
     crowds = [Child(crowd, addresses, key, len(range(n, clients, CROWDS))) for n in range(CROWDS)]
     children += crowds
-    lost = sum(one.ask() for one in crowds)
-    print(f"{clients} clients are connected, and have lost {lost} locks", flush=True)
-    time.sleep(SETTLE_S)
-    for number in range(rounds):
-        used_s = fail_leader(members, freezes=number % 2 == 1)
-        lost = sum(one.ask() for one in crowds)
-        how = "frozen" if number % 2 else "killed"
-        print(f"leader {how}: {lost} locks lost so far; the busier survivor used {used_s:.1f} CPU seconds", flush=True)
+    for one in crowds:
+        one.ask()
+    observe(f"{clients} clients connected", members, crowds, lambda: time.sleep(SETTLE_S))
+    for fault in faults:
+        play(fault, members, crowds)
+    lost = sum(one.ask()[0] for one in crowds)
     with tauraft.Client(NAMESPACE, addresses, encryption_key=key, timeout=60) as client:
         held = int(client.sql("SELECT count(*) FROM locks")[0][0])
-    print(f"the cluster lists {held} of {clients} locks")
+    print(f"the cluster lists {held} of {clients} locks, and the clients have lost {lost}")
     return max(int(lost), clients - held)
 
 
@@ -158,9 +179,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--clients", type=int, default=1_000)
     parser.add_argument("--rounds", type=int, default=10)
+    parser.add_argument("--faults", nargs="+", choices=FAULTS, default=FAULTS[:2], help="the faults to play in turn")
     arguments = parser.parse_args()
+    faults = list(islice(cycle(arguments.faults), arguments.rounds))
     with workspace() as (directory, children):
-        return 1 if measure(directory, arguments.clients, arguments.rounds, children) else 0
+        return 1 if measure(directory, arguments.clients, faults, children) else 0
 
 
 if __name__ == "__main__":
