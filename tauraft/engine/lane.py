@@ -7,6 +7,7 @@ the lane's descriptors is handled by a direct call. As soon as trio has somethin
 - A callback is short and never waits. It leaves longer work to a task, which it wakes.
 - Callbacks run on the loop's thread between tasks, so ``trio.lowlevel.current_task`` does not work in them.
 - Each poll runs a limited number of callbacks, and then checks trio's own events, tasks and deadlines.
+- If more descriptors are readable than one poll handles, they take turns, but the *urgent* ones are handled each time.
 
 trio has a public hook for this (``Instrument.before_io_wait``), but does not expose its epoll descriptor, its run queue
 or its next deadline. ``begin`` reads these from trio's internals. If they are missing, or the system has no epoll,
@@ -73,6 +74,9 @@ class Lane(trio.abc.Instrument):
         self._trio, self._wake_trio, self._ready, self._next_deadline = trio_descriptor, wake_trio, ready, next_deadline
         self._epoll = select.epoll()
         self._epoll.register(trio_descriptor, select.EPOLLIN)
+        self._urgent = {trio_descriptor}
+        self._urgent_poll = select.poll()
+        self._urgent_poll.register(trio_descriptor, select.POLLIN)
         self._calls: dict[int, Callable[[], object]] = {}
         self._closed: dict[int, trio.Event] = {}  # wakes the tasks that wait in ``watch``
         self._soon: list[Callable[[], object]] = []
@@ -99,7 +103,13 @@ class Lane(trio.abc.Instrument):
         self._epoll.register(descriptor, select.EPOLLIN)
         self._calls[descriptor] = call
 
-    async def watch(self, descriptor: int, call: Callable[[], bool]) -> None:
+    def prioritize(self, descriptor: int) -> None:
+        """Handle ``descriptor`` ahead of the others for as long as it is watched. Do nothing if it is not watched."""
+        if descriptor in self._calls:
+            self._urgent.add(descriptor)
+            self._urgent_poll.register(descriptor, select.POLLIN)
+
+    async def watch(self, descriptor: int, call: Callable[[], bool], *, is_urgent: bool = False) -> None:
         """Run ``call`` whenever ``descriptor`` is readable, and return once ``call`` returns True.
 
         The wait also ends if other code calls ``closing(descriptor)``. An exception from ``call`` is re-raised here.
@@ -117,6 +127,8 @@ class Lane(trio.abc.Instrument):
                 self.closing(descriptor)
 
         self.add(descriptor, look)
+        if is_urgent:
+            self.prioritize(descriptor)
         self._closed[descriptor] = ended
         try:
             await ended.wait()
@@ -133,6 +145,9 @@ class Lane(trio.abc.Instrument):
         """
         if self._calls.pop(descriptor, None) is not None:
             self._epoll.unregister(descriptor)
+            if descriptor in self._urgent:
+                self._urgent.remove(descriptor)
+                self._urgent_poll.unregister(descriptor)
             if (ended := self._closed.pop(descriptor, None)) is not None:
                 ended.set()
 
@@ -157,7 +172,10 @@ class Lane(trio.abc.Instrument):
             elif timeout > LONGEST_WAIT_S:
                 timeout = LONGEST_WAIT_S
             has_trio, has_looked = False, True
-            for descriptor, _ in self._epoll.poll(timeout, EVENTS_AT_ONCE):
+            events = self._epoll.poll(timeout, EVENTS_AT_ONCE)
+            if len(events) == EVENTS_AT_ONCE:
+                events = self._urgent_poll.poll(0) + [one for one in events if one[0] not in self._urgent]
+            for descriptor, _ in events:
                 if descriptor == self._trio:
                     has_trio = True
                 elif call := self._calls.get(descriptor):  # missing if an earlier callback has closed it

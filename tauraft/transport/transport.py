@@ -28,6 +28,9 @@ from tauraft.limits import MAX_BULK_FRAME_BYTES, MAX_FRAME_BYTES
 from tauraft.protocol import PROTOCOLS
 
 CONNECT_TIMEOUT_S: Final = 2.0
+# How long a client's handshake may take once both sides have proven a key. A member needs up to this long for the
+# handshakes of a few thousand clients.
+HANDSHAKE_TIMEOUT_S: Final = 20.0
 # A peer that has sent nothing for this long is considered dead. An idle connection is pinged every ``PING_INTERVAL_S``.
 SILENCE_S: Final = 3.0
 PING_INTERVAL_S: Final = 1.0

@@ -10,7 +10,8 @@ import socket
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 
 import pytest
 import trio
@@ -282,3 +283,30 @@ async def test_a_task_woken_repeatedly_by_the_lane_does_not_starve_sockets(lane:
             await woken.wait()
         lane.closing(near.fileno())
     assert len(looks) >= 20
+
+
+async def test_an_urgent_descriptor_is_handled_once_and_ahead_of_a_backlog(
+    lane: Lane, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lanes, "EVENTS_AT_ONCE", 4)
+    handled: list[socket.socket] = []
+
+    def take(sock: socket.socket) -> bool:
+        handled.append(sock)
+        return True
+
+    with ExitStack() as stack:
+        pairs = [stack.enter_context(pair()) for _ in range(20)]
+        for urgent, _ in (pairs[-2], pairs[-1]):  # the first one must not stay urgent after its watch has ended
+            handled.clear()
+            async with trio.open_nursery() as nursery:
+                for near, _ in pairs:
+                    nursery.start_soon(
+                        partial(lane.watch, near.fileno(), partial(take, near), is_urgent=near is urgent)
+                    )
+                await trio.testing.wait_all_tasks_blocked()
+                for _, far in pairs:
+                    far.send(b"x")
+            assert (handled[0], len(handled)) == (urgent, len(pairs))
+            for near, _ in pairs:
+                near.recv(1)

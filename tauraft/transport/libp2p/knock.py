@@ -12,6 +12,9 @@ can thus be rate-limited without slowing down the peers that have one (SAFETY 42
 A successful knock only marks the peer as having a key, for the purpose of such limits. The peer's identity and the
 encryption keys are established afterwards, by the Noise handshake and ``agreement.py``.
 
+The dialler states the priority of its handshake in the first bytes of its nonce, which its proof covers. A listener up
+to tauraft 0.6.0 takes these bytes for random ones.
+
 A peer may also skip the knock and begin with libp2p's negotiation, whose first byte differs from that of ``KNOCK``.
 Such a peer is treated as unauthenticated.
 """
@@ -22,7 +25,9 @@ import os
 from typing import Final
 
 from tauraft.errors import WrongKey
+from tauraft.keys import Rank
 from tauraft.transport.libp2p.guarded_tcp import GuardedStream
+from tauraft.transport.libp2p.handshake_queue import Priority
 from tauraft.transport.secure_frames import (
     NONCE_BYTES,
     TAG_BYTES,
@@ -37,14 +42,16 @@ KNOCK: Final = b"\0tauraft knock 1\n"
 # The context has no peer ids, because they are not known yet.
 _CONTEXT: Final = StreamContext("/tauraft/knock/1", "", "", "")
 _CONFIRMATION_BYTES: Final = 1 + TAG_BYTES
+_MARKS: Final = {Priority.SPARE: b"is spare", Priority.CLIENT: b"", Priority.NODE: b"is node "}
 
 
-async def knock(stream: GuardedStream, ring: KeyRing) -> bool:
+async def knock(stream: GuardedStream, ring: KeyRing, priority: Priority) -> bool:
     """Prove to the listener that this side has one of the keys in ``ring``. The dialler calls this.
 
     Return whether the two sides have a key in common.
     """
-    initiator = Initiator(ring, _CONTEXT, os.urandom(NONCE_BYTES))
+    mark = _MARKS[priority]
+    initiator = Initiator(ring, _CONTEXT, mark + os.urandom(NONCE_BYTES - len(mark)))
     await stream.write(KNOCK + initiator.hello())
     size = int.from_bytes(await stream.read_exactly(2), "big")
     try:
@@ -67,11 +74,18 @@ async def has_key(stream: GuardedStream, ring: KeyRing | None) -> bool:
 async def answer_knock(stream: GuardedStream, ring: KeyRing | None) -> bool:
     """Finish the shared-key check on an incoming connection whose opening bytes (``KNOCK``) have been read."""
     responder = Responder(ring, _CONTEXT, os.urandom(NONCE_BYTES))
-    answer = responder.answer(await stream.read_exactly(1 + NONCE_BYTES))
+    hello = await stream.read_exactly(1 + NONCE_BYTES)
+    answer = responder.answer(hello)
     await stream.write(len(answer).to_bytes(2, "big") + answer)
     confirmation = await stream.read_exactly(_CONFIRMATION_BYTES)
     try:
         responder.finish(confirmation)
     except WrongKey:
         return False
-    return ring is not None
+    if ring is None:
+        return False
+    if hello.startswith(_MARKS[Priority.SPARE], 1):
+        stream.priority = Priority.SPARE
+    elif hello.startswith(_MARKS[Priority.NODE], 1) and responder.rank is Rank.MEMBER:
+        stream.priority = Priority.NODE
+    return True
