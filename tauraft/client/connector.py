@@ -47,6 +47,7 @@ from tauraft.protocol import (
 from tauraft.transport.sockets import NobodyListens
 from tauraft.transport.transport import (
     MessageStream,
+    StillConnecting,
     StreamClosed,
     StreamOverloaded,
     TransportError,
@@ -331,6 +332,8 @@ class Connector:
         try:
             return await self._dial(Attempt(self._tell_session), leader, nursery)
         except (LinkFailed, trio.TooSlowError) as error:
+            if leader is not None and isinstance(error.__cause__, StillConnecting):
+                return await self._connect(None, nursery)
             self.last_failure = str(error) or "the replica did not answer in time"
             self._nobody_listens = isinstance(error.__cause__, NobodyListens)
             fatal_error = error.fatal_error if isinstance(error, LinkFailed) else None
@@ -344,7 +347,9 @@ class Connector:
     async def _connect_spare(self, member: LeaderIs | None, nursery: trio.Nursery) -> Attempt | None:
         try:
             return await self._dial(Attempt(self._tell_session, is_spare=True), member, nursery)
-        except (LinkFailed, trio.TooSlowError):
+        except (LinkFailed, trio.TooSlowError) as error:
+            if isinstance(error.__cause__, StillConnecting):
+                raise error.__cause__ from None
             return None
 
     async def _dial(self, attempt: Attempt, member: LeaderIs | None, nursery: trio.Nursery) -> Attempt | None:

@@ -22,7 +22,7 @@ import trio
 from tauraft.client.connector import Dialer, LinkObserver, Seen, StreamDialer
 from tauraft.errors import WrongKey
 from tauraft.protocol import LeaderIs, Link, LinkUser
-from tauraft.transport.transport import MessageStream, PeerUnreachable, Transport
+from tauraft.transport.transport import MessageStream, PeerUnreachable, StillConnecting, Transport
 
 # Returns the addresses of the members that a discovery method has found so far.
 Find: TypeAlias = Callable[[], Sequence[str]]
@@ -92,6 +92,8 @@ class AddressHost:
             addresses = leader.addresses or members.get(leader.peer_id, ())
             try:
                 return await self._transport.connect(self._namespace, peer_id=leader.peer_id, addresses=addresses)
+            except StillConnecting:
+                raise  # Only the caller knows whether it can afford to wait.
             except (PeerUnreachable, WrongKey):
                 pass  # The leader may have died. Any other replica will know the next one.
         learned = [address for addresses in members.values() for address in addresses]

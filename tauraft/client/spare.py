@@ -7,11 +7,14 @@ old one hangs, seconds before the silent connection is given up.
 The spare link goes to the leader if the current link does not, because that is where the client moves next. The current
 member normally serves the session meanwhile, so dials are spread over some seconds and back off when they fail. A member
 that lags behind knows the leader but renews no session, so a session that is about to expire does not wait for its turn.
+
+A busy member spreads the handshakes further, by letting them wait. The client then dials nobody else meanwhile.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from math import inf
 from random import Random
 from typing import Final
@@ -20,6 +23,7 @@ import trio
 
 from tauraft.client.attempt import Attempt
 from tauraft.protocol import LeaderIs
+from tauraft.transport.transport import StillConnecting
 
 # How long a client waits for its replica to learn of a leader before it tries another replica. Most elections finish
 # within this time. It is also short enough that a client can notice a dead leader, move, and still renew a session with
@@ -42,9 +46,10 @@ URGENT_DIALS: Final = 3
 class Spare:
     """The spare link that accompanies the link ``current``. It is maintained while ``keep`` runs.
 
-    ``connect`` dials a member, or any other if that one does not answer. ``changed`` is set when either link closes or
-    reports a change. ``left`` is the link that the client used before ``current``, if any. ``slack_s`` returns the time
-    until the session is about to expire, unless it is renewed meanwhile.
+    ``connect`` dials a member, or any other if that one does not answer. It raises ``StillConnecting`` if the member is
+    only slow. ``changed`` is set when either link closes or reports a change. ``left`` is the link that the client used
+    before ``current``, if any. ``slack_s`` returns the time until the session is about to expire, unless it is renewed
+    meanwhile.
     """
 
     def __init__(
@@ -96,7 +101,25 @@ class Spare:
                     self._dials = 0
                 if not self._waiting.cancel_called:
                     self._dials += 1
-                    self._consider(await self._connect(self._next_member()))
+                    self._consider(await self._dial(self._next_member()))
+
+    async def _dial(self, member: LeaderIs | None) -> Attempt | None:
+        """Dial ``member``. If it is slow, wait for its handshake as long as the leader stays the same."""
+        leader = self._leader
+        try:
+            return await self._connect(member)
+        except StillConnecting as slow:
+            wait = slow.wait
+        if not self._leader:
+            return await self._connect(None)
+        while leader == self._leader:
+            with trio.CancelScope() as self._waiting:
+                await wait()
+            if not self._waiting.cancelled_caught:
+                with suppress(StillConnecting):
+                    return await self._connect(member)
+                break
+        return None
 
     async def _until_urgent(self) -> None:
         """Wait until the session is about to expire, if the leader is worth another dial. Otherwise wait forever."""

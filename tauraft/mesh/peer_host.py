@@ -159,14 +159,16 @@ class TunnelHost(PeerHost):
         for carrier in self.muxer.to(peer_id):
             self._routes.get(carrier, set()).discard(route)
 
-    async def dial(self, peer_id: str | None, place: str, route: str = "") -> str:
+    async def dial(
+        self, peer_id: str | None, place: str, route: str = "", on_answer: Callable[[], object] | None = None
+    ) -> str:
         known = peer_id or self._owners.get(place)
         async with _dial_slots.setdefault(known or place, trio.Semaphore(DIALS_AT_ONCE)):
             for carrier in self.muxer.to(known or ""):
                 if carrier.end_reason is None and await _runs(carrier, route):
                     self._routes.setdefault(carrier, set()).add(route)
                     return carrier.peer_id
-            return await super().dial(peer_id, place, route)
+            return await super().dial(peer_id, place, route, on_answer)
 
     async def secure_outbound(self, way: Connection, peer_id: str | None, place: str) -> Carrier:
         assert isinstance(way, Tunnel)

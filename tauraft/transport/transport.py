@@ -56,6 +56,14 @@ class OwnAddress(PeerUnreachable):
     """Raised when the address that was dialled leads back to this node."""
 
 
+class StillConnecting(PeerUnreachable):
+    """Raised when a peer answers, but too slowly. The handshake continues, and ``wait()`` returns when it has ended."""
+
+    def __init__(self, message: str, wait: Callable[[], Awaitable[object]]) -> None:
+        super().__init__(message)
+        self.wait = wait
+
+
 class StreamClosed(TransportError):
     """Raised when a stream has ended. The most recently sent frames may not have arrived."""
 

@@ -26,6 +26,7 @@ from tauraft.protocol import (
     Opened,
     Welcome,
 )
+from tauraft.transport.transport import StillConnecting
 
 S = 1_000_000_000
 
@@ -70,11 +71,15 @@ class FakeCluster:
         self.leaders = dict.fromkeys(members, "a")
         self.ids = {}  # the members that belong to another cluster
         self.frozen, self.unreachable = set(), set()
+        self.busy = {}  # for each slow member, the event that ends its handshake
         self.links, self.dialled = [], []
 
     async def dial(self, user, leader, nursery):
         wanted = "" if leader is None else leader.peer_id
         self.dialled.append((trio.current_time(), wanted))
+        if wanted in self.busy and not self.busy[wanted].is_set():
+            await trio.sleep(2)
+            raise LinkFailed("slow") from StillConnecting("slow", self.busy[wanted].wait)
         if wanted in self.frozen:
             await trio.sleep(2)
         for peer_id in sorted(
@@ -278,3 +283,39 @@ async def test_a_member_of_another_cluster_never_gets_the_spare_link(nursery, st
     cluster.disconnect("a")
     await trio.sleep(0.1)
     assert (session.state, session.is_attached) == (State.OPEN, True)
+
+
+async def waiting_for_a_busy_leader(nursery):
+    """Return a cluster whose leader "b" does not finish its handshake, and a session that "a" serves meanwhile."""
+    cluster = FakeCluster()
+    cluster.report("b", *"abc")
+    cluster.busy["b"] = trio.Event()
+    session = start(nursery, cluster)
+    await trio.sleep(15)
+    return cluster, session
+
+
+@pytest.mark.virtual_clock
+async def test_a_served_client_waits_for_a_slow_handshake_without_dialling_again(nursery):
+    cluster, session = await waiting_for_a_busy_leader(nursery)
+    assert [member for _, member in cluster.dialled] == ["", "b"]
+    cluster.busy["b"].set()
+    await trio.sleep(CONFIRM_S)
+    assert session.replica == "b"
+
+
+@pytest.mark.virtual_clock
+async def test_a_new_leader_ends_the_wait_for_a_slow_handshake(nursery):
+    cluster, session = await waiting_for_a_busy_leader(nursery)
+    cluster.report("c", "a", "c")
+    await trio.sleep(SPREAD_S + CONFIRM_S)
+    assert session.replica == "c"
+
+
+@pytest.mark.virtual_clock
+async def test_a_client_without_a_link_does_not_wait_for_a_slow_handshake(nursery):
+    cluster, session = await waiting_for_a_busy_leader(nursery)
+    cluster.unreachable.update("ab")
+    cluster.disconnect("a")
+    await trio.sleep(2.01)
+    assert (session.replica, session.is_attached) == ("c", True)
