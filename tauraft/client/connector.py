@@ -46,6 +46,7 @@ from tauraft.protocol import (
 )
 from tauraft.transport.sockets import NobodyListens
 from tauraft.transport.transport import (
+    LimitReached,
     MessageStream,
     StillConnecting,
     StreamClosed,
@@ -334,6 +335,8 @@ class Connector:
         except (LinkFailed, trio.TooSlowError) as error:
             if leader is not None and isinstance(error.__cause__, StillConnecting):
                 return await self._connect(None, nursery)
+            if isinstance(error.__cause__, LimitReached):
+                self.session.evidence.turned_away(error.__cause__)
             self.last_failure = str(error) or "the replica did not answer in time"
             self._nobody_listens = isinstance(error.__cause__, NobodyListens)
             fatal_error = error.fatal_error if isinstance(error, LinkFailed) else None

@@ -11,12 +11,15 @@ import trio
 from tauraft.client.causes import Cause, Contact, explain_expiry, explain_timeout, stalled_ns
 from tauraft.client.waiters import NEVER
 from tauraft.engine.stalls import Stall
+from tauraft.limits import SECOND_NS
 from tauraft.protocol import Link
-from tauraft.transport.transport import CONNECT_TIMEOUT_S
+from tauraft.transport.transport import CONNECT_TIMEOUT_S, LimitReached
 
 # A running node asks for a keepalive three times per TTL, even without a leader. This fraction of the TTL is longer.
 SILENCE: Final = 0.35
 SILENT_GREETING_S: Final = CONNECT_TIMEOUT_S * 0.9
+# A limit explains failures for this long, because the attempts in between may reach a member that is down.
+LIMIT_NS: Final = 10 * SECOND_NS
 
 
 class Evidence:
@@ -28,8 +31,19 @@ class Evidence:
         self.is_leaderless = False
         self.detour_member = ""  # the member that serves the session in place of this host's node
         self._clock, self._ttl_ns, self._stalls = clock, ttl_ns, stalls
+        self._limit = "", 0
+
+    @property
+    def limit(self) -> str:
+        """The limit on connections that has recently kept this session from getting a link, or an empty string."""
+        text, until_ns = self._limit
+        return text if text and self._clock() < until_ns else ""
+
+    def turned_away(self, error: LimitReached) -> None:
+        self._limit = str(error), self._clock() + LIMIT_NS
 
     def link_up(self, link: Link) -> None:
+        self._limit = "", 0
         self.asked_ns, self.detour_member = NEVER, getattr(link, "detour_member", "")
         if link.is_local:
             self.node = "the node in this process"
@@ -45,7 +59,7 @@ class Evidence:
         now_ns, asked_ns = self._clock(), self.asked_ns
         # An answer may have arrived while this process was stalled, so that time does not count.
         is_silent = now_ns - asked_ns - stalled_ns(self._stalls(), asked_ns, now_ns) > self._ttl_ns * SILENCE
-        return Contact(self.node, is_silent, self.is_leaderless, reason)
+        return Contact(self.node, is_silent, self.is_leaderless, self.limit or reason)
 
     def why_unanswered(self, contact: Contact) -> str:
         return explain_timeout(self._clock(), self._stalls(), contact)
@@ -57,7 +71,7 @@ class Evidence:
 
 
 class Greetings:
-    """Remembers whether this host's node left the last connection unanswered. ``reason`` is then ``explain()``."""
+    """Remembers whether this host's node was full or silent at the last connection. ``explain()`` describes silence."""
 
     def __init__(self, explain: Callable[[], str]) -> None:
         self.reason = ""
@@ -70,7 +84,9 @@ class Greetings:
         try:
             yield
         except (Exception, trio.Cancelled) as error:
-            if trio.current_time() - began_s >= SILENT_GREETING_S:
+            if isinstance(error, LimitReached):
+                self.reason = str(error)
+            elif trio.current_time() - began_s >= SILENT_GREETING_S:
                 self.reason = self._explain()
             elif not isinstance(error, trio.Cancelled):
                 self.reason = ""

@@ -423,7 +423,7 @@ class Session:
     @property
     def why_not_served(self) -> tuple[str, str]:
         """A pair of messages: why a replica refuses this session, and why there is no leader. Either may be empty."""
-        return self.refusal, self._why_leaderless
+        return self.evidence.limit or self.refusal, self._why_leaderless
 
     def contact(self, *, in_engine: bool = True) -> causes.Contact:
         """Return what is known about the way to the leader. Other threads must not ask the node, so they learn less."""
@@ -701,6 +701,8 @@ class Session:
 
     def _cause(self) -> str:
         """Return the reason why the cluster does not answer, in parentheses, or an empty string if none is known."""
+        if self.refusal and self.state is State.OPENING:
+            return f" ({self.refusal})"
         # Even on a detour that works, some calls wait for this host's node.
         reason = self.evidence.why_unanswered(self.contact()) or self._unavailable_reason()
         return f" ({reason})" if reason else ""

@@ -94,7 +94,8 @@ class SessionChanges:
         if opening is not None and opening.end is not None:
             full = errors.Overloaded(
                 f"too many sessions: the cluster allows {MAX_SESSIONS}, and one peer or host may use at most "
-                "half of those that others leave free; this client waits until a session ends"
+                f"half of those that others leave free, so never more than {MAX_SESSIONS // 2}; this client waits "
+                "until a session ends"
             )
             _refuse_session(opening.end, full)
 

@@ -14,10 +14,12 @@ lowest free number, so a high number means that few are left.
 
 from __future__ import annotations
 
+import errno
 import math
 import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from ipaddress import IPv6Address, ip_address
 from typing import Final
 
@@ -29,11 +31,12 @@ from tauraft.forks import keep_from_children
 from tauraft.limits import KEPT_DESCRIPTORS, MAX_UNAUTHENTICATED
 from tauraft.logs import get_logger
 from tauraft.transport.peer_log import PeerLog
-from tauraft.transport.transport import PeerUnreachable
+from tauraft.transport.transport import LimitReached, PeerUnreachable
 
 log = get_logger("tauraft.transport")
 
 _TRY_AGAIN_S: Final = 0.1
+NO_DESCRIPTORS: Final = "has reached its limit of file descriptors; raise its `ulimit -n`"
 
 
 class NobodyListens(PeerUnreachable):
@@ -96,10 +99,13 @@ class Pace:
             self._next_s = max(self._next_s, trio.current_time() - self._rest_s) + self._interval_s
 
 
-async def accept_each(listener: socket.socket, take: Callable[[socket.socket], object], spare: int = 0) -> None:
+async def accept_each(
+    listener: socket.socket, take: Callable[[socket.socket], object], spare: int = 0, refusal: bytes = b""
+) -> None:
     """Pass each new connection to ``take`` until cancelled, and then close ``listener``.
 
     ``take`` must neither block nor raise. ``spare`` is the number of file descriptors to leave for other listeners.
+    ``refusal`` is sent on a connection that is closed for lack of descriptors.
 
     Only one connection is accepted in each pass of the event loop, whereas many open connections are read. Accepting the
     whole backlog would let a burst of handshakes delay the renewals of connected clients (docs/internals/fairness.md).
@@ -117,8 +123,8 @@ async def accept_each(listener: socket.socket, take: Callable[[socket.socket], o
                 log.info("a connection could not be accepted: %s", error)
                 await trio.sleep(_TRY_AGAIN_S)
                 continue
+            sock.setblocking(False)
             if not is_among_the_last(sock, spare):
-                sock.setblocking(False)
                 take(sock)
                 continue
             peer_log.warning(
@@ -126,9 +132,20 @@ async def accept_each(listener: socket.socket, take: Callable[[socket.socket], o
                 "raise `ulimit -n`",
                 sock.fileno(),
             )
-            sock.close()
+            with sock, suppress(OSError):
+                sock.send(refusal)
     finally:
         close_socket(listener)
+
+
+def new_socket(family: socket.AddressFamily) -> socket.socket:
+    """Return a stream socket to dial with. Raises ``LimitReached`` if this process has no file descriptor left."""
+    try:
+        return socket.socket(family, socket.SOCK_STREAM)
+    except OSError as error:
+        if error.errno == errno.EMFILE:
+            raise LimitReached(f"this process {NO_DESCRIPTORS}") from error
+        raise
 
 
 def is_among_the_last(sock: socket.socket, spare: int = 0) -> bool:

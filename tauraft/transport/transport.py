@@ -56,6 +56,10 @@ class OwnAddress(PeerUnreachable):
     """Raised when the address that was dialled leads back to this node."""
 
 
+class LimitReached(PeerUnreachable):
+    """Raised when the peer or this process can have no more connections. The message names the limit."""
+
+
 class StillConnecting(PeerUnreachable):
     """Raised when a peer answers, but too slowly. The handshake continues, and ``wait()`` returns when it has ended."""
 

@@ -26,7 +26,7 @@ from tauraft.protocol import (
     Opened,
     Welcome,
 )
-from tauraft.transport.transport import StillConnecting
+from tauraft.transport.transport import LimitReached, StillConnecting
 
 S = 1_000_000_000
 
@@ -71,6 +71,7 @@ class FakeCluster:
         self.leaders = dict.fromkeys(members, "a")
         self.ids = {}  # the members that belong to another cluster
         self.frozen, self.unreachable = set(), set()
+        self.limit = None  # the error that says why no member is reachable
         self.busy = {}  # for each slow member, the event that ends its handshake
         self.links, self.dialled = [], []
 
@@ -87,7 +88,7 @@ class FakeCluster:
         ):
             self.links.append(FakeLink(self, peer_id, user))
             return self.links[-1]
-        raise LinkFailed("no member answers")
+        raise LinkFailed("no member answers") from self.limit
 
     def linked(self):
         return sorted(link.peer_id for link in self.links if not link.is_closed)
@@ -319,3 +320,15 @@ async def test_a_client_without_a_link_does_not_wait_for_a_slow_handshake(nurser
     cluster.disconnect("a")
     await trio.sleep(2.01)
     assert (session.replica, session.is_attached) == ("c", True)
+
+
+@pytest.mark.virtual_clock
+async def test_a_limit_explains_errors_only_while_the_session_has_no_link(nursery):
+    cluster = FakeCluster()
+    cluster.limit, cluster.unreachable = LimitReached("it is full"), set("abc")
+    session = start(nursery, cluster)
+    await trio.sleep(30)
+    assert session.why_not_served[0] == session.contact().reason == "it is full"
+    cluster.unreachable.clear()
+    await trio.sleep(2)
+    assert session.why_not_served[0] == session.contact().reason == ""

@@ -44,13 +44,15 @@ from tauraft.transport.libp2p.negotiation import answer, is_accepted, propose, r
 from tauraft.transport.libp2p.stream_scheduler import StreamScheduler
 from tauraft.transport.peer_log import PeerLog
 from tauraft.transport.secure_frames import KeyRing
-from tauraft.transport.sockets import is_among_the_last
+from tauraft.transport.sockets import NO_DESCRIPTORS, is_among_the_last
 from tauraft.transport.transport import PING_INTERVAL_S, AnotherRelease, PeerUnreachable
 
 log = get_logger("tauraft.transport.libp2p")
 
 MUXERS: Final = {muxer_of(protocol): protocol for protocol in PROTOCOLS}  # newest first
 _TOLD_PEERS: Final = 1_000
+_STREAMS_FOR_JOINING: Final = 256  # reserved for nodes that are not members yet
+_FEWER_CLIENTS: Final = "close unused clients, or run a node on each host and let that host's programs share it"
 SPREAD_S: Final = 10.0  # reconnections are spread over this time, since each takes a few round trips
 
 
@@ -77,6 +79,7 @@ class Muxer:
         self._on_wrong_key = on_wrong_key
         self._is_member = is_member
         self._told: dict[str, None] = {}  # peers whose refusal has been logged, oldest first
+        self.named_limits: dict[str, str] = {}  # for each dialled peer that has turned this node away, its reason
         self.peer_log = PeerLog(log)
         self.scheduler = StreamScheduler()
 
@@ -144,6 +147,7 @@ class Muxer:
     def has_begun(self, carrier: Carrier) -> None:
         self._carriers.setdefault(carrier.peer_id, []).append(carrier)
         self._count += 1
+        self.named_limits.pop(carrier.peer_id, None)
 
     def has_ended(self, carrier: Carrier) -> None:
         self._count -= 1
@@ -158,7 +162,7 @@ class Muxer:
         Only incoming connections of non-members are closed. This method picks the machine with the most connections,
         then the peer on it with the most, and closes that peer's newest connection. An application that never closes
         its clients therefore loses only its own new connections, and cannot lock out anyone else. Among equals, an idle
-        connection is closed first, so that spare links make way for sessions.
+        connection is closed first, so that spare links make way for sessions. A node that has not joined yet goes last.
         """
         count, raw = self._count, newcomer.raw
         if count <= MAX_CONNECTIONS and (raw is None or not is_among_the_last(raw.socket, spare=MAX_UNAUTHENTICATED)):
@@ -166,7 +170,13 @@ class Muxer:
         hosts = Counter(map(_host_of, self.carriers()))
         ranked = sorted(
             (carrier for carrier in self.carriers() if not carrier.is_initiator),
-            key=lambda one: (hosts[_host_of(one)], len(self._carriers[one.peer_id]), one.is_idle, one.began_s),
+            key=lambda one: (
+                not one.is_from_node,
+                hosts[_host_of(one)],
+                len(self._carriers[one.peer_id]),
+                one.is_idle,
+                one.began_s,
+            ),
             reverse=True,
         )
         greedy = next((carrier for carrier in ranked if not self._is_member(carrier.peer_id)), None)
@@ -180,11 +190,18 @@ class Muxer:
             hosts[host],
             host or "a relay",
         )
+        of_count = f"has reached its limit of {MAX_CONNECTIONS:,} connections; {_FEWER_CLIENTS}"
+        greedy.name_limit(of_count if count > MAX_CONNECTIONS else NO_DESCRIPTORS)
+        greedy.flush()
         greedy.end("there are too many connections")
 
-    def has_place(self, carrier: Carrier) -> bool:
-        """Return whether the peer on the connection ``carrier`` may open another stream. Members always may."""
-        return self._taken < MAX_STREAMS or self._is_member(carrier.peer_id)
+    def admit_stream(self, carrier: Carrier) -> bool:
+        """Return whether the peer of ``carrier`` may open another stream, and tell it why not. Members always may."""
+        most = MAX_STREAMS + (_STREAMS_FOR_JOINING if carrier.is_from_node else 0)
+        if self._taken < most or self._is_member(carrier.peer_id):
+            return True
+        carrier.name_limit(f"has reached its limit of {MAX_STREAMS:,} network clients; {_FEWER_CLIENTS}")
+        return False
 
     def take_stream(self, stream: CarrierStream) -> None:
         stream.takes_place = not self._is_member(stream.peer_id)
