@@ -15,6 +15,7 @@ from __future__ import annotations
 import inspect
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from itertools import chain
@@ -61,6 +62,7 @@ class Plugins:
     hooks: Any  # pluggy's callers of the functions in ``hookspecs``
     fsms: list[type[FSM]]
     packages: dict[str, str]  # maps each top-level module to the distribution that provides it
+    omits_bundled: bool = False  # whether the caller must add the bundled plugins
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,14 +91,30 @@ class _Source:
             ) from error
 
 
-def find_plugins(given: Sequence[object] = (), *, autoload: bool | None = None) -> Plugins:
-    """Load all plugins of this process. Raises ``PluginMissing`` or ``InvalidOption``, which name the plugin at fault."""
+def find_plugins(
+    given: Sequence[object] = (), *, autoload: bool | None = None, may_omit_bundled: bool = False
+) -> Plugins:
+    """Load all plugins of this process. Raises ``PluginMissing`` or ``InvalidOption``, which name the plugin at fault.
+
+    With ``may_omit_bundled``, the bundled plugins are left out, unless another plugin may replace or conflict with one.
+    """
+    if not (_is_autoload_on() if autoload is None else autoload):
+        return _ask_for_fsms(_load((), given))
+    installed = list(_installed())
+    if may_omit_bundled:
+        found = _load(installed, given)
+        if not any(one.wrapper or one.hookwrapper for one in found.hooks.tauraft_fsms.get_hookimpls()) and not any(
+            fsm.fsm_name.lower().startswith("tauraft") for fsm in _ask_for_fsms(found).fsms
+        ):
+            return replace(found, omits_bundled=True)
+    return _ask_for_fsms(_load([*_bundled(), *installed], given))
+
+
+def _load(automatic: Iterable[_Source], given: Sequence[object]) -> Plugins:
+    """Import the plugins and register their hooks."""
     manager = _new_manager()
     found = Plugins(manager.hook, [], {})
-    if autoload is None:
-        autoload = _is_autoload_on()
-    automatic = sorted(chain(_bundled(), _installed()), key=lambda one: (one.name, one.target)) if autoload else []
-    for source in chain(automatic, _passed_in(given)):
+    for source in chain(sorted(automatic, key=lambda one: (one.name, one.target)), _passed_in(given)):
         plugin = source.load()
         if _is_fsm(plugin):
             found.fsms.append(plugin)
@@ -104,8 +122,13 @@ def find_plugins(given: Sequence[object] = (), *, autoload: bool | None = None) 
             _register(manager, plugin, source.name)
         if source.package:
             found.packages[source.target.partition(".")[0].partition(":")[0]] = source.package
+    return found
+
+
+def _ask_for_fsms(found: Plugins) -> Plugins:
+    """Add the classes that the plugins' ``tauraft_fsms`` hooks return to ``found``, and return it."""
     provided = []
-    for name, call in each_plugin(manager.hook, "tauraft_fsms"):
+    for name, call in each_plugin(found.hooks, "tauraft_fsms"):
         try:
             provided += [list(fsms) if inspect.isgenerator(fsms) else fsms for fsms in call()]
         except TauraftError:

@@ -76,6 +76,10 @@ if sys.platform != "win32":
         """Make Python call ``in_child`` in each child that it forks."""
         os.register_at_fork(after_in_child=in_child)
 
+    def around_fork(before: Callable[[], object], after: Callable[[], object]) -> None:
+        """Make Python call these functions in the parent, before and after each fork."""
+        os.register_at_fork(before=before, after_in_parent=after)
+
     def c_library() -> Any:
         """Return this process's C library. Check with ``hasattr`` that it has a function before you call that."""
         import ctypes
@@ -128,6 +132,9 @@ else:
         """Do nothing, because a file has no mode. It inherits the access control list of its folder."""
 
     def after_fork(in_child: Callable[[], object]) -> None:
+        """Do nothing, because processes cannot fork."""
+
+    def around_fork(before: Callable[[], object], after: Callable[[], object]) -> None:
         """Do nothing, because processes cannot fork."""
 
     def c_library() -> Any:

@@ -38,7 +38,7 @@ PRELOADED = (
     "tauraft.cli.main", "tauraft.cli.up", "tauraft.cli.cluster",
     "tauraft_plugins.kv.cli", "tauraft_plugins.locks.cli", "tauraft_plugins.queues.cli",
     "tauraft.facade._blocking.cluster", "tauraft.facade.cluster", "tauraft.node.host", "tauraft.node.namespace",
-    "tauraft.transport.libp2p.transport", "tauraft.sql.recorder",
+    "tauraft.transport.libp2p.transport", "tauraft.sql.recorder", "tauraft.node.participant",
     *(plugin.module for plugin in metadata.entry_points(group="tauraft")),
 )  # fmt: skip
 

@@ -227,6 +227,7 @@ class Administration:
 
     async def _tables(self, arguments: dict[str, Any]) -> Any:
         self._replica.machine.must_have_rows()
+        self._replica.machine.wake_all()
         return described(self._replica.machine.tables, self._replica.recorder.shapes())
 
     async def _browse(self, arguments: dict[str, Any]) -> Any:
@@ -237,6 +238,7 @@ class Administration:
         wanted = arguments["table"]
         machine = self._replica.machine
         machine.must_have_rows()
+        machine.wake_all()
         for name, shape in self._replica.recorder.shapes().items():
             if shape.view == wanted:
                 chunks, cursor = browse(

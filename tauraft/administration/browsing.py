@@ -30,7 +30,7 @@ def described(tables: Iterable[Table[Any, Any]], shapes: Mapping[str, TableShape
     """Return the fields of ``tauraft.types.TableInfo`` for each table. ``shapes`` is keyed by table name."""
     return [
         {"name": shape.view, "fsm": table.owner, "columns": shape.columns, "rows": len(table)}
-        for table in tables
+        for table in sorted(tables, key=lambda table: table.owner)
         if (shape := shapes.get(table.name)) is not None
     ]
 

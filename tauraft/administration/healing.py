@@ -5,7 +5,7 @@ kept cluster therefore forwards the request. There are two steps:
 
 1. The kept cluster commits ``Keep``, which raises its revision and its ids above the discarded cluster's.
 2. The discarded cluster commits the same ``Keep``, and then ``Dissolve``. From then on it accepts no commands, and its
-   members leave it (``node.namespace``).
+   members leave it (``node.participant``).
 
 If a step fails, both clusters keep running, and the operator can run the command again. Each ``Keep`` is numbered and
 the highest number wins, so the new attempt overrides what the failed attempt committed.

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
-from tauraft import errors
+from tauraft import errors, records
 from tauraft.client.leader_contact import LeaderContact
 from tauraft.client.row_readers import RowReader, choose_reader, readers_of, unreadable_rows
 from tauraft.engine.bridge import Feed
@@ -88,7 +88,7 @@ class State(Generic[K, V]):
     rows: tuple[tuple[K, V], ...]
 
 
-@dataclass(frozen=True, slots=True)
+@records.dataclass(frozen=True, slots=True)
 class WatchRequest:
     """Describes what to watch.
 

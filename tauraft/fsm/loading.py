@@ -34,10 +34,17 @@ class RowLoader:
     """Decodes and collects rows for ``tables``. Call ``add`` for each batch of encoded rows, and then ``finish``."""
 
     def __init__(self, tables: Iterable[Table[Any, Any]]) -> None:
-        self._tables = {table.name: table for table in tables}
+        self._tables: dict[str, Table[Any, Any]] = {}
         self._decoders: dict[str, Any] = {}  # created on demand, because most tables have no rows
-        self._rows: dict[str, Any] = {name: {} for name in self._tables}
-        self._digests, self._sizes = dict.fromkeys(self._tables, 0), dict.fromkeys(self._tables, 0)
+        self._rows: dict[str, Any] = {}
+        self._digests: dict[str, int] = {}
+        self._sizes: dict[str, int] = {}
+        self.add_tables(tables)
+
+    def add_tables(self, tables: Iterable[Table[Any, Any]]) -> None:
+        for table in tables:
+            name = table.name
+            self._tables[name], self._rows[name], self._digests[name], self._sizes[name] = table, {}, 0, 0
 
     def add(self, name: str, keys: Sequence[bytes], rows: Sequence[bytes]) -> None:
         """Decode ``keys`` and ``rows``, and add them to the rows collected so far for the table ``name``.

@@ -28,7 +28,7 @@ from tauraft.machine.quota import reserve_bytes
 from tauraft.machine.receipts import REVISIONS, Difference
 from tauraft.machine.recovery import RecoveryMachine, certain_session_ids
 from tauraft.machine.redeclaring import EditedRegistry, has_unnoticed_edits, redeclare
-from tauraft.machine.registry import Registry, decode_fields, encode_fields, load_plugins
+from tauraft.machine.registry import Registry, decode_fields, encode_fields, load_plugins, registry_of
 from tauraft.machine.session_runner import BETWEEN_WAITS_NS
 from tauraft.machine.sessions import Outcome, SessionEvent, StoredState
 from tauraft.machine.skipped_versions import may_replace
@@ -52,6 +52,6 @@ __all__ = [
     "TrialState", "Trials", "UnopenedSessions", "Verdict", "beyond_schema", "certain_session_ids", "choose_floor",
     "decode_batch", "decode_fields", "describe_rows", "encode_batch", "encode_fields", "explain", "handler_that_raised",
     "has_fewer_rows", "has_spare_stack", "has_unnoticed_edits", "hash_rows", "is_digest", "judge", "load_plugins", "may_pass_later",
-    "may_replace", "migrations_from", "pack_item", "read_header", "receipts_in", "redeclare", "reserve_bytes",
-    "unpack_items", "unpack_parts", "weigh_value",
+    "may_replace", "migrations_from", "pack_item", "read_header", "receipts_in", "redeclare", "registry_of",
+    "reserve_bytes", "unpack_items", "unpack_parts", "weigh_value",
 ]  # fmt: skip

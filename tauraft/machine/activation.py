@@ -261,6 +261,8 @@ class Activation:
         """
         runner = self._runner
         successor = runner.successor if runner.successor and runner.successor.old.fsm_name == name else None
+        if name in runner.fsms:
+            runner.wake_all()  # undoing the upgrade restores the set of tables, so nothing else may add to it meanwhile
         tables, fsms = [table for table in self._tables if not (successor and table.is_staged)], runner.fsms
         if successor is not None:
             runner.successor = None
@@ -289,6 +291,7 @@ class Activation:
     def undoing_upgrades(self) -> Iterator[None]:
         """Undo the calls of ``upgrade`` in this block when it ends. The caller takes care of any staged tables."""
         runner = self._runner
+        runner.wake_all()
         tables, fsms, mark = list(self._tables), runner.fsms, runner.begin()
         yield
         runner.undo(mark)
@@ -302,6 +305,8 @@ class Activation:
         old, conversions = runner.fsms.get(name), []
         if successor is not None:
             fresh = successor.new
+        elif old is None and isinstance(version, int):
+            fresh = self._registry.make_lazily(name, version)
         else:
             fresh = self._make(name, version)
             conversions = [] if old is None else share_tables(fresh, old, runner.level)

@@ -176,7 +176,7 @@ class Machine:
         self.sessions, self.change_log, self.checkpoints = runner.sessions, runner.change_log, answers.checkpoints
         # The methods of the parts that other packages call.
         self.answer, self.now_of_reads_ns = runner.answer, runner.now_of_reads_ns
-        self.measurements = runner.measurements
+        self.measurements, self.wake_all = runner.measurements, runner.wake_all
         self.stored, self.has_grants = answers.stored, answers.has_grants
         self.hold_off, self.needed_hold_off_ns = hold_off.begin, hold_off.needed_ns
         self.applied_index = 0
@@ -355,6 +355,8 @@ class Machine:
                     break
             if has_receipt:
                 receipts.end_step(session != 0)
+        if self.registry.import_failures:  # a handler may have caught the error, and got another result (SAFETY 104)
+            raise errors.Shutdown(self.registry.import_failures[0])
         self.applied_index, self.applied_term = entry.index, entry.term
         self.applied_bytes += len(entry.data)
         runner.read_parts.clear()
@@ -947,8 +949,8 @@ class Machine:
         dropped = [table for table in self.tables if table.owner != SYSTEM or table.name in TIMER_TABLES]
         before = [table.clear_unrecorded() for table in dropped]
         self.tables.consist_of(self.system.tables())
-        runner.fsms, runner.successor = {}, None
-        runner.handlers.clear()
+        runner.replace_fsms({})
+        runner.successor = None
         self._answers.requests = RequestLedger()
         runner.is_discarded = True
         self.generation += 1
@@ -963,9 +965,9 @@ class Machine:
         """
         runner = self._runner
         before = self.tables.adopt([*self.system.tables(), *state.tables], state.loaded)
-        runner.fsms, runner.successor, runner.is_discarded = state.fsms, state.successor, False
+        runner.replace_fsms(state.fsms)
+        runner.successor, runner.is_discarded = state.successor, False
         runner.paused = next(iter(self.system.migrations), "")
-        runner.handlers.clear()
         self.sessions.replace(state.sessions)
         self._answers.requests = state.requests or RequestLedger()
         runner.revision, runner.now_ns, runner.wall_ns = state.revision, state.now_ns, state.wall_ns

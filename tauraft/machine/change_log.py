@@ -27,7 +27,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from heapq import merge
 from typing import Any, Final, NamedTuple
 
@@ -67,7 +67,8 @@ class RevisionChanges(NamedTuple):
 class ChangeLog:
     """A bounded in-memory log of recent row changes, for watches and past reads. Use it only on the engine's loop."""
 
-    def __init__(self, tables: TableSet, max_bytes: int = MAX_BYTES) -> None:
+    def __init__(self, tables: TableSet, wake: Callable[[str], object], max_bytes: int = MAX_BYTES) -> None:
+        self._wake = wake  # adds the tables of a dormant plugin, given its name
         self.base = 0  # frames up to this revision were dropped
         self.revision = 0  # the current revision of the state, up to which frames are recorded
         self.now_ns = 0
@@ -191,6 +192,7 @@ class ChangeLog:
 
     def table(self, name: str) -> Table[Any, Any] | None:
         """Return the plugin table with this name, or None if it does not exist or is a system table."""
+        self._wake(name.partition("/")[0])
         return None if name.startswith(f"{SYSTEM}/") else self._tables.find(name)
 
     def base_of(self, table: str) -> int:

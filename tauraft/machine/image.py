@@ -23,6 +23,7 @@ from tauraft.fsm.loading import RowLoader, batches
 from tauraft.fsm.tables import MODULUS, STAGED, LoadedRows, rows_hash
 from tauraft.limits import SNAPSHOT_WRITE_BYTES
 from tauraft.machine import levels
+from tauraft.machine.catalog import Dormant
 from tauraft.machine.edited_indexes import edited_indexes
 from tauraft.machine.request_ledger import KEY_BYTES, Record, RequestLedger, in_batches
 from tauraft.machine.sessions import Session
@@ -192,7 +193,7 @@ class ImageReader:
                 self._edited = name, version, plugin_digest, package
             else:
                 registry.must_run(name, version, plugin_digest, package)
-                self._fsms[name] = registry.make(name, version)
+                self._fsms[name] = registry.make_lazily(name, version)
         tables = [*self._system.tables(), *self._plugins_tables()]
         self._known = {table.name for table in tables}
         self._loader = RowLoader(tables)
@@ -224,6 +225,10 @@ class ImageReader:
             if self._edited is not None:
                 self._refuse_edited(self._edited, table, keys, values)
                 continue
+            if isinstance(fsm, Dormant):
+                fsm = self._fsms[owner] = self._registry.make(owner, fsm.version)
+                self._known.update(one.name for one in all_tables(fsm))
+                self._loader.add_tables(all_tables(fsm))
             with self._naming_failure(table, fsm):
                 if table == SESSIONS:
                     for key, value in zip(keys, values, strict=True):

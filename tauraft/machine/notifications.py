@@ -111,7 +111,7 @@ class Notifications:
                 self.tell_withdrawn(call.session, call.sequence, call.payload, call.revision, has_ended=True)
             else:
                 for _ in range(MAX_PORTIONS):
-                    if not self.tell_ended(fsm, call.session):
+                    if not self.tell_ended(self._runner.fsms[name], call.session):  # it may have woken
                         break
         self._runner.in_own_scope(lambda: self._postponed.unpark(name))
 

@@ -2,7 +2,7 @@
 
 ``Machine`` uses a ``Registry`` to find state machines by name and version, and messages by tag. No result depends on
 the order in which this process loaded its plugins, so ``supported`` returns the same value wherever the same packages
-are installed.
+are installed. A plugin that is listed in the registry's catalog is imported when its classes are first needed.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b, sha256
 from typing import Any, cast
 
-from tauraft.errors import InvalidCommand, InvalidOption, PluginMissing
+from tauraft.errors import InvalidCommand, InvalidOption, PluginMissing, Shutdown
 from tauraft.fsm import FSM, Command, Message, answer_schema, reserve_commands, why_not_both
 from tauraft.fsm.attributes import declared_indexes, watch_assignments
 from tauraft.fsm.codec import CodecError, limit_elements, message_codec, message_schema, unpack_bytes
@@ -24,25 +24,32 @@ from tauraft.fsm.options import FsmOptions, MessageOptions
 from tauraft.fsm.payloads import encode_message
 from tauraft.fsm.shapes import shape, view_name
 from tauraft.fsm.wording import worded
+from tauraft.late_imports import import_late
 from tauraft.limits import MAX_ELEMENTS, MAX_PART_DEPTH, MAX_PARTS
 from tauraft.machine import levels
+from tauraft.machine.catalog import CatalogEntry
 from tauraft.machine.edits import additions, differing_parts, reordering, schema_edits
 from tauraft.machine.plugin_schemas import after_describing, merged, query_schema_bytes, schema_bytes
 from tauraft.machine.tables import StoredSchema
 from tauraft.names import SYSTEM, is_bundled
-from tauraft.plugin_finder import find_plugins
+from tauraft.plugin_finder import Plugins, described, find_plugins
 from tauraft.protocol.system import Describe
 
 FIELD_BYTES = 8  # the length of a field's digest
 DIGEST_FORM = 4  # the format number that is hashed first into every state machine's digest
 
 
-def load_plugins(given: Sequence[object] = (), *, autoload: bool | None = None) -> Registry:
+def load_plugins(given: Sequence[object] = (), *, autoload: bool | None = None, lazily: bool = False) -> Registry:
     """Find this process's plugins and return them in a ``Registry``. May raise ``PluginMissing`` or
-    ``InvalidOption``.
+    ``InvalidOption``. With ``lazily``, a bundled plugin is imported when it is first needed.
     """
-    found = find_plugins(given, autoload=autoload)
-    registry = Registry(found.fsms)
+    return registry_of(find_plugins(given, autoload=autoload, may_omit_bundled=lazily))
+
+
+def registry_of(found: Plugins) -> Registry:
+    from tauraft.machine._catalog import BUNDLED  # imported here, so that the catalog's generator does not need it
+
+    registry = Registry(found.fsms, BUNDLED if found.omits_bundled else ())
     registry.hooks, registry.packages = found.hooks, found.packages
     return registry
 
@@ -50,11 +57,13 @@ def load_plugins(given: Sequence[object] = (), *, autoload: bool | None = None) 
 class Registry:
     """Looks up the state machine classes of this process by (name, version), and message classes by (FSM, tag)."""
 
-    def __init__(self, fsms: Iterable[type[FSM]] = ()) -> None:
+    def __init__(self, fsms: Iterable[type[FSM]] = (), catalog: Iterable[CatalogEntry] = ()) -> None:
+        self.catalog = {entry.name: entry for entry in catalog}
+        self.import_failures: list[str] = []  # shared with the views of this registry; any failure stops the node
         self._fsms: dict[tuple[str, int], type[FSM]] = {}
         self._messages: dict[tuple[str, str], type[Message[Any]]] = {}
-        self._digests: dict[tuple[str, int], bytes] = {}
-        self._schemas: dict[tuple[str, int], bytes] = {}
+        self._digests = {(name, entry.version): entry.digest for name, entry in self.catalog.items()}
+        self._schemas = {(name, entry.version): entry.schema for name, entry in self.catalog.items()}
         self._views: dict[str, str] = {}  # tables by their lowercased SQL names, since SQL ignores case
         self.upgradable: dict[str, int] = {}  # the newest version of each plugin that has a version above 1
         self.newest_level = levels.NEWEST
@@ -91,7 +100,7 @@ class Registry:
         for kind in fsm.messages():
             self.add_message(kind)
         for read in fsm.reads:
-            if not any(name == read.fsm_name for name, _ in self._fsms):
+            if read.fsm_name not in self.catalog and not any(name == read.fsm_name for name, _ in self._fsms):
                 self.add(read)
         _check_constructor(fsm)
         if fsm.version > self.upgradable.get(fsm.fsm_name, 1):
@@ -114,7 +123,34 @@ class Registry:
             message_codec(cast(Any, kind))
         self._messages[kind.fsm, kind.tag] = kind
 
+    def _import(self, entry: CatalogEntry) -> type[FSM]:
+        """Import a listed plugin and register its classes, or raise ``Shutdown``. Any thread may call this."""
+        try:
+            fsm: type[FSM] = getattr(import_late(entry.module), entry.class_name)
+            if _decides_results(fsm) != entry.digest:
+                raise ImportError("it differs from the catalog that this process started with")
+        except Exception as error:
+            text = (
+                f"the bundled plugin {entry.name} cannot be imported ({described(error)}); if tauraft was upgraded "
+                "or moved while this process was starting, restart the process"
+            )
+            self.import_failures[:] = [text]
+            raise Shutdown(text) from error
+        self._messages.update({(kind.fsm, kind.tag): kind for kind in fsm.messages()})
+        self._fsms[entry.name, entry.version] = fsm
+        return fsm
+
     # The messages that this process can decode.
+
+    def _message_class(self, fsm: str, tag: str) -> type[Message[Any]]:
+        """Return the class of a message. Raises ``KeyError`` if it is unknown."""
+        if (entry := self.catalog.get(fsm)) is not None:
+            self.class_of(fsm, entry.version)
+        return self._messages[fsm, tag]
+
+    def _unlisted_messages(self) -> list[tuple[tuple[str, str], type[Message[Any]]]]:
+        # Copy the dict, because a thread that reads a snapshot may be importing a plugin.
+        return [(key, kind) for key, kind in self._messages.copy().items() if key[0] not in self.catalog]
 
     def fields(self) -> dict[bytes, tuple[str, str, str]]:
         """Return the optional fields of all messages that this process knows.
@@ -124,27 +160,34 @@ class Registry:
         Any field that a newer version adds to a message is optional. The result therefore shows which of the newer
         fields this process can decode.
         """
-        found = {}
-        for (fsm, tag), kind in self._messages.items():
-            for field in [field.name for field in message_schema(kind).fields if field.has_default]:
-                found[blake2b(f"{fsm}/{tag}.{field}".encode(), digest_size=FIELD_BYTES).digest()] = (fsm, tag, field)
-        return found
+        optional = {
+            (fsm, tag): names for fsm, one in self.catalog.items() for tag, names in one.optional_fields.items()
+        }
+        for key, kind in self._unlisted_messages():
+            optional[key] = tuple([field.name for field in message_schema(kind).fields if field.has_default])
+        return {
+            blake2b(f"{fsm}/{tag}.{field}".encode(), digest_size=FIELD_BYTES).digest(): (fsm, tag, field)
+            for (fsm, tag), names in optional.items()
+            for field in names
+        }
 
     def field_levels(self) -> dict[tuple[str, str, str], int]:
         """Return the cluster level that a message field requires, for each field that declares a level.
 
         The keys are (FSM name, message tag, field name). See docs/internals/releases.md.
         """
-        return {
+        listed = {(fsm, *key): level for fsm, one in self.catalog.items() for key, level in one.field_levels.items()}
+        return listed | {
             (fsm, tag, field.name): field.declared.metadata["tauraft_level"]
-            for (fsm, tag), kind in self._messages.items()
+            for (fsm, tag), kind in self._unlisted_messages()
             for field in message_schema(kind).fields
             if "tauraft_level" in field.declared.metadata
         }
 
     def message_levels(self) -> dict[tuple[str, str], int]:
         """Return the level of each message that declares a cluster level, by (FSM name, message tag)."""
-        return {name: MessageOptions(kind).level for name, kind in self._messages.items() if _is_added(kind)}
+        listed = {(fsm, tag): level for fsm, one in self.catalog.items() for tag, level in one.message_levels.items()}
+        return listed | {key: MessageOptions(kind).level for key, kind in self._unlisted_messages() if _is_added(kind)}
 
     def check_parts(self, message: Message[Any]) -> Iterator[tuple[bytes, Message[Any]]]:
         """Yield (encoded bytes, decoded message) for each message nested in ``message``, such as a transaction's parts.
@@ -174,11 +217,11 @@ class Registry:
 
     def supported(self) -> tuple[tuple[str, int, bytes], ...]:
         """Return the sorted (name, version, digest) tuples of all state machines that this process can run."""
-        return tuple(sorted((name, version, self._digests[name, version]) for name, version in self._fsms))
+        return tuple(sorted((name, version, digest) for (name, version), digest in self._digests.items()))
 
     def has(self, name: str, version: int) -> bool:
         """Return whether this version of the state machine is registered, regardless of its digest."""
-        return (name, version) in self._fsms
+        return (name, version) in self._digests
 
     def can_run(self, name: str, version: int, digest: bytes) -> bool:
         return self._digests.get((name, version)) == digest
@@ -231,7 +274,7 @@ class Registry:
 
     def _edits(self, name: str, version: int, digest: bytes, schema: bytes | None) -> str:
         """Describe how the installed version differs from the cluster's, which has this digest and schema."""
-        fsm, installed = self._fsms[name, version], self._schema(name, version)
+        fsm, installed = self.class_of(name, version), self._schema(name, version)
         story, labels = _declarations(fsm)
 
         def matches(guess: list[object]) -> bool:
@@ -289,16 +332,25 @@ class Registry:
 
     def package_of(self, name: str, version: int) -> str:
         """Return the name of the distribution that provides this plugin, or its top-level module if that is unknown."""
+        if name in self.catalog:
+            return "tauraft"
         module = self._fsms[name, version].__module__.partition(".")[0]
         return self.packages.get(module, module)
 
     def class_of(self, name: str, version: int) -> type[FSM]:
+        if (name, version) not in self._fsms and self.has(name, version):
+            return self._import(self.catalog[name])
         return self._fsms[name, version]
 
     def make(self, name: str, version: int) -> FSM:
-        fsm = self._fsms[name, version]()
+        fsm = self.class_of(name, version)()
         watch_assignments(fsm)
         return fsm
+
+    def make_lazily(self, name: str, version: int) -> FSM:
+        """Return a ``Dormant`` placeholder for a listed plugin, and the result of ``make`` for any other."""
+        entry = self.catalog.get(name)
+        return self.make(name, version) if entry is None or entry.version != version else entry.placeholder()
 
     # Messages.
 
@@ -314,7 +366,7 @@ class Registry:
             if len(payload) > MAX_ELEMENTS:
                 limit_elements(payload)
             fsm, tag, fields = unpack_bytes(payload)
-            kind: Any = self._messages[fsm, tag]
+            kind: Any = self._messages.get((fsm, tag)) or self._message_class(fsm, tag)
         except KeyError:
             raise InvalidCommand(
                 worded(

@@ -31,6 +31,7 @@ from tauraft.fsm.tables import TableSet
 from tauraft.fsm.wording import worded
 from tauraft.limits import MAX_ANSWER_BYTES, MAX_MEASUREMENTS, MAX_PART_DEPTH, MAX_PARTS
 from tauraft.machine import eviction, levels, quota, stored_errors
+from tauraft.machine.catalog import Dormant
 from tauraft.machine.change_log import ChangeLog, RevisionChanges
 from tauraft.machine.context import AnswerContext, CommandContext
 from tauraft.machine.decimals import standard_decimals
@@ -84,6 +85,7 @@ class Runner:
         self.user_commands = 0
         self.is_discarded = False  # the rows were dropped to free memory for loading a snapshot
         self.fsms: dict[str, FSM] = {}
+        self._awake: set[str] = set()  # the plugins that were awake when a snapshot replaced them
         self.context = CommandContext(self)
         self.effects: list[tuple[Ticket[Any], Message[Any], AnswerKind, bytes]] = []  # answers to commands that wait
         self.changes: list[RevisionChanges] = []
@@ -96,7 +98,7 @@ class Runner:
         self.quota_refusals = 0  # counted by this process, for the metrics
         self.time_reads = 0  # how often query handlers have read the time in this process (SAFETY 52)
         self.evicted_records = 0  # counted by this process
-        self.change_log = ChangeLog(self.tables)
+        self.change_log = ChangeLog(self.tables, self.wake)
         self._parts = self._depth = self._part_bytes = 0
         # The nested commands of the current entry that are already decoded.
         self.read_parts: dict[bytes, Message[Any]] = {}
@@ -112,6 +114,29 @@ class Runner:
         # Called with each exception from plugin code, after the rollback. It is only meant for logging.
         self.on_plugin_error: Callable[[BaseException], object] = lambda error: None
 
+    def wake(self, name: str) -> FSM | None:
+        """Return an active plugin's state machine, after replacing it with the real one if it was ``Dormant``.
+
+        This only adds empty tables, so it may happen at any moment, and a rollback does not undo it (SAFETY 104).
+        """
+        fsm = self.fsms.get(name)
+        if isinstance(fsm, Dormant):
+            fsm = self.fsms[name] = self.registry.make(name, fsm.version)
+            self.add_tables(fsm)
+        return fsm
+
+    def wake_all(self) -> None:
+        for name in self.fsms:
+            self.wake(name)
+
+    def replace_fsms(self, fsms: dict[str, FSM]) -> None:
+        """Install a snapshot's plugins. None goes back to being dormant, because the history still needs its tables."""
+        self._awake.update(name for name, fsm in self.fsms.items() if not isinstance(fsm, Dormant))
+        self.fsms = fsms
+        self.handlers.clear()
+        for name in sorted(self._awake):
+            self.wake(name)
+
     def now_of_reads_ns(self, cluster_now_ns: int) -> int:
         """Return the time that a query should see when the cluster's clock shows ``cluster_now_ns``.
 
@@ -123,7 +148,7 @@ class Runner:
 
     def answer(self, query: Query[Any], now_ns: int = 0) -> Any:
         """Run a query. ``now_ns`` comes from ``now_of_reads_ns``, and defaults to the time of the last entry."""
-        fsm = self.fsms.get(query.fsm)
+        fsm = self.wake(query.fsm)
         handler = None if fsm is None else fsm.query_handler(type(query))
         if fsm is None or handler is None:
             self.must_have_rows()
@@ -167,6 +192,7 @@ class Runner:
 
     def measurements(self, now_ns: int) -> Iterator[Sample]:
         """Yield the samples of the active plugins. A plugin whose code fails is logged and contributes none."""
+        self.wake_all()
         for name, fsm in self.fsms.items():
             if self.why_suspended(name) is not None:
                 continue
@@ -193,7 +219,7 @@ class Runner:
                     fsm=fsm.__name__,
                 )
             )
-        found = self.fsms.get(fsm.fsm_name)
+        found = self.wake(fsm.fsm_name)
         if not isinstance(found, fsm):
             why = (
                 "is not active on this cluster"
@@ -626,7 +652,7 @@ class Runner:
             raise self._postpone()
         found = self.handlers.get(type(message))
         if found is None:
-            fsm = self.fsms.get(message.fsm)
+            fsm = self.wake(message.fsm)
             handler = None if fsm is None else fsm.command_handler(type(message))
             if fsm is None or handler is None:
                 raise InvalidCommand(
@@ -650,7 +676,7 @@ class Runner:
         return self.monitor.call(message.fsm, message.tag, handler, fsm, message, self.context), may_withdraw
 
     def withdraw_handler(self, message: Message[Any]) -> Callable[..., None] | None:
-        fsm = self.fsms.get(message.fsm)
+        fsm = self.wake(message.fsm)
         return None if fsm is None else fsm.withdraw_handler(type(message))
 
     def answer_ticket(self, ticket: Ticket[Any], value: Any) -> None:

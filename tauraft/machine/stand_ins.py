@@ -51,6 +51,9 @@ class LenientRegistry(Registry):
             return StandIn(name, version)
         return super().make(name, version)
 
+    def make_lazily(self, name: str, version: int) -> FSM:
+        return self.make(name, version)
+
     def decode(self, payload: bytes) -> Message[Any]:
         try:
             message = super().decode(payload)

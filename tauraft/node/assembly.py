@@ -1,6 +1,6 @@
 """Assembles a replica, its administration and the service for its clients, and starts their tasks.
 
-Real nodes (``namespace.py``) and simulated ones (``tauraft.simulator``) both call ``assemble``, so the simulations test
+Real nodes (``participant.py``) and simulated ones (``tauraft.simulator``) both call ``assemble``, so the simulations test
 the wiring that ships. Forming a cluster, discovery and the checks that need a real data directory are left to the
 caller.
 """

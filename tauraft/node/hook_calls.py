@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 import trio
 
-from tauraft.administration.measurements import measurements
 from tauraft.engine.background import check_callback, close_connections, must_have_run
 from tauraft.engine.worker_threads import run_in_debuggable_thread
 from tauraft.errors import InvalidOption, Refused, TauraftError
@@ -287,6 +286,8 @@ class _Leadership:
 
 def samples(host: NamespaceHost, only: str | None = None) -> list[Sample]:
     """Return the node's current metrics. ``only`` restricts them to one namespace."""
+    from tauraft.administration.measurements import measurements
+
     found = [
         Sample("tauraft_loop_lag_seconds", "gauge", host.engine.lag_s),
         Sample("tauraft_hook_failures_total", "counter", float(host.hook_calls.failures.count)),

@@ -21,6 +21,8 @@ import hmac
 import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from functools import cached_property
+from importlib import import_module
 from random import Random
 from typing import TYPE_CHECKING, Any
 
@@ -36,7 +38,6 @@ from tauraft.discovery.ways import Ways
 from tauraft.engine.engine import Engine
 from tauraft.engine.worker_threads import run_in_thread
 from tauraft.errors import DataDirectoryError, InvalidOption, PluginMissing, TauraftError
-from tauraft.formation import formation_namespace, formation_protocol
 from tauraft.hookspecs import DiscoveryConfig, NodeInfo, TransportConfig
 from tauraft.keys import Key, Rank
 from tauraft.logs import get_logger
@@ -49,7 +50,7 @@ from tauraft.node.host_dialer import ASKED_OPTIONS, BACKUP_OPTIONS
 from tauraft.node.namespace import Namespace
 from tauraft.node.plugin_code import PluginCode
 from tauraft.node.redefined_plugins import noting_plugins
-from tauraft.replica import Clock, Coalescer, Timing
+from tauraft.node.remaining_imports import finish_imports
 from tauraft.storage import first_release, host_identity, pod_disk, presence
 from tauraft.storage.data_dir import (
     DataDirectory,
@@ -58,7 +59,6 @@ from tauraft.storage.data_dir import (
     encode_namespace,
 )
 from tauraft.storage.file_system import FileSystem, RealFileSystem
-from tauraft.storage.memory_file_system import MemoryFileSystem
 from tauraft.storage.user_key import user_key
 from tauraft.transport.local_socket import LocalSocketServer, LocalStream
 from tauraft.transport.transport import Transport
@@ -66,10 +66,14 @@ from tauraft.transport.transport import Transport
 if TYPE_CHECKING:
     from tauraft.mesh.taubyte.server import Server as TaubyteServer
     from tauraft.mesh.transport import MeshTransport
+    from tauraft.replica import Clock, Coalescer
+    from tauraft.storage.memory_file_system import MemoryFileSystem
 
 TRY_LOCK_S = 0.1
 SILENT_HOLDER_S = 3.0
 LOOK_AT_CHANGES_S = 5.0
+# A standby starts without these, but needs them to take over.
+MEMBER_MODULES = ("tauraft.node.participant", "tauraft.transport.libp2p.transport", "tauraft.storage.segment_log")
 _log = get_logger("tauraft.node")
 
 
@@ -94,12 +98,14 @@ async def open_node(options: NodeOptions, engine: Engine, *, namespace: str = ""
 
     Without a ``data_dir`` option, the node uses the default directory of ``namespace``.
     """
-    node = NodeHost(options, load_plugins(options.plugins), engine.clock, Random(engine.entropy(16)), engine)
+    registry = load_plugins(options.plugins, lazily=True)
+    node = NodeHost(options, registry, engine.clock, Random(engine.entropy(16)), engine)
     node.memory_limit_bytes = engine.memory_limit()
     try:
         node.prepare(namespace)
         with nullcontext() if node.is_in_memory else noting_plugins(node.data_dir, node.registry):
             async with trio.open_nursery() as nursery:
+                await nursery.start(finish_imports, node.remaining_modules(), node.is_settled)
                 nursery.start_soon(node.run)
                 nursery.start_soon(node.follow_keys)
                 yield node
@@ -140,8 +146,6 @@ class NodeHost:
         self.engine = engine
         self.registry, self.clock, self.random = registry, clock, random
         self.hook_calls = HookCalls(registry.hooks, clock.monotonic_ns)
-        preset = PRESETS[options.preset]
-        self.coalescer = Coalescer(clock, Timing(preset.heartbeat_s, preset.election_s))
         self.is_settled = trio.Event()  # set once this process is either the holder or a standby
         self.is_closing = False  # if set, open no more namespaces for standbys, because one of them will take over
         # The cluster must run the plugins that the user listed in ``plugins=``. A plugin that is only installed need
@@ -175,6 +179,13 @@ class NodeHost:
         self.memory_limit_bytes: int | None = None  # the memory limit of this process, if it is known
 
     # Used by the namespaces.
+
+    @cached_property
+    def coalescer(self) -> Coalescer:
+        from tauraft.replica import Coalescer, Timing
+
+        preset = PRESETS[self.options.preset]
+        return Coalescer(self.clock, Timing(preset.heartbeat_s, preset.election_s))
 
     @property
     def is_in_memory(self) -> bool:
@@ -258,6 +269,8 @@ class NodeHost:
 
     def admits(self, peer_id: str, namespace: str) -> bool:
         """Return whether this peer may join the namespace's cluster."""
+        from tauraft.formation import formation_protocol
+
         return self._admit(peer_id, formation_protocol(namespace), "join", Rank.MEMBER)
 
     def admits_client(self, peer_id: str, namespace: str, rank: Rank) -> bool:
@@ -276,6 +289,8 @@ class NodeHost:
             paths.make()
             return disk, paths
         if self._memory_files is None:
+            from tauraft.storage.memory_file_system import MemoryFileSystem
+
             self._memory_files = MemoryFileSystem()
         files, root = self._memory_files, f"/{encode_namespace(namespace)}"
         directory_swap.finish(files, root)
@@ -425,6 +440,10 @@ class NodeHost:
         self.ends_with_pod = pod_disk.ends_with_pod(self._directory.path)
         self._presence = presence.Presence(self._directory.path, self.random)
 
+    def remaining_modules(self) -> list[str]:
+        """Return the modules that this process may need later, although it may start without them."""
+        return [*(() if self.is_in_memory else MEMBER_MODULES), *(one.module for one in self.registry.catalog.values())]
+
     def free_directory(self) -> None:
         if self._presence is not None:
             self._presence.close()
@@ -529,6 +548,10 @@ class NodeHost:
         return "" if self._directory is None else self._directory.unavailable_reason()
 
     async def _run_node(self) -> None:
+        # Import before a peer can be kept waiting. Formation must not count this time as time spent looking for peers.
+        before_ns = self.clock.monotonic_ns()
+        import_module(MEMBER_MODULES[0])
+        self._began_ns += self.clock.monotonic_ns() - before_ns
         self.keys = self.keys or self._own_keys()
         # Pass member keys as raw bytes, because a plugin's transport may have been written before keys had ranks. Pass
         # keys of other ranks in their encoded form.
@@ -758,6 +781,8 @@ class NodeHost:
         If there is an allow-list, peers that are not on it are refused. The exception is sending commands to a node
         that has an ``encryption_key``: for that, any member, operator or client key is enough.
         """
+        from tauraft.formation import formation_namespace
+
         forming, is_meeting = formation_namespace(namespace), namespace == RENDEZVOUS
         is_command = action == "commands" and not forming and not is_meeting
         if not is_command and rank is not Rank.MEMBER and not (forming and rank is Rank.GUEST):

@@ -38,9 +38,10 @@ class NamespaceHost(Protocol):
     random: Random
     registry: Registry
     hook_calls: HookCalls
-    coalescer: Coalescer
     memory_limit_bytes: int | None
 
+    @property
+    def coalescer(self) -> Coalescer: ...
     @property
     def namespaces(self) -> Mapping[str, Namespace]: ...
     def age_s(self) -> float: ...

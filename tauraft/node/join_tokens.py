@@ -10,10 +10,13 @@ from __future__ import annotations
 import hmac
 import os
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
-from tauraft.formation import JoinRequest
 from tauraft.keys import Invitation, Key, Rank, read_key_file
 from tauraft.storage.file_system import RealFileSystem, write_atomically
+
+if TYPE_CHECKING:
+    from tauraft.formation import JoinRequest
 
 
 def invitation_of(request: JoinRequest, keys: Sequence[Key]) -> Invitation | None:

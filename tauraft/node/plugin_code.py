@@ -36,6 +36,8 @@ class PluginCode:
     def __init__(self, registry: Registry) -> None:
         self._unreported: dict[bytes, tuple[str, bytes]] = {}
         for name, version, digest in registry.supported():
+            if name in registry.catalog:
+                continue
             fsm = registry.class_of(name, version)
             if not fsm.__module__.startswith(BUNDLED_MODULES) and len(self._unreported) < MAX_PLUGINS:
                 # Bytecode differs between interpreters, so their keys differ too, and nothing is compared.

@@ -24,7 +24,9 @@ def noting_plugins(data_dir: str, registry: Registry) -> Iterator[None]:
     place = os.getpid(), data_dir  # a forked child inherits the list, but not the nodes
     earlier = next((known for where, known in _OPEN.copy() if where == place), registry)
     for name, version, _ in registry.supported():
-        if earlier.has(name, version) and earlier.class_of(name, version) is not registry.class_of(name, version):
+        if name in registry.catalog or not earlier.has(name, version):
+            continue
+        if earlier.class_of(name, version) is not registry.class_of(name, version):
             _log.warning(
                 "%s was defined again, but this process still has %s open with the earlier class, which may go on "
                 "handling its commands; close the earlier cluster object first. If no variable refers to it any more, as "

@@ -22,17 +22,17 @@ from tauraft.client.departure import depart
 from tauraft.errors import Shutdown
 from tauraft.limits import STANDBYS_TIMEOUT_S
 from tauraft.logs import get_logger
-from tauraft.node.plugin_reset import MAX_LAST_STATE_BYTES, PluginReset
-from tauraft.node.recent_changes import RecentChanges
-from tauraft.node.replay_check import ReplayCheck
 from tauraft.protocol import Hello
-from tauraft.replica import LAST_S, Replica
 from tauraft.storage.log_store import StorageFailed, StorageFull
 from tauraft.storage.snapshot_store import SnapshotCorrupt
 
 if TYPE_CHECKING:
     from tauraft.node.backups.writer import BackupWriter
     from tauraft.node.namespace import Namespace
+    from tauraft.node.plugin_reset import PluginReset
+    from tauraft.node.recent_changes import RecentChanges
+    from tauraft.node.replay_check import ReplayCheck
+    from tauraft.replica import Replica
 
 STANDBYS_POLL_S: Final = 0.05
 EARLY_BACKUP_AFTER_S: Final = 2.0  # an ordinary departure takes less, and needs no backup
@@ -116,6 +116,8 @@ class ShutdownSequence:
         """Leave the next start nothing to replay (SAFETY 100). Call this before the stopped replica's files are closed."""
         if not self._owes_snapshot or not _is_whole(replica):
             return
+        from tauraft.replica import LAST_S
+
         with trio.move_on_after(LAST_S) as limit:
             limit.shield = True
             try:
@@ -175,6 +177,8 @@ class ShutdownSequence:
 
     def _may_be_edited(self, replica: Replica) -> bool:
         """Return whether this is a sole member with a third-party plugin, and its snapshot would keep nobody waiting."""
+        from tauraft.node.plugin_reset import MAX_LAST_STATE_BYTES
+
         machine = replica.machine
         if not machine.receipts.third_party or machine.membership.all_members() != {replica.me}:
             return False
@@ -250,7 +254,8 @@ class ShutdownSequence:
 
 
 def _is_whole(replica: Replica) -> bool:
-    return replica.missing_plugin is None and not replica.applying.is_in_doubt and not replica.machine.tables.in_scope
+    is_within_entry = replica.machine.tables.in_scope or replica.machine.registry.import_failures
+    return replica.missing_plugin is None and not replica.applying.is_in_doubt and not is_within_entry
 
 
 async def _cancel_when(event: trio.Event, scope: trio.CancelScope) -> None:

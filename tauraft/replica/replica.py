@@ -330,10 +330,13 @@ class Replica:
     def version_standing(self, name: str) -> VersionStanding:
         return VersionStanding() if self.stopped.is_set() else self.upgrades.standing(name)
 
-    def message_classes(self) -> list[type[Message[Any]]]:
+    def message_classes(self, plugins: set[str]) -> list[type[Message[Any]]]:
         registry = self.machine.registry
         return [
-            kind for name, version, _ in registry.supported() for kind in registry.class_of(name, version).messages()
+            kind
+            for name, version, _ in registry.supported()
+            if name in plugins
+            for kind in registry.class_of(name, version).messages()
         ]
 
     def add_listener(self, listener: ReplicaListener) -> None:

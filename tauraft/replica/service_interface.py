@@ -177,8 +177,8 @@ class ServedReplica(Protocol):
     def decode(self, payload: bytes) -> Message[Any]:
         """Decode the message in ``payload``. Raise ``InvalidCommand`` if it is invalid."""
 
-    def message_classes(self) -> Iterable[type[Message[Any]]]:
-        """Return the classes of the commands and queries of every plugin version that this process has."""
+    def message_classes(self, plugins: set[str]) -> Iterable[type[Message[Any]]]:
+        """Return the classes of the commands and queries of ``plugins``, in every version that this process has."""
 
     def add_listener(self, listener: ReplicaListener) -> None: ...
 

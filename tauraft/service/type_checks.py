@@ -26,7 +26,7 @@ def compare_types(replica: ServedReplica, end: ClientConnection, call: Call) -> 
         asked = _layouts(call)
     except CodecError as error:
         return failure(call.request, 0, 0, error=errors.InvalidCommand(f"{call.method}: {error}; nothing changed"))
-    kinds = {(kind.fsm, kind.tag): kind for kind in replica.message_classes()}
+    kinds = {(kind.fsm, kind.tag): kind for kind in replica.message_classes({fsm for fsm, _ in asked})}
     answers = []
     for name, (message, answer) in asked.items():
         own = own_types(kinds[name], True).get(name) if name in kinds else None

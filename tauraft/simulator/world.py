@@ -17,6 +17,7 @@ import hashlib
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from functools import lru_cache, partial
 from itertools import groupby
 from random import Random
@@ -35,7 +36,7 @@ from tauraft.errors import TauraftError
 from tauraft.fsm import Command, Message, Query
 from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.logs import get_logger
-from tauraft.machine import Machine, MemoryRow, Registry, levels
+from tauraft.machine import Machine, MemoryRow, Registry, levels, registry_of
 from tauraft.node.assembly import Assembly, assemble
 from tauraft.node.backups.folder import BackupFolder
 from tauraft.node.backups.storage import BackupStorage
@@ -95,6 +96,7 @@ class SimulatedNode:
         self.incarnation = number + 1
         self.plugins: Sequence[object] | None = None  # None means the world's plugins
         self.newest_level = levels.NEWEST
+        self.loads_lazily = False  # whether unused bundled plugins stay dormant, as on a real node
         self.max_versions: tuple[tuple[str, int], ...] = ()
         self.memory: MemoryRow | None = None  # if None on every member, the cluster gets no automatic quota
         self.recoverer: Recoverer | None = None
@@ -285,7 +287,7 @@ class SimulatedNode:
             namespace,
             self.clock,
             Random(world.random.getrandbits(64)),
-            world.registry(self.plugins, self.newest_level),
+            world.registry(self.plugins, self.newest_level, lazily=self.loads_lazily),
             world.timing,
             Whereabouts(transport.addresses, self.peer_id, self.peer_id, "disk"),
             lambda why: save_halted(self.disk, folder, why),
@@ -389,13 +391,15 @@ class World:
         self._agreement: defaultdict[tuple[str, bytes], Agreement] = defaultdict(Agreement)
         self._election_safety: defaultdict[tuple[str, bytes], ElectionSafety] = defaultdict(ElectionSafety)
         self._clients = 0
-        self._registries: dict[tuple[Sequence[object], int], Registry] = {}
+        self._registries: dict[tuple[Sequence[object], int, bool], Registry] = {}
 
-    def registry(self, plugins: Sequence[object] | None, newest_level: int = levels.NEWEST) -> Registry:
+    def registry(
+        self, plugins: Sequence[object] | None, newest_level: int = levels.NEWEST, *, lazily: bool = False
+    ) -> Registry:
         """Return the registry of a process with these plugins. It is cached, because loading one takes 20 ms."""
-        chosen = tuple(self.plugins if plugins is None else plugins), newest_level
+        chosen = tuple(self.plugins if plugins is None else plugins), newest_level, lazily
         if chosen not in self._registries:
-            self._registries[chosen] = _load_release(chosen[0], self.find_plugins)
+            self._registries[chosen] = _load_release(chosen[0], self.find_plugins, lazily)
             self._registries[chosen].newest_level = newest_level
         return self._registries[chosen]
 
@@ -827,14 +831,13 @@ def _innermost(error: BaseException) -> BaseException:
 __all__ = ["SeedFailed", "SimulatedClient", "SimulatedNode", "TauraftError", "World", "run_world"]
 
 
-def _load_release(plugins: Sequence[object], find: Callable[..., Plugins]) -> Registry:
+def _load_release(plugins: Sequence[object], find: Callable[..., Plugins], lazily: bool) -> Registry:
     """Load ``plugins`` and the installed plugins, but ignore installed versions that are newer than those passed.
 
     This lets a plugin's author, who has the newest version installed, simulate a member with an older one.
     """
     given = find(plugins, autoload=False).fsms
     newest = dict(sorted((fsm.fsm_name, fsm.version) for fsm in given))
-    found = find(plugins)
-    registry = Registry(fsm for fsm in found.fsms if fsm.version <= newest.get(fsm.fsm_name, fsm.version))
-    registry.hooks, registry.packages = found.hooks, found.packages
-    return registry
+    found = find(plugins, may_omit_bundled=lazily)
+    fsms = [fsm for fsm in found.fsms if fsm.version <= newest.get(fsm.fsm_name, fsm.version)]
+    return registry_of(replace(found, fsms=fsms))

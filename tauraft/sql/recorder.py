@@ -315,6 +315,7 @@ class Recorder:
 
     async def _ask(self, question: Question, timeout_s: float) -> Result:
         async with self._lock:
+            self._machine.wake_all()  # empty tables have views too
             if self._database is not None and not self._database.is_alive:
                 await self._run(self._drop_database)
             if self._database is None:

@@ -17,7 +17,7 @@ import tauraft
 from tauraft.cli.main import root
 from tauraft.errors import DataDirectoryError, NoLeader
 from tauraft.formation import NotLeader
-from tauraft.node import namespace
+from tauraft.node import participant
 from tauraft.node.backups import restorer, resuming
 from tauraft.node.joins import Joins
 from tauraft.storage.segment_log import SegmentLog
@@ -103,7 +103,7 @@ def test_a_node_that_has_a_log_but_no_member_record_does_not_restore(nodes: Node
 
 
 @pytest.mark.parametrize(
-    ("owner", "step"), [(restorer.Restorer, "restore"), (SegmentLog, "reset_at"), (namespace, "save_member")]
+    ("owner", "step"), [(restorer.Restorer, "restore"), (SegmentLog, "reset_at"), (participant, "save_member")]
 )
 def test_a_restore_that_is_interrupted_continues_at_the_next_start(
     nodes: Nodes, url: Path, monkeypatch: pytest.MonkeyPatch, owner: object, step: str

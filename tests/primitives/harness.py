@@ -10,6 +10,7 @@ assert second.value.token > first.value.token
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, Generic, TypeVar
 
 from tauraft import errors
@@ -19,6 +20,7 @@ from tauraft.fsm.payloads import decode_answer
 from tauraft.machine import levels
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Item, encode_batch
+from tauraft.machine.catalog import CatalogEntry
 from tauraft.machine.registry import Registry
 from tauraft.machine.sessions import Outcome
 from tauraft.names import SYSTEM
@@ -91,8 +93,10 @@ class SessionOf:
 class Harness:
     """A single replica that runs the given FSMs. By default, all are active and the cluster level is the newest."""
 
-    def __init__(self, *fsms: type[FSM], activate: bool = True, level: int = levels.NEWEST) -> None:
-        self.registry = Registry(fsms)
+    def __init__(
+        self, *fsms: type[FSM], activate: bool = True, level: int = levels.NEWEST, catalog: Iterable[CatalogEntry] = ()
+    ) -> None:
+        self.registry = Registry(fsms, catalog)
         self.machine = Machine(self.registry)
         self.now_ns = SECOND_NS
         self.wall_ns = WALL_START_NS

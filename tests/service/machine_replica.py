@@ -160,7 +160,7 @@ class MachineReplica:
     def decode(self, payload: bytes) -> Message[Any]:
         return self.registry.decode(payload)
 
-    def message_classes(self) -> list[type[Message[Any]]]:
+    def message_classes(self, plugins: set[str]) -> list[type[Message[Any]]]:
         return [kind for fsm in self.machine.active_fsms() for kind in fsm.messages()]
 
     def add_listener(self, listener: ReplicaListener) -> None:

@@ -82,7 +82,7 @@ class MemoryReplica:
         self.applied_index = 0
         self.committed = 0  # the cluster's commit index; tests set it to make this replica lag
         self.revision = 0
-        self.change_log = ChangeLog(TableSet())
+        self.change_log = ChangeLog(TableSet(), lambda plugin: None)
         self.leader: LeaderInfo | None = LeaderInfo("A", ())
         self.sessions: dict[int, Books] = {}
         self.nonces: dict[bytes, int] = {}
@@ -288,7 +288,7 @@ class MemoryReplica:
         message: Message[Any] = message_codec(KINDS[fsm, tag]).unpack(fields)
         return message
 
-    def message_classes(self) -> list[type[Message[Any]]]:
+    def message_classes(self, plugins: set[str]) -> list[type[Message[Any]]]:
         return list(KINDS.values())
 
     def add_listener(self, listener: ReplicaListener) -> None:

@@ -165,7 +165,7 @@ def test_a_client_of_a_forming_node_gets_the_reason_and_is_disconnected() -> Non
     sent: list[bytes] = []
     node = SimpleNamespace(is_holder=True)
     namespace = Namespace(cast(Any, node), cluster_options("/raft/test", {}), None)
-    namespace._waits_for("1 of 3 expected nodes are running")
+    namespace.note_waiting("1 of 3 expected nodes are running")
 
     async def story() -> None:
         with trio.fail_after(60):  # the node ends the connection; a client that keeps waiting reconnects

@@ -70,7 +70,7 @@ async def test_a_node_that_voted_for_a_cluster_restores_it_after_it_has_stopped(
     *founders, late = deployment.start(3, expect=3)
 
     def has_accepted() -> bool:
-        formation = late.namespace and late.namespace._formation
+        formation = late.namespace and late.namespace.participant.formation
         return bool(formation and formation._acceptor.record.accepted)
 
     with trio.fail_after(SILENCE_S):
@@ -101,8 +101,8 @@ async def test_a_new_node_does_not_restore_while_a_survivor_of_a_stopped_cluster
     assert deployment.sign.is_stopped
 
     # The real recovery needs real files. It takes long if the state is large, or below cluster level 4.
-    survivor.namespace._recovery.run = trio.sleep_forever  # type: ignore[method-assign]
-    survivor.namespace._recovery.is_requested.set()
+    survivor.namespace.participant._recovery.run = trio.sleep_forever  # type: ignore[method-assign]
+    survivor.namespace.participant._recovery.is_requested.set()
     await trio.sleep(1)
     (new,) = deployment.start(1, expect=1)
     await trio.sleep(SILENCE_S + 10)

@@ -176,7 +176,7 @@ async def test_a_follower_claims_the_folder_of_the_cluster_that_was_dissolved_in
     await stopped_pod(deployment)
     await production_with_a_used_url(deployment, 1)
     [follower] = await add(deployment)
-    folder = follower.namespace._backup_folder
+    folder = follower.namespace.participant._backup_folder
     folder.predecessors = (deployment.sign.cluster_id,)
     await trio.sleep(15)
     assert folder.view.lineage == [follower.replica.cluster_id.hex(), *folder.predecessors]

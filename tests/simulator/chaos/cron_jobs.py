@@ -159,7 +159,7 @@ class CronPrograms:
         last = machine.revision
 
         def left() -> list[object]:
-            cron: Any = machine._fsms[CRON]
+            cron: Any = machine._runner.wake(CRON)
             ticks = [key for key in (*cron.pending, *cron.live) if key[1] <= last and key[0] in (*PLAIN, *STORED)]
             return ticks + [one for at, one in cron.notices.items() if at <= last and one.job in (*PLAIN, *STORED)]
 

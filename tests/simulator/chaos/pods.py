@@ -25,12 +25,13 @@ from tauraft.discovery.dns import DnsDiscoverer
 from tauraft.engine.engine import Engine
 from tauraft.keys import Key, Rank
 from tauraft.machine import MemoryRow
-from tauraft.node import namespace as product
+from tauraft.node import participant as product
 from tauraft.node.assembly import Assembly, assemble
 from tauraft.node.backups.restorer import Restorer
 from tauraft.node.backups.storage import BackupStorage
 from tauraft.node.copies import CopyCheck
 from tauraft.node.hook_calls import HookCalls
+from tauraft.node.namespace import Namespace
 from tauraft.node.plugin_code import PluginCode
 from tauraft.protocol import Hello
 from tauraft.replica import Clock, Coalescer, ReplicaConfig
@@ -64,7 +65,7 @@ class Pod(SimulatedNode):
             backup_keep=world.backup_keep,
             **cast(dict[str, Any], DISPOSABLE_DEFAULTS),
         )
-        self.namespace: product.Namespace | None = None
+        self.namespace: Namespace | None = None
         self._standby_until_s = -math.inf  # when the other process of this pod closes
         self._is_taking_over = False
         self.key_names: tuple[str, ...] = ()  # as the backup folder sees them
@@ -121,13 +122,14 @@ class Pod(SimulatedNode):
                     await tasks.start(self.engine.run)
                     host = _Host(self)
                     tasks.start_soon(host.coalescer.run)
-                    self.namespace = namespace = _Namespace(host, self._options, None)
-                    namespace._backup_storage = self.storage or self.world.backup_storage
-                    namespace.scratch = f"{scratch}/restoring"
+                    self.namespace = namespace = Namespace(host, self._options, None)
+                    participant = namespace.participant = _Participant(namespace)
+                    participant._backup_storage = self.storage or self.world.backup_storage
+                    participant.scratch = f"{scratch}/restoring"
                     namespace.has_ended = trio.Event()
                     namespace.users = 1
-                    if namespace._backup_folder is not None:
-                        namespace._backup_folder.key_names = lambda: self.key_names
+                    if participant._backup_folder is not None:
+                        participant._backup_folder.key_names = lambda: self.key_names
                     if self._is_taking_over:  # a standby has been a client of the node
                         namespace.seen.peer_id, self._is_taking_over = self.peer_id, False
                     await namespace.run(transport)
@@ -167,11 +169,11 @@ class _Host:
         self.options, self.random, self.presence = pod._options.node(), pod._random, pod.presence
         self.peer_id = self.machine_id = pod.peer_id
         self.coalescer = Coalescer(pod.clock, pod.world.timing)
-        self.registry = pod.world.registry(pod.plugins, pod.newest_level)
+        self.registry = pod.world.registry(pod.plugins, pod.newest_level, lazily=True)
         self.hook_calls = HookCalls(None, pod.clock.monotonic_ns)
         self.plugin_code = PluginCode(self.registry)
         self.required_plugins: list[str] = []
-        self.namespaces: dict[str, product.Namespace] = {}
+        self.namespaces: dict[str, Namespace] = {}
 
     def age_s(self) -> float:
         return (self.clock.monotonic_ns() - self._began_ns) / 1e9
@@ -226,18 +228,18 @@ class _Engine(SimulatedEngine):
     pod: Pod
 
 
-class _Namespace(product.Namespace):
+class _Participant(product.Participant):
     scratch: str  # a real directory, because a restorer downloads to real files
 
     async def _serve(self, *arguments: Any) -> Any:
         ended = await super()._serve(*arguments)
-        pod = cast(_Engine, self.node.engine).pod
+        pod = cast(_Engine, self._node.engine).pod
         pod.replica, pod.assemblies = None, {}
-        arguments[0].stop_serving(self.options.namespace + SOCKET)
+        arguments[0].stop_serving(self._options.namespace + SOCKET)
         return ended
 
     def _restorer(self, paths: NamespacePaths) -> Restorer:
-        node, name = self.node, self.options.namespace
+        node, name = self._node, self._options.namespace
         assert self._backup_folder is not None
         return Restorer(
             self._backup_folder, name, node.registry, node.clock, node.random, node.run_in_thread, self.scratch

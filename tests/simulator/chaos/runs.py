@@ -55,7 +55,7 @@ from tests.simulator.chaos.replay.shadow import check_shadows
 from tests.simulator.chaos.restores import Backup
 from tests.simulator.chaos.revocations import end_a_session
 from tests.simulator.chaos.revoked_tokens import revoke_a_token
-from tests.simulator.chaos.scale import scaled_down
+from tests.simulator.chaos.scale import mix_loading, scaled_down
 from tests.simulator.chaos.stopwatch import Stopwatch, TimeReaders
 from tests.simulator.chaos.tally import RELEASES
 from tests.simulator.chaos.unruly import FICKLE, Fickle, Unruly
@@ -230,6 +230,7 @@ def _configure(world: World, plan: Plan) -> None:
     world.nodes[0].is_far = "far_member" in plan.hazards and len(world.nodes) > 1
     for node in world.nodes if plan.knows_memory else ():
         node.memory = MemoryRow(world.random.choice((2_048, 4_096)) * MIB, len(world.namespaces))
+    mix_loading(world)
     world.calm_links()
 
 

@@ -26,6 +26,7 @@ from tauraft.replica import applying
 from tauraft.replica.health import slow_leader
 from tauraft.replica.maintenance import quota_keeper, replacement
 from tauraft.replica.snapshots import retention, rows as snapshot_rows, transfer as snapshot_transfer
+from tauraft.simulator.world import World
 
 MAX_OUTSTANDING: Final = 64
 FEW_REQUEST_IDS: Final = 160
@@ -35,6 +36,12 @@ SMALL_SEGMENT_BYTES: Final = 8 << 10
 def portion_of(seed: int) -> int:
     """Return the ``portion`` for a seed. Even seeds keep the usual size, so that their sessions end in one entry."""
     return (0, 1, 0, 2)[seed % 4]
+
+
+def mix_loading(world: World) -> None:
+    """Let every other member leave its unused bundled plugins dormant. All members must still agree (SAFETY 104)."""
+    for node in world.nodes[world.seed % 2 :: 2]:
+        node.loads_lazily = True
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from unittest.mock import patch
 from tauraft.config import ClusterOptions
 from tauraft.discovery.discovery import Discoverer
 from tauraft.discovery.static import StaticDiscoverer
-from tauraft.node import namespace as product
+from tauraft.node import participant as product
 from tauraft.simulator.world import World
 from tests.simulator.chaos import pods
 from tests.simulator.edits.bookings import Code, bookings
@@ -45,6 +45,6 @@ def assembling_members() -> Iterator[None]:
     """Assemble members as pods, but without backups."""
     with (
         pods.assembling_pods(),
-        patch.object(pods._Namespace, "_restorer", product.Namespace._restorer),
+        patch.object(pods._Participant, "_restorer", product.Participant._restorer),
     ):
         yield

@@ -40,7 +40,7 @@ from tests.simulator.chaos.reach import counting, never_reached
 from tests.simulator.chaos.replay.logs import recording
 from tests.simulator.chaos.replay.shadow import check_shadows
 from tests.simulator.chaos.runs import ROUNDS, Outcome
-from tests.simulator.chaos.scale import SMALL_SEGMENT_BYTES, portion_of, scaled_down
+from tests.simulator.chaos.scale import SMALL_SEGMENT_BYTES, mix_loading, portion_of, scaled_down
 
 SUBJECTS: Final[dict[str, type[Subject]]] = {
     "locks": Locks,
@@ -120,6 +120,7 @@ class _Run:
         world.snapshot_commands = world.random.choice((40, 200, 1_000))
         if portion_of(world.seed):
             world.segment_bytes = SMALL_SEGMENT_BYTES
+        mix_loading(world)
         nemesis = DenseNemesis(subject)
         world.start_all()
         await world.wait_for_leader()

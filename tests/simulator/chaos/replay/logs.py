@@ -20,6 +20,7 @@ from trio.testing import MockClock
 from tauraft.core import Entry, Membership, SnapshotMeta
 from tauraft.fsm import FSM
 from tauraft.machine import Machine, Registry
+from tauraft.machine._catalog import BUNDLED
 from tauraft.records import dataclass
 from tauraft.replica.applying import Applying
 
@@ -69,9 +70,11 @@ class Release:
         return Release(later.newest_level, (*later.fsms, *removed))
 
     @lru_cache(maxsize=16)  # noqa: B019 - a run has few releases
-    def registry(self) -> Registry:
+    def registry(self, *, lazily: bool = False) -> Registry:
         """Return a registry that no member has used, and that has loaded the plugins in another order."""
-        registry = Registry(reversed(self.fsms))
+        classes = {(fsm.__module__, fsm.__name__) for fsm in self.fsms} if lazily else ()
+        listed = {entry.name: entry for entry in BUNDLED if (entry.module, entry.class_name) in classes}
+        registry = Registry([fsm for fsm in reversed(self.fsms) if fsm.fsm_name not in listed], listed.values())
         registry.newest_level = self.newest_level
         Machine(registry)  # registers the system's messages
         return registry

@@ -4,6 +4,7 @@ The *reference* applies every entry of a recorded log, and never sees a snapshot
 snapshot at random entries, and then follows for a stretch. It must produce the same answers, the same changes for
 watchers, and the same checksums at the same entries. At the end of a stretch, both must write the same snapshot.
 As on a real member, the rows of the loaded snapshot are read while the reference applies later entries.
+Only the shadow leaves unused bundled plugins dormant (SAFETY 104).
 
 The shadow skips the entries between stretches, as a member does that is down or far behind. That also saves CPU time.
 """
@@ -49,7 +50,7 @@ def check_shadows(logs: Iterable[Log], seed: int, cron_logs: list[CronLog] | Non
 
 
 def _check(log: Log, random: Random, reached: Counter[str]) -> CronLog:
-    reference, shadow = _Reference(log), Machine(log.release.registry())
+    reference, shadow = _Reference(log), Machine(log.release.registry(lazily=True))
     entries, done = log.entries, 0
     starts = sorted(random.sample(range(len(entries)), min(STRETCHES, len(entries))))
     for start, next_start in zip(starts, [*starts[1:], len(entries)], strict=True):
@@ -133,5 +134,5 @@ def _state(machine: Machine) -> dict[tuple[str, bytes], object]:
     snapshot = Snapshot.of(machine)
     state: dict[tuple[str, bytes], object] = {(table, key): row for table, key, row in snapshot.rows}
     state["the header", b""] = snapshot.header
-    state.update({(f"the size of {table.name}", b""): table.size_bytes for table in machine.tables})
+    state.update({(f"the size of {table.name}", b""): table.size_bytes for table in machine.tables if table.size_bytes})
     return state

@@ -1,0 +1,49 @@
+"""Imports, just after a node's start, the code that the node has left out of its start but may need later.
+
+An import at first use could come days later. By then, another release may be installed in place of this one, and the
+process would mix the two.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+import trio
+
+from tauraft.engine.worker_threads import run_in_thread
+from tauraft.late_imports import import_late
+from tauraft.logs import get_logger
+
+BEGIN_AFTER_S: Final = 1.0  # the application's first calls do not share the interpreter with these imports
+RETRY_AFTER_S: Final = 10.0
+_log: Final = get_logger("tauraft.node")
+
+
+async def finish_imports(
+    modules: Sequence[str], has_started: trio.Event, task_status: Any = trio.TASK_STATUS_IGNORED
+) -> None:
+    """Import ``modules`` shortly after ``has_started`` is set. A failure is logged once, and retried."""
+    if "uwsgi" in sys.modules:  # it forks without notifying Python, so its forks cannot wait for an import
+        await _import_all(modules)
+    task_status.started()
+    await has_started.wait()
+    await trio.sleep(BEGIN_AFTER_S)
+    if failure := await _import_all(modules):
+        _log.warning("%s; this node will stop if it needs that module before a retry succeeds", failure)
+    while failure:
+        await trio.sleep(RETRY_AFTER_S)
+        failure = await _import_all(modules)
+
+
+async def _import_all(modules: Sequence[str]) -> str:
+    """Return a description of the first failure, or an empty string."""
+    for module in modules:
+        try:
+            if module not in sys.modules:
+                await run_in_thread(partial(import_late, module), abandon_on_cancel=True)
+        except Exception as error:
+            return f"cannot import {module} ({error!r})"
+    return ""
