@@ -185,7 +185,9 @@ class RelayRoute:
             if await self._check(member, user):
                 await trio.sleep(POLL_EVERY * self._election_s)
                 with trio.move_on_after((ROUND_EVERY - POLL_EVERY) * self._election_s):
-                    await self._wake.wait()
+                    # ``start()`` waits for the end of the relaying, so notice at once that the member has caught up.
+                    is_catching_up = self.is_starting and self._replica.leader and not self._own.is_blocked
+                    await (self._recovers_within(ROUND_EVERY) if is_catching_up else self._wake.wait())
             elif self._own.passed_for_s() is None:
                 await trio.sleep(POLL_EVERY * self._election_s)
                 member = await self._search()
