@@ -1,11 +1,13 @@
 """Imports the modules that a node leaves out of its start, while the application is already running.
 
-By then, the application may fork at any moment. A child that inherited a half-imported module would wait forever for
-that module's lock, so a fork waits until these imports have finished.
+By then, the application may fork or exit at any moment, and both wait for a running import. A child that inherited a
+half-imported module would wait forever for that module's lock. An exit would end the importing thread, which aborts the
+process if that thread is initializing an extension module.
 """
 
 from __future__ import annotations
 
+import atexit
 import threading
 from concurrent.futures import Future
 from contextvars import Context
@@ -20,7 +22,7 @@ TIMEOUT_S: Final = 30.0
 
 
 class _Imports:
-    """Keeps imports and forks from overlapping. Imports do not wait for each other."""
+    """Keeps imports from overlapping with a fork or the exit. Imports do not wait for each other."""
 
     def __init__(self) -> None:
         self.reset()
@@ -28,10 +30,14 @@ class _Imports:
     def reset(self) -> None:
         self._changed = threading.Condition()
         self._running = self._forking = 0
+        self._is_exiting = False
 
-    def run(self, name: str, result: Future[ModuleType]) -> None:
+    def run(self, name: str, result: Future[ModuleType], is_needed: bool) -> None:
         with self._changed:
             self._changed.wait_for(lambda: not self._forking, TIMEOUT_S / 2)
+            if self._is_exiting and not is_needed:
+                result.cancel()
+                return
             self._running += 1
         try:
             result.set_result(Context().run(import_module, name))
@@ -47,6 +53,12 @@ class _Imports:
             self._forking += 1
             self._changed.wait_for(lambda: not self._running, TIMEOUT_S / 2)
 
+    def begin_exit(self) -> None:
+        forks.notice()
+        with self._changed:
+            self._is_exiting = True
+            self._changed.wait_for(lambda: not self._running, TIMEOUT_S / 2)
+
     def end_fork(self) -> None:
         with self._changed:
             self._forking = max(0, self._forking - 1)  # this module may have been imported during the fork
@@ -56,6 +68,15 @@ class _Imports:
 _imports: Final = _Imports()
 system.around_fork(_imports.begin_fork, _imports.end_fork)
 forks.in_child(_imports.reset)
+atexit.register(_imports.begin_exit)
+
+
+def import_ahead(name: str) -> None:
+    """Import a module that nothing needs yet, in the calling thread, unless the process is exiting."""
+    result: Future[ModuleType] = Future()
+    _imports.run(name, result, False)
+    if not result.cancelled():
+        result.result()
 
 
 def import_late(name: str) -> ModuleType:
@@ -65,11 +86,11 @@ def import_late(name: str) -> ModuleType:
     be waiting for the caller, if a signal handler has interrupted its import to use the cluster.
     """
     result: Future[ModuleType] = Future()
-    thread = threading.Thread(target=_imports.run, args=(name, result), name="tauraft-import", daemon=True)
+    thread = threading.Thread(target=_imports.run, args=(name, result, True), name="tauraft-import", daemon=True)
     try:
         hide_from_debuggers(thread).start()
     except RuntimeError:  # the process is at its limit of threads, or is exiting
-        _imports.run(name, result)
+        _imports.run(name, result, True)
     else:
         # Count short waits, so that the time during which the whole process is suspended does not count.
         for _ in range(100):

@@ -320,6 +320,7 @@ class Machine:
             if not item[0] and (_ACTIVATES in item[4] or _DESCRIBES in item[4]):
                 self._must_have_plugins(batch, entry.index)
                 break
+        earlier_failure = self.registry.load_failure
         messages = [self._read(item[4]) for item in batch.items] if decoded is None else decoded
         passes_time = not (runner.paused and _is_switch(batch, messages))
         if passes_time and batch.now_ns > runner.now_ns:
@@ -355,8 +356,8 @@ class Machine:
                     break
             if has_receipt:
                 receipts.end_step(session != 0)
-        if self.registry.import_failures:  # a handler may have caught the error, and got another result (SAFETY 104)
-            raise errors.Shutdown(self.registry.import_failures[0])
+        if self.registry.load_failure is not earlier_failure:  # it may have changed a result (SAFETY 104)
+            raise errors.Shutdown(f"cannot apply the log entry {entry.index}: {self.registry.load_failure}")
         self.applied_index, self.applied_term = entry.index, entry.term
         self.applied_bytes += len(entry.data)
         runner.read_parts.clear()

@@ -59,7 +59,7 @@ class Registry:
 
     def __init__(self, fsms: Iterable[type[FSM]] = (), catalog: Iterable[CatalogEntry] = ()) -> None:
         self.catalog = {entry.name: entry for entry in catalog}
-        self.import_failures: list[str] = []  # shared with the views of this registry; any failure stops the node
+        self.load_failure: BaseException | None = None  # the last failure to load a listed plugin
         self._fsms: dict[tuple[str, int], type[FSM]] = {}
         self._messages: dict[tuple[str, str], type[Message[Any]]] = {}
         self._digests = {(name, entry.version): entry.digest for name, entry in self.catalog.items()}
@@ -130,12 +130,10 @@ class Registry:
             if _decides_results(fsm) != entry.digest:
                 raise ImportError("it differs from the catalog that this process started with")
         except Exception as error:
-            text = (
+            raise Shutdown(
                 f"the bundled plugin {entry.name} cannot be imported ({described(error)}); if tauraft was upgraded "
                 "or moved while this process was starting, restart the process"
-            )
-            self.import_failures[:] = [text]
-            raise Shutdown(text) from error
+            ) from error
         self._messages.update({(kind.fsm, kind.tag): kind for kind in fsm.messages()})
         self._fsms[entry.name, entry.version] = fsm
         return fsm
@@ -145,7 +143,11 @@ class Registry:
     def _message_class(self, fsm: str, tag: str) -> type[Message[Any]]:
         """Return the class of a message. Raises ``KeyError`` if it is unknown."""
         if (entry := self.catalog.get(fsm)) is not None:
-            self.class_of(fsm, entry.version)
+            try:
+                self.class_of(fsm, entry.version)
+            except BaseException as error:
+                self.load_failure = error
+                raise
         return self._messages[fsm, tag]
 
     def _unlisted_messages(self) -> list[tuple[tuple[str, str], type[Message[Any]]]]:
@@ -376,6 +378,8 @@ class Registry:
                     tag=tag,
                 )
             ) from None
+        except Shutdown as error:
+            raise InvalidCommand(f"{error}; nothing changed") from None
         except (CodecError, ValueError, TypeError) as error:
             raise InvalidCommand(worded("cannot decode a command: {error}", error=error)) from error
         codec = message_codec(kind)

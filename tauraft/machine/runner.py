@@ -121,8 +121,12 @@ class Runner:
         """
         fsm = self.fsms.get(name)
         if isinstance(fsm, Dormant):
-            fsm = self.fsms[name] = self.registry.make(name, fsm.version)
-            self.add_tables(fsm)
+            try:
+                fsm = self.fsms[name] = self.registry.make(name, fsm.version)
+                self.add_tables(fsm)
+            except BaseException as error:  # even a full stack would fail only the members on which it is dormant
+                self.registry.load_failure = error
+                raise
         return fsm
 
     def wake_all(self) -> None:

@@ -14,11 +14,14 @@ from typing import Any, Final
 import trio
 
 from tauraft.engine.worker_threads import run_in_thread
-from tauraft.late_imports import import_late
+from tauraft.late_imports import import_ahead
 from tauraft.logs import get_logger
 
 BEGIN_AFTER_S: Final = 1.0  # the application's first calls do not share the interpreter with these imports
 RETRY_AFTER_S: Final = 10.0
+# A process with one of these modules finishes its imports before the start. uWSGI forks without notifying Python. A test
+# may patch ``sys.modules`` or ``datetime``, which damages a module that is imported meanwhile.
+UNSAFE_BESIDE: Final = ("uwsgi", "unittest.mock", "freezegun")
 _log: Final = get_logger("tauraft.node")
 
 
@@ -26,13 +29,13 @@ async def finish_imports(
     modules: Sequence[str], has_started: trio.Event, task_status: Any = trio.TASK_STATUS_IGNORED
 ) -> None:
     """Import ``modules`` shortly after ``has_started`` is set. A failure is logged once, and retried."""
-    if "uwsgi" in sys.modules:  # it forks without notifying Python, so its forks cannot wait for an import
+    if any(name in sys.modules for name in UNSAFE_BESIDE):
         await _import_all(modules)
     task_status.started()
     await has_started.wait()
     await trio.sleep(BEGIN_AFTER_S)
     if failure := await _import_all(modules):
-        _log.warning("%s; this node will stop if it needs that module before a retry succeeds", failure)
+        _log.warning("%s; this node keeps trying, because it may need that module later", failure)
     while failure:
         await trio.sleep(RETRY_AFTER_S)
         failure = await _import_all(modules)
@@ -43,7 +46,7 @@ async def _import_all(modules: Sequence[str]) -> str:
     for module in modules:
         try:
             if module not in sys.modules:
-                await run_in_thread(partial(import_late, module), abandon_on_cancel=True)
+                await run_in_thread(partial(import_ahead, module), abandon_on_cancel=True)
         except Exception as error:
             return f"cannot import {module} ({error!r})"
     return ""

@@ -254,8 +254,8 @@ class ShutdownSequence:
 
 
 def _is_whole(replica: Replica) -> bool:
-    is_within_entry = replica.machine.tables.in_scope or replica.machine.registry.import_failures
-    return replica.missing_plugin is None and not replica.applying.is_in_doubt and not is_within_entry
+    may_be_partial = replica.machine.tables.in_scope or replica.machine.registry.load_failure
+    return replica.missing_plugin is None and not replica.applying.is_in_doubt and not may_be_partial
 
 
 async def _cancel_when(event: trio.Event, scope: trio.CancelScope) -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from importlib import import_module
 
 import pytest
 
-from tauraft import InvalidOption, Shutdown, hookimpl
+from tauraft import InvalidCommand, InvalidOption, PluginMissing, Shutdown, hookimpl
 from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.fsm.payloads import encode_message
 from tauraft.machine import levels, load_plugins
@@ -184,6 +185,25 @@ def test_a_failed_import_stops_the_replica_and_is_never_a_result(command, change
     replica = Harness(Forwarder, catalog=[replace(one, **change) if one.name == Add.fsm else one for one in BUNDLED])
     session = replica.open()
     applied = replica.machine.applied_index
-    with pytest.raises(Shutdown, match=r"tauraft\.counters cannot be imported .* restart the process"):
+    with pytest.raises(
+        PluginMissing if type(command) is Add else Shutdown,
+        match=r"tauraft\.counters cannot be imported .* restart the process",
+    ):
         session.run(command)
     assert replica.machine.applied_index == applied
+
+
+def test_a_full_stack_while_a_plugin_wakes_is_never_a_result(monkeypatch):
+    replica = Harness(Forwarder, catalog=BUNDLED)
+    monkeypatch.setattr(replica.registry, "make", lambda *arguments: replica.registry.make(*arguments))
+    with pytest.raises(Shutdown, match="maximum recursion depth"):
+        replica.open().run(Forward(b""))
+
+
+def test_an_import_that_fails_between_entries_refuses_only_that_request(monkeypatch):
+    replica = Harness(catalog=BUNDLED)
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, replica.registry.catalog[Add.fsm].module, None)
+        with pytest.raises(InvalidCommand, match=r"cannot be imported .* nothing changed"):
+            replica.registry.decode(encode_message(Add("n", 1)))
+    assert replica.open().run(Add("n", 1)).value == 1

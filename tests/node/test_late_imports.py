@@ -95,6 +95,22 @@ print(import_late("csv").__name__)
     assert in_fresh_process(code) == "True csv\ncsv\n"
 
 
+def test_the_exit_waits_for_an_import_and_then_allows_only_needed_ones(tmp_path):
+    for name in ("running", "optional", "needed"):
+        source = "import __main__, time; __main__.began.set(); time.sleep(0.2); print(__name__)"
+        (tmp_path / f"{name}.py").write_text(source, "utf-8")
+    code = f"""
+import atexit, sys, threading
+atexit.register(lambda: (print("exit"), import_ahead("optional"), import_late("needed")))
+from tauraft.late_imports import import_ahead, import_late
+sys.path.append({str(tmp_path)!r})
+began = threading.Event()
+threading.Thread(target=import_ahead, args=["running"], daemon=True).start()
+began.wait()
+"""
+    assert in_fresh_process(code).split() == ["running", "exit", "needed"]
+
+
 def test_an_import_gives_up_on_a_thread_that_holds_the_modules_lock(late_module, monkeypatch):
     late_module.write_text(
         "import pytest, tauraft.late_imports as late\nwith pytest.raises(TimeoutError) as raised: late.import_late(__name__)",
@@ -134,15 +150,18 @@ def test_a_failed_import_in_the_background_is_reported_once_and_retried(late_mod
     assert "late_module" in sys.modules
 
 
-def test_under_uwsgi_the_imports_finish_before_the_start(late_module, monkeypatch):
+@pytest.mark.parametrize("other", ["uwsgi", "unittest.mock", "freezegun"])
+def test_the_imports_finish_before_the_start_where_later_ones_are_unsafe(late_module, monkeypatch, other):
     async def start():
         async with trio.open_nursery() as nursery:
             await nursery.start(remaining_imports.finish_imports, ["late_module"], trio.Event())
             nursery.cancel_scope.cancel()
 
     late_module.touch()
+    for name in remaining_imports.UNSAFE_BESIDE:
+        monkeypatch.delitem(sys.modules, name, raising=False)
     trio.run(start)
     assert "late_module" not in sys.modules
-    monkeypatch.setitem(sys.modules, "uwsgi", SimpleNamespace())
+    monkeypatch.setitem(sys.modules, other, SimpleNamespace())
     trio.run(start)
     assert "late_module" in sys.modules
