@@ -23,7 +23,7 @@ import trio
 
 from tauraft.client.attempt import Attempt
 from tauraft.protocol import LeaderIs
-from tauraft.transport.transport import StillConnecting
+from tauraft.transport.transport import StillConnecting, dial_can_wait
 
 # How long a client waits for its replica to learn of a leader before it tries another replica. Most elections finish
 # within this time. It is also short enough that a client can notice a dead leader, move, and still renew a session with
@@ -104,22 +104,24 @@ class Spare:
                     self._consider(await self._dial(self._next_member()))
 
     async def _dial(self, member: LeaderIs | None) -> Attempt | None:
-        """Dial ``member``. If it is slow, wait for its handshake as long as the leader stays the same."""
+        """Dial ``member``. If it is slow, wait for its handshake while the session is served under the same leader."""
         leader = self._leader
+        dial_can_wait.set(self._is_served())  # this affects only the task of ``keep``
         try:
             return await self._connect(member)
         except StillConnecting as slow:
-            wait = slow.wait
-        if not self._leader:
-            return await self._connect(None)
-        while leader == self._leader:
-            with trio.CancelScope() as self._waiting:
-                await wait()
-            if not self._waiting.cancelled_caught:
-                with suppress(StillConnecting):
-                    return await self._connect(member)
-                break
+            while leader == self._leader and self._is_served():
+                with trio.move_on_after(max(0.0, self._slack_s())) as self._waiting:
+                    await slow.wait()
+                    break
+        dial_can_wait.set(self._is_served())
+        if self._leader in ("", leader):
+            with suppress(StillConnecting):
+                return await self._connect(member if self._leader else None)
         return None
+
+    def _is_served(self) -> bool:
+        return bool(self._leader) and self._slack_s() >= RENEWAL_GRACE_S
 
     async def _until_urgent(self) -> None:
         """Wait until the session is about to expire, if the leader is worth another dial. Otherwise wait forever."""

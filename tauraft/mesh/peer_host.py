@@ -44,7 +44,7 @@ PROTOCOL: Final = "/tauraft/1"  # followed by the namespace
 # The most concurrent dials to one peer, across all nodes of this process. If dozens of nodes dialled a restarted peer
 # at once, no handshake would finish in time.
 DIALS_AT_ONCE: Final = 4
-_dial_slots: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
+_dial_slots: WeakValueDictionary[tuple[str, bool], trio.Semaphore] = WeakValueDictionary()
 
 
 class TunnelHost(PeerHost):
@@ -163,7 +163,9 @@ class TunnelHost(PeerHost):
         self, peer_id: str | None, place: str, route: str = "", on_answer: Callable[[], object] | None = None
     ) -> str:
         known = peer_id or self._owners.get(place)
-        async with _dial_slots.setdefault(known or place, trio.Semaphore(DIALS_AT_ONCE)):
+        # A client's dial may last long, so it must not take a slot for which a node of this process waits.
+        slots = known or place, on_answer is None
+        async with _dial_slots.setdefault(slots, trio.Semaphore(DIALS_AT_ONCE)):
             for carrier in self.muxer.to(known or ""):
                 if carrier.end_reason is None and await _runs(carrier, route):
                     self._routes.setdefault(carrier, set()).add(route)

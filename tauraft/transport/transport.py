@@ -20,6 +20,7 @@ Both pass ``tauraft.testing.check_transport``.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextvars import ContextVar
 from types import TracebackType
 from typing import Final, Protocol, Self, TypeAlias
 
@@ -34,6 +35,10 @@ HANDSHAKE_TIMEOUT_S: Final = 20.0
 # A peer that has sent nothing for this long is considered dead. An idle connection is pinged every ``PING_INTERVAL_S``.
 SILENCE_S: Final = 3.0
 PING_INTERVAL_S: Final = 1.0
+
+# A task sets this while its dials may wait behind those of other clients. It is no argument of ``Transport.connect``,
+# because third-party transports implement that method.
+dial_can_wait: Final = ContextVar("dial_can_wait", default=False)
 
 
 class TransportError(Exception):

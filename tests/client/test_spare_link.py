@@ -26,7 +26,7 @@ from tauraft.protocol import (
     Opened,
     Welcome,
 )
-from tauraft.transport.transport import LimitReached, StillConnecting
+from tauraft.transport.transport import LimitReached, StillConnecting, dial_can_wait
 
 S = 1_000_000_000
 
@@ -78,6 +78,7 @@ class FakeCluster:
     async def dial(self, user, leader, nursery):
         wanted = "" if leader is None else leader.peer_id
         self.dialled.append((trio.current_time(), wanted))
+        self.could_wait = dial_can_wait.get()
         if wanted in self.busy and not self.busy[wanted].is_set():
             await trio.sleep(2)
             raise LinkFailed("slow") from StillConnecting("slow", self.busy[wanted].wait)
@@ -332,3 +333,13 @@ async def test_a_limit_explains_errors_only_while_the_session_has_no_link(nurser
     cluster.unreachable.clear()
     await trio.sleep(2)
     assert session.why_not_served[0] == session.contact().reason == ""
+
+
+@pytest.mark.virtual_clock
+async def test_a_session_that_is_about_to_expire_stops_waiting_behind_other_clients(nursery):
+    cluster, session = await waiting_for_a_busy_leader(nursery)
+    assert cluster.could_wait
+    await trio.sleep(1)
+    cluster.frozen.add("a")
+    await trio.sleep_until(session.deadline_ns / S - 2)
+    assert not cluster.could_wait

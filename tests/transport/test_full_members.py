@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tauraft.addresses import split_address
 from tauraft.client.evidence import Greetings
 from tauraft.testing.transport_suite import NAMESPACE, echo
 from tauraft.transport import local_socket, sockets
@@ -63,3 +64,15 @@ async def test_a_node_that_has_not_joined_yet_reaches_a_member_that_is_full_of_c
         new.serve(NAMESPACE, echo)
         await client.connect(NAMESPACE, addresses=node.addresses)
         await answers(new, node)
+
+
+async def test_a_node_that_has_not_joined_cannot_displace_clients_with_many_connections(monkeypatch):
+    monkeypatch.setattr(muxer, "MAX_CONNECTIONS", 2)
+    harness = Libp2pHarness(encryption_keys=[KEY])
+    async with harness.start("node") as node, harness.start("client") as client, harness.start("new") as new:
+        node.serve(NAMESPACE, echo)
+        new.serve(NAMESPACE, echo)
+        await answers(client, node)
+        for _ in range(4):
+            await new._host.dial(node.peer_id, split_address(node.addresses[0])[0])
+        assert client.peer_id in node.connected_peers()

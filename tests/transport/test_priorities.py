@@ -15,7 +15,7 @@ from tauraft.transport.libp2p.guarded_tcp import GuardedStream
 from tauraft.transport.libp2p.handshake_queue import HandshakeQueue, Priority
 from tauraft.transport.libp2p.knock import has_key, knock
 from tauraft.transport.secure_frames import KeyRing
-from tauraft.transport.transport import PING_INTERVAL_S, SILENCE_S, PeerUnreachable
+from tauraft.transport.transport import CONNECT_TIMEOUT_S, PING_INTERVAL_S, SILENCE_S
 from tests.polling import until
 from tests.transport.carriers import linked
 from tests.transport.harnesses import Libp2pHarness
@@ -27,24 +27,22 @@ ARRIVALS = [Priority.SPARE, Priority.SPARE, Priority.CLIENT, Priority.CLIENT, Pr
 
 
 @pytest.mark.parametrize(
-    ("shed", "cancelled", "expected"),
-    [(0, [], [5, 0, 3, 2, 4, 1]), (3, [], [5, 0, 3]), (0, [0, 2], [5, 3, 4, 1])],
+    ("cancelled", "expected"),
+    [([], [5, 0, 3, 2, 4, 1]), ([0, 2], [5, 3, 4, 1])],
 )
 @pytest.mark.virtual_clock
-async def test_handshakes_begin_by_priority_and_then_newest_first(monkeypatch, shed, cancelled, expected):
+async def test_handshakes_begin_by_priority_and_then_newest_first(monkeypatch, cancelled, expected):
     monkeypatch.setattr(handshake_queue, "PASSES_BETWEEN", 100)  # all arrive during the turn of the first
     queue, begun = HandshakeQueue(), []
 
     async def arrive(number, task_status):
         with trio.CancelScope() as scope:
             task_status.started(scope)
-            if await queue.wait(ARRIVALS[number], 1):
-                begun.append(number)
+            await queue.wait(ARRIVALS[number])
+            begun.append(number)
 
     async with trio.open_nursery() as nursery:
         scopes = [await nursery.start(arrive, number) for number in range(len(ARRIVALS))]
-        for _ in range(shed):
-            queue.shed()
         for number in cancelled:
             scopes[number].cancel()
     assert (begun, len(queue)) == (expected, 0)
@@ -71,34 +69,17 @@ async def test_only_the_member_key_gives_the_priority_of_a_node(nursery, dialler
         assert (await has_key(accepted, listener), accepted.priority) == expected
 
 
-async def test_a_node_overtakes_waiting_clients_and_gets_the_descriptor_of_the_last(monkeypatch):
-    monkeypatch.setattr(handshake_queue, "PASSES_BETWEEN", 1 << 60)
+@pytest.mark.parametrize("reason", ["is-node", "few-descriptors"])
+async def test_a_handshake_skips_the_queue_for_a_node_or_to_save_descriptors(monkeypatch, reason):
+    monkeypatch.setattr(handshake_queue, "PASSES_BETWEEN", 1 << 60)  # no turn ever ends
+    monkeypatch.setattr(guarded_tcp, "is_among_the_last", lambda sock, spare: reason == "few-descriptors")
     harness = Libp2pHarness(encryption_keys=[KEY])
-    async with (
-        harness.start("node") as node,
-        harness.start("member") as member,
-        harness.start("a") as a,
-        harness.start("b") as b,
-        trio.open_nursery() as nursery,
-    ):
-        failures = []
-
-        async def dial(client):
-            with pytest.raises(PeerUnreachable) as raised:
-                await answers(client, node)
-            failures.append(raised.value)
-
+    async with harness.start("node") as node, harness.start("dialler") as dialler:
         node.serve(NAMESPACE, echo)
-        member.open_channel(NAMESPACE, RecordingSink())
-        queue = node._host._listeners[0]._gate._queue
-        nursery.start_soon(dial, a)
-        nursery.start_soon(dial, b)
-        await until(lambda: len(queue) == 1, "one client waits behind the other")
-        monkeypatch.setattr(guarded_tcp, "is_among_the_last", lambda sock, spare: True)
-        await answers(member, node)
-        assert (node.connected_peers(), len(queue)) == ([member.peer_id], 0)
-        await until(lambda: bool(failures), "the client notices")
-        nursery.cancel_scope.cancel()
+        if reason == "is-node":
+            dialler.open_channel(NAMESPACE, RecordingSink())
+        await answers(dialler, node)
+        assert (carriers_of(node)[0].raw.handshake_timeout_s == CONNECT_TIMEOUT_S) == (reason == "few-descriptors")
 
 
 @pytest.mark.parametrize("joins_later", [False, True])

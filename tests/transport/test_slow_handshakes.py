@@ -9,25 +9,30 @@ import trio.testing
 from tauraft.testing.transport_suite import NAMESPACE, echo
 from tauraft.transport.libp2p.guarded_tcp import GuardedStream
 from tauraft.transport.libp2p.handshake_queue import Priority
-from tauraft.transport.transport import CONNECT_TIMEOUT_S, HANDSHAKE_TIMEOUT_S, PeerUnreachable, StillConnecting
+from tauraft.transport.transport import (
+    CONNECT_TIMEOUT_S,
+    HANDSHAKE_TIMEOUT_S,
+    PeerUnreachable,
+    StillConnecting,
+    dial_can_wait,
+)
 from tests.transport.harnesses import Libp2pHarness
-from tests.transport.probes import KEY, answers, carriers_of
+from tests.transport.probes import KEY, carriers_of
 
 
 class Scene:
     """A client, and a member whose handshakes wait for ``turn``. Time passes only through ``clock.jump``."""
 
-    def __init__(self, clock, client, busy, other):
-        self.clock, self.client, self.busy, self.other = clock, client, busy, other
+    def __init__(self, clock, client, busy):
+        self.clock, self.client, self.busy = clock, client, busy
         self.turn, self.knocks = trio.Event(), []
         self._has_knocked = trio.Event()
         busy._host._listeners[0]._gate._queue.wait = self._wait
 
-    async def _wait(self, priority, timeout_s):
+    async def _wait(self, priority):
         self.knocks.append(priority)
         self._has_knocked.set()
         await self.turn.wait()
-        return True
 
     async def connect(self):
         return await self.client.connect(NAMESPACE, peer_id=self.busy.peer_id, addresses=self.busy.addresses)
@@ -49,10 +54,9 @@ class Scene:
 def play(story):
     async def run():
         harness = Libp2pHarness(encryption_keys=[KEY])
-        async with harness.start("client") as client, harness.start("busy") as busy, harness.start("other") as other:
+        async with harness.start("client") as client, harness.start("busy") as busy:
             busy.serve(NAMESPACE, echo)
-            other.serve(NAMESPACE, echo)
-            await story(Scene(clock, client, busy, other))
+            await story(Scene(clock, client, busy))
 
     clock = trio.testing.MockClock()
     trio.run(run, clock=clock)
@@ -61,7 +65,7 @@ def play(story):
 @pytest.mark.parametrize("waits", [False, True])
 def test_the_next_attempt_uses_the_handshake_that_timed_out(waits):
     async def story(scene):
-        await answers(scene.client, scene.other)
+        dial_can_wait.set(True)
         slow = await scene.time_out(scene.connect)
         assert isinstance(slow, StillConnecting)
         scene.turn.set()
@@ -75,20 +79,20 @@ def test_the_next_attempt_uses_the_handshake_that_timed_out(waits):
 
 def test_a_handshake_that_never_gets_its_turn_ends():
     async def story(scene):
-        await answers(scene.client, scene.other)
+        dial_can_wait.set(True)
         slow = await scene.time_out(scene.connect)
         scene.clock.jump(HANDSHAKE_TIMEOUT_S)
         await slow.wait()
-        assert scene.client.connected_peers() == [scene.other.peer_id]
+        assert scene.client.connected_peers() == []
 
     play(story)
 
 
-def test_a_client_that_loses_its_last_connection_dials_again_with_a_higher_priority():
+def test_a_client_that_can_wait_no_longer_dials_again_with_a_higher_priority():
     async def story(scene):
-        await answers(scene.client, scene.other)
+        dial_can_wait.set(True)
         await scene.time_out(scene.connect)
-        carriers_of(scene.client)[0].end("the member has failed")
+        dial_can_wait.set(False)
         scene.turn.set()
         await scene.connect()
         assert scene.knocks == [Priority.SPARE, Priority.CLIENT]
@@ -96,7 +100,7 @@ def test_a_client_that_loses_its_last_connection_dials_again_with_a_higher_prior
     play(story)
 
 
-def test_a_client_without_a_connection_gives_up_a_silent_handshake():
+def test_a_client_that_cannot_wait_gives_up_a_silent_handshake():
     async def story(scene):
         await scene.time_out(scene.connect)
         await trio.testing.wait_all_tasks_blocked()
@@ -105,7 +109,7 @@ def test_a_client_without_a_connection_gives_up_a_silent_handshake():
     play(story)
 
 
-def test_a_client_without_a_connection_keeps_a_handshake_that_makes_progress(monkeypatch):
+def test_a_client_that_cannot_wait_keeps_a_handshake_that_makes_progress(monkeypatch):
     async def story(scene):
         write = GuardedStream.write
 

@@ -31,7 +31,7 @@ class ClientDials:
         dial = self._dials.get((peer_id, place, route)) or self._dials.get((None, place, route))
         priority = self._host.priority
         if dial is not None and dial.priority < priority:
-            dial.scope.cancel()  # The client has lost its last connection, and must not wait behind spare links.
+            dial.scope.cancel()  # The session is in trouble now, and must not wait behind spare links.
         if dial is None or dial.scope.cancel_called:
             dial = self._dials[peer_id, place, route] = _Dial(peer_id, place, route, priority)
             self._start_task(self._run, dial)

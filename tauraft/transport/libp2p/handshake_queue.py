@@ -20,8 +20,8 @@ PASSES_BETWEEN: Final = 4
 class Priority(IntEnum):
     """How urgently a dialler needs its connection."""
 
-    SPARE = 0  # a client that has another connection
-    CLIENT = 1  # a client without a connection, or a peer that states no priority
+    SPARE = 0  # a client whose session is being served meanwhile
+    CLIENT = 1  # any other client, or a peer that states no priority
     NODE = 2  # a member, or a node that wants to become one
 
 
@@ -32,36 +32,29 @@ class HandshakeQueue:
     """
 
     def __init__(self) -> None:
-        # Each entry maps the event that gives a connection its turn to the scope in which it waits, oldest first.
-        self._waiting: dict[Priority, dict[trio.Event, trio.CancelScope]] = {Priority.SPARE: {}, Priority.CLIENT: {}}
+        # The events that give the connections their turns, oldest first.
+        self._waiting: dict[Priority, dict[trio.Event, None]] = {Priority.SPARE: {}, Priority.CLIENT: {}}
         self._current: trio.Event | None = None
 
     def __len__(self) -> int:
         return sum(map(len, self._waiting.values()))
 
-    async def wait(self, priority: Priority, timeout_s: float) -> bool:
-        """Wait until the caller may begin its handshake. Return False if the caller timed out or was shed."""
+    async def wait(self, priority: Priority) -> None:
+        """Wait until the caller may begin its handshake."""
         if priority is Priority.NODE:
-            return True
+            return
         turn = trio.Event()
-        with trio.move_on_after(timeout_s) as self._waiting[priority][turn]:
-            try:
-                if self._current is None:
-                    self._call_next()
-                await turn.wait()
-                for _ in range(PASSES_BETWEEN - 1):
-                    await trio.lowlevel.checkpoint()
-                return True
-            finally:
-                self._waiting[priority].pop(turn, None)
-                if self._current is turn:
-                    self._call_next()
-        return False
-
-    def shed(self) -> None:
-        """Turn away the connection that would have its turn last, if any is waiting."""
-        if waiting := self._waiting[Priority.SPARE] or self._waiting[Priority.CLIENT]:
-            waiting.pop(next(iter(waiting))).cancel()
+        self._waiting[priority][turn] = None
+        try:
+            if self._current is None:
+                self._call_next()
+            await turn.wait()
+            for _ in range(PASSES_BETWEEN - 1):
+                await trio.lowlevel.checkpoint()
+        finally:
+            self._waiting[priority].pop(turn, None)
+            if self._current is turn:
+                self._call_next()
 
     def _call_next(self) -> None:
         self._current = None

@@ -51,6 +51,7 @@ log = get_logger("tauraft.transport.libp2p")
 
 MUXERS: Final = {muxer_of(protocol): protocol for protocol in PROTOCOLS}  # newest first
 _TOLD_PEERS: Final = 1_000
+_JOINING_NODES: Final = 4  # few, because even an expired join token makes a peer look like one
 _STREAMS_FOR_JOINING: Final = 256  # reserved for nodes that are not members yet
 _FEWER_CLIENTS: Final = "close unused clients, or run a node on each host and let that host's programs share it"
 SPREAD_S: Final = 10.0  # reconnections are spread over this time, since each takes a few round trips
@@ -162,16 +163,23 @@ class Muxer:
         Only incoming connections of non-members are closed. This method picks the machine with the most connections,
         then the peer on it with the most, and closes that peer's newest connection. An application that never closes
         its clients therefore loses only its own new connections, and cannot lock out anyone else. Among equals, an idle
-        connection is closed first, so that spare links make way for sessions. A node that has not joined yet goes last.
+        connection is closed first, so that spare links make way for sessions. A few nodes that have not joined yet
+        go last, with one connection each.
         """
         count, raw = self._count, newcomer.raw
         if count <= MAX_CONNECTIONS and (raw is None or not is_among_the_last(raw.socket, spare=MAX_UNAUTHENTICATED)):
             return
         hosts = Counter(map(_host_of, self.carriers()))
+        of_nodes = (
+            found[-1]
+            for peer_id, found in self._carriers.items()
+            if found[-1].is_from_node and not self._is_member(peer_id)
+        )
+        joining = list(of_nodes)[-_JOINING_NODES:]
         ranked = sorted(
             (carrier for carrier in self.carriers() if not carrier.is_initiator),
             key=lambda one: (
-                not one.is_from_node,
+                one not in joining,
                 hosts[_host_of(one)],
                 len(self._carriers[one.peer_id]),
                 one.is_idle,
