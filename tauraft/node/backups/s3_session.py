@@ -14,15 +14,16 @@ SEARCH_TIMEOUT_S: Final = 5.0
 
 
 class S3Session:
-    """The session of one instance. Call the public methods in a worker thread."""
+    """The session of one instance. Call ``attach_to`` and ``renew_keys`` in a worker thread."""
 
     def __init__(self, files: Any) -> None:
         from aiobotocore.session import AioSession
 
-        self._loop, self._region = files.loop, files.client_kwargs.get("region_name")
+        self._loop = files.loop
+        self._region = files.client_kwargs.get("region_name") or files.config_kwargs.get("region_name")
         self._session = AioSession(**files.kwargs)
         self._session.register_component("data_loader", _botocore_loader())
-        self._first_search, self._session.get_credentials = self._session.get_credentials, self._get_credentials
+        self._session.register_component("credential_provider", self)
         self._keys: _Keys | None = None  # stays None if the keys are options of s3fs, or the access is anonymous
         files.session = self._session
 
@@ -44,15 +45,19 @@ class S3Session:
             return bool(self._keys and sync(self._loop, self._search, self._keys, timeout=SEARCH_TIMEOUT_S))
         return False
 
-    async def _get_credentials(self) -> _Keys | None:
+    async def load_credentials(self) -> _Keys | None:
+        """Return the keys for a new client. botocore calls this, because this object is its credential provider."""
         if self._keys is None:
-            self._keys = _Keys(await self._first_search())
+            self._keys = _Keys(await self._find_credentials())
         return self._keys if self._keys.current else None
 
-    async def _search(self, keys: _Keys) -> bool:
+    async def _find_credentials(self) -> Any:
         from aiobotocore.credentials import create_credential_resolver
 
-        found = await create_credential_resolver(self._session, region_name=self._region).load_credentials()
+        return await create_credential_resolver(self._session, region_name=self._region).load_credentials()
+
+    async def _search(self, keys: _Keys) -> bool:
+        found = await self._find_credentials()
         if found is None:
             return False
         await found.get_frozen_credentials()  # a role's keys are fetched only now, and the old ones stay if that fails
