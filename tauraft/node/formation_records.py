@@ -64,9 +64,9 @@ class FolderRecord:
 
     @classmethod
     def decode(cls, data: bytes) -> FolderRecord:
-        url, saved_revision, restored_from, first_run_ns, has_seen_life, *later = json.loads(data)
-        source = LogEnd(*later[0]) if later and later[0] else None
-        return cls(url, saved_revision, tuple(restored_from), first_run_ns, has_seen_life, source, any(later[1:2]))
+        url, saved_revision, restored_from, first_run_ns, has_seen_life, log_end, suspects_copy = json.loads(data)
+        source = LogEnd(*log_end) if log_end else None
+        return cls(url, saved_revision, tuple(restored_from), first_run_ns, has_seen_life, source, suspects_copy)
 
 
 class Records:

@@ -55,18 +55,22 @@ async def compare_with_backups(
 async def is_within(storage: BackupStorage, backup: catalog.StoredBackup, term: int, index: int) -> bool:
     """Return whether a log of the backup's cluster that ends at this term and index is known to have all of its writes."""
     with suppress(SnapshotCorrupt):
-        return backup.index <= index and (await _read_manifest(storage, backup.name)).meta.term <= term
+        return not await _has_later_entry(storage, backup, term, index)
     return False
+
+
+async def _has_later_entry(storage: BackupStorage, backup: catalog.StoredBackup, term: int, index: int) -> bool:
+    # The log of a deposed leader can be longer than the backup, and still lack the entries of later terms.
+    return backup.index > index or (await _read_manifest(storage, backup.name)).meta.term > term
 
 
 async def _is_ahead(
     storage: BackupStorage, backup: catalog.StoredBackup, machine: Machine, cluster_id: str, log_end: tuple[int, int]
 ) -> bool:
-    term, index = log_end
     if backup.cluster_id != cluster_id:
         is_later = backup.revision > machine.revision
-    else:  # the log of a deposed leader can be longer than the backup, and still lack the entries of later terms
-        is_later = backup.index > index or (await _read_manifest(storage, backup.name)).meta.term > term
+    else:
+        is_later = await _has_later_entry(storage, backup, *log_end)
     if is_later and backup.fingerprint == catalog.fingerprint_of(machine):
         # Only sessions or members differ, unless a write came between the backup's fingerprint and its snapshot.
         return read_header((await _read_manifest(storage, backup.name)).extra).user_commands > machine.user_commands

@@ -228,7 +228,8 @@ class BackupFolder:
         if restored is None or restored.cluster_id not in view.lineage[1:]:
             return cutoffs
         inherited = view.cutoff_inheriting(restored)
-        return [*(one for one in cutoffs if replace(one, is_restored=True) != inherited), inherited]
+        implied = replace(inherited, is_restored=False)  # the same revision needs no second file
+        return [one for one in cutoffs if one != implied] + [inherited]
 
     async def release_inherited_backup(self) -> None:
         """Let the current cluster prune its predecessor's newest backup, if it was made by hand from data that includes it."""

@@ -95,10 +95,10 @@ class FolderChecks:
         has just recovered it or ``is_running`` finds a leader of its cluster. Any other member that finds a successor raises
         ``DataDirectoryError``.
         """
-        folder, is_disposable, doubt = self._folder, self._disk.is_disposable, ""
+        folder, is_disposable, logged_reason = self._folder, self._disk.is_disposable, ""
         is_recovered = self._recovered_from and self._disk.member.me in self._disk.member.founders
         needs_answer = is_disposable and not is_recovered
-        while standing := await self._enter(waiting, is_running, needs_answer=needs_answer or bool(doubt)):
+        while standing := await self._enter(waiting, is_running, needs_answer=needs_answer):
             if is_disposable and not has_run and standing not in (Standing.CURRENT, Standing.STOPPED):
                 return False
             is_replaced = folder.is_superseded(self._disk.member.cluster_id)
@@ -108,9 +108,12 @@ class FolderChecks:
                 raise self._replaced()
             if standing is Standing.SUPERSEDED and (folder.record.url or not await self._suspects_copy(is_running)):
                 return False
-            waiting(reason := self._why_in_doubt())
-            if reason != doubt:
-                _log.warning("%s: %s", self._disk.path, doubt := reason)
+            needs_answer = True  # an outage must not end the doubt
+            reason = self._why_in_doubt()
+            waiting(reason)
+            if reason != logged_reason:
+                _log.warning("%s: %s", self._disk.path, reason)
+                logged_reason = reason
             await trio.sleep(POLL_S)
         return True
 
