@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, TypeVar
 import anyio
 
 from tauraft.engine.bridge import scope_here
-from tauraft.facade.sigterm import DRAIN_POLL_S
+from tauraft.facade.sigterm import DRAIN_POLL_S, Drain
 
 if TYPE_CHECKING:
     from tauraft.facade.caller_core import CallerCore
@@ -43,9 +43,9 @@ async def around(
 async def _drain(caller: CallerCore, cron: AsyncCron) -> None:
     """Wait for the runs and claims in progress. Locks and leaderships are left out, because the shutdown ends those."""
     cron.application_stops("draining")
-    caller.work.claim_gate.drain()
-    began_s = anyio.current_time()
-    with anyio.move_on_after(caller.shutdown_timeout):
-        while caller.lifecycle.is_running and (cron.is_busy or caller.work.claimants() - {scope_here()}):
-            await anyio.sleep(DRAIN_POLL_S)
-    caller.drained_s = anyio.current_time() - began_s
+    drain = Drain(caller, [caller.work], anyio.current_time)
+    drain.begin()
+    while drain.has_time_left() and caller.lifecycle.is_running:
+        if not cron.is_busy and drain.claimants() <= {scope_here()}:
+            return
+        await anyio.sleep(DRAIN_POLL_S)

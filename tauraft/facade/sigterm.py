@@ -46,20 +46,21 @@ def is_sigterm_unhandled() -> bool:
     return True
 
 
-class _Drain:
-    """Keeps new items from the process's queue workers, whichever cluster object they use."""
+class Drain:
+    """Keeps new items from the queue workers of ``work``, and charges the wait to the caller's ``shutdown_timeout``."""
 
-    def __init__(self, caller: CallerCore) -> None:
-        assert caller.lifecycle.engine is not None
-        self._caller, self._began_s = caller, time.monotonic()
-        self._work: list[bridge.InFlightWork] = [user.work for user in caller.lifecycle.engine.users.copy()]
+    def __init__(self, caller: CallerCore, work: list[bridge.InFlightWork], clock_s: Callable[[], float]) -> None:
+        self._caller, self._work = caller, work
+        self._clock_s, self._began_s = clock_s, clock_s()
+
+    def has_time_left(self) -> bool:
+        """Record how long the drain has taken, and return whether it may continue."""
+        self._caller.drained_s = self._clock_s() - self._began_s
+        return self._caller.drained_s < self._caller.shutdown_timeout
 
     def claimants(self) -> set[int]:
         """Return the tasks and threads whose claims still have time to finish."""
-        self._caller.drained_s = time.monotonic() - self._began_s
-        if self._caller.drained_s >= self._caller.shutdown_timeout:
-            return set()
-        return {scope for work in self._work for scope in work.claimants()}
+        return {scope for work in self._work for scope in work.claimants()} if self.has_time_left() else set()
 
     def begin(self) -> None:
         for work in self._work:
@@ -75,7 +76,7 @@ class _Handler:
         self.has_come = False
         self._on_stop = on_stop
         self.caller: CallerCore | None = None  # set once the cluster object has started
-        self._drain: _Drain | None = None
+        self._drain: Drain | None = None
         try:
             self._before = signal.signal(signal.SIGTERM, self._handle)
         except ValueError:
@@ -90,7 +91,10 @@ class _Handler:
     def _note_signal(self) -> None:
         self.has_come = True
         if self.caller is not None and not self.caller.is_forked:
-            self._drain = _Drain(self.caller)
+            engine = self.caller.lifecycle.engine
+            assert engine is not None
+            # The signal is meant for all queue workers of the process, whichever cluster object they use.
+            self._drain = Drain(self.caller, [user.work for user in engine.users.copy()], time.monotonic)
 
     def _restore(self) -> None:
         # None means that the previous handler was not installed from Python and cannot be restored, so use the default.
@@ -191,7 +195,7 @@ class SigtermGuard(_Handler):
             return False
         return True
 
-    def _repeat_signal(self, drain: _Drain) -> None:
+    def _repeat_signal(self, drain: Drain) -> None:
         with self._repeating:
             while not self._has_left:  # a signal that arrives just before a blocking call does not interrupt it
                 if self._scope not in drain.claimants():
