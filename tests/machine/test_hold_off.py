@@ -194,6 +194,45 @@ def test_a_waiting_worker_gets_no_item_that_arrives_during_the_hold_off(replica:
     assert len(reply.value) == 1
 
 
+@dataclass(frozen=True, slots=True)
+class LineUp(Command[None], fsm="acme.line"):
+    pass
+
+
+class ShowsTokens(IssuesTokens):
+    def is_held(self, token: int) -> bool:
+        return False
+
+
+class ReleasesAtTheEnd:
+    @session_ended
+    def leave(self, session: int, context: Context) -> None:
+        pass
+
+
+@pytest.mark.parametrize("sign_of_holds", [ShowsTokens, ReleasesAtTheEnd])
+def test_a_plugin_with_either_sign_of_holds_gets_no_waiter_during_the_hold_off(sign_of_holds: Any) -> None:
+    class Line(sign_of_holds, FSM, name="acme.line", version=1):
+        waiting: Table[int, Ticket[None]]
+
+        @applies(LineUp)
+        def line_up(self, command: LineUp, context: Context) -> Ticket[None]:
+            ticket = context.wait(LineUp)
+            self.waiting[ticket.revision] = ticket
+            return ticket
+
+        @withdraws(LineUp)
+        def give_up(self, command: LineUp, ticket: Ticket[None], context: Context) -> None:
+            del self.waiting[ticket.revision]
+
+    replica = Harness(Line)
+    replica.machine.hold_off(SECOND_NS)
+    replica.open().run(LineUp())
+    assert not replica.fsm(Line).waiting
+    replica.advance(1)
+    assert replica.fsm(Line).waiting
+
+
 def test_commands_that_take_no_hold_run_at_once(replica: Harness) -> None:
     session = replica.open()
     passing = replica.open().run(PassGate("gate"))
@@ -303,9 +342,10 @@ def test_a_grant_that_its_caller_cancels_after_the_hold_off_is_released(replica:
 
 
 def test_a_deferred_command_of_a_retired_plugin_fails(replica: Harness) -> None:
-    reply = replica.open().run(Sit())
+    reply = replica.open().run(Sit(), wait_s=100)
     replica.system(Retire("acme.seats"))
     replica.advance(20)
+    assert not timers(replica), "the timeout must not withdraw the answer later"
     with pytest.raises(errors.InvalidCommand):
         _ = reply.value
 

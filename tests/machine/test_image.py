@@ -96,3 +96,16 @@ def test_a_used_replica_that_loads_a_snapshot_continues_like_its_source(discards
         Caller().run(SessionOf(replica, gateway.id), Note("new"), "request")
         assert replica.query(Lines()) == ("new",)
     assert sorted(rows_of(used)) == sorted(rows_of(source))
+
+
+def test_a_replica_that_has_loaded_a_snapshot_reports_only_checkpoints_that_its_source_has() -> None:
+    source, loaded = Harness(Desk), Harness(Desk)
+    source.open().run(Note("the next checkpoint covers this answer, which the snapshot lacks"))
+    load(loaded, source)
+
+    def next_checkpoint(replica: Harness) -> tuple[int, bytes]:
+        replica.advance(1)
+        return replica.machine.checkpoints.answer(0)
+
+    assert next_checkpoint(loaded) in (next_checkpoint(source), (0, b""))
+    assert next_checkpoint(loaded) == next_checkpoint(source) != (0, b"")

@@ -32,14 +32,26 @@ class Stand(Command[None], fsm="test.lines"):
     line: str | None
 
 
+@dataclass(frozen=True, slots=True)
+class StopWaiting(Command[None], fsm="test.lines"):
+    pass
+
+
 class Lines(FSM, name="test.lines", version=1):
-    """Lets callers wait for ever."""
+    """Lets callers wait for ever. After ``StopWaiting``, it answers the next caller without using its ticket."""
 
     waiting: Table[int, Ticket[None]]
+    flags: Table[str, bool]
+
+    @applies(StopWaiting)
+    def stop_waiting(self, command: StopWaiting, context: Context) -> None:
+        self.flags["answers"] = True
 
     @applies(Stand)
-    def stand(self, command: Stand, context: Context) -> Ticket[None]:
+    def stand(self, command: Stand, context: Context) -> Ticket[None] | None:
         ticket = context.wait(Stand, line=command.line)
+        if self.flags.pop("answers", False):
+            return None
         self.waiting[ticket.revision] = ticket
         return ticket
 
@@ -157,6 +169,25 @@ def test_a_grant_consumes_the_saved_queue_position() -> None:
     assert poll.value.token
     scene.caller.run(scene.gateway, Acquire("lock", party=1), wait_s=10)
     assert scene.line() == ["rival", "caller"]
+
+
+def test_an_immediate_answer_consumes_the_saved_queue_position() -> None:
+    scene = Scene(Stand("a"))
+    scene.replica.advance(11)
+    scene.holder.run(StopWaiting())
+    assert scene.poll().value is None
+    scene.poll()
+    assert scene.revisions() == [scene.replica.machine.revision]
+
+
+def test_a_poll_that_a_hold_off_defers_gets_the_saved_queue_position_when_it_runs() -> None:
+    scene = Scene()
+    scene.replica.advance(11)
+    scene.replica.machine.hold_off(SECOND_NS)
+    scene.poll()
+    assert scene.line() == ["rival"]
+    scene.replica.advance(1)
+    assert scene.line() == ["caller", "rival"]
 
 
 @pytest.mark.parametrize(("absent_s", "line"), [(29, ["caller", "rival"]), (31, ["rival", "caller"])])

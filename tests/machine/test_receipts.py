@@ -128,6 +128,20 @@ def test_another_nested_command_for_a_second_plugin_is_a_difference(before, afte
     assert replay.receipts.difference.what == f"the rows of {STOCK}"
 
 
+def test_another_command_that_a_timer_runs_in_a_second_plugin_is_a_difference():
+    def shop_that_schedules(amount):
+        class Shop(FSM, name=SHOP):
+            @applies(OrderLater)
+            def order_later(self, command: OrderLater, context: Context) -> None:
+                context.schedule("take", timedelta(seconds=1), Take(amount))
+
+        return Shop
+
+    _, replay = run_and_replay(OrderLater(), shop_that_schedules(1), shop_that_schedules(2))
+    assert replay.receipts.difference.what == f"the rows of {STOCK}"
+    assert SHOP in replay.receipts.difference.suspects
+
+
 def test_the_same_nested_command_for_a_second_plugin_is_no_difference():
     first, replay = run_and_replay(Order(), shop(takes=1), shop(takes=1, tokens=2))
     assert (replay.revision, replay.receipts.difference) == (first.revision, None)
