@@ -203,6 +203,7 @@ class Raft:
         self.election_elapsed = 0
         self.reply_payload = b""  # the payload of the reply to the heartbeat that is being handled
         self.may_vote = True
+        self.may_have_lost_term = False  # see ``doubts_leader``
         self.may_lead = True  # False if this replica cannot apply entries; it still votes and stores entries
         self.prompt_peers: frozenset[str] | None = None  # see ``withhold_from_all_but``
         self._random = random
@@ -281,6 +282,17 @@ class Raft:
         the log. A log that ends with an entry of the leader's term matches the leader's log, so it has none of them.
         """
         return not self.may_vote and self.log.last_term != leader_term
+
+    def doubts_leader(self) -> bool:
+        """Return whether the leader may have been deposed in a term that this member's disk has lost (SAFETY 23).
+
+        The driver sets ``may_have_lost_term``. The answer to a read clears it, because a majority has then confirmed the
+        leader without this member.
+        """
+        if not self.may_have_lost_term:
+            return False
+        voters = self.membership.voters | self.membership.outgoing
+        return voters != {self.me, self.leader} or self.log.has_unapplied_config()
 
     def status(self) -> Status:
         state = self._state
@@ -406,6 +418,7 @@ class Raft:
         """Request the log index that must be applied before a linearizable read can be served.
 
         The index arrives in ``Ready.reads``, tagged with ``context``. It never arrives if the leader is lost first.
+        Context 0 is reserved for the core's own requests, and the driver ignores their answers.
         """
         state = self._state
         if isinstance(state, Leader):
@@ -775,6 +788,7 @@ class Raft:
     def take_forwarded_answer(self, context: int, index: Index) -> None:
         asked = self._forwarded_reads.pop(context, None)
         if asked is not None:
+            self.may_have_lost_term = False
             self.answer_read(asked, index)
 
     def heard_from_leader(self, leader: Member) -> None:

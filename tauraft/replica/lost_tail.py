@@ -24,6 +24,7 @@ class LostTail:
         self._raft, self._log, self._trust, self._read_index = raft, log, trust, read_index
         self._is_reading = False
         raft.may_vote = not trust.is_tail_suspect
+        raft.may_have_lost_term = trust.is_tail_suspect
 
     def tick(self) -> None:
         if self._trust.is_tail_suspect and not self._is_reading and self._raft.leader is not None:

@@ -11,6 +11,8 @@ from tauraft.core.messages import (
     AppendReply,
     Heartbeat,
     HeartbeatReply,
+    ReadIndexReply,
+    ReadIndexRequest,
 )
 from tests.core.network import voters
 from tests.core.scripted import (
@@ -20,7 +22,10 @@ from tests.core.scripted import (
     D,
     Scripted,
     appended,
+    change_entry,
+    follower,
     leader,
+    new_learner,
     only,
     recipients,
     started,
@@ -115,3 +120,26 @@ def test_a_heartbeat_commits_entries_of_an_earlier_term_on_an_intact_disk() -> N
     one = started([1, 1])
     one.receive(Heartbeat, B, commit=2, term=2)
     assert one.data == [b"1", b"2"]
+
+
+def test_a_member_that_may_have_lost_a_term_confirms_reads_only_after_its_own_was_answered() -> None:
+    one = started([1])
+    one.raft.may_vote, one.raft.may_have_lost_term = False, True
+
+    def confirmed() -> list[int]:
+        return [reply.read_context for reply in only(HeartbeatReply, one.receive(Heartbeat, B, 2, read_context=5))]
+
+    (request,) = only(ReadIndexRequest, one.receive(Heartbeat, B, commit=0))
+    one.receive(ReadIndexReply, B, request.context - 1, index=2)  # an answer to an earlier process
+    assert confirmed() == [0]
+    one.receive(ReadIndexReply, B, request.context, index=2)
+    assert confirmed() == [5]
+
+
+def test_the_only_other_voter_is_doubted_while_a_membership_change_is_unapplied() -> None:
+    one = follower(membership=voters("ab"))
+    one.raft.may_have_lost_term = True
+    one.step(Append, B, 0, 0, (change_entry(1, new_learner(C)),), commit=1)
+    assert one.raft.doubts_leader()
+    one.turn()
+    assert not one.raft.doubts_leader()

@@ -15,7 +15,7 @@ from tauraft.storage.log_store import StorageFailed, StorageFull
 from tauraft.storage.memory_file_system import SECTOR_BYTES
 from tauraft.storage.segment_log import SegmentLog
 from tauraft_primitives.kv.messages import Get, Put
-from tests.simulator.helpers import ask_stale, make_full, make_room
+from tests.simulator.helpers import ask_stale, damage_last_record, make_full, make_room
 
 pytestmark = pytest.mark.untimed
 
@@ -232,22 +232,10 @@ async def test_after_a_power_cut_of_all_during_a_write_the_cluster_comes_back_by
 
 
 def damage_tail(node: SimulatedNode) -> None:
-    """Flip a byte within the last record of the log; its header and trailer stay."""
-    names = sorted(name for name in node.disk.list_directory("/node/log") if name.endswith(".segment"))
-    for name in reversed(names):
-        path = f"/node/log/{name}"
-        file = node.disk.open(path)
-        content = file.read(0, file.size())
-        file.close()
-        end = len(content.rstrip(b"\0"))
-        if not end:
-            continue
-        # Well within the last record, which holds a value of thousands of bytes.
-        node.disk.flip(path, end - 2_000)
-        log = SegmentLog("/node/log", files=node.disk, segment_bytes=1 << 16, must_exist=True)
-        assert log.open().is_tail_suspect
-        log.close()
-        return
+    damage_last_record(node.disk)
+    log = SegmentLog("/node/log", files=node.disk, segment_bytes=1 << 16, must_exist=True)
+    assert log.open().is_tail_suspect
+    log.close()
 
 
 @pytest.mark.slow

@@ -41,23 +41,11 @@ class Follower:
         match message:
             case Append():
                 raft.heard_from_leader(message.sender)
-                self._append(message)
+                if not raft.doubts_leader():
+                    self._append(message)
             case Heartbeat():
                 raft.heard_from_leader(message.sender)
-                if message.commit > raft.log.last_index and raft.may_vote:
-                    # A heartbeat's commit index never exceeds what this member acknowledged in this term, so this
-                    # member has lost entries. If ``may_vote`` is False, this is no error: the member already knows that
-                    # it lost the end of its log, and the leader resends those entries (SAFETY 23).
-                    raise AcknowledgedEntriesLost(message.commit, raft.log.last_index)
-                if message.commit > raft.log.commit and not raft.may_hold_replaced_entries(message.term):
-                    raft.log.commit_to(message.commit)
-                # The leader counts this reply towards a quorum, so the term must survive a crash of this member.
-                send = raft.send_now if raft.is_term_saved else raft.send_after_persist
-                send(
-                    HeartbeatReply(
-                        raft.me, message.sender, raft.term, raft.cluster_id, message.read_context, raft.reply_payload
-                    )
-                )
+                self._heartbeat(message)
             case InstallSnapshot():
                 raft.heard_from_leader(message.sender)
                 self._install(message)
@@ -67,6 +55,26 @@ class Follower:
                 raft.take_forwarded_answer(message.context, message.index)
             case _:
                 pass  # a late reply to a request from an earlier role
+
+    def _heartbeat(self, message: Heartbeat) -> None:
+        raft, read_context = self._raft, message.read_context
+        if message.commit > raft.log.last_index and raft.may_vote:
+            # A heartbeat's commit index never exceeds what this member acknowledged in this term, so this member has
+            # lost entries. If ``may_vote`` is False, this is no error: the member already knows that it lost the end of
+            # its log, and the leader resends those entries (SAFETY 23).
+            raise AcknowledgedEntriesLost(message.commit, raft.log.last_index)
+        if message.commit > raft.log.commit and not raft.may_hold_replaced_entries(message.term):
+            raft.log.commit_to(message.commit)
+        if raft.doubts_leader():
+            raft.read_index(0)
+            # Replies would keep a leader in office that can commit nothing. But the leader must learn of lost entries,
+            # because it may distrust this member until then, and ignore the request above.
+            if message.commit <= raft.log.commit:
+                return
+            read_context = 0
+        # The leader counts this reply towards a quorum, so the term must survive a crash of this member.
+        send = raft.send_now if raft.is_term_saved else raft.send_after_persist
+        send(HeartbeatReply(raft.me, message.sender, raft.term, raft.cluster_id, read_context, raft.reply_payload))
 
     def _append(self, message: Append) -> None:
         raft = self._raft
