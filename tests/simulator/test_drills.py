@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from tauraft.errors import DataDirectoryError
+from tauraft.machine import levels
 from tauraft.node.backups.catalog import SIGN_FILE, complete_backups
 from tauraft.node.backups.claims import FolderView
 from tauraft.node.backups.folder import SILENCE_S, BackupFolder
@@ -150,9 +151,23 @@ async def test_the_replacement_of_a_recovered_pod_claims_when_the_storage_return
         pytest.fail("the replacement would have served")
     deployment.storage.is_down = False
     await trio.sleep(3)
+    assert not await may_resume(original), "the old cluster would serve beside the recovered one"
     await replacement.terminate()
     [new] = await add(deployment)
     assert await deployment.get(new) == b"later" and not records_of(replacement).load_predecessors()
+
+
+@pytest.mark.parametrize("level", [levels.NAMES_PREDECESSORS - 1, levels.NAMES_PREDECESSORS])
+async def test_a_new_member_learns_the_predecessors_only_from_level_6(world: World, level: int) -> None:
+    deployment, predecessors = Deployment(world), ("ab" * 16,)
+    [first] = deployment.start(1, expect=1)
+    first.newest_level = level
+    await deployment.until_ready([first])
+    await deployment.put(first, b"old")
+    deployment.storage.is_down = True
+    records_of(first).save_predecessors(predecessors)
+    [new] = await add(deployment)
+    assert records_of(new).load_predecessors() == (predecessors if level == levels.NAMES_PREDECESSORS else ())
 
 
 @pytest.mark.parametrize("url", ["memory://copy", "memory://backups"])

@@ -1,7 +1,8 @@
 """Attaches the checkers of each step to every simulated replica that this process opens.
 
 ``durability`` checks the writes, messages and commits. ``hold_tables`` and ``snapshots`` check the state after each
-entry. They draw no random number and take no simulated time, so a seed has the same course with and without them.
+entry, and ``reads`` checks a leader's pending reads. They draw no random number and take no simulated time, so a seed has
+the same course with and without them.
 
 A replica is simulated if it has a ``SimulatedClock``. That covers ``run_world``, ``SimulatedCluster``, the orchestrator's
 pods and the hosts of ``two_clusters``. ``tests/conftest.py`` calls ``check_simulated_replicas`` for all tests.
@@ -23,6 +24,7 @@ from tauraft.simulator.clock import SimulatedClock, WorldTime
 from tauraft.storage.memory_file_system import MemoryFileSystem
 from tests.simulator.chaos.checkers.durability import Durability, Replication, note_damage
 from tests.simulator.chaos.checkers.hold_tables import HoldTables
+from tests.simulator.chaos.checkers.reads import check_pending_reads
 from tests.simulator.chaos.checkers.snapshots import Results, SnapshotReader
 
 
@@ -69,6 +71,8 @@ def attach_checkers(replica: Any) -> None:
     _after(replica.log_store, "compact_prefix", lambda *_: durability.rehearse_power_cut())
     _after(replica, "_send", lambda _, messages: durability.sent(messages))
     _after(machine, "apply", applied)
+    for event in ("apply_membership", "tick"):
+        _after(replica.raft, event, lambda *_: check_pending_reads(replica.raft))
 
 
 def _check_commit(has_advanced: bool, leader: Leader) -> None:

@@ -97,6 +97,8 @@ _PLANS: Final = (
         (members.vote_for_the_second_candidate, holds.end_sessions_of_each_age),
     ),
     ForcedPlan("damaged-log", _PLAIN, (members.damage_a_record_that_replaced_entries,)),
+    ForcedPlan("lost-vote", _PLAIN, (members.damage_the_record_of_a_vote,)),
+    ForcedPlan("shrinking-quorum", replace(_PLAIN, replicas=2), (members.demote_the_other_voter_during_a_read,)),
     ForcedPlan("full-queues", _PLAIN, (holds.renew_while_other_commands_are_refused,)),
     ForcedPlan(
         "expiry",

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import trio
 
-from tauraft.core import EntryKind, Raft, StepKind
+from tauraft.core import EntryKind, MembershipChange, Raft, Step, StepKind
+from tauraft.replica import Replica
+from tauraft.replica.reads import confirm_read
 from tauraft.simulator.world import SimulatedNode
 from tauraft_primitives.kv.messages import Put
 from tests.simulator.chaos.faults import _changing
@@ -101,26 +103,71 @@ async def vote_for_the_second_candidate(stage: Stage) -> None:
 @without_workload
 async def damage_a_record_that_replaced_entries(stage: Stage) -> None:
     """Bring back a former leader's uncommitted entries, after it has acknowledged their replacements (SAFETY 23)."""
-
-    def raft(node: SimulatedNode) -> Raft:
-        assert node.replica is not None
-        return node.replica.raft
-
     await trio.sleep(1)
     old, world = stage.leader, stage.world
     stage.isolate(old.peer_id)
-    index, term = raft(old).propose([b""] * 20, EntryKind.NOOP)
+    index, term = _raft(old).propose([b""] * 20, EntryKind.NOOP)
     await world.wait_until(lambda: world.leader not in (None, old))
     await trio.sleep(1)
     world.network.heal()
-    await world.wait_until(lambda: raft(stage.leader).acknowledged()[raft(old).me] >= index)
+    await world.wait_until(lambda: _raft(stage.leader).acknowledged()[_raft(old).me] >= index)
     await old.kill()
     damage_last_record(old.disk)
     stage.isolate(old.peer_id)
     old.start()
     await world.wait_until(lambda: old.replica is not None)
-    assert raft(old).log.matches(index, term), "the damaged record had replaced no entry"
+    assert _raft(old).log.matches(index, term), "the damaged record had replaced no entry"
     world.network.heal()
-    await world.wait_until(lambda: raft(old).commit >= index)
-    assert not raft(old).log.matches(index, term), "a member must never commit an entry that its leader has replaced"
-    await world.wait_until(lambda: raft(old).may_vote)
+    await world.wait_until(lambda: _raft(old).commit >= index)
+    assert not _raft(old).log.matches(index, term), "a member must never commit an entry that its leader has replaced"
+    await world.wait_until(lambda: _raft(old).may_vote)
+
+
+@forces("leader doubted by a member with a damaged log")
+@without_workload
+async def damage_the_record_of_a_vote(stage: Stage) -> None:
+    """Let a member forget that it has elected a new leader, and then reach only the deposed one (SAFETY 23)."""
+    await trio.sleep(1)
+    old, (new, voter), world = stage.leader, stage.followers, stage.world
+    await world.wait_until(lambda: len({_raft(node).last_index for node in world.nodes}) == 1)
+    stage.isolate(old.peer_id)
+    world.network.link(new.peer_id, voter.peer_id).delay_s = 0.15, 0.15
+    _raft(new).start_campaign(is_transfer=True)
+    _replica(new).wake()
+    await world.wait_until(lambda: _raft(new).is_leader)
+    await voter.kill()
+    damage_last_record(voter.disk)
+    world.network.heal()
+    stage.isolate(new.peer_id)
+    voter.start()
+    await world.wait_until(lambda: voter.replica is not None)
+    assert _raft(voter).term == _raft(old).term, "the damaged record did not hold the vote"
+    index, _ = _raft(old).propose(b"", EntryKind.NOOP)
+    await trio.sleep(world.timing.election_s)
+    assert _raft(old).commit < index, "a deposed leader must not commit with a member that has elected its successor"
+    world.network.heal()
+    world.calm_links()
+    await world.wait_until(lambda: _raft(voter).may_vote)
+
+
+@forces("entry and read released by a smaller quorum")
+@without_workload
+async def demote_the_other_voter_during_a_read(stage: Stage) -> None:
+    """Make the leader the only voter while an entry and a read wait for the other one. ``checkers.reads`` judges that."""
+    await trio.sleep(1)
+    leader, (other,) = _replica(stage.leader), stage.followers
+    stage.world.network.link(leader.peer_id, other.peer_id).delay_s = 0.1, 0.1
+    leader.propose_change(MembershipChange((Step(StepKind.ADD_LEARNER, _raft(other).me),)))
+    await trio.sleep(0.05)
+    leader.raft.propose(b"", EntryKind.NOOP)
+    await confirm_read(leader)
+    stage.world.calm_links()
+
+
+def _replica(node: SimulatedNode) -> Replica:
+    assert node.replica is not None
+    return node.replica
+
+
+def _raft(node: SimulatedNode) -> Raft:
+    return _replica(node).raft
