@@ -140,9 +140,8 @@ class AsyncLossGuard:
     ) -> bool | None:
         for tenure in self._tenures:
             tenure.body_ended()
+            tenure.state.remove_hook(self._cancel)  # a reentrant hold outlives any number of blocks
         if AsyncHere.scope() != self._task:
-            for tenure in self._tenures:
-                tenure.state.remove_hook(self._cancel)
             return None
         swallowed = bool(self._scope.__exit__(kind, error, trace))
         self._was_cancelled = self._scope.cancel_called

@@ -203,6 +203,8 @@ class AsyncPartitioner:
     async def __aexit__(self, *exc: object) -> None:
         try:
             self._place.clear()
+            if self._tenure is not None:
+                self._tenure.end()
             for partition in list(self._held):
                 partition._end()
                 partition._tenure.lose()  # its block may still be running
