@@ -173,10 +173,11 @@ class RendezvousDiscoverer:
         told = set[Found]()
         while True:
             self._answers += await self._ask_all()
-            for found in self.look():
+            known = self.look()
+            for found in known:
                 if found not in told:
-                    told.add(found)
                     yield found
+            told = set(known)
             await trio.sleep(MEET_S if self._answers < 2 else _AGAIN_S)
 
     async def _ask_all(self) -> bool:
@@ -206,7 +207,11 @@ class RendezvousDiscoverer:
                 plain(self._address),
                 "; ".join(map(str, errors)),
             )
-        self._found |= {seen.peer_id: Found(seen.peer_id, seen.addresses) for seen in sum(answers, ())}
+        listed = {seen.peer_id: Found(seen.peer_id, seen.addresses) for seen in sum(answers, ())}
+        # A server that has restarted omits live peers, so keep some. Keeping all would mean dialling every former peer.
+        unlisted = [(peer_id, found) for peer_id, found in self._found.items() if peer_id not in listed]
+        if answers:
+            self._found = dict(unlisted[-MOST_PEERS:]) | listed
         return bool(answers)
 
     async def _ask(self, place: str) -> tuple[Seen, ...]:
