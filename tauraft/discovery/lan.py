@@ -32,6 +32,7 @@ from tauraft.discovery.discovery import Found, OwnNode, Way
 from tauraft.engine.worker_threads import run_in_thread
 from tauraft.limits import MAX_TOLD_ADDRESSES
 from tauraft.logs import get_logger
+from tauraft.recent_map import RecentMap
 
 if TYPE_CHECKING:
     from zeroconf import ServiceStateChange, Zeroconf
@@ -283,7 +284,7 @@ class LanDiscoverer:
         return [found for _, found in sorted(self._found.items()) if found.peer_id != self._peer_id]
 
     async def find(self) -> AsyncIterator[Found]:
-        told: dict[str | None, Found] = {}
+        told: dict[str | None, Found] = RecentMap()
         while True:
             changed = self._changed
             for found in self.look():

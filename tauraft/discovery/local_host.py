@@ -35,6 +35,7 @@ from tauraft.addresses import is_address, is_loopback
 from tauraft.discovery.discovery import Found, Way
 from tauraft.engine.beat import next_beat
 from tauraft.logs import get_logger
+from tauraft.recent_map import RecentMap
 from tauraft.storage.data_dir import check_private, encode_namespace, make_state_directory
 from tauraft.storage.host_identity import boot_id
 from tauraft.storage.processes import name_of_space, process_start
@@ -110,7 +111,7 @@ class LocalHostDiscoverer:
         self.free_lock()
 
     async def find(self) -> AsyncIterator[Found]:
-        told: dict[str, tuple[str, ...]] = {}
+        told: dict[str, tuple[str, ...]] = RecentMap()
         pause_s, modified_ns, unchanged_polls = FASTEST_S, None, 0
         while True:
             before_ns, modified_ns = modified_ns, self._modified_ns()

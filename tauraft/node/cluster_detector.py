@@ -29,6 +29,7 @@ from tauraft.errors import TauraftError
 from tauraft.formation import CLUSTER_ID_BYTES, Dissolved, Formation, Outcome, PeerReport, Side, State, meet
 from tauraft.logs import get_logger
 from tauraft.protocol.system import Dissolve
+from tauraft.recent_map import RecentMap
 from tauraft.replica import Replica
 from tauraft.transport.transport import PeerUnreachable, Transport
 
@@ -63,7 +64,7 @@ class ClusterDetector:
         self._transport, self._random = transport, random
         self._before = frozenset(one.cluster_id for one in before)
         self._others: dict[str, tuple[str, ...]] = {}  # the addresses of other clusters' members, by peer id
-        self._owners: dict[str, str] = {}  # the peer last met at each address that has no peer id
+        self._owners: dict[str, str] = RecentMap()  # the peer last met at each address that has no peer id
         self._news = trio.Event()
         # The addresses of this cluster's members that were met while there was no leader, by peer id.
         self.unknown_members: dict[str, tuple[str, ...]] = {}

@@ -30,6 +30,7 @@ from typing import Final
 from tauraft.core import Heartbeat, Index, Member, Membership, Message, Term, VoteRequest
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
+from tauraft.recent_map import RecentMap
 from tauraft.records import dataclass
 from tauraft.replica.heartbeats import REMEMBERED_ROUNDS, MemberSays
 
@@ -67,9 +68,9 @@ class Watch:
     def __init__(self) -> None:
         self._round = 0
         self._acknowledged: dict[int, Mapping[Member, Index]] = {0: {}}
-        self._answered: dict[Member, int] = {}
-        self._present: dict[Member, _Process] = {}
-        self._former: dict[Member, list[int]] = {}
+        self._answered: dict[Member, int] = RecentMap()
+        self._present: dict[Member, _Process] = RecentMap()
+        self._former: dict[Member, list[int]] = RecentMap()
 
     def start_round(self, number: int, acknowledged: Mapping[Member, Index]) -> None:
         """Record the start of a heartbeat round.
@@ -167,7 +168,7 @@ class DiskTrust:
         self.is_tail_suspect = is_tail_suspect
         self._me = me
         self._incarnations: dict[str, int] = {}
-        self._told_ns: dict[str, int] = {}
+        self._told_ns: dict[str, int] = RecentMap()
         self._leader_clones = LeaderClones()
         self._copied, self._copy_seen_ns = "", 0  # the leader that seems to be cloned, and when that was last seen
         self._leader_had: tuple[Term, Index] = (0, 0)  # the term and last log index that the leader last reported

@@ -20,6 +20,7 @@ import msgpack
 
 from tauraft.core import Index, Member
 from tauraft.fsm.packing import pack_bytes
+from tauraft.recent_map import RecentMap
 from tauraft.records import dataclass, transient
 from tauraft.replica.clock import median
 from tauraft.replica.wire import WireError
@@ -113,7 +114,7 @@ class Rounds:
     def __init__(self) -> None:
         self.number = 0
         self._sent_ns: dict[int, int] = {}
-        self._readings: dict[Member, _Reading] = {}
+        self._readings: dict[Member, _Reading] = RecentMap()
         self._confirmed = 0
 
     def start(self, now: int) -> None:

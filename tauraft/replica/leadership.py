@@ -17,6 +17,7 @@ from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine import Item, Jury, Machine, Verdict
 from tauraft.protocol.system import UNATTENDED, EndRest, KeepAlive, Rest, Suspend, Tick
+from tauraft.recent_map import RecentMap
 from tauraft.replica.clock import ClusterClock, LogEnd
 from tauraft.replica.disk_trust import Finding, Watch
 from tauraft.replica.heartbeats import LeaderSays, MemberSays, Rounds
@@ -35,7 +36,7 @@ class Leadership:
         self._watch, self._jury = Watch(), Jury(raft.me)
         self._raft, self._machine, self._proposer, self._cluster_clock = raft, machine, proposer, cluster_clock
         self._forwarded_ns: dict[str, int] = {}  # the time at which each replica last forwarded a command
-        self.round_trips_ns: dict[str, int] = {}  # the round-trip time of the last heartbeat, by peer id
+        self.round_trips_ns: dict[str, int] = RecentMap()  # the round-trip time of the last heartbeat, by peer id
         self._may_have_rests = True
 
     def begin(self) -> None:

@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar, get_type_hints
 import trio
 
 from tauraft.limits import SECOND_NS
+from tauraft.recent_map import RecentMap
 from tauraft.replica import wire
 from tauraft.replica.clock import Clock
 from tauraft.replica.pacer import IDLE_PACE, Pacer, Timing
@@ -82,8 +83,8 @@ class Coalescer:
         self._replicas: dict[str, CoalescedReplica] = {}
         self._quiescent: dict[str, CoalescedReplica] = {}
         self._is_needed = trio.Event()
-        self._listens_until_ns: dict[str, int] = {}
-        self._next_probe_ns: dict[str, int] = {}
+        self._listens_until_ns: dict[str, int] = RecentMap()
+        self._next_probe_ns: dict[str, int] = RecentMap()
 
     @contextmanager
     def serving(self, replica: CoalescedReplica) -> Iterator[None]:

@@ -12,6 +12,7 @@ from random import Random
 
 from tauraft.addresses import split_address
 from tauraft.limits import MAX_KNOWN_PEERS, MAX_TOLD_ADDRESSES
+from tauraft.recent_map import RecentMap
 from tauraft.transport.transport import PeerUnreachable
 
 
@@ -24,7 +25,7 @@ class AddressBook:
     def __init__(self, is_needed: Callable[[str], bool] = lambda peer_id: False) -> None:
         self._is_needed = is_needed
         self._places: dict[str, tuple[str, ...]] = {}  # the most recently updated peer is last
-        self._owners: dict[str, str] = {}
+        self._owners: dict[str, str] = RecentMap()
 
     def learn(self, peer_id: str, addresses: Sequence[str]) -> bool:
         """Move ``addresses`` to the front of the peer's list, and return whether any of them is new."""
