@@ -32,6 +32,10 @@ class Deployment:
         """The pods that have not been deleted."""
         return [pod for pod in self.started if pod.deleted_at_s is None]
 
+    def has_ready(self, count: int) -> bool:
+        """Return whether at least ``count`` pods of the current template are ready."""
+        return sum(pod.is_ready and pod.template is self.template for pod in self.pods) >= count
+
     def is_complete(self) -> bool:
         pods = self.pods
         return len(pods) == self.replicas and all(pod.is_ready and pod.template is self.template for pod in pods)

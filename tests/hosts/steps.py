@@ -404,6 +404,9 @@ class Steps:
         return ()
 
     def _until_complete(self) -> None:
+        """Wait for the rollout. Like Kubernetes's progress deadline, the time limit counts from the last progress."""
+        for count in range(1, self._deployment.replicas):
+            self._until(partial(self._deployment.has_ready, count), f"{count} pods of the last template to be ready")
         self._until(self._deployment.is_complete, f"{self._deployment.replicas} pods of the last template to be ready")
 
     def _until_settled(self) -> None:
