@@ -251,9 +251,13 @@ class RaftLog:
 
     def has_unapplied_config(self) -> bool:
         """Return whether a membership change is committed but not yet applied (SAFETY 25)."""
+        return self.has_config_up_to(self.commit)
+
+    def has_config_up_to(self, last: Index) -> bool:
+        """Return whether the unapplied entries up to the index ``last`` include a membership change."""
         low = max(self.applied + 1, self.first_index)
-        while low <= self.commit:
-            chunk = self.entries(low, self.commit + 1, _CACHED_BYTES)
+        while low <= last:
+            chunk = self.entries(low, last + 1, _CACHED_BYTES)
             if not chunk or any(entry.kind is EntryKind.CONFIG for entry in chunk):
                 return True  # if the log is temporarily unreadable, assume that there is such a change
             low += len(chunk)

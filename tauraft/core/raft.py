@@ -292,7 +292,7 @@ class Raft:
         if not self.may_have_lost_term:
             return False
         voters = self.membership.voters | self.membership.outgoing
-        return voters != {self.me, self.leader} or self.log.has_unapplied_config()
+        return voters != {self.me, self.leader} or self.log.has_config_up_to(self.log.last_index)
 
     def status(self) -> Status:
         state = self._state

@@ -143,3 +143,11 @@ def test_the_only_other_voter_is_doubted_while_a_membership_change_is_unapplied(
     assert one.raft.doubts_leader()
     one.turn()
     assert not one.raft.doubts_leader()
+
+
+def test_the_only_other_voter_is_doubted_if_a_stored_membership_change_may_be_committed() -> None:
+    """A third voter may have been added, and elected with the lost vote, before this member learned of the commit."""
+    one = follower(membership=voters("ab"))
+    one.receive(Append, B, 0, 0, (change_entry(1, new_learner(C)),), commit=0)
+    one.raft.may_have_lost_term = True
+    assert one.raft.doubts_leader()
