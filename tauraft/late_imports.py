@@ -51,13 +51,20 @@ class _Imports:
     def begin_fork(self) -> None:
         with self._changed:
             self._forking += 1
-            self._changed.wait_for(lambda: not self._running, TIMEOUT_S / 2)
+            try:
+                self._wait_for_imports()
+            except BaseException:  # from a signal handler; Python only prints it, and forks nevertheless
+                self._wait_for_imports()
+                raise
+
+    def _wait_for_imports(self) -> None:
+        self._changed.wait_for(lambda: not self._running, TIMEOUT_S / 2)
 
     def begin_exit(self) -> None:
         forks.notice()
         with self._changed:
             self._is_exiting = True
-            self._changed.wait_for(lambda: not self._running, TIMEOUT_S / 2)
+            self._wait_for_imports()
 
     def end_fork(self) -> None:
         with self._changed:

@@ -185,6 +185,7 @@ class Machine:
         self._tokens = Tokens(self.system)
         nothing: tuple[bytes | None, Batch] = (None, Batch(0, 0, "", ()))
         self._kept_batches = nothing, nothing
+        self._earlier_failure = registry.load_failure  # as it was when the last entry began
         self.generation = 0  # changes whenever a snapshot replaces the state
         # Callbacks that are called after each entry that changed rows.
         self.on_changes: list[Callable[[Sequence[RevisionChanges]], object]] = []
@@ -216,6 +217,11 @@ class Machine:
 
     def has_backlog(self, now_ns: int, wall_ns: int) -> bool:
         return self.timers.has_backlog(now_ns, wall_ns)
+
+    @property
+    def may_be_within_entry(self) -> bool:
+        """Whether an error may have interrupted the last entry, so that this state must not be saved."""
+        return self.tables.in_scope or self.registry.load_failure is not self._earlier_failure
 
     @property
     def has_data(self) -> bool:
@@ -320,7 +326,7 @@ class Machine:
             if not item[0] and (_ACTIVATES in item[4] or _DESCRIBES in item[4]):
                 self._must_have_plugins(batch, entry.index)
                 break
-        earlier_failure = self.registry.load_failure
+        self._earlier_failure = self.registry.load_failure
         messages = [self._read(item[4]) for item in batch.items] if decoded is None else decoded
         passes_time = not (runner.paused and _is_switch(batch, messages))
         if passes_time and batch.now_ns > runner.now_ns:
@@ -356,7 +362,7 @@ class Machine:
                     break
             if has_receipt:
                 receipts.end_step(session != 0)
-        if self.registry.load_failure is not earlier_failure:  # it may have changed a result (SAFETY 104)
+        if self.registry.load_failure is not self._earlier_failure:  # it may have changed a result (SAFETY 104)
             raise errors.Shutdown(f"cannot apply the log entry {entry.index}: {self.registry.load_failure}")
         self.applied_index, self.applied_term = entry.index, entry.term
         self.applied_bytes += len(entry.data)

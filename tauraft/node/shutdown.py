@@ -254,8 +254,9 @@ class ShutdownSequence:
 
 
 def _is_whole(replica: Replica) -> bool:
-    may_be_partial = replica.machine.tables.in_scope or replica.machine.registry.load_failure
-    return replica.missing_plugin is None and not replica.applying.is_in_doubt and not may_be_partial
+    return (
+        replica.missing_plugin is None and not replica.applying.is_in_doubt and not replica.machine.may_be_within_entry
+    )
 
 
 async def _cancel_when(event: trio.Event, scope: trio.CancelScope) -> None:

@@ -191,6 +191,7 @@ def test_a_failed_import_stops_the_replica_and_is_never_a_result(command, change
     ):
         session.run(command)
     assert replica.machine.applied_index == applied
+    assert replica.machine.may_be_within_entry
 
 
 def test_a_full_stack_while_a_plugin_wakes_is_never_a_result(monkeypatch):
@@ -207,3 +208,4 @@ def test_an_import_that_fails_between_entries_refuses_only_that_request(monkeypa
         with pytest.raises(InvalidCommand, match=r"cannot be imported .* nothing changed"):
             replica.registry.decode(encode_message(Add("n", 1)))
     assert replica.open().run(Add("n", 1)).value == 1
+    assert not replica.machine.may_be_within_entry

@@ -76,15 +76,25 @@ print(sorted(name for name in set(sys.modules) - before if name.startswith("taur
     assert in_fresh_process(standby) == "[]\n"
 
 
-def test_a_fork_waits_for_an_import(tmp_path):
-    source = "import __main__, time; __main__.began.set(); time.sleep(0.3); IS_WHOLE = True"
+def test_a_fork_waits_for_an_import_even_after_ctrl_c(tmp_path):
+    source = """
+import __main__, signal, threading, time
+from tauraft.late_imports import _imports
+__main__.began.set()
+while not _imports._forking:
+    time.sleep(0.01)
+time.sleep(0.1)
+signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+time.sleep(0.2)
+IS_WHOLE = True
+"""
     (tmp_path / "slow.py").write_text(source, "utf-8")
     code = f"""
 import os, sys, threading
 from tauraft.late_imports import import_late
 sys.path.append({str(tmp_path)!r})
 began = threading.Event()
-threading.Thread(target=import_late, args=["slow"]).start()
+threading.Thread(target=import_late, args=["slow"], daemon=True).start()
 began.wait()
 if not os.fork():
     print(sys.modules["slow"].IS_WHOLE, import_late("csv").__name__, flush=True)
