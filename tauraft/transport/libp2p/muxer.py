@@ -126,19 +126,22 @@ class Muxer:
             await trio.sleep_until(began_s + after_s)
             carrier.end("the connection's shared key is no longer in use")
 
-    async def beat(self) -> None:
+    async def beat(self, is_client: Callable[[], bool]) -> None:
         """Run the periodic liveness check of all carriers together, so that an idle node wakes only once for them."""
         while True:
             await next_beat(PING_INTERVAL_S)
-            for carrier in self.carriers():
-                carrier.beat()
+            self.check_liveness(is_client=is_client())
+
+    def check_liveness(self, *, is_client: bool) -> None:
+        for carrier in self.carriers():
+            carrier.beat(is_client=is_client)
 
     def to(self, peer_id: str) -> list[Carrier]:
-        """Return the connections to ``peer_id``, oldest first."""
-        return list(self._carriers.get(peer_id, ()))
+        """Return the usable connections to ``peer_id``, oldest first."""
+        return [carrier for carrier in self._carriers.get(peer_id, ()) if not carrier.is_suspended]
 
     def peers(self) -> list[str]:
-        return sorted(self._carriers)
+        return sorted(filter(self.to, self._carriers))
 
     def carriers(self) -> list[Carrier]:
         return [carrier for carriers in self._carriers.values() for carrier in carriers]
@@ -146,6 +149,9 @@ class Muxer:
     # Called by carriers.
 
     def has_begun(self, carrier: Carrier) -> None:
+        if carrier.is_initiator:
+            for older in list(self._carriers.get(carrier.peer_id, ())):
+                older.make_way()
         self._carriers.setdefault(carrier.peer_id, []).append(carrier)
         self._count += 1
         self.named_limits.pop(carrier.peer_id, None)
