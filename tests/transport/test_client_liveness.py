@@ -9,7 +9,7 @@ import trio
 
 from tauraft.testing.transport_suite import NAMESPACE, echo
 from tauraft.transport.libp2p import muxer
-from tauraft.transport.libp2p.carrier import IDLE_BEATS, SKIPPED_PINGS, SUSPENDED_S
+from tauraft.transport.libp2p.carrier import CLIENT_SILENCE_S, IDLE_BEATS, SKIPPED_PINGS, SUSPENDED_S
 from tauraft.transport.transport import PING_INTERVAL_S, SILENCE_S, StreamClosed
 from tests.polling import until
 from tests.transport.harnesses import Libp2pHarness
@@ -105,3 +105,30 @@ async def test_members_that_freeze_together_are_given_up_together(phase):
         assert len(client.connected_peers()) == 2
         beat(client)
         assert client.connected_peers() == []
+
+
+@pytest.mark.parametrize("is_node", [False, True])
+async def test_a_member_waits_longer_for_a_silent_client_than_for_a_node(is_node):
+    async with client_and_members() as (client, member, node):
+        await (node if is_node else client).connect(NAMESPACE, addresses=member.addresses)
+        for _ in range(round((SILENCE_S if is_node else CLIENT_SILENCE_S) / PING_INTERVAL_S) + 1):
+            assert carriers_of(member)
+            member._host.muxer.check_liveness(is_client=False)
+        assert not carriers_of(member)
+
+
+@pytest.mark.virtual_clock
+async def test_the_liveness_checks_of_a_process_continue_when_its_first_transport_stops(monkeypatch, nursery):
+    monkeypatch.setattr(muxer, "next_beat", trio.sleep)
+    first, second = (muxer.Muxer(None, print, print) for _ in range(2))
+    checks = []
+
+    async def start_later():
+        await trio.sleep(0.1)
+        await second.beat(lambda: checks.append(trio.current_time()))
+
+    nursery.start_soon(start_later)
+    with trio.move_on_after(1.5):
+        await first.beat(bool)
+    await trio.sleep(1.1)
+    assert checks == [1, 2.5]

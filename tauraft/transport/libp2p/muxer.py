@@ -80,7 +80,7 @@ class Muxer:
         self._ring = ring
         self._take_stream = take_stream
         self._on_wrong_key = on_wrong_key
-        self._is_member = is_member
+        self.is_member = is_member
         self._told: dict[str, None] = {}  # peers whose refusal has been logged, oldest first
         self.named_limits: dict[str, str] = {}  # for each dialled peer that has turned this node away, its reason
         self.peer_log = PeerLog(log)
@@ -120,7 +120,7 @@ class Muxer:
         self._ring = ring
         old = [carrier for carrier in self.carriers() if carrier.key_name not in ring.names]
         due = sorted(
-            ((random.uniform(0, SPREAD_S) if self._is_member(one.peer_id) else 0.0, one) for one in old),
+            ((random.uniform(0, SPREAD_S) if self.is_member(one.peer_id) else 0.0, one) for one in old),
             key=itemgetter(0),
         )
         began_s = trio.current_time()
@@ -194,7 +194,7 @@ class Muxer:
         of_nodes = (
             found[-1]
             for peer_id, found in self._carriers.items()
-            if found[-1].is_from_node and not self._is_member(peer_id)
+            if found[-1].is_from_node and not self.is_member(peer_id)
         )
         joining = list(of_nodes)[-_JOINING_NODES:]
         ranked = sorted(
@@ -208,7 +208,7 @@ class Muxer:
             ),
             reverse=True,
         )
-        greedy = next((carrier for carrier in ranked if not self._is_member(carrier.peer_id)), None)
+        greedy = next((carrier for carrier in ranked if not self.is_member(carrier.peer_id)), None)
         if greedy is None:
             return
         host = _host_of(greedy)
@@ -227,13 +227,13 @@ class Muxer:
     def admit_stream(self, carrier: Carrier) -> bool:
         """Return whether the peer of ``carrier`` may open another stream, and tell it why not. Members always may."""
         most = MAX_STREAMS + (_STREAMS_FOR_JOINING if carrier.is_from_node else 0)
-        if self._taken < most or self._is_member(carrier.peer_id):
+        if self._taken < most or self.is_member(carrier.peer_id):
             return True
         carrier.name_limit(f"has reached its limit of {MAX_STREAMS:,} network clients; {_FEWER_CLIENTS}")
         return False
 
     def take_stream(self, stream: CarrierStream) -> None:
-        stream.takes_place = not self._is_member(stream.peer_id)
+        stream.takes_place = not self.is_member(stream.peer_id)
         self._taken += stream.takes_place
         self.scheduler.add(stream.carrier, lambda: self._see_to(stream))
 
