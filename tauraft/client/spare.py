@@ -41,8 +41,8 @@ LONGEST_SPREAD_S: Final = 32.0
 RENEWAL_GRACE_S: Final = 0.3
 # Such a session dials the leader at most this often without waiting for its turn.
 URGENT_DIALS: Final = 3
-# How many dials that can wait the clients of one process make at once. More would delay each other until all time out.
-# Clients on the leader get more, because the next failover would leave them without any link.
+# How many dials the clients of one process make at once. More would delay each other until all time out.
+# A move to the leader gets fewer, because it is the least urgent as long as the session is being renewed.
 DIALS_FOR_SPARES: Final = 16
 DIALS_TO_LEADERS: Final = 4
 
@@ -109,20 +109,18 @@ class Spare:
                     await self._dial_in_turn()
 
     async def _dial_in_turn(self) -> None:
-        """Dial when this process has a free slot, or when the session can wait no longer. A change ends the wait."""
+        """Dial when this process has a free slot, or at once if no leader is known. A change ends the wait."""
         both = _slots.get() or (trio.Semaphore(DIALS_FOR_SPARES), trio.Semaphore(DIALS_TO_LEADERS))
         _slots.set(both)
-        slots, has_slot = both[self._must_dial_leader()], False
+        slots = both[self._must_dial_leader() and self._is_served()]
         with ExitStack() as slot:
             with trio.CancelScope() as self._waiting:
-                while not has_slot and self._is_served():
-                    with trio.move_on_after(max(0.0, self._slack_s())):
-                        if slots.value:
-                            slots.acquire_nowait()
-                        else:
-                            await slots.acquire()
-                        slot.callback(slots.release)
-                        has_slot = True
+                if self._leader:
+                    try:
+                        slots.acquire_nowait()
+                    except trio.WouldBlock:
+                        await slots.acquire()
+                    slot.callback(slots.release)
             if not self._waiting.cancel_called:
                 self._dials += 1
                 self._consider(await self._dial(self._next_member(), slot.close))
