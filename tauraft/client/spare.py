@@ -14,7 +14,7 @@ A busy member spreads the handshakes further, by letting them wait. The client t
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from math import inf
 from random import Random
 from typing import Final
@@ -41,12 +41,6 @@ LONGEST_SPREAD_S: Final = 32.0
 RENEWAL_GRACE_S: Final = 0.3
 # Such a session dials the leader at most this often without waiting for its turn.
 URGENT_DIALS: Final = 3
-# How many dials the clients of one process make at once. More would delay each other until all time out.
-# A move to the leader gets fewer, because it is the least urgent as long as the session is being renewed.
-DIALS_FOR_SPARES: Final = 16
-DIALS_TO_LEADERS: Final = 4
-
-_slots: Final = trio.lowlevel.RunVar[tuple[trio.Semaphore, trio.Semaphore] | None]("dial slots", None)
 
 
 class Spare:
@@ -106,44 +100,25 @@ class Spare:
                 if trio.current_time() - began_s > LONGEST_SPREAD_S:
                     self._dials = 0
                 if not self._waiting.cancel_called:
-                    await self._dial_in_turn()
+                    self._dials += 1
+                    self._consider(await self._dial(self._next_member()))
 
-    async def _dial_in_turn(self) -> None:
-        """Dial when this process has a free slot, or at once if no leader is known. A change ends the wait."""
-        both = _slots.get() or (trio.Semaphore(DIALS_FOR_SPARES), trio.Semaphore(DIALS_TO_LEADERS))
-        _slots.set(both)
-        slots = both[self._must_dial_leader() and self._is_served()]
-        with ExitStack() as slot:
-            with trio.CancelScope() as self._waiting:
-                if self._leader:
-                    try:
-                        slots.acquire_nowait()
-                    except trio.WouldBlock:
-                        await slots.acquire()
-                    slot.callback(slots.release)
-            if not self._waiting.cancel_called:
-                self._dials += 1
-                self._consider(await self._dial(self._next_member(), slot.close))
-
-    async def _dial(self, member: LeaderIs | None, release_slot: Callable[[], object]) -> Attempt | None:
+    async def _dial(self, member: LeaderIs | None) -> Attempt | None:
         """Dial ``member``. If it is slow, wait for its handshake while the session is served under the same leader."""
         leader = self._leader
         dial_can_wait.set(self._is_served())  # this affects only the task of ``keep``
         try:
             return await self._connect(member)
         except StillConnecting as slow:
-            release_slot()  # the member may be frozen
             while leader == self._leader and self._is_served():
                 with trio.move_on_after(max(0.0, self._slack_s())) as self._waiting:
                     await slow.wait()
                     break
         dial_can_wait.set(self._is_served())
-        if self._leader not in ("", leader):
-            return None
-        if self._leader:
+        if self._leader in ("", leader):
             with suppress(StillConnecting):
-                return await self._connect(member)
-        return await self._connect(None)
+                return await self._connect(member if self._leader else None)
+        return None
 
     def _is_served(self) -> bool:
         return bool(self._leader) and self._slack_s() >= RENEWAL_GRACE_S

@@ -11,7 +11,7 @@ import trio.testing
 
 from tauraft.client.connector import CONFIRM_S, Connector, LinkFailed
 from tauraft.client.session import Session, State
-from tauraft.client.spare import DIALS_TO_LEADERS, SPREAD_S
+from tauraft.client.spare import SPREAD_S
 from tauraft.protocol import (
     Alive,
     Attach,
@@ -343,16 +343,3 @@ async def test_a_session_that_is_about_to_expire_stops_waiting_behind_other_clie
     cluster.frozen.add("a")
     await trio.sleep_until(session.deadline_ns / S - 2)
     assert not cluster.could_wait
-
-
-@pytest.mark.virtual_clock
-async def test_the_clients_of_one_process_take_turns_to_dial_a_busy_leader(nursery):
-    cluster = FakeCluster()
-    cluster.report("b", *"abc")
-    cluster.busy["b"] = trio.Event()
-    sessions = [start(nursery, cluster, seed) for seed in range(3 * DIALS_TO_LEADERS)]
-    await trio.sleep(1)
-    assert sum(member == "b" for _, member in cluster.dialled) == DIALS_TO_LEADERS
-    cluster.busy["b"].set()
-    await trio.sleep(2)
-    assert {session.replica for session in sessions} == {"b"}

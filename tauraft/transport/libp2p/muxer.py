@@ -56,8 +56,6 @@ _STREAMS_FOR_JOINING: Final = 256  # reserved for nodes that are not members yet
 _FEWER_CLIENTS: Final = "close unused clients, or run a node on each host and let that host's programs share it"
 SPREAD_S: Final = 10.0  # reconnections are spread over this time, since each takes a few round trips
 
-_beating: Final = trio.lowlevel.RunVar[tuple[trio.Lock, dict["Muxer", Callable[[], bool]]]]("beating muxers")
-
 
 class Muxer:
     """Creates and tracks the multiplexed connections (carriers) of one node, and enforces their shared limits.
@@ -129,21 +127,10 @@ class Muxer:
             carrier.end("the connection's shared key is no longer in use")
 
     async def beat(self, is_client: Callable[[], bool]) -> None:
-        """Run the periodic liveness check of all carriers together, so that an idle process wakes only once for them.
-
-        One task does this for all muxers of the event loop, and the next one takes over when that task is cancelled.
-        """
-        turn, muxers = _beating.get((trio.Lock(), {}))
-        _beating.set((turn, muxers))
-        muxers[self] = is_client
-        try:
-            async with turn:
-                while True:
-                    await next_beat(PING_INTERVAL_S)
-                    for muxer, is_of_client in muxers.items():
-                        muxer.check_liveness(is_client=is_of_client())
-        finally:
-            del muxers[self]
+        """Run the periodic liveness check of all carriers together, so that an idle node wakes only once for them."""
+        while True:
+            await next_beat(PING_INTERVAL_S)
+            self.check_liveness(is_client=is_client())
 
     def check_liveness(self, *, is_client: bool) -> None:
         carriers = self.carriers()
