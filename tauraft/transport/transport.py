@@ -66,7 +66,7 @@ class LimitReached(PeerUnreachable):
 
 
 class StillConnecting(PeerUnreachable):
-    """Raised when a peer seems to be merely slow. The handshake continues, and ``wait()`` returns when it has ended."""
+    """Raised when a peer answers, but too slowly. The handshake continues, and ``wait()`` returns when it has ended."""
 
     def __init__(self, message: str, wait: Callable[[], Awaitable[object]]) -> None:
         super().__init__(message)

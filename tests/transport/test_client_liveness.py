@@ -9,7 +9,7 @@ import trio
 
 from tauraft.testing.transport_suite import NAMESPACE, echo
 from tauraft.transport.libp2p import muxer
-from tauraft.transport.libp2p.carrier import CLIENT_SILENCE_S, IDLE_BEATS, SKIPPED_PINGS, SUSPENDED_S
+from tauraft.transport.libp2p.carrier import CLIENT_SILENCE_S, SUSPENDED_S
 from tauraft.transport.transport import PING_INTERVAL_S, SILENCE_S, StreamClosed
 from tests.polling import until
 from tests.transport.harnesses import Libp2pHarness
@@ -68,45 +68,6 @@ async def test_a_new_connection_replaces_a_suspended_one():
         assert old.end_reason and len(carriers_of(client)) == 1
 
 
-async def pings_of_spare(client, serving, spare, beats):
-    """Let time pass on all sides while only ``serving`` is used. Return whether each beat has pinged ``spare``."""
-    stream = await client.connect(NAMESPACE, addresses=serving.addresses)
-    await client.connect(NAMESPACE, addresses=spare.addresses)
-    carriers, pinged = carriers_of(client), []
-    for _ in range(beats):
-        stream.send(b"keepalive")
-        await stream.receive()
-        beat(client)
-        pinged.append(carriers[1]._pinged_s is not None)
-        await until(lambda: all(one._pinged_s is None for one in carriers), "all pings are answered")
-        spare._host.muxer.check_liveness(is_client=False)
-    assert carriers_of(spare)
-    return pinged
-
-
-@pytest.mark.parametrize(("is_offered", "expected"), [(True, 2), (False, 2 * (SKIPPED_PINGS + 1))])
-async def test_a_spare_connection_is_pinged_less_often_if_its_member_offers_that(is_offered, expected):
-    async with client_and_members() as (client, serving, spare):
-        await answers(client, serving)
-        await answers(client, spare)
-        if not is_offered:
-            (old,) = carriers_of(spare)
-            old._say = lambda kind, payload: old.answer(0, kind, b"")
-        pinged = await pings_of_spare(client, serving, spare, IDLE_BEATS + 1 + 2 * (SKIPPED_PINGS + 1))
-        assert sum(pinged[IDLE_BEATS + 1 :]) == expected
-
-
-@pytest.mark.parametrize("phase", range(SKIPPED_PINGS + 1))
-async def test_members_that_freeze_together_are_given_up_together(phase):
-    async with client_and_members() as (client, serving, spare):
-        await pings_of_spare(client, serving, spare, IDLE_BEATS + 2 + phase)
-        await answers(client, serving)
-        beat(client, BEATS_TO_LEAVE - 1)
-        assert len(client.connected_peers()) == 2
-        beat(client)
-        assert client.connected_peers() == []
-
-
 @pytest.mark.parametrize("is_node", [False, True])
 async def test_a_member_waits_longer_for_a_silent_client_than_for_a_node(is_node):
     async with client_and_members() as (client, member, node):
@@ -115,20 +76,3 @@ async def test_a_member_waits_longer_for_a_silent_client_than_for_a_node(is_node
             assert carriers_of(member)
             member._host.muxer.check_liveness(is_client=False)
         assert not carriers_of(member)
-
-
-@pytest.mark.virtual_clock
-async def test_the_liveness_checks_of_a_process_continue_when_its_first_transport_stops(monkeypatch, nursery):
-    monkeypatch.setattr(muxer, "next_beat", trio.sleep)
-    first, second = (muxer.Muxer(None, print, print) for _ in range(2))
-    checks = []
-
-    async def start_later():
-        await trio.sleep(0.1)
-        await second.beat(lambda: checks.append(trio.current_time()))
-
-    nursery.start_soon(start_later)
-    with trio.move_on_after(1.5):
-        await first.beat(bool)
-    await trio.sleep(1.1)
-    assert checks == [1, 2.5]

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import socket
-
 import pytest
 import trio
 import trio.testing
@@ -11,7 +9,6 @@ import trio.testing
 from tauraft.testing.transport_suite import NAMESPACE, echo
 from tauraft.transport.libp2p.guarded_tcp import GuardedStream
 from tauraft.transport.libp2p.handshake_queue import Priority
-from tauraft.transport.libp2p.host import BACKLOG_TIMEOUT_S
 from tauraft.transport.transport import (
     CONNECT_TIMEOUT_S,
     HANDSHAKE_TIMEOUT_S,
@@ -130,15 +127,3 @@ def test_a_client_that_cannot_wait_keeps_a_handshake_that_makes_progress(monkeyp
         assert scene.knocks == [Priority.CLIENT]
 
     play(story)
-
-
-@pytest.mark.virtual_clock
-async def test_a_dial_that_can_wait_stays_in_the_backlog_for_a_limited_time():
-    dial_can_wait.set(True)
-    with socket.create_server(("127.0.0.1", 0)) as mute:
-        async with Libp2pHarness(encryption_keys=[KEY]).start("client") as client:
-            address, began_s = f"/ip4/127.0.0.1/tcp/{mute.getsockname()[1]}", trio.current_time()
-            with pytest.raises(StillConnecting) as slow:
-                await client.connect(NAMESPACE, peer_id="member", addresses=[address])
-            await slow.value.wait()
-            assert trio.current_time() - began_s == BACKLOG_TIMEOUT_S

@@ -64,7 +64,6 @@ class Kind:
     END = 3
     PING = 4  # PING and PONG belong to no stream
     PONG = 5
-    SLOW_PING = 6  # like PING, but announces a pause; sent only to a peer whose PONG has offered it
 
 
 class CarrierStream:

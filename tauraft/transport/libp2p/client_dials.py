@@ -49,13 +49,11 @@ class ClientDials:
 
     def handshake_with(self, peer_id: str) -> trio.Event | None:
         """Return the event that ends a running handshake with ``peer_id``, or None if there is no such handshake."""
-        return next(
-            (one.ended for one in self._dials.values() if one.peer_id == peer_id and one.outlasts_callers), None
-        )
+        return next((one.ended for one in self._dials.values() if one.peer_id == peer_id and one.is_answered), None)
 
     async def _run(self, dial: _Dial) -> None:
         def on_answer() -> None:
-            dial.outlasts_callers = True
+            dial.is_answered = True
 
         try:
             with dial.scope:
@@ -71,7 +69,7 @@ class ClientDials:
 
     def _cancel_useless(self) -> None:
         for dial in self._dials.values():
-            if not dial.callers and (not dial.outlasts_callers or self._is_redundant(dial)):
+            if not dial.callers and (not dial.is_answered or self._is_redundant(dial)):
                 dial.scope.cancel()
 
     def _is_redundant(self, dial: _Dial) -> bool:
@@ -84,7 +82,7 @@ class _Dial:
     def __init__(self, peer_id: str | None, place: str, route: str, priority: Priority) -> None:
         self.peer_id, self.place, self.route, self.priority = peer_id, place, route, priority
         self.callers = 0
-        self.outlasts_callers = priority is Priority.SPARE  # any other dial only once the listener has proven its key
+        self.is_answered = False  # the listener has proven that it has the key
         self.outcome: str | Exception = PeerUnreachable(f"the dial to {place} was abandoned")
         self.scope = trio.CancelScope()
         self.ended = trio.Event()

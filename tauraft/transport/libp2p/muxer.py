@@ -133,10 +133,8 @@ class Muxer:
             self.check_liveness(is_client=is_client())
 
     def check_liveness(self, *, is_client: bool) -> None:
-        carriers = self.carriers()
-        is_served = is_client and any(carrier.is_serving for carrier in carriers)
-        for carrier in carriers:
-            carrier.beat(is_client=is_client, is_served=is_served)
+        for carrier in self.carriers():
+            carrier.beat(is_client=is_client)
 
     def to(self, peer_id: str) -> list[Carrier]:
         """Return the usable connections to ``peer_id``, oldest first."""
