@@ -189,7 +189,7 @@ def test_a_refused_renewal_loses_the_session_and_a_new_one_can_read() -> None:
 
 def test_a_session_from_below_level_5_gets_the_new_timing_when_the_level_rises(monkeypatch: pytest.MonkeyPatch) -> None:
     registry = World.registry
-    monkeypatch.setattr(World, "registry", lambda world, plugins, level=4: registry(world, plugins, 4))
+    monkeypatch.setattr(World, "registry", lambda world, plugins, level=4, lazily=False: registry(world, plugins, 4))
     with SimulatedCluster(replicas=1) as cluster:
         session = leading(client := cluster.client())
         assert session.is_borrowed
