@@ -287,7 +287,9 @@ class BackupWriter:
     @property
     def _is_state_sound(self) -> bool:
         replica, machine = self._replica, self._replica.machine
-        return not (replica.applying.is_in_doubt or replica.missing_plugin or machine.tables.in_scope or machine.ending)
+        return not (
+            replica.applying.is_in_doubt or replica.missing_plugin or machine.may_be_within_entry or machine.ending
+        )
 
     def _is_due(self, listing: Listing) -> bool:
         """Return whether this member has a change that the storage lacks, or its backup is so old that it may expire."""
