@@ -157,11 +157,15 @@ def destroy(processes: Processes, workers: list[Worker]) -> None:
 def put_and_back_up(server: Server, worker: Worker, value: str) -> None:
     worker.ask(f"cluster.kv.put('key', b'{value}') and None")
     revision = worker.ask("cluster.kv.get('key').revision")
-    wait_until(
-        lambda: any(one.revision >= revision for one in server.backups()),
-        "the write is backed up",
-        timeout_s=PATIENCE_S,
-    )
+    try:
+        wait_until(
+            lambda: any(one.revision >= revision for one in server.backups()),
+            f"the revision {revision} is backed up",
+            timeout_s=PATIENCE_S,
+        )
+    except AssertionError as error:
+        error.add_note(f"{os.listdir(server.folder)}\n{worker.ask('repr(cluster.status())')}\n{worker.errors}")
+        raise
 
 
 def values(workers: list[Worker]) -> set[str]:
