@@ -114,7 +114,7 @@ class PluginReset:
         if (
             len(machine.membership.all_members()) > 1
             or all(is_bundled(fsm.fsm_name) for fsm in machine.active_fsms())
-            or machine.tables.in_scope
+            or machine.may_be_within_entry
             or machine.tables.size_bytes() > MAX_LAST_STATE_BYTES
         ):
             return

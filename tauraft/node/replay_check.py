@@ -114,7 +114,7 @@ class ReplayCheck:
         machine = self._machine
         # Do not save after an entry has run out of memory halfway, which leaves its scope open and its rows half
         # changed.
-        if self.has_differed or machine.tables.in_scope or self._replica.applying.is_in_doubt:
+        if self.has_differed or machine.may_be_within_entry or self._replica.applying.is_in_doubt:
             return
         if machine.applied_index >= self._saved_through and machine.applied_index > self._of_all.entry:
             self._of_all = SavedDigests.of_all(machine)
