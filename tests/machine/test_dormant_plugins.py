@@ -196,7 +196,7 @@ def test_a_failed_import_stops_the_replica_and_is_never_a_result(command, change
 
 def test_a_full_stack_while_a_plugin_wakes_is_never_a_result(monkeypatch):
     replica = Harness(Forwarder, catalog=BUNDLED)
-    monkeypatch.setattr(replica.registry, "make", lambda *arguments: replica.registry.make(*arguments))
+    monkeypatch.setattr(replica.registry, "make", lambda name, version: replica.registry.make(name, version))
     with pytest.raises(Shutdown, match="maximum recursion depth"):
         replica.open().run(Forward(b""))
 
