@@ -8,6 +8,7 @@ process if that thread is initializing an extension module.
 from __future__ import annotations
 
 import atexit
+import sys
 import threading
 from concurrent.futures import Future
 from contextvars import Context
@@ -15,7 +16,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import Final
 
-from tauraft import forks, system
+from tauraft import _is_partial, forks, system
 from tauraft.debuggers import hide_from_debuggers
 
 TIMEOUT_S: Final = 30.0
@@ -92,6 +93,8 @@ def import_late(name: str) -> ModuleType:
     Raises ``TimeoutError`` rather than waiting forever for a thread that is importing the same module. That thread may
     be waiting for the caller, if a signal handler has interrupted its import to use the cluster.
     """
+    if name in sys.modules and not _is_partial(name):
+        return import_module(name)  # on a busy machine, waiting for a thread would stall the caller
     result: Future[ModuleType] = Future()
     thread = threading.Thread(target=_imports.run, args=(name, result, True), name="tauraft-import", daemon=True)
     try:
