@@ -103,10 +103,10 @@ def find_plugins(
     installed = list(_installed())
     if may_omit_bundled:
         found = _load(installed, given)
-        if not any(one.wrapper or one.hookwrapper for one in found.hooks.tauraft_fsms.get_hookimpls()) and not any(
-            fsm.fsm_name.lower().startswith("tauraft") for fsm in _ask_for_fsms(found).fsms
-        ):
-            return replace(found, omits_bundled=True)
+        if not _has_wrapper(found.hooks.tauraft_fsms):
+            found = _ask_for_fsms(found)
+            if not any(fsm.fsm_name.lower().startswith("tauraft") for fsm in found.fsms):
+                return replace(found, omits_bundled=True)
     return _ask_for_fsms(_load([*_bundled(), *installed], given))
 
 
@@ -199,13 +199,17 @@ def each_plugin(hooks: Any, hook: str, **arguments: Any) -> list[tuple[str, Call
     found = caller.get_hookimpls()[::-1]
     # Remove the id that ``_register`` appends to each name.
     names = [one.plugin_name.rpartition(" ")[0] or one.plugin_name for one in found]
-    if any(one.wrapper or one.hookwrapper for one in found):
+    if _has_wrapper(caller):
         whole = partial(caller, **arguments)
         return [(" or ".join(names), partial(_as_list, whole) if caller.spec.opts["firstresult"] else whole)]
     return [
         (name, partial(_as_list, one.function, *[arguments[wanted] for wanted in one.argnames]))
         for name, one in zip(names, found, strict=True)
     ]
+
+
+def _has_wrapper(caller: pluggy.HookCaller) -> bool:
+    return any(one.wrapper or one.hookwrapper for one in caller.get_hookimpls())
 
 
 def _as_list(function: Callable[..., Any], *arguments: Any) -> list[Any]:
