@@ -19,8 +19,8 @@ from __future__ import annotations
 
 import hmac
 import os
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from functools import cached_property
 from importlib import import_module
 from random import Random
@@ -105,7 +105,8 @@ async def open_node(options: NodeOptions, engine: Engine, *, namespace: str = ""
         node.prepare(namespace)
         with nullcontext() if node.is_in_memory else noting_plugins(node.data_dir, node.registry):
             async with trio.open_nursery() as nursery:
-                await nursery.start(finish_imports, node.remaining_modules(), node.is_settled)
+                with node.age_paused():
+                    await nursery.start(finish_imports, node.remaining_modules(), node.is_settled)
                 nursery.start_soon(node.run)
                 nursery.start_soon(node.follow_keys)
                 yield node
@@ -444,6 +445,13 @@ class NodeHost:
         """Return the modules that this process may need later, although it may start without them."""
         return [*(() if self.is_in_memory else MEMBER_MODULES), *(one.module for one in self.registry.catalog.values())]
 
+    @contextmanager
+    def age_paused(self) -> Iterator[None]:
+        """Leave a block of imports out of ``age_s``, which formation counts as time spent looking for peers."""
+        before_ns = self.clock.monotonic_ns()
+        yield
+        self._began_ns += self.clock.monotonic_ns() - before_ns
+
     def free_directory(self) -> None:
         if self._presence is not None:
             self._presence.close()
@@ -548,10 +556,8 @@ class NodeHost:
         return "" if self._directory is None else self._directory.unavailable_reason()
 
     async def _run_node(self) -> None:
-        # Import before a peer can be kept waiting. Formation must not count this time as time spent looking for peers.
-        before_ns = self.clock.monotonic_ns()
-        import_module(MEMBER_MODULES[0])
-        self._began_ns += self.clock.monotonic_ns() - before_ns
+        with self.age_paused():
+            import_module(MEMBER_MODULES[0])  # before a peer can be kept waiting
         self.keys = self.keys or self._own_keys()
         # Pass member keys as raw bytes, because a plugin's transport may have been written before keys had ranks. Pass
         # keys of other ranks in their encoded form.

@@ -20,8 +20,9 @@ from tauraft.logs import get_logger
 BEGIN_AFTER_S: Final = 1.0  # the application's first calls do not share the interpreter with these imports
 RETRY_AFTER_S: Final = 10.0
 # A process with one of these modules finishes its imports before the start. uWSGI forks without notifying Python. A test
-# may patch ``sys.modules`` or ``datetime``, which damages a module that is imported meanwhile.
-UNSAFE_BESIDE: Final = ("uwsgi", "unittest.mock", "freezegun")
+# may patch ``sys.modules`` or ``datetime``, which damages a module that is imported meanwhile. It may also compare the
+# running threads with those after the start. A test runner counts too, because it may start a node before it imports a test.
+UNSAFE_BESIDE: Final = ("uwsgi", "pytest", "unittest.mock", "freezegun")
 _log: Final = get_logger("tauraft.node")
 
 

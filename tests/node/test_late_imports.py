@@ -13,7 +13,7 @@ import trio
 
 import tauraft
 from tauraft import late_imports
-from tauraft.node import remaining_imports
+from tauraft.node import host, remaining_imports
 from tests.project.fresh_process import in_fresh_process
 
 OPEN = """
@@ -160,7 +160,7 @@ def test_a_failed_import_in_the_background_is_reported_once_and_retried(late_mod
     assert "late_module" in sys.modules
 
 
-@pytest.mark.parametrize("other", ["uwsgi", "unittest.mock", "freezegun"])
+@pytest.mark.parametrize("other", ["uwsgi", "pytest", "unittest.mock", "freezegun"])
 def test_the_imports_finish_before_the_start_where_later_ones_are_unsafe(late_module, monkeypatch, other):
     async def start():
         async with trio.open_nursery() as nursery:
@@ -175,3 +175,36 @@ def test_the_imports_finish_before_the_start_where_later_ones_are_unsafe(late_mo
     monkeypatch.setitem(sys.modules, other, SimpleNamespace())
     trio.run(start)
     assert "late_module" in sys.modules
+
+
+def test_imports_before_the_start_do_not_shorten_the_search_for_peers(tmp_path, monkeypatch):
+    ahead_ns, nodes = [0], []
+
+    class Clock:
+        def __init__(self, real):
+            self.real = real
+
+        def __getattr__(self, name):
+            return getattr(self.real, name)
+
+        def monotonic_ns(self):
+            return self.real.monotonic_ns() + ahead_ns[0]
+
+    class Node(host.NodeHost):
+        def __init__(self, options, registry, clock, *others):
+            super().__init__(options, registry, Clock(clock), *others)
+            nodes.append(self)
+
+    def take_an_hour(name):
+        ahead_ns[0] += 3600 * 10**9
+
+    async def finish_imports(modules, has_started, task_status):
+        take_an_hour(modules)
+        task_status.started()
+
+    monkeypatch.setattr(host, "NodeHost", Node)
+    monkeypatch.setattr(host, "import_module", take_an_hour)
+    monkeypatch.setattr(host, "finish_imports", finish_imports)
+    monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path / "state"))
+    with tauraft.Cluster("/raft/late", data_dir=tmp_path / "data", discovery=[], expect=1, timeout=60):
+        assert ahead_ns == [7200 * 10**9] and nodes[0].age_s() < 3600
