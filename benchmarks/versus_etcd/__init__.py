@@ -10,5 +10,5 @@ member's catch-up with many keys. ``http`` measures puts over HTTP. All traffic 
 data is in a temporary directory.
 
 The workloads are in the modules ``small``, ``large`` and ``over_http``. They use the interface in ``servers``, which
-``of_tauraft`` and ``of_etcd`` implement.
+``of_tauraft`` and ``of_etcd`` implement. ``chart`` draws the table of ``small``.
 """

@@ -88,7 +88,7 @@ async def _throughput(connection: Connection, seconds: float) -> dict[str, float
         "linearizable reads per second, one client": len(await _repeat([get], seconds)) / seconds,
         "lock and unlock cycles per second, one client": len(await _repeat([lock], seconds)) / seconds,
         f"puts per second, {IN_FLIGHT} in flight": len(many_puts) / seconds,
-        "p99 latency of these puts, ms": sorted(many_puts)[len(many_puts) * 99 // 100] * 1e3,
+        f"p99 latency of puts, {IN_FLIGHT} in flight, ms": sorted(many_puts)[len(many_puts) * 99 // 100] * 1e3,
         f"reads per second, {IN_FLIGHT} in flight": len(await _repeat([get] * IN_FLIGHT, seconds)) / seconds,
     }
 
