@@ -121,7 +121,7 @@ def test_a_forked_child_that_starts_the_cluster_takes_no_runs(tmp_path, monkeypa
 @pytest.mark.slow
 @pytest.mark.parametrize("target", [os.getpid, os.getppid], ids=["child", "guard"])
 @pytest.mark.parametrize(("divisor", "state"), [(1, "OK"), (0, "LOST")])
-def test_a_child_goes_on_after_an_outside_sigterm_and_is_lost_if_it_fails(cluster, target, divisor, state):
+def test_a_child_goes_on_after_an_outside_sigterm_and_is_lost_if_it_fails(cluster, caplog, target, divisor, state):
     """Covers: SAFETY 102."""
 
     @cluster.cron("@yearly", name="job", process=True, run_now=True, delivery="at_most_once")
@@ -130,6 +130,9 @@ def test_a_child_goes_on_after_an_outside_sigterm_and_is_lost_if_it_fails(cluste
         tick.check()
         return 1 / divisor
 
+    if not divisor:
+        wait_until(lambda: "job 'job' failed" in caplog.text, "it has failed")
+        cluster._background.drain()
     wait_until(lambda: {"OK", "FAILED", "LOST"} & set(states(cluster)), "it has ended")
     assert states(cluster) == [state]
 
@@ -292,8 +295,12 @@ def test_the_first_run_after_a_raise_to_level_4_reaches_its_callback(cluster, mo
 
 @pytest.mark.parametrize(("script", "state"), [("kill -TERM $$", "LOST"), ("exit 1", "FAILED")])
 @pytest.mark.parametrize("wrap", [lambda error: error, RuntimeError, lambda error: ExceptionGroup("", [error])])
-def test_a_run_whose_program_dies_of_sigterm_is_lost_before_the_server_begins_to_close(cluster, script, state, wrap):
+def test_a_run_whose_program_dies_of_sigterm_is_lost_if_the_server_closes_later(
+    cluster, monkeypatch, script, state, wrap
+):
     """Covers: SAFETY 102."""
+    runs = cluster.background(_blocking_runner.Cron)._runs
+    monkeypatch.setattr(runs._tasks, "pause", lambda seconds: cluster._background.drain())
 
     @cluster.cron("@yearly", name="job", run_now=True, delivery="at_most_once")
     def job(tick):
@@ -314,3 +321,18 @@ def test_the_shutdown_of_a_childs_python_does_not_delay_its_failure(cluster, mon
         raise RuntimeError("cannot schedule new futures after interpreter shutdown")
 
     wait_until(lambda: states(cluster) == ["FAILED"], "it has failed")
+
+
+@pytest.mark.parametrize("process", [False, True])
+def test_a_run_that_sends_its_own_sigterm_fails_once(cluster, monkeypatch, process):
+    """Covers: SAFETY 102."""
+    monkeypatch.setattr(_blocking_runs, "EXIT_S", 0.1)
+
+    @cluster.cron("@yearly", name="job", run_now=True, process=process)
+    def job(tick):
+        if process:
+            signal.raise_signal(signal.SIGTERM)
+        raise subprocess.CalledProcessError(-signal.SIGTERM, "converter")
+
+    wait_until(lambda: states(cluster) in (["LOST"], ["FAILED"]), "it has ended")
+    assert [(row.state, row.attempts) for row in cluster.schedules.history("job")] == [("FAILED", 1)]

@@ -87,9 +87,9 @@ def test_exit_code_0_is_no_success_after_a_stop(tmp_path: Path, leave: Callable[
     assert run_and_stop(one, tmp_path / "ready", one.terminate).error is not None
 
 
-def test_an_exit_from_the_functions_own_sigterm_handler_interrupts_the_run() -> None:
+def test_an_exit_from_the_functions_own_sigterm_handler_is_a_failure_after_a_sigterm() -> None:
     outcome = run(lambda tick: (signal.signal(15, lambda *_: sys.exit(0)), signal.raise_signal(15)))
-    assert outcome.error is not None and outcome.is_interrupted
+    assert outcome.error is not None and outcome.got_sigterm
 
 
 def test_a_closure_runs_in_another_process_with_its_tick(tmp_path: Path) -> None:

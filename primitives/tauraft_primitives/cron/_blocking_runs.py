@@ -40,7 +40,7 @@ from tauraft_primitives.cron._blocking_repeats import Repeats
 logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used on the engine's thread
 MAX_AT_ONCE: Final = 1_000  # the runs of all functions together, without those that are left over
 MAX_AT_ONCE_BELOW_LEVEL_4: Final = MAX_RUNS_OF_FUNCTION  # such a cluster does not limit the runs of each function
-EXIT_S: Final = 30.0  # how long a failure that Python's shutdown has caused waits for the close
+EXIT_S: Final = 30.0  # how long a failure that looks like the effect of a stop waits for that stop
 MAX_LEFT_OVER_OF_JOB: Final = 10
 MAX_LEFT_OVER_OF_FUNCTION: Final = 100
 MAX_BLOCKING_S: Final = 30.0  # how long held runs may use up a limit that an exempt run could be waiting for
@@ -186,7 +186,7 @@ class Runs:
             return  # the cluster has ended the run
         try:
             outcome, outlives_session = run.run(partial(self._prepare, run, work))
-            is_interrupted = outlives_session and self._is_interrupted(assigned.job, outcome)
+            is_interrupted = outlives_session and self._is_interrupted(run, outcome)
         except BaseException as error:
             # This task was cancelled or interrupted. If the whole process is stopping, the end of its session decides
             # whether the tick runs again. Otherwise the run must end now, or it would block the job's later ticks.
@@ -203,17 +203,19 @@ class Runs:
             run.end()
         self._protocol.flush()
 
-    def _is_interrupted(self, job: str, outcome: Outcome) -> bool:
-        """Return whether a run has failed while this process or its child was being stopped (SAFETY 102)."""
+    def _is_interrupted(self, run: Attempt, outcome: Outcome) -> bool:
+        """Return whether a run has failed while this process was being stopped (SAFETY 102)."""
         if outcome.error is None:
             return False
         is_from_child = outcome.exit_code is not None or outcome.is_logged
-        if not is_from_child and "interpreter shutdown" in outcome.error + outcome.output:
-            # Python shuts its pools down and waits for their threads before it runs the exit handler that closes.
+        if outcome.got_sigterm or (not is_from_child and "interpreter shutdown" in outcome.error + outcome.output):
+            # The stop can reach this object late. A server first finishes its requests, and Python first waits for the
+            # threads of its pools.
             for _ in range(round(EXIT_S / POLL_S)):
-                if not self.is_closing:
-                    self._tasks.pause(POLL_S)
-        return outcome.is_interrupted or self.is_closing or not self._admission.admits(job)
+                if self.is_closing or self._admission.is_stopping or run.is_lost:
+                    break
+                self._tasks.pause(POLL_S)
+        return outcome.is_interrupted or self.is_closing or not self._admission.admits(run.assigned.job)
 
     def _awaits(self, assigned: Assigned) -> bool:
         """Return whether this process may still report a result of an earlier attempt at the same tick."""

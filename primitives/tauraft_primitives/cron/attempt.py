@@ -189,7 +189,7 @@ class AsyncAttempt:
             if not (isinstance(error, errors.LockLost) and error.token == assigned.token):
                 logger.error("job %r failed", assigned.job, exc_info=error)
                 outcome = Outcome(
-                    in_words(error, MAX_ERROR_BYTES), output=traceback_of(error), is_interrupted=is_from_sigterm(error)
+                    in_words(error, MAX_ERROR_BYTES), output=traceback_of(error), got_sigterm=is_from_sigterm(error)
                 )
                 return outcome, not self.is_lost or self.may_count_late
             outcome = Outcome(_WAS_LOST)

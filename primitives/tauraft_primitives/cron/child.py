@@ -37,6 +37,7 @@ class Outcome:
     output: str = ""
     is_interrupted: bool = False  # something other than the job has disturbed the process (SAFETY 102)
     is_logged: bool = False  # the log already has the error, which an error tracker must not count twice
+    got_sigterm: bool = False  # the signal may come from a stop of the service, or from the job itself
 
 
 class Child(Protocol):
@@ -146,7 +147,7 @@ class SupervisedChild:
             return Outcome(f"the process could not be started: {in_words(error, MAX_ERROR_BYTES // 2)}")
         if self._supervisor.has_expired:
             return replace(outcome, error="the process was ended at the run's deadline", is_interrupted=True)
-        return replace(outcome, is_interrupted=self._supervisor.got_sigterm)
+        return replace(outcome, got_sigterm=self._supervisor.got_sigterm)
 
     def terminate(self) -> None:
         self._supervisor.terminate()
