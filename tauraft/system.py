@@ -24,6 +24,8 @@ from typing import Any, Final
 
 IS_POSIX: Final = sys.platform != "win32"
 CHECK_SIGNALS_S: Final = 0.1  # the longest delay of Ctrl-C on Windows
+# SIGTERMs within this time count as one, because a wrapper such as `uv run` forwards one that the whole service got.
+SAME_SIGTERM_S: Final = 1.0
 _LONGEST_WAIT_S: Final = 86_400.0
 
 

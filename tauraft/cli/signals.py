@@ -13,10 +13,14 @@ from __future__ import annotations
 import os
 import signal
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from types import FrameType
 from typing import Final
+
+from tauraft.system import SAME_SIGTERM_S
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 # The main thread is interrupted repeatedly, because on a busy machine it may block after the first time.
@@ -78,9 +82,10 @@ def _do_nothing(number: int, frame: FrameType | None) -> None:
 
 def _end(number: int, frame: FrameType | None) -> None:
     for each in SIGNALS:
-        signal.signal(each, _end_at_once)
+        signal.signal(each, partial(_end_at_once, time.monotonic()))
     raise _ToldToEnd
 
 
-def _end_at_once(number: int, frame: FrameType | None) -> None:
-    os._exit(128 + number)
+def _end_at_once(first_s: float, number: int, frame: FrameType | None) -> None:
+    if number != signal.SIGTERM or time.monotonic() - first_s >= SAME_SIGTERM_S:
+        os._exit(128 + number)

@@ -159,13 +159,15 @@ def test_up_exits_with_0_on_a_signal_while_waiting_to_form_a_cluster(tmp_path: P
 
 def test_the_first_signal_shuts_down_gracefully_and_the_second_exits_at_once() -> None:
     program = (
-        "import os, signal, time\n"
+        "import os, signal, time, tauraft.cli.signals\n"
+        "tauraft.cli.signals.SAME_SIGTERM_S = 600\n"
         "from tauraft.cli.signals import ended_by_signals\n"
         "with ended_by_signals():\n"
         "    try:\n"
         "        os.kill(os.getpid(), signal.SIGTERM)\n"
         "        time.sleep(60)\n"
         "    finally:\n"
+        "        signal.raise_signal(signal.SIGTERM)\n"  # a duplicate does not count
         "        print('closing', flush=True)\n"
         "        os.kill(os.getpid(), signal.SIGINT)\n"
         "        time.sleep(60)\n"

@@ -15,6 +15,7 @@ import threading
 import time
 from argparse import ArgumentParser
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import Any
@@ -28,6 +29,7 @@ from tauraft_integrations.django.tasks import TauraftBackend, task_backends
 
 logger = logging.getLogger(__name__)
 PAUSE_S = 1.0  # how long to wait before retrying when the cluster is unavailable
+SAME_SIGTERM_S = 1.0  # a wrapper such as `uv run` forwards the SIGTERM that this process has already got
 
 
 class Command(BaseCommand):
@@ -123,5 +125,11 @@ class Worker:
             self._ended.put(error)
 
     def _stop(self, number: int, frame: FrameType | None) -> None:
-        signal.signal(number, signal.SIG_DFL)  # a second signal ends the process immediately
+        signal.signal(number, partial(_end_at_once, time.monotonic()))
         self._ended.put(None)
+
+
+def _end_at_once(first_s: float, number: int, frame: FrameType | None) -> None:
+    if number != signal.SIGTERM or time.monotonic() - first_s >= SAME_SIGTERM_S:
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
