@@ -841,13 +841,16 @@ class Work:
         """
         self._of.end_scope_of(self.number)
 
-    def _as_claim(self, tenure: object = None) -> ClaimGate:
-        """Count this work as a claim, for which a stopping application waits, and return the gate for claims.
+    @property
+    def _claim_gate(self) -> ClaimGate:
+        return self._of.claim_gate
 
-        With a ``tenure``, that wait also ends once the claim has been acknowledged in a transaction.
+    def _as_claim(self, tenure: object = None) -> None:
+        """Count this work as a claim of the calling task or thread, for which a stopping application waits.
+
+        With a ``tenure``, it no longer counts once the claim has been acknowledged in a transaction.
         """
         self._of.note_claim(self.number, tenure)
-        return self._of.claim_gate
 
     def _drop_claim(self) -> None:
         self._of.drop_claim(self.number)
@@ -868,8 +871,10 @@ class InFlightWork:
         self._scopes: dict[int, int] = {}  # maps each work number to the task or thread that began it
         self._loops: dict[int, AsyncioMailbox | TrioMailbox] = {}  # for the work that a task began
         self._closers: list[tuple[int, SignalState]] = []
-        self._claims: dict[int, Any] = {}  # by work number, the tenure of each claim that is outside a block
-        self.claim_gate = ClaimGate()
+        # By work number, the task or thread that has each claim, and the claim's tenure if it is outside a block.
+        self._claims: dict[int, tuple[int, Any]] = {}
+        self.claim_gate = ClaimGate(scope_here)
+        self.overdue: set[int] = set()  # the work that has had all of ``shutdown_timeout`` in a drain
 
     def begin(self) -> Work:
         work = Work(self)
@@ -881,15 +886,27 @@ class InFlightWork:
 
     def note_claim(self, number: int, tenure: object) -> None:
         if ending_waits(blocks_here()) is None:  # the claims of a cron run are part of that run
-            self._claims[number] = tenure
+            self._claims[number] = scope_here(), tenure
 
     def drop_claim(self, number: int) -> None:
         self._claims.pop(number, None)
 
     def claimants(self) -> set[int]:
-        """Return the tasks and threads that have claimed a queue item which is not settled yet."""
-        claims = {number for number, tenure in self._claims.copy().items() if tenure is None or not tenure.was_given_up}
-        return {scope for number, scope in self._scopes.copy().items() if number in claims}
+        """Return the tasks and threads that have claimed an unsettled queue item, or have entered its block."""
+        scopes = self._scopes.copy()
+        return {
+            scope
+            for number, (user, tenure) in self._claims.copy().items()
+            if number in scopes and (tenure is None or not tenure.was_given_up)
+            for scope in (scopes[number], user)
+        }
+
+    def numbers(self) -> set[int]:
+        """Return the numbers of the work in progress."""
+        return set(self._scopes.copy())
+
+    def is_all_overdue(self) -> bool:
+        return bool(self.overdue) and self.numbers() <= self.overdue
 
     def end_stranded(self) -> None:
         """End the work of tasks whose event loop has stopped. Call this at exit, when no loop will start again."""

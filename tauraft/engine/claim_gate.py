@@ -1,55 +1,100 @@
-"""Decides whether a queue worker may keep a new item while its application stops (SAFETY 103).
+"""Holds queue workers before their next item while their application stops (SAFETY 103).
 
-A worker that may not keep an item returns it and waits. It gets no error, because the usual worker logs errors and tries
-again at once. It also waits beyond its timeout, because it would take ``QueueEmpty`` to mean that all work is done.
+The gate is shut during the drain. The application's own shutdown code follows, and usually cancels a held worker, sets
+its stop flag or sends it a last item. That code may also just wait for the worker, so the gate soon lets it go on.
 
-``facade.sigterm`` and ``facade.lifespan`` operate the gate, and closing the cluster object opens it.
+``facade.drain`` operates the gate, and closing the cluster object opens it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
-from typing import Final
+from collections.abc import Callable
+from math import inf
+from typing import Final, Self
 
 from tauraft.engine.running_blocks import blocks_here, ending_waits
 
-# Shutdown code may be waiting for a worker to get one more item, so it cannot keep items from the workers for ever.
-MAX_SHUTDOWN_S: Final = 5.0
-# A worker whose claim has a timeout usually checks a stop flag between claims, so the shutdown is waiting for it.
-MAX_SHUTDOWN_WITH_TIMEOUT_S: Final = 1.0
-
-_is_shutdown_code: Final = ContextVar("tauraft_is_shutdown_code", default=False)
+MAX_HOLD_S: Final = 1.0  # counted from the end of the drain
 
 
 class ClaimGate:
-    """The gate of one cluster object. Any thread, and a signal handler, may use it."""
+    """The gate of one cluster object. Any thread, and a signal handler, may use it.
 
-    def __init__(self) -> None:
+    ``scope_here`` returns the number of the calling task or thread.
+    """
+
+    def __init__(self, scope_here: Callable[[], int]) -> None:
         self.is_draining = False
-        self._shutdown_began_s = float("-inf")
+        self._scope_here = scope_here
+        self._only: int | None = None
+        self._requests: set[ItemRequest] = set()
+        self._held: set[ItemRequest] = set()  # the requests that were open when the drain ended
+        self._since_drain_s: Callable[[], float] = lambda: inf
 
-    def admits_caller(self, now_s: float, *, has_timeout: bool) -> bool:
-        """Return whether the calling code may keep an item. Work in progress may, because it could need it to finish."""
-        opens_at_s = self._shutdown_began_s + (MAX_SHUTDOWN_WITH_TIMEOUT_S if has_timeout else MAX_SHUTDOWN_S)
-        if not self.is_draining and (now_s >= opens_at_s or _is_shutdown_code.get()):
-            return True
-        blocks = blocks_here()
-        return ending_waits(blocks) is not None or any(block.tenure.kind == "claim" for block in blocks)
+    def request(self, queue: str, timeout_s: float | None = None) -> ItemRequest:
+        """Return a context manager for the time in which the caller asks for its next item of ``queue``."""
+        return ItemRequest(self, self._scope_here(), queue, timeout_s)
 
-    def drain(self) -> None:
-        self.is_draining = True
+    def between_items(self) -> set[int]:
+        """Return the tasks and threads that ask for their next item."""
+        return {request.scope for request in self._requests.copy()}
+
+    def is_draining_here(self) -> bool:
+        return self.is_draining and self._only in (None, self._scope_here())
+
+    def begin_drain(self, only: int | None) -> None:
+        """Hold the task or thread ``only``, or all of them if it is None."""
+        self._only, self.is_draining = only, True
+
+    def end_drain(self, clock_s: Callable[[], float]) -> None:
+        if self.is_draining:
+            self._held = {request for request in self._requests.copy() if self._only in (None, request.scope)}
+            ended_s = clock_s()
+            self._since_drain_s = lambda: clock_s() - ended_s
+            self.is_draining = False
+
+    def note_put(self, queue: str) -> None:
+        """Release the workers of ``queue`` if the drain is over, because the new item may be what stops them."""
+        if self._held:
+            self._held -= {request for request in self._held.copy() if request.queue == queue}
 
     def open(self) -> None:
-        self.is_draining, self._shutdown_began_s = False, float("-inf")
+        self._since_drain_s = lambda: inf
+        self.is_draining = False
 
-    @contextmanager
-    def shutdown_code(self, now_s: float) -> Iterator[None]:
-        """End the draining. Admit the body and the tasks that it starts at once, and others after a delay."""
-        self._shutdown_began_s, self.is_draining = now_s, False
-        token = _is_shutdown_code.set(True)
-        try:
-            yield
-        finally:
-            _is_shutdown_code.reset(token)
+
+class ItemRequest:
+    """One call of ``claim``, or the entry into a claim's block.
+
+    The gate ignores the request of a cron run or of another claim's block, which could need the item in order to finish.
+    """
+
+    __slots__ = ("_gate", "_timeout_s", "queue", "scope")
+
+    def __init__(self, gate: ClaimGate, scope: int, queue: str, timeout_s: float | None) -> None:
+        self._gate, self.scope, self.queue, self._timeout_s = gate, scope, queue, timeout_s
+
+    def __enter__(self) -> Self:
+        blocks = blocks_here()
+        if ending_waits(blocks) is None and not any(block.tenure.kind == "claim" for block in blocks):
+            self._gate._requests.add(self)
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self._gate._requests.discard(self)
+        self._gate._held.discard(self)
+
+    @property
+    def must_wait(self) -> bool:
+        gate = self._gate
+        if gate.is_draining_here():
+            return self in gate._requests
+        return self in gate._held and gate._since_drain_s() < min(self._timeout_s or inf, MAX_HOLD_S)
+
+    @property
+    def times_out(self) -> bool:
+        """Whether the request ends without an item after its wait, so that the worker can check its stop flag.
+
+        A timeout of 0 asks whether the queue is empty, and always gets the true answer.
+        """
+        return bool(self._timeout_s) and self in self._gate._held

@@ -37,8 +37,6 @@ R = TypeVar("R")
 # The minimum time that a close waits for the session to end, which takes two round trips. It applies even if the close
 # is cancelled or its timeout has expired.
 CLOSE_GRACE_S: Final = 0.5
-# If draining has used up ``shutdown_timeout``, the work that the application has stopped since then still gets this long.
-AFTER_DRAIN_S: Final = 1.0
 HANG_POLL_S: Final = 1.0  # how often a close checks whether a plugin's handler hangs
 
 
@@ -94,13 +92,14 @@ class AsyncCaller(CallerCore):
     async def rest(self, timeout: float | None) -> bool:
         """Stop accepting work, and wait until the work in progress has finished and been reported to the cluster.
 
-        Return whether it finished within ``timeout`` seconds (what is left of ``shutdown_timeout`` if None).
+        Return whether it finished within ``timeout`` seconds (``shutdown_timeout`` if None).
         """
         resting = self._resting()
         if resting is None:
             return True
         if timeout is None:
-            timeout = max(self.shutdown_timeout - self.drained_s, min(self.shutdown_timeout, AFTER_DRAIN_S))
+            # A drain and a whole second wait would together reach Docker's default of 10 s (SAFETY 103).
+            timeout = self.shutdown_timeout / 2 if self.work.is_all_overdue() else self.shutdown_timeout
         for wait_s in self._polls(timeout):
             if await AsyncSignal(resting).wait(wait_s):
                 return True

@@ -169,7 +169,6 @@ class CallerCore(OfThisProcess):
         self.timeout = timeout
         self.session_ttl = session_ttl
         self.shutdown_timeout = shutdown_timeout
-        self.drained_s = 0.0  # how much of ``shutdown_timeout`` was spent before the close
         self.background: Background | None = None
         self.only_reads = only_reads
         # If True, a node that lacks a plugin starts anyway and only votes, instead of raising ``PluginMissing``.

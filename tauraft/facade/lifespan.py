@@ -7,13 +7,13 @@ drained, the application shuts down, and the cluster object closes.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING, TypeVar
 
 import anyio
 
 from tauraft.engine.bridge import scope_here
-from tauraft.facade.sigterm import DRAIN_POLL_S, Drain
+from tauraft.facade.drain import DRAIN_POLL_S, Drain
 
 if TYPE_CHECKING:
     from tauraft.facade.caller_core import CallerCore
@@ -28,7 +28,7 @@ async def around(
     cluster: AsyncPrimitives, cron: AsyncCron, application: Callable[[], AbstractAsyncContextManager[T]]
 ) -> AsyncIterator[T]:
     """Enter ``cluster`` and then ``application()``, and yield the value of the latter."""
-    with cron.admission.from_startup(), ExitStack() as shutdown:
+    with cron.admission.from_startup():
         async with cluster, application() as state:
             caller = cluster._caller
             try:
@@ -37,15 +37,16 @@ async def around(
                 await _drain(caller, cron)
             finally:
                 cron.application_stops("shutdown")
-                shutdown.enter_context(caller.work.claim_gate.shutdown_code(caller.now_ns() / 1e9))
 
 
 async def _drain(caller: CallerCore, cron: AsyncCron) -> None:
     """Wait for the runs and claims in progress. Locks and leaderships are left out, because the shutdown ends those."""
     cron.application_stops("draining")
-    drain = Drain(caller, [caller.work], anyio.current_time)
-    drain.begin()
-    while drain.has_time_left() and caller.lifecycle.is_running:
-        if not cron.is_busy and drain.claimants() <= {scope_here()}:
-            return
-        await anyio.sleep(DRAIN_POLL_S)
+    drain = Drain([caller.work], caller.shutdown_timeout, anyio.current_time)
+    try:
+        while drain.has_time_left() and caller.lifecycle.is_running:
+            if drain.busy_workers() <= {scope_here()} and not cron.is_busy:
+                return
+            await anyio.sleep(DRAIN_POLL_S)
+    finally:
+        drain.end()

@@ -244,7 +244,9 @@ class AsyncPrimitives(AsyncWith):
         try:
             await self.start()
         except BaseException as error:
-            if guard.ended(error):
+            is_told_to_end = guard.ended(error)
+            guard.closed()
+            if is_told_to_end:
                 raise SystemExit(0) from None
             raise
         self._sigterm, guard.caller = guard, self._caller
@@ -254,11 +256,15 @@ class AsyncPrimitives(AsyncWith):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         guard, self._sigterm = self._sigterm, None
-        is_told_to_end = guard is not None and guard.ended(error)
-        if not self._outlives_block:
-            await self.close()
-        else:
-            self._started_at_first_use = self._caller
+        try:
+            is_told_to_end = guard is not None and guard.ended(error)
+            if not self._outlives_block:
+                await self.close()
+            else:
+                self._started_at_first_use = self._caller
+        finally:
+            if guard is not None:
+                guard.closed()
         is_exiting = is_told_to_end or (
             guard is not None and guard.has_come and isinstance(error, SystemExit) and not error.code
         )

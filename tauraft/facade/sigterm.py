@@ -5,15 +5,16 @@ A guard installs a signal handler for the duration of the block. ``AsyncSigtermG
 event loop. ``SigtermGuard``, the sync version, raises ``SystemExit`` in the main thread, in the same way as Ctrl-C
 raises ``KeyboardInterrupt``.
 
-If leaving the block would abort a claimed queue item, the guard first waits up to ``shutdown_timeout`` for that item
-(SAFETY 103). The close that follows waits for all other work.
+If leaving the block would abort a claimed queue item, the guard first waits up to ``shutdown_timeout`` until its worker
+asks for the next one (SAFETY 103). The close that follows waits for all other work.
 
-A second SIGTERM goes to the previous handler, which usually ends the process at once.
+A second SIGTERM goes to the previous handler, which usually ends the process at once, unless it comes within a second.
 """
 
 from __future__ import annotations
 
 import _thread
+import os
 import signal
 import sys
 import time
@@ -24,12 +25,13 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 from tauraft import errors
 from tauraft.engine import bridge
 from tauraft.engine.background import AsyncTasks, asyncio_loop_here
+from tauraft.facade.drain import DRAIN_POLL_S, Drain
+from tauraft.system import SAME_SIGTERM_S
 
 if TYPE_CHECKING:
     from tauraft.facade.caller_core import CallerCore
 
 WAKE_EVERY_S: Final = 0.5
-DRAIN_POLL_S: Final = 0.02
 
 # Called when a guard begins to wait for claims, and when it makes the block exit. It keeps new cron runs away.
 OnStop: TypeAlias = Callable[[Literal["draining", "shutdown"]], None]
@@ -46,34 +48,10 @@ def is_sigterm_unhandled() -> bool:
     return True
 
 
-class Drain:
-    """Keeps new items from the queue workers of ``work``, and charges the wait to the caller's ``shutdown_timeout``."""
-
-    def __init__(self, caller: CallerCore, work: list[bridge.InFlightWork], clock_s: Callable[[], float]) -> None:
-        self._caller, self._work = caller, work
-        self._clock_s, self._began_s = clock_s, clock_s()
-
-    def has_time_left(self) -> bool:
-        """Record how long the drain has taken, and return whether it may continue."""
-        self._caller.drained_s = self._clock_s() - self._began_s
-        return self._caller.drained_s < self._caller.shutdown_timeout
-
-    def claimants(self) -> set[int]:
-        """Return the tasks and threads whose claims still have time to finish."""
-        return {scope for work in self._work for scope in work.claimants()} if self.has_time_left() else set()
-
-    def begin(self) -> None:
-        for work in self._work:
-            work.claim_gate.drain()
-
-    def end(self) -> None:
-        for work in self._work:
-            work.claim_gate.open()
-
-
 class _Handler:
     def __init__(self, on_stop: OnStop) -> None:
         self.has_come = False
+        self._came_s, self._came_in_pid = 0.0, 0
         self._on_stop = on_stop
         self.caller: CallerCore | None = None  # set once the cluster object has started
         self._drain: Drain | None = None
@@ -89,12 +67,27 @@ class _Handler:
         raise NotImplementedError
 
     def _note_signal(self) -> None:
-        self.has_come = True
+        self._came_s, self._came_in_pid, self.has_come = time.monotonic(), os.getpid(), True
+
+    def _is_duplicate(self) -> bool:
+        return self._came_in_pid == os.getpid() and time.monotonic() - self._came_s < SAME_SIGTERM_S
+
+    def _begin_drain(self, only: int | None = None) -> None:
         if self.caller is not None and not self.caller.is_forked:
             engine = self.caller.lifecycle.engine
             assert engine is not None
             # The signal is meant for all queue workers of the process, whichever cluster object they use.
-            self._drain = Drain(self.caller, [user.work for user in engine.users.copy()], time.monotonic)
+            work = [user.work for user in engine.users.copy()]
+            self._drain = Drain(work, self.caller.shutdown_timeout, time.monotonic, only)
+
+    def closed(self) -> None:
+        """Restore the previous handler, if this one has stayed to protect the close from a duplicate SIGTERM."""
+        if signal.getsignal(signal.SIGTERM) == self._handle:
+            self._restore()
+
+    def _pass_on(self) -> None:
+        self._restore()
+        signal.raise_signal(signal.SIGTERM)
 
     def _restore(self) -> None:
         # None means that the previous handler was not installed from Python and cannot be restored, so use the default.
@@ -125,25 +118,26 @@ class AsyncSigtermGuard(_Handler):
         self._timer = loop.call_later(WAKE_EVERY_S, self._keep_waking, loop)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        self._note_signal()
-        self._restore()
-        self._leave_soon()
+        if not self.has_come:
+            self._note_signal()
+            self._begin_drain()
+            self._leave_soon()
+        elif not self._is_duplicate():
+            self._pass_on()
 
     async def _leave(self) -> None:
         if self._drain is None:
             self._scope.cancel()
             return
-        self._drain.begin()
         self._on_stop("draining")
-        while self._drain.claimants():
+        while self._drain.busy_workers():
             await self._tasks.pause(DRAIN_POLL_S)
         self._on_stop("shutdown")
         self._scope.cancel()
-        await self._tasks.pause(DRAIN_POLL_S)  # the cancellation takes a few turns to reach the block's tasks
         self._drain.end()
 
     def ended(self, error: BaseException | None) -> bool:
-        """Restore the previous SIGTERM handler. Call this when the cluster's ``with`` block exits.
+        """Stop guarding the cluster's ``with`` block. Call this when it exits, and ``closed`` after the close.
 
         Return True if SIGTERM ended the block, in which case the program should exit too.
         """
@@ -162,7 +156,8 @@ class SigtermGuard(_Handler):
     """Exits a ``with`` block on SIGTERM by raising ``SystemExit`` in the main thread.
 
     If that thread has a claim, the handler returns. Another thread then repeats the signal when it is time to leave,
-    because nothing else interrupts whatever the main thread does by then.
+    because nothing else interrupts whatever the main thread does by then. Other threads go on taking items until the
+    block exits, because the main thread may depend on them, and the close waits for them.
     """
 
     def __init__(self, on_stop: OnStop) -> None:
@@ -172,22 +167,26 @@ class SigtermGuard(_Handler):
         super().__init__(on_stop)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        if self._has_left:
-            self.has_come = True
-        elif self.has_come and not self._is_due:
+        if not self.has_come:
+            self._note_signal()
+            must_leave = not self._has_left and not self._postpone()
+        elif self._is_due and not self._has_left:
+            must_leave = True
+        elif self._is_duplicate():
+            return
+        else:
+            must_leave = not self._has_left
             self._finish()
-            signal.raise_signal(signal.SIGTERM)
-            raise SystemExit(0)
-        elif self._is_due or not self._postpone():
+            self._pass_on()
+        if must_leave:
             self._finish()
             raise SystemExit(0)
 
     def _postpone(self) -> bool:
-        """Begin to wait for the claims of the main thread. Return False if the block has to be left at once."""
-        self._note_signal()
-        if self._drain is None or self._scope not in self._drain.claimants():
+        """Begin to wait for the item of the main thread. Return False if the block has to be left at once."""
+        self._begin_drain(only=self._scope)
+        if self._drain is None or self._scope not in self._drain.busy_workers():
             return False
-        self._drain.begin()
         self._on_stop("draining")
         try:
             _thread.start_new_thread(self._repeat_signal, (self._drain,))  # ``threading`` takes locks
@@ -198,7 +197,8 @@ class SigtermGuard(_Handler):
     def _repeat_signal(self, drain: Drain) -> None:
         with self._repeating:
             while not self._has_left:  # a signal that arrives just before a blocking call does not interrupt it
-                if self._scope not in drain.claimants():
+                if self._scope not in drain.busy_workers():
+                    self._note_signal()  # a repeat that arrives after the exit counts as a duplicate
                     self._is_due = True
                     if sys.platform == "win32":
                         _thread.interrupt_main(signal.SIGTERM)
@@ -207,15 +207,18 @@ class SigtermGuard(_Handler):
                 time.sleep(DRAIN_POLL_S)
 
     def _finish(self) -> None:
+        if self._has_left:
+            return
         self._has_left = True
         if self._drain is not None and self.caller is not None and not self.caller.is_forked:
             with self._repeating:  # a repeated signal must not reach the previous handler
                 self._drain.end()
             self._on_stop("shutdown")
-        self._restore()
+        if not self.has_come:
+            self._restore()
 
     def ended(self, error: BaseException | None) -> bool:
-        """Restore the previous SIGTERM handler. Return True if the block has ended by itself after a SIGTERM."""
+        """Stop guarding the block. Return True if it has ended by itself after a SIGTERM."""
         if self._has_left:
             return False  # ``SystemExit`` has been raised
         self._finish()

@@ -12,9 +12,11 @@ import pytest
 import tauraft
 from tauraft import errors
 from tauraft.commands import Ack
+from tauraft.facade import sigterm
 from tauraft.facade._blocking.caller import Caller
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.facade.caller import AsyncCaller
+from tauraft.facade.drain import Drain
 from tauraft.facade.primitives import AsyncPrimitives
 from tests.async_tests import on_both_backends
 from tests.facade.concurrency import InThread
@@ -88,7 +90,7 @@ WORKER = {"storage": "memory", "expect": 1, "signals": True, "shutdown_timeout":
 
 
 @pytest.mark.parametrize("then", ["claims", "sleeps", "returns"])
-def test_a_worker_finishes_its_item_and_exits_whatever_it_does_next(then: str) -> None:
+def test_a_worker_finishes_its_item_and_exits_whatever_it_does_next(then: str, monkeypatch: pytest.MonkeyPatch) -> None:
     before = signal.getsignal(signal.SIGTERM)
     with tauraft.Cluster(NAMESPACE, storage="memory", expect=1) as other:
         mail = other.queue("mail")  # the claims of every cluster object count
@@ -99,6 +101,7 @@ def test_a_worker_finishes_its_item_and_exits_whatever_it_does_next(then: str) -
             if then == "claims":
                 mail.claim().ack()
             elif then == "sleeps":
+                monkeypatch.setattr(Drain, "has_time_left", lambda self: False)
                 threading.Event().wait()
         with mail.claim() as item:
             assert (item.body, item.attempts, exit_.value.code) == (b"second", 1, 0)
@@ -119,7 +122,8 @@ def test_an_idle_worker_exits_at_once_although_it_holds_a_lock() -> None:
         pytest.fail("the handler returned")
 
 
-def test_a_second_sigterm_during_an_item_goes_to_the_previous_handler() -> None:
+def test_a_second_sigterm_during_an_item_goes_to_the_previous_handler(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sigterm, "SAME_SIGTERM_S", 0)
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt), tauraft.Cluster(NAMESPACE, **WORKER) as cluster:
@@ -141,7 +145,8 @@ async def test_a_task_finishes_its_item_before_the_block_is_cancelled() -> None:
                 if not finished:
                     signal.raise_signal(signal.SIGTERM)
                     await anyio.sleep(0.05)
-                finished.append(item.body)
+            await anyio.sleep(0.1)  # the code after the item finishes too
+            finished.append(item.body)
 
     with pytest.raises(SystemExit):
         async with tauraft.AsyncCluster(NAMESPACE, **WORKER) as cluster, anyio.create_task_group() as tasks:
@@ -196,3 +201,84 @@ def test_a_block_may_finish_after_a_transaction_has_acknowledged_its_item() -> N
             signal.raise_signal(signal.SIGTERM)
             finished.append(item.body)
     assert finished == [b"first"]
+
+
+def test_a_worker_stays_busy_after_its_acknowledgement() -> None:
+    with tauraft.Cluster(NAMESPACE, **WORKER) as cluster:
+        cluster.queue("mail").put("first")
+        with cluster.queue("mail").claim():
+            drain = Drain([cluster._caller.work], 5, lambda: 0)
+        assert drain.busy_workers()
+
+
+def test_a_worker_begins_no_item_that_it_has_claimed_in_advance() -> None:
+    finished = []
+    with tauraft.Cluster(NAMESPACE, storage="memory", expect=1) as other:
+        mail = other.queue("mail")
+        mail.put_many(["first", "second"])
+        with pytest.raises(SystemExit), tauraft.Cluster(NAMESPACE, **WORKER):
+            for item in mail.claim_many(2):
+                with item:
+                    if not finished:
+                        signal.raise_signal(signal.SIGTERM)
+                finished.append(item.body)
+        assert (finished, mail.claim().attempts) == ([b"first"], 1)
+
+
+def test_an_item_that_is_buried_after_a_sigterm_is_delivered_again() -> None:
+    with pytest.raises(SystemExit), tauraft.Cluster(NAMESPACE, **WORKER) as cluster:
+        cluster.queue("mail").put("first")
+        with cluster.queue("mail").claim() as item:
+            signal.raise_signal(signal.SIGTERM)
+            item.bury("the converter has died")
+        assert cluster.queue("mail").stats().ready == 1
+
+
+def test_the_main_threads_item_can_wait_for_another_worker() -> None:
+    with pytest.raises(SystemExit), tauraft.Cluster(NAMESPACE, **WORKER) as cluster:
+        cluster.queue("mail").put_many(["first", "its part"])
+        item = cluster.queue("mail").claim()
+        signal.raise_signal(signal.SIGTERM)
+        InThread(lambda: cluster.queue("mail").claim().ack()).value()
+        item.ack()
+
+
+@pytest.mark.parametrize("kind", ["sync", "async"])
+def test_a_duplicate_sigterm_is_ignored_until_the_close_has_ended(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sigterm, "SAME_SIGTERM_S", 600)
+    cluster = (tauraft.Cluster if kind == "sync" else tauraft.AsyncCluster)(NAMESPACE, **WORKER)
+    monkeypatch.setattr(cluster._background, "drain", lambda: signal.raise_signal(signal.SIGTERM))
+
+    async def main() -> None:
+        async with cluster:
+            signal.raise_signal(signal.SIGTERM)
+
+    passed_on = []
+    before = signal.signal(signal.SIGTERM, lambda *_: passed_on.append(True))
+    try:
+        with pytest.raises(SystemExit):
+            if kind == "async":
+                anyio.run(main)
+            with cluster:
+                signal.raise_signal(signal.SIGTERM)
+        assert not passed_on
+        signal.raise_signal(signal.SIGTERM)
+        assert passed_on
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+@pytest.mark.parametrize(("has_new_work", "expected_s"), [(True, 600), (False, 300)])
+def test_a_close_shortens_its_wait_only_for_work_that_has_outlasted_a_drain(
+    has_new_work: bool, expected_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits_s = []
+    with tauraft.Cluster(NAMESPACE, **WORKER) as cluster, monkeypatch.context() as patch:
+        work = [cluster.begin_work()]
+        drain = Drain([cluster._caller.work], 0, lambda: 0)
+        if has_new_work:
+            work.append(cluster.begin_work())
+        drain.end()
+        patch.setattr(cluster._caller, "_polls", lambda timeout: waits_s.append(timeout) or ())
+        cluster._caller.rest(None)
+    assert waits_s == [expected_s]

@@ -167,8 +167,7 @@ async def test_a_run_finishes_before_the_shutdown_and_only_the_shutdowns_own_run
 async def test_a_worker_finishes_its_item_before_the_shutdown_and_gets_no_other(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(claim_gate, "MAX_SHUTDOWN_S", 600)
-    monkeypatch.setattr(claim_gate, "MAX_SHUTDOWN_WITH_TIMEOUT_S", 600)
+    monkeypatch.setattr(claim_gate, "MAX_HOLD_S", 600)
     app = Application()
 
     async def work() -> None:
@@ -197,7 +196,7 @@ async def test_a_worker_finishes_its_item_before_the_shutdown_and_gets_no_other(
 
 @on_both_backends
 async def test_a_shutdown_can_stop_its_worker_with_a_last_item(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(claim_gate, "MAX_SHUTDOWN_S", 0.1)
+    monkeypatch.setattr(claim_gate, "MAX_HOLD_S", 600)
     app = Application()
 
     async def work() -> None:
@@ -211,7 +210,7 @@ async def test_a_shutdown_can_stop_its_worker_with_a_last_item(monkeypatch: pyte
             await app.mail.put("stop")
 
     async with app.running(inside):
-        pass
+        await until(app.cluster._caller.work.claim_gate.between_items)
     assert app.steps == ["stop"]
 
 
@@ -235,16 +234,44 @@ async def test_the_shutdown_begins_after_the_timeout_although_a_run_hangs() -> N
 
 @on_both_backends
 async def test_a_shutdown_can_wait_until_its_worker_has_emptied_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(claim_gate, "MAX_SHUTDOWN_WITH_TIMEOUT_S", 0.3)
-    monkeypatch.setattr(claim_gate, "MAX_SHUTDOWN_S", 600)
+    monkeypatch.setattr(claim_gate, "MAX_HOLD_S", 0.1)
     app = Application()
 
     async def work() -> None:
-        await app.reach("shutdown")
+        async with app.mail.claim():
+            app.steps.append("begun")
+            await app.reach_drain()
         with suppress(tauraft.QueueEmpty):
             while True:
                 async with app.mail.claim() as item:
                     app.steps.append(item.body.decode())
+
+    async def inside(_: object) -> AsyncIterator[None]:
+        await app.mail.put_many(["begun", "first", "second"])
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(work)
+            yield
+            app.steps.append("shutdown")
+
+    async with app.running(inside):
+        await app.reach("begun")
+    assert app.steps == ["begun", "shutdown", "first", "second"]
+
+
+@on_both_backends
+async def test_a_worker_with_a_stop_flag_finishes_its_batch_and_gets_no_other_item() -> None:
+    app = Application()
+
+    async def work() -> None:
+        batch = [await app.mail.claim()]
+        app.steps.append("begun")
+        await app.reach_drain()
+        while "shutdown" not in app.steps:
+            with suppress(tauraft.QueueEmpty):
+                batch.append(await app.mail.claim(timeout=0.05))
+        for item in batch:
+            async with item:
+                app.steps.append(item.body.decode())
 
     async def inside(_: object) -> AsyncIterator[None]:
         await app.mail.put_many(["first", "second"])
@@ -254,5 +281,5 @@ async def test_a_shutdown_can_wait_until_its_worker_has_emptied_the_queue(monkey
             app.steps.append("shutdown")
 
     async with app.running(inside):
-        pass
-    assert app.steps == ["shutdown", "first", "second"]
+        await app.reach("begun")
+    assert app.steps == ["begun", "shutdown", "first"]

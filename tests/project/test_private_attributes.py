@@ -31,7 +31,12 @@ ALLOWED: Final = {
     "tauraft/twin.py": {"tauraft._EXPORTS"},
     "tauraft/types.py": {"tauraft._whole"},
     "tauraft_primitives/cron": {"guard._was_cancelled"},
-    "tauraft_primitives/queues": {"self._in_hand._as_claim", "self._in_hand._drop_claim", "work._as_claim"},
+    "tauraft_primitives/queues": {
+        "self._in_hand._as_claim",
+        "self._in_hand._claim_gate",
+        "self._in_hand._drop_claim",
+        "work._claim_gate",
+    },
     "tauraft_integrations/starlette.py": {"made._around"},
     # The object's class is a subclass that the package itself defines.
     "tauraft/testing": {"engine._request_flush"},

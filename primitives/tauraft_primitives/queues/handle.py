@@ -26,7 +26,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property, partial
 from types import MappingProxyType, TracebackType
-from typing import Final, Self, TypeAlias
+from typing import Any, Final, Self, TypeAlias
 from weakref import WeakKeyDictionary
 
 from tauraft import errors, tracing
@@ -184,9 +184,13 @@ class AsyncClaim:
     async def bury(self, reason: str) -> None:
         """Dead-letter the item with this ``reason``, so that it is not delivered again until ``redrive``.
 
-        Raises ``StaleClaim`` if the claim has ended.
+        While a stop of the application waits for this worker, the item is returned as by ``nack`` instead, because the
+        stop may have caused the failure. Raises ``StaleClaim`` if the claim has ended.
         """
-        await self._end(Bury(self.token, reason))
+        command: Command[None] = Bury(self.token, reason)
+        if self._in_hand._claim_gate.is_draining_here():
+            command = Nack(self.token, 0, reason)
+        await self._end(command)
 
     async def extend(self, seconds: float | timedelta) -> None:
         """Make the claim expire ``seconds`` from now. Raises ``StaleClaim`` if the claim has ended."""
@@ -201,11 +205,28 @@ class AsyncClaim:
     async def __aenter__(self) -> Self:
         self.check()
         self._tenure.renew_by(Extend((self.token,), self._visibility))
+        if self._in_hand._claim_gate.is_draining:
+            await self._wait_for_stop()
         self._tenure.when_applied(Ack(self.token), self._was_acked)
         self._in_hand._as_claim()  # the block may go on after an acknowledgement
         self._work = tracing.Work(self._queue.name, self.id, self.headers, self.attempts)
         self._tenure.block_begins(self._stale, delays_close=False)
         return self
+
+    async def _wait_for_stop(self) -> None:
+        """Keep a worker from beginning an item that it has claimed in advance (SAFETY 103)."""
+        try:
+            with self._in_hand._claim_gate.request(self._queue.name) as request:
+                while request.must_wait:
+                    await AsyncTasks().pause(GATE_POLL_S)
+        except BaseException:
+            self._is_over = True
+            self._tenure.end()
+            with despite_lost_holds():
+                self._queue._holder.submit_soon(GiveBack(self.token))
+            self._in_hand.ended()
+            raise
+        self.check()
 
     def _was_acked(self) -> None:
         """Mark the claim as ended, because its ``with`` block has acknowledged the item in a transaction.
@@ -380,6 +401,7 @@ class AsyncQueue:
         """
         timeout_s = check_timeout(timeout)
         command = Enqueue(self.name, as_bytes(body, "body"), id, delay, priority, group, dedupe_for, ttl, headers)
+        self._gate().note_put(self.name)
         with tracing.putting(self.name):
             await self._declare()
             return await self._holder.submit(_traced(command), timeout=timeout_s)
@@ -396,6 +418,7 @@ class AsyncQueue:
         values = [as_bytes(body, "bodies") for body in bodies]
         if not values:
             return []
+        self._gate().note_put(self.name)
         with tracing.putting(self.name):
             await self._declare()
             if FEW_ITEMS < len(values) <= MAX_PARTS:
@@ -633,11 +656,25 @@ class AsyncQueue:
         return (await self._claim(command, wait_timeout))[0]
 
     async def _claim(self, command: TakeItems, wait_timeout: float | None) -> list[AsyncClaim]:
+        with self._gate().request(self.name, wait_timeout) as request:
+            return await self._claim_at_gate(command, wait_timeout, request)
+
+    def _gate(self) -> Any:
+        """Return the ``ClaimGate`` of the cluster object, which has a new one after each restart."""
+        work = self._holder.begin_work()
+        work.ended()
+        return work._claim_gate
+
+    async def _claim_at_gate(self, command: TakeItems, wait_timeout: float | None, request: Any) -> list[AsyncClaim]:
         await self._declare()
         holder = self._holder
         give_up = None if wait_timeout is None else holder.now() + wait_timeout
         while True:
             await AsyncHere.raise_if_cancelled()
+            while request.must_wait:
+                await AsyncTasks().pause(GATE_POLL_S)
+            if request.times_out:
+                raise errors.QueueEmpty(f"queue {self.name!r} gave this worker no item, because its application stops")
             started = holder.now()
             left = None if give_up is None else give_up - started
             if command.wait and left is not None and left <= 0:
@@ -650,7 +687,7 @@ class AsyncQueue:
                 )
                 if not taken:
                     raise self._empty()
-                claims = await self._confirmed(taken, command.visibility, started, has_timeout=give_up is not None)
+                claims = await self._confirmed(taken, command.visibility, started, request)
             except errors.WaitTimeout:
                 raise self._empty() from None
             except (errors.Overloaded, errors.Suspended):
@@ -665,15 +702,14 @@ class AsyncQueue:
                 return claims
 
     async def _confirmed(
-        self, taken: Sequence[Claimed], visibility: float, started: float, *, has_timeout: bool
+        self, taken: Sequence[Claimed], visibility: float, started: float, request: Any
     ) -> list[AsyncClaim]:
         """Build the claims for the items in ``taken``.
 
         ``started`` is when this process asked for the items, and the visibility timeout is counted from then. If the
         wait used up much of the timeout, this method extends the claims and leaves out any that have already expired.
 
-        If the application is stopping, it returns the items to the queue, waits until the caller may try again, and
-        builds no claim.
+        If the gate holds the ``request`` by now, this method returns the items to the queue and builds no claim.
         """
         holder = self._holder
         claims: list[AsyncClaim] = []
@@ -681,17 +717,13 @@ class AsyncQueue:
         try:
             if work.is_too_late:
                 raise errors.AlreadyClosed("this object is being closed and accepts no new work; nothing was claimed")
-            if not (gate := work._as_claim()).admits_caller(holder.now(), has_timeout=has_timeout):
-                self._give_back(taken)
-                taken = ()
-                work.ended()
-                while not gate.admits_caller(holder.now(), has_timeout=has_timeout):
-                    await AsyncTasks().pause(GATE_POLL_S)
-                return []
             if holder.now() - started > visibility * CONFIRM_AFTER:
                 started = holder.now()
                 kept = await holder.submit(Extend(tuple(claimed.token for claimed in taken), visibility))
                 taken = [claimed for claimed in taken if claimed.token in kept]
+            if request.must_wait or request.times_out:
+                self._give_back(taken)
+                return []
             for claimed in taken:
                 claims.append(
                     AsyncClaim(self, claimed, holder.tenure(ttl=visibility, started=started, renewal=None), visibility)
