@@ -51,6 +51,7 @@ from tauraft.machine.image import MachineView, PreparedState, read_image
 from tauraft.machine.notifications import Notifications
 from tauraft.machine.plugin_errors import Explanations
 from tauraft.machine.plugin_schemas import after_describing, beyond_schema
+from tauraft.machine.plugin_timers import PluginTimers
 from tauraft.machine.postponed import PostponedWork
 from tauraft.machine.receipts import Receipts
 from tauraft.machine.registry import Registry
@@ -171,6 +172,7 @@ class Machine:
         self.activation = Activation(runner, answers, notifications, self._scheduler)
         self.conversion = Conversion(runner, self.activation)
         self.receipts = Receipts(runner)
+        self.plugin_timers = PluginTimers(runner)
         # These objects are never replaced, not even when a snapshot is loaded.
         self.registry, self.tables, self.system, self.timers = registry, runner.tables, runner.system, runner.timers
         self.sessions, self.change_log, self.checkpoints = runner.sessions, runner.change_log, answers.checkpoints
@@ -986,6 +988,7 @@ class Machine:
         self.applied_index, self.applied_term, self.membership = meta.index, meta.term, meta.membership
         self.generation += 1
         self.receipts.restart(meta.index)
+        self.plugin_timers.restart()
         self.change_log.restart(state.revision, state.now_ns)
         for warning in state.warnings:
             self.warn(warning)

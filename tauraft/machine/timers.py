@@ -17,6 +17,7 @@ and further timers are moved a few nanoseconds later. This limit applies from cl
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from itertools import islice
 
 from tauraft.fsm import Table
@@ -36,6 +37,7 @@ class Timers:
     def __init__(self, system: System) -> None:
         self._system = system
         self.order = 0  # the number of the last scheduled timer; replicated, and stored in the snapshot's header
+        self.before_change: Callable[[str, str], object] = lambda fsm, key: None  # set by ``plugin_timers``
         self._deadlines: tuple[int | None, int | None] = (None, None)  # cached until a timer is added or removed
         self._shapes = (-1, -1)
 
@@ -49,6 +51,7 @@ class Timers:
         self._system.timer_places[fsm, key] = TimerPlace(is_wall, at_ns, self.order)
 
     def cancel(self, fsm: str, key: str) -> bool:
+        self.before_change(fsm, key)
         place = self._system.timer_places.pop((fsm, key), None)
         if place is None:
             return False
@@ -78,6 +81,7 @@ class Timers:
             first = table.first()
             if first is not None and first[0][0] <= clock:
                 (deadline, order), row = first
+                self.before_change(row.fsm, row.key)
                 del table[deadline, order]
                 del self._system.timer_places[row.fsm, row.key]
                 return deadline, row
@@ -87,6 +91,7 @@ class Timers:
         """Make all wall-clock timers due now, after that clock was set back, so that their plugins reschedule them."""
         table = self._system.wall_timers
         for (deadline_ns, order), row in list(table.range((wall_ns, END))):
+            self.before_change(row.fsm, row.key)
             del table[deadline_ns, order]
             at_ns = self._spread(table, wall_ns)
             table[at_ns, order] = row

@@ -30,6 +30,7 @@ class SavedDigests(NamedTuple):
     entry: int = 0
     digests: Sequence[Sequence[Any]] = ()  # pairs of a plugin's name and its digest
     revision: int = 0
+    timers: Sequence[Sequence[Any]] = ()  # a plugin's name and its ``TimerDigest``; only in ``of_third_party``
 
     @classmethod
     def of_all(cls, machine: Machine) -> SavedDigests:
@@ -44,12 +45,16 @@ class SavedDigests(NamedTuple):
             [fsm.fsm_name, sum([table.digest for table in all_tables(fsm)]).to_bytes(DIGEST_BYTES)]
             for fsm in machine.receipts.third_party
         ]
-        return cls(machine.applied_index, digests, machine.revision)
+        timers = [[fsm.fsm_name, *machine.plugin_timers.digest(fsm.fsm_name)] for fsm in machine.receipts.third_party]
+        return cls(machine.applied_index, digests, machine.revision, timers)
 
     def differing(self, now: SavedDigests) -> list[str]:
-        """Return the plugins that have another digest in ``now``."""
-        found = {pair[0]: pair[1] for pair in now.digests}
-        return [name for name, digest in self.digests if found.get(name, digest) != digest]
+        """Return the plugins that have other rows or timers in ``now``."""
+        return [*dict.fromkeys(_differing(self.digests, now.digests, 1) + _differing(self.timers, now.timers, 2))]
+
+    def rescheduled(self, now: SavedDigests) -> list[str]:
+        """Return the plugins whose timers have other deadlines in ``now``."""
+        return _differing(self.timers, now.timers, 1)
 
 
 class Evidence(NamedTuple):
@@ -105,3 +110,8 @@ class EvidenceFile:
         if file is not None:
             with suppress(OSError):
                 file.close()
+
+
+def _differing(saved: Sequence[Sequence[Any]], now: Sequence[Sequence[Any]], column: int) -> list[str]:
+    found = {one[0]: one[column] for one in now}
+    return [one[0] for one in saved if found.get(one[0], one[column]) != one[column]]

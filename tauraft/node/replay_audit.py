@@ -59,7 +59,7 @@ class ReplayAudit:
         self._has_receipt = False  # whether the last entry had one
         self._has_other_code = False
         self.lost = Tally()  # the commands of sessions that the replay has not opened
-        self.differing: list[str] = []  # the plugins whose rows differ from the saved digests
+        self.differing: list[str] = []  # the plugins whose rows or timers differ from the saved digests
         self.unchecked_from = 0  # the first entry whose commands may have other results that no digest would show
         self._failed = Tally()  # the commands that failed, and that no digest vouches for
         self._commands_before = self._differed_at = 0
@@ -117,7 +117,7 @@ class ReplayAudit:
             )
         if self.differing:
             found.append(
-                f"the replay gave {', '.join(self.differing)} other rows than this node had at log entry "
+                f"the replay gave {', '.join(self.differing)} other rows or timers than this node had at log entry "
                 f"{self._differed_at}. Acknowledged writes may be missing, or have other revisions. Check that data."
             )
         if self.unchecked_from:

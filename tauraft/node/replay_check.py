@@ -1,21 +1,23 @@
-"""Saves digests of the plugins' rows while a node runs, and compares them when its next start replays the log.
+"""Saves digests of the plugins' rows and timers while a node runs, and compares them when its next start replays the log.
 
 If only a third-party plugin's own rows differ, the node reports that and serves, because a nondeterministic handler would
 otherwise keep it from ever starting again. The saved digests then stay as they are, because they describe the rows that
 callers saw. Every start reports the difference, until the handler is restored or a snapshot covers that entry.
 
-Any other difference is passed to ``replica.result_check`` (SAFETY 99, docs/internals/replays.md).
+Its timers count as its rows, unless their deadlines differ and they would write to other plugins. That and any other
+difference is passed to ``replica.result_check`` (SAFETY 99, docs/internals/replays.md).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import trio
 
 from tauraft.logs import get_logger
-from tauraft.machine import REVISIONS, Difference, Receipt
+from tauraft.machine import REVISIONS, Difference, Machine, Receipt
 from tauraft.names import is_bundled
 from tauraft.node.evidence_file import Evidence, EvidenceFile, SavedDigests
 from tauraft.replica import Replica
@@ -34,6 +36,7 @@ class ReplayCheck:
         self._saved_through = max(self._of_all.entry, self._of_third_party.entry, *(one[0] for one in receipts))
         self._reported: set[str] = set()
         self._has_plugin_run = False
+        self._order_at_start = self._machine.timers.order
         self._machine.receipts.expect(receipts, self._machine.applied_index)
         self._machine.receipts.on_made = self._save_receipt
         replica.results.check_saved = self._compare
@@ -63,10 +66,12 @@ class ReplayCheck:
     def _compare(self) -> None:
         for saved, compute in (self._of_all, SavedDigests.of_all), (self._of_third_party, SavedDigests.of_third_party):
             if saved.entry == self._machine.applied_index and self._machine.receipts.difference is None:
-                self._judge(saved, saved.differing(compute(self._machine)))
+                self._replica.applying.run_long(partial(self._judge, saved, compute))
 
-    def _judge(self, saved: SavedDigests, differing: list[str]) -> None:
+    def _judge(self, saved: SavedDigests, compute: Callable[[Machine], SavedDigests]) -> None:
         machine = self._machine
+        now = compute(machine)
+        differing = saved.differing(now)
         plugins = machine.receipts.third_party
         readers = [
             fsm.fsm_name
@@ -82,10 +87,15 @@ class ReplayCheck:
             what = f"the rows of {', '.join(others)}" if others else REVISIONS
             machine.receipts.difference = Difference(saved.entry, what, frozenset(differing).difference(others))
             return
+        for name in saved.rescheduled(now):  # these timers could fire before anybody has read a report
+            if reached := machine.plugin_timers.rehearse(name, self._order_at_start):
+                what = f"the deadlines of timers that write to {', '.join(sorted(reached))}"
+                machine.receipts.difference = Difference(saved.entry, what, frozenset({name}))
+                return
         for name in sorted(set(differing) - self._reported):
             can_reset = len(machine.membership.all_members()) == 1 and not is_bundled(name)
             warning = (
-                f"replaying the log gave {name} different rows than it had when this node last ran (at log entry "
+                f"replaying the log gave {name} different rows or timers than it had when this node last ran (at log entry "
                 f"{saved.entry}). A handler was edited without a new version, or is not deterministic. To keep "
                 "the earlier results, stop the node before its next snapshot, restore the handler, and make the "
                 f"change in a class with a higher version{f', or after a clean close. {self._advice(name)}' if can_reset else ''}. "

@@ -50,18 +50,20 @@ class Seats(FSM, name="acme.seats"):
 LOG = "    log: Table[int, str]\n"
 NEW_PRICE, NEW_TABLE = ("Seat(10)", "Seat(20)"), (LOG, LOG + "    notes: Table[str, str]\n")
 ONE_MORE_REVISION = "return 0", "return context.new_revision()"
+EXPIRY_PUTS = "del self.seats[seat]", 'context.run(Put(seat, b"%d" % self.seats.pop(seat).price))'
 
 
 class Author:
     def __init__(self, directory, monkeypatch):
         self.directory, self._monkeypatch = directory, monkeypatch
+        self.source = SOURCE
 
     def start(self, old="", new="", *, folder="node", **options):
         """Return a cluster object whose plugin has ``new`` in place of ``old``."""
-        assert old in SOURCE
+        assert old in self.source
         module = ModuleType("acme_seats")
         self._monkeypatch.setitem(sys.modules, "acme_seats", module)
-        exec(SOURCE.replace(old, new), vars(module))
+        exec(self.source.replace(old, new), vars(module))
         self.seats = module.Seats
         options = {"preset": "local", "expect": 1, "discovery": [], **options}
         return tauraft.Cluster("/raft/seats", data_dir=self.directory / folder, plugins=[self.seats], **options)
@@ -205,6 +207,29 @@ def test_a_refused_replay_touches_nothing_and_names_a_way_to_accept_it(author):
     assert CliRunner().invoke(root, [*command, "--yes", "--hold-off", "0"]).exit_code == 0
     with author.start(*edit) as cluster:
         assert (cluster.kv.get("a").value, cluster.kv.get("later").revision) == (b"taken", last)
+
+
+@without_closing_snapshots()
+def test_a_changed_deadline_is_refused_if_its_timer_writes_to_other_data(author):
+    author.source = SOURCE.replace(*EXPIRY_PUTS)
+    author.reserve("a")
+    before = author.stored()
+    assert "the deadlines of timers that write to tauraft.kv" in author.refusal("hours=1", "minutes=30")
+    assert author.stored() == before
+    assert author.reserve("b") == (10, 10)
+
+
+@pytest.mark.parametrize(
+    ("source", "edit"),
+    [(SOURCE, ("hours=1", "hours=2")), (SOURCE.replace(*EXPIRY_PUTS), ("name, 7", "name, 8"))],
+    ids=["deadline", "command"],
+)
+def test_other_changes_of_timers_are_reported_and_can_be_undone(author, caplog, source, edit):
+    author.source = source
+    with without_closing_snapshots():
+        author.reserve("a")
+    assert author.reserve("b", *edit) == author.reserve("b", *edit) == author.reserve("b") == (10, 10)
+    assert caplog.text.count("gave acme.seats different rows or timers") == 2
 
 
 @pytest.mark.parametrize("has_digests", [True, False], ids=["digests", "sessions"])

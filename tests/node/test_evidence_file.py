@@ -32,6 +32,6 @@ def test_the_file_of_another_cluster_is_ignored(node):
 
 def test_shorter_evidence_replaces_the_file_of_0_6_0(node):
     file, log = EvidenceFile(node.files, "/node", CLUSTER_ID), node.replica.log_store
-    evidence = Evidence(SavedDigests(2, [], 7), SavedDigests(2, [], 7), [])
+    evidence = Evidence(SavedDigests(2, [], 7, []), SavedDigests(2, [], 7, []), [])
     file.save(2, log.term(2), evidence)
     assert file.load(log) == evidence

@@ -32,3 +32,10 @@ CASES = [
 def test_other_data_is_intact_or_not_served(edit, ending, scope, seed):
     with quickly():
         play(edit, ending, scope, seed)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("scope", ["sole", "all_three"])
+def test_timers_that_would_write_other_data_early_are_not_served(scope):
+    with quickly():
+        assert not play("earlier_put_by_timer", "kill", scope, 0)

@@ -110,6 +110,9 @@ EDITS: Final = {
     **_both_ways("more_puts", "fewer_puts", Code(puts=1), Code(puts=2)),
     **_both_ways("put_at_later_revision", "put_at_earlier_revision", Code(puts=1), Code(puts=1, revisions=1)),
     "no_put_by_timer": Edit(Code(timers=1, puts_on_lapse=True), Code(timers=1)),
+    "earlier_put_by_timer": Edit(
+        Code(timers=1, lapse_s=3_600, puts_on_lapse=True), Code(timers=1, lapse_s=1_800, puts_on_lapse=True)
+    ),
     "other_amount": Edit(Code(added=1), Code(added=2)),
     "random_timers": Edit(_RANDOM_TIMERS, _RANDOM_TIMERS, is_confined=True),
     "random_puts": Edit(_RANDOM_PUTS, _RANDOM_PUTS),
