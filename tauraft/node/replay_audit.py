@@ -56,6 +56,7 @@ class ReplayAudit:
         self._unopened = UnopenedSessions(machine.revision)
         machine.receipts.expect([*receipts_in(entries), *saved.receipts], machine.applied_index)
         self.changed = Tally()  # what the entries have changed in another way than their receipts say
+        self._matched_at = 0  # an entry after all of those, at which every saved digest matched
         self._has_receipt = False  # whether the last entry had one
         self._has_other_code = False
         self.lost = Tally()  # the commands of sessions that the replay has not opened
@@ -75,7 +76,7 @@ class ReplayAudit:
         outcomes, events = machine.apply(entry)
         if (difference := machine.receipts.difference) is not None:
             self.changed.add(difference.what, difference.index)
-            machine.receipts.difference = None
+            machine.receipts.difference, self._matched_at = None, 0
         unopened = self._unopened.find(outcomes, events)
         failed = {outcome[:2] for outcome in outcomes if outcome.kind is AnswerKind.ERROR}
         for session, sequence, _, _, payload, *_ in machine.batch_of(entry).items if failed else ():
@@ -96,7 +97,7 @@ class ReplayAudit:
             self._compare(self._saved, SavedDigests.of_all(machine))
             self.unchecked_from = 0
             if not self.differing:
-                self._failed = Tally()
+                self._failed, self._matched_at = Tally(), machine.applied_index
         elif self._has_other_code and not self._has_receipt and machine.user_commands != self._commands_before:
             self.unchecked_from = self.unchecked_from or machine.applied_index
 
@@ -110,7 +111,12 @@ class ReplayAudit:
         found = []
         if self.lost:
             found.append(f"these commands are lost, because the replay could not identify their sessions: {self.lost}.")
-        if self.changed:
+        if self.changed and self._matched_at and not self.differing:
+            found.append(
+                f"the replay has other results than the first run for {self.changed}, but the rows that are kept were "
+                f"the same again at log entry {self._matched_at}."
+            )
+        elif self.changed:
             found.append(
                 f"the replay has other results than the first run for {self.changed}. Acknowledged writes may be "
                 "missing, or have other revisions. Check that data."

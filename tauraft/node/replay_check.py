@@ -99,7 +99,9 @@ class ReplayCheck:
                 f"{saved.entry}). A handler was edited without a new version, or is not deterministic. To keep "
                 "the earlier results, stop the node before its next snapshot, restore the handler, and make the "
                 f"change in a class with a higher version{f', or after a clean close. {self._advice(name)}' if can_reset else ''}. "
-                "A restored handler also runs the commands of this run again. "
+                "A restored handler also runs the commands of this run again. If they then write other data "
+                "differently, its start is refused, and you can accept its results with "
+                f"`{self._replica.results.recover_command} --plugin MODULE:CLASS`. "
                 f"To accept the new rows, stop the node and delete {self._file.path}"
             )
             self._reported.add(name)

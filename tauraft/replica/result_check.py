@@ -124,14 +124,16 @@ class ResultCheck:
     def refusal(self, difference: Difference) -> PluginMissing:
         """Return the error for a replica that has found ``difference``, and cannot fetch another member's state."""
         undo = (
-            "start and close the node once, and then repeat the edit"
+            "start and close the node once, and then repeat the edit. If that start reports an edited handler, first "
+            "accept its rows as the report says"
             if len(self._raft.membership.all_members()) == 1
             else "and make the change in a new version"
         )
         return PluginMissing(
             f"{self.describe(difference)}. No other member has supplied the right state, so this node does not serve; "
-            f"its data is unchanged. To keep all data, restore the earlier code, {undo}. If there is no such code, stop all "
-            f"members and accept the new results with `{self.recover_command} --plugin MODULE:CLASS`, or delete the plugin's "
+            f"its data is unchanged. To keep all data, restore the code with which this node last served, {undo}. "
+            "If that code is lost, wrong or not deterministic, stop all members and accept the installed code's "
+            f"results with `{self.recover_command} --plugin MODULE:CLASS`, or delete the plugin's "
             f"data by passing `--without {self._suspects(difference)[0]}` instead. Either can lose what the plugin "
             "wrote to other plugins, and later writes that depend on it; the command lists them before it asks"
         )

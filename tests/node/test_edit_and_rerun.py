@@ -92,6 +92,16 @@ def author(tmp_path, monkeypatch):
     return Author(tmp_path, monkeypatch)
 
 
+def recover_as_advised(message):
+    """Run the message's `recover` command with the code that was started last, and return what its dry run prints."""
+    command = shlex.split(
+        re.search("`tauraft ([^`]* recover [^`]*)`", message)[1].replace("MODULE:CLASS", "acme_seats:Seats")
+    )
+    plan = CliRunner().invoke(root, [*command, "--dry-run"]).stdout
+    assert CliRunner().invoke(root, [*command, "--yes", "--hold-off", "0"]).exit_code == 0
+    return " ".join(plan.split())
+
+
 def test_an_edited_body_applies_only_to_new_commands(author, caplog):
     author.reserve("a")
     assert author.reserve("b", *NEW_PRICE) == (10, 20)
@@ -200,11 +210,7 @@ def test_a_refused_replay_touches_nothing_and_names_a_way_to_accept_it(author):
     refusal = author.refusal(*edit)
     assert "the rows of tauraft.kv" in refusal and "A handler of acme.seats" in refusal
     assert author.stored() == before
-    command = shlex.split(
-        re.search("`tauraft ([^`]* recover [^`]*)`", refusal)[1].replace("MODULE:CLASS", "acme_seats:Seats")
-    )
-    assert "for the rows of tauraft.kv (1 in" in CliRunner().invoke(root, [*command, "--dry-run"]).stdout
-    assert CliRunner().invoke(root, [*command, "--yes", "--hold-off", "0"]).exit_code == 0
+    assert "for the rows of tauraft.kv (1 in" in recover_as_advised(refusal)
     with author.start(*edit) as cluster:
         assert (cluster.kv.get("a").value, cluster.kv.get("later").revision) == (b"taken", last)
 
@@ -230,6 +236,36 @@ def test_other_changes_of_timers_are_reported_and_can_be_undone(author, caplog, 
         author.reserve("a")
     assert author.reserve("b", *edit) == author.reserve("b", *edit) == author.reserve("b") == (10, 10)
     assert caplog.text.count("gave acme.seats different rows or timers") == 2
+
+
+@pytest.mark.parametrize("keeps_served_data", [True, False])
+def test_both_remedies_work_after_changed_rows_have_reached_other_data(author, caplog, keeps_served_data):
+    author.source = SOURCE.replace(*EXPIRY_PUTS)
+    with without_closing_snapshots():
+        author.reserve("a")
+    with author.start(*NEW_PRICE) as cluster:
+        cluster.submit(author.seats.expire("a"))
+    report, refusal = caplog.text, author.refusal()
+    if keeps_served_data:
+        assert "the code with which this node last served" in refusal and "first accept its rows" in refusal
+        author.file(evidence_file.FILE).unlink()
+        author.reserve("b", *NEW_PRICE)
+    else:
+        assert "Check that data" in recover_as_advised(report)
+    with author.start() as cluster:
+        assert cluster.kv.get("a").value == (b"20" if keeps_served_data else b"10")
+
+
+@without_closing_snapshots()
+def test_recover_keeps_all_rows_and_says_so_if_the_differing_row_was_deleted(author):
+    with author.start() as cluster:
+        cluster.submit(author.seats.reserve("a"))
+        cluster.kv.delete("a")
+        last = cluster.kv.put("later", b"")
+    edit = 'b"reserved"', 'b"taken"'
+    assert "were the same again" in recover_as_advised(author.refusal(*edit))
+    with author.start(*edit) as cluster:
+        assert (cluster.query(author.seats.prices()), cluster.kv.get("later").revision) == ((10,), last)
 
 
 @pytest.mark.parametrize("has_digests", [True, False], ids=["digests", "sessions"])
