@@ -19,11 +19,15 @@ from tauraft.machine.decimals import standard_decimals
 MAX_CHECKED_ROWS: Final = 10_000  # larger tables are sampled, so that the check does not delay a start
 
 
-def edited_indexes(fsms: Iterable[FSM], loaded: LoadedRows) -> Iterator[str]:
-    """Yield a warning for each index whose entries in ``loaded`` do not fit its function."""
+def edited_indexes(fsms: Iterable[FSM], loaded: LoadedRows, *, is_sole_member: bool) -> Iterator[str]:
+    """Yield a warning for each index whose entries in ``loaded`` do not fit its function.
+
+    A sole member checks every row, because the result decides whether it rebuilds the index (SAFETY 100).
+    """
+    max_rows = sys.maxsize if is_sole_member else MAX_CHECKED_ROWS
     for fsm in fsms:
         for name, index in own_indexes(fsm).items():
-            if not _fits(index, loaded):
+            if not _fits(index, loaded, max_rows):
                 yield (
                     f"the index {name} of {fsm.fsm_name} version {fsm.version} does not fit its stored entries, probably "
                     "because its function was edited. It can miss rows and accept duplicates. Undo the edit, and declare "
@@ -31,10 +35,10 @@ def edited_indexes(fsms: Iterable[FSM], loaded: LoadedRows) -> Iterator[str]:
                 )
 
 
-def _fits(index: IndexWriter, loaded: LoadedRows) -> bool:
+def _fits(index: IndexWriter, loaded: LoadedRows, max_rows: int) -> bool:
     try:
         with standard_decimals() if "decimal" in sys.modules else nullcontext():
-            return index.fits(loaded.rows[index.table.name], loaded.rows[index.entries.name], MAX_CHECKED_ROWS)
+            return index.fits(loaded.rows[index.table.name], loaded.rows[index.entries.name], max_rows)
     except MemoryError:
         raise
     except BaseException:  # the function is plugin code, and it raised nothing when the row was stored

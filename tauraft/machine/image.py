@@ -260,7 +260,8 @@ class ImageReader:
                 owner.add(loaded, table, key, row)
         if not is_digest(loaded.digest + self._hashes_left_out, header.digest):
             raise SnapshotCorrupt("the rows of the snapshot do not match its digest")
-        warnings = () if self._registry.rebuilds_indexes else tuple(edited_indexes(self._fsms.values(), loaded))
+        checked = () if self._registry.rebuilds_indexes else self._fsms.values()
+        warnings = tuple(edited_indexes(checked, loaded, is_sole_member=len(self._meta.membership.all_members()) == 1))
         return PreparedState(
             self._meta, self._fsms, self._plugins_tables(), loaded, self._sessions,
             header.revision, header.now_ns, header.wall_ns, header.order, header.user_commands,

@@ -144,6 +144,15 @@ def test_an_edit_that_would_misread_data_is_refused(author):
     assert author.stored() == before
 
 
+def test_an_edited_index_is_rebuilt_even_if_a_sample_would_miss_the_edit(author, monkeypatch):
+    monkeypatch.setattr("tauraft.machine.edited_indexes.MAX_CHECKED_ROWS", 1)
+    author.reserve("a")
+    author.reserve("b", *NEW_PRICE)
+    with author.start("seat.row)", "seat.price // 10)") as cluster:
+        cluster.submit(author.seats.expire("b"))
+        assert cluster.query(author.seats.prices()) == (10,)
+
+
 def test_an_index_function_that_fails_on_old_rows_only_warns(author, caplog):
     author.reserve("a")
     with author.start("seat.row)", "1 // (seat.price - 10))") as cluster:
