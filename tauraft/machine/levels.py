@@ -57,6 +57,7 @@ READS_PAST_ENDS: Final = 5  # readers of a paused plugin do not wait for the end
 ROLLS_BACK: Final = 5  # the leader drives a migration, and no entry before the switch needs the new version
 LOGS_RECEIPTS: Final = 6  # entries carry ``receipts``, and a checkpoint has a part that third-party plugins share
 NAMES_PREDECESSORS: Final = 6  # a leader tells a new member which clusters it may replace in the backup folder
+NAMES_RESUME: Final = 6  # the stored error of a suspended plugin names `tauraft resume-plugin`
 NEWEST: Final = 6
 
 DIGEST: Final = b""  # levels have no digest, unlike plugin versions

@@ -323,9 +323,10 @@ class Runner:
         row = self.system.manifest.rows.get(fsm)
         if row is None or not row.suspended:
             return None
-        return PluginSuspended(
-            f"{fsm} is suspended until a new version of it is active ({row.suspended}); nothing changed", plugin=fsm
-        )
+        until = "a new version of it is active"
+        if self.level >= levels.NAMES_RESUME:
+            until += f", or the cause is removed and `tauraft resume-plugin {fsm}` is run"
+        return PluginSuspended(f"{fsm} is suspended until {until} ({row.suspended}); nothing changed", plugin=fsm)
 
     def why_inactive(
         self, payload: bytes, message: Message[Any] | None = None

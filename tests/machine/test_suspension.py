@@ -98,3 +98,12 @@ def test_a_retired_plugin_forgets_the_events_that_it_missed(replica: Harness) ->
     replica.system(Suspend(ENDS, 1, "again"))
     replica.system(Resume(ENDS))
     assert not replica.fsm(Ends).calls
+
+
+@pytest.mark.parametrize("level", [3, 6])
+def test_the_error_names_resume_plugin_except_at_released_levels(level: int) -> None:
+    replica = Harness(Locks, level=level)
+    replica.system(Suspend(LOCKS, 1, "test"))
+    with pytest.raises(PluginSuspended) as raised:
+        _ = replica.open().run(Acquire("x")).value
+    assert (f"`tauraft resume-plugin {LOCKS}`" in str(raised.value)) == (level == 6)
