@@ -303,6 +303,24 @@ async def test_a_cluster_with_another_key_writes_nothing(world: World, sign: str
     assert deployment.storage.files == before and "claim-backups" in str(staging.namespace.shutdown.failure)
 
 
+@pytest.mark.parametrize("source", ["related", "unrelated"])
+async def test_a_restore_with_a_new_key_serves_only_after_the_command(world: World, source: str) -> None:
+    deployment, original = await production(world)
+    await original.terminate()
+    restored = await made_by_hand(deployment, OTHER_KEY)
+    if source == "unrelated":
+        records_of(restored).save_folder_record(FolderRecord(restored_from=("d" * 32,)))
+    with pytest.raises(DataDirectoryError, match="another key"):
+        await may_resume(restored, OTHER_KEY)
+    await claim_backups(world, restored, OTHER_KEY)
+    deployment.restart([restored])
+    await deployment.until_ready([restored])
+    await deployment.put(restored, b"later")
+    await restored.terminate()
+    [new] = await add(deployment, key=OTHER_KEY)
+    assert await deployment.get(new) == b"later"
+
+
 async def test_the_command_replaces_a_lost_key(world: World) -> None:
     deployment, original = await production(world)
     await original.terminate()

@@ -108,12 +108,12 @@ async def test_a_restore_survives_a_failed_request_after_a_rollback(world: World
     await deployment.until_ready([new])
 
 
-async def test_a_restore_by_hand_with_a_new_key_names_the_key(world: World) -> None:
+async def test_a_recovery_with_a_new_key_names_the_key(world: World) -> None:
     deployment = Deployment(world)
     [old] = await add(deployment)
     await deployment.put(old, b"old")
     await old.terminate()
-    pod = await made_by_hand(deployment, OTHER_KEY)
+    pod = await made_by_hand(deployment, OTHER_KEY, is_restore=False)
     deployment.restart([pod])
     await trio.sleep(30)
     assert "key" in pod.replica.backup_report.problems["outranked"]

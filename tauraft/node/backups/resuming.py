@@ -210,11 +210,13 @@ class FolderChecks:
             raise self._refused_restore("has seen another cluster running in")
         is_related = not set(record.restored_from).isdisjoint(view.lineage)
         has_ended = view.is_stopped or self._silence.is_long_enough
-        if not is_related and (has_ended or record.first_run_ns):
+        if not is_related and (record.first_run_ns or (has_ended and not view.excludes(own))):
             self._save(FolderRecord())  # it continues like any cluster with a foreign folder
             return True
-        if not has_ended or view.excludes(own):
-            return has_ended
+        if not has_ended:
+            return False
+        if view.excludes(own):
+            raise self._refused_restore("could write no backups, because a cluster with another key owns")
         if not view.may_succeed(own, record.restored_from):
             raise self._refused_restore("a later restore or recovery has claimed")
         newest = view.newest_of(view.current)
@@ -226,7 +228,8 @@ class FolderChecks:
         return DataDirectoryError(
             f"{self._disk.path} was restored by hand, but {cause} {self._folder.storage.url}, so this node does not serve. "
             "For a drill, start it without backup_url and with a key of its own. To join the folder's cluster, run "
-            "`tauraft set-aside`. To replace that cluster, stop it and run `tauraft claim-backups` here",
+            "`tauraft set-aside`. To replace that cluster, stop it and run `tauraft claim-backups` here, with this "
+            "node's key and backup_url",
             path=self._disk.path,
         )
 
