@@ -99,6 +99,8 @@ def _consequences(view: FolderView, url: str, chosen: str, key_names: list[str])
     lines += [f"displaces: {_described(view, one)}" for one in displaced] or ["displaces: no other cluster"]
     if set(view.sign.key_names) != set(key_names):
         lines.append(f"keys: {', '.join(key_names) or 'any'}, in place of {', '.join(view.sign.key_names) or 'any'}")
+    if displaced and not view.newest_of(chosen):
+        lines.append("Run this cluster with this backup_url next, because new nodes need a backup of it.")
     if displaced:
         lines.append(
             "Warning: stop the displaced clusters first. Their writes are not merged, their disposable replicas set "

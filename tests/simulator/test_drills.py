@@ -321,6 +321,46 @@ async def test_a_restore_with_a_new_key_serves_only_after_the_command(world: Wor
     assert await deployment.get(new) == b"later"
 
 
+@pytest.mark.parametrize("claimant", ["command", "restore"])
+async def test_new_nodes_wait_for_a_backup_of_the_chosen_cluster(world: World, claimant: str) -> None:
+    deployment, original = await production(world)
+    restored = await made_by_hand(deployment)
+    await deployment.put(original, b"mistake")
+    await original.terminate()
+    await (claim_backups(world, restored) if claimant == "command" else may_resume(restored))
+    [new] = deployment.start(1, expect=1)
+    new.key_names = (KEY,)
+    await trio.sleep(SILENCE_S + 10)
+    assert "has no backup there yet" in new.namespace.unavailable_reason
+    deployment.restart([restored])
+    await deployment.until_ready([restored, new])
+    assert await deployment.get(new) == b"old"
+
+
+async def test_the_command_brings_a_displaced_cluster_back(world: World) -> None:
+    deployment, original = await production(world)
+    await original.terminate()
+    await claim_backups(world, await made_by_hand(deployment))
+    await claim_backups(world, original)
+    [new] = await add(deployment)
+    assert await deployment.get(new) == b"old"
+
+
+async def test_a_chosen_cluster_without_data_writes_a_backup_for_new_nodes(world: World) -> None:
+    deployment, original = await production(world)
+    await original.terminate()
+    world.backup_storage = MemoryBackupStorage()
+    [empty] = await add(deployment)
+    await empty.kill()
+    world.backup_storage = deployment.storage
+    await claim_backups(world, empty)
+    deployment.restart([empty])
+    await deployment.until_ready([empty])
+    await empty.terminate()
+    [new] = await add(deployment)
+    assert not new.replica.machine.user_commands
+
+
 async def test_the_command_replaces_a_lost_key(world: World) -> None:
     deployment, original = await production(world)
     await original.terminate()

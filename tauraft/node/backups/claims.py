@@ -42,6 +42,11 @@ class Claim:
         name = "-".join(("claim", f"{self.generation:020}", self.cluster_id, *self.key_names))
         return "-after-".join((name, *self.predecessors))
 
+    @property
+    def choice_name(self) -> str:
+        """The name of the file which says that an operator wants this cluster's data in place of the predecessors'."""
+        return f"chosen-{self.generation:020}-{self.cluster_id}"
+
 
 @dataclass(frozen=True, slots=True)
 class Cutoff:
@@ -97,7 +102,18 @@ class FolderView:
     def backups_to_restore(self) -> list[StoredBackup]:
         """The backups in the order in which to try them: along the lineage, and otherwise the newest first."""
         ranks = {} if self.has_had_no_data else {cluster_id: rank for rank, cluster_id in enumerate(self.lineage)}
-        return sorted(self.backups, key=lambda backup: ranks.get(backup.cluster_id, len(ranks)))
+        sources = self._sources
+        wanted = [one for one in self.backups if one.cluster_id in sources or sources == self.lineage]
+        return sorted(wanted, key=lambda backup: ranks.get(backup.cluster_id, len(ranks)))
+
+    @property
+    def _sources(self) -> list[str]:
+        """The lineage up to the clusters that an operator has displaced. Beyond those, no backup is wanted (SAFETY 86)."""
+        sources = self.lineage[:1]
+        for cluster_id in sources:
+            further = [one for one in self._predecessors_of(cluster_id) if one not in sources]
+            sources += [one for one in further if self._successor_of(one).choice_name not in self.listing]
+        return sources
 
     @property
     def rival(self) -> str:

@@ -143,7 +143,7 @@ class BackupFolder:
         async with self.turn(own.cluster_id):
             if (self.view.activity, self.view.backups) != (judged.activity, judged.backups):
                 return False
-            cutoffs = await self.claim(own, self._next_generation(own), (judged.current,))
+            cutoffs = await self._displace(own, self._next_generation(own), (judged.current,))
         await self.write_cutoffs(cutoffs)
         return True
 
@@ -158,9 +158,16 @@ class BackupFolder:
             else:
                 own = Sign(cluster_id, has_data=bool(self.view.backups))
             # The generation keeps the next restore above the revision of the sign that this claim overwrites.
-            cutoffs = await self.claim(own, self._next_generation(sign), displaced)
+            cutoffs = await self._displace(own, self._next_generation(sign), displaced)
         await self.write_cutoffs(cutoffs)
         return True
+
+    async def _displace(self, own: Sign, generation: int, displaced: tuple[str, ...]) -> list[Cutoff]:
+        """Claim the folder, and keep new nodes from falling back to the backups of ``displaced`` (SAFETY 86)."""
+        if displaced:
+            name = Claim(generation, own.cluster_id).choice_name
+            await self.storage.write(name, [b"An operator has chosen this cluster's data.\n"])
+        return await self.claim(own, generation, displaced)
 
     def _next_generation(self, own: Sign) -> int:
         return max(self.view.generation + 1, generation_at(own.revision))
@@ -269,6 +276,8 @@ class BackupFolder:
                 for cutoff in self.view.cutoffs:
                     if cutoff.generation <= oldest.generation:
                         await self.storage.delete(cutoff.name)
+                if oldest.choice_name in self.view.listing:
+                    await self.storage.delete(oldest.choice_name)
                 await self.storage.delete(oldest.name)
 
     async def _list(self) -> Listing:

@@ -281,6 +281,12 @@ class Restorer:
 
     async def _judge_without_backups(self, view: FolderView) -> BackupVerdict:
         url = self._storage.url
+        if view.backups:
+            return BackupVerdict(
+                f"an operator has given {url} to the cluster {view.current}, which has no backup there yet. Start that "
+                "cluster with this backup_url. To restore a displaced cluster instead, run `tauraft claim-backups "
+                "--cluster ID`"
+            )
         if copied := sorted(name for name in view.listing if ".tar" in name):
             return BackupVerdict(
                 f"{url} has no automatic backup, but {copied[0]} may be a manual one. Pass it to `tauraft restore` and "

@@ -300,7 +300,9 @@ class BackupWriter:
             return False  # it may have outlived its cluster, whose folder has been emptied for another one
         if not machine.has_data:
             # After a crash in the first interval, this backup makes the next cluster raise its tokens and hold off.
-            return self._is_current and not catalog.complete_backups(listing)
+            view = self._folder.view
+            backups = view.backups_to_restore if view.current == self._cluster_id else view.backups
+            return self._is_current and not any(one.is_complete(listing) for one in backups)
         if newest is None:
             return True
         is_outdated = (

@@ -94,3 +94,10 @@ def test_a_superseded_cluster_returns_only_if_the_current_one_was_dissolved_into
 def test_a_restore_without_a_claim_becomes_current_but_supersedes_nobody() -> None:
     found = view(Sign(OTHER, generation=FLOOR), Claim(1, OWN), backup(FLOOR, OTHER))
     assert found.current == OTHER and found.standing(Sign(OWN)) is Standing.FOREIGN
+
+
+def test_new_nodes_fall_back_to_a_source_but_not_to_a_displaced_cluster_or_its_source() -> None:
+    chosen, source = Claim(4, OWN, (), (OTHER,)), backup(1, "c" * 32)
+    files = [Claim(2, OWN, (), ("c" * 32,)), Claim(3, OTHER, (), ("d" * 32,)), backup(2, "d" * 32), backup(3, OTHER)]
+    listing = {**view(Sign(), chosen, source, *files).listing, chosen.choice_name: 1}
+    assert FolderView(None, listing).backups_to_restore == [source]
