@@ -2,6 +2,7 @@
 
 The gate is shut during the drain. The application's own shutdown code follows, and usually cancels a held worker, sets
 its stop flag or sends it a last item. That code may also just wait for the worker, so the gate soon lets it go on.
+A held worker waits beyond its timeout, because it would take ``QueueEmpty`` to mean that all work is done.
 
 ``facade.drain`` operates the gate, and closing the cluster object opens it.
 """
@@ -31,9 +32,9 @@ class ClaimGate:
         self._held: set[ItemRequest] = set()  # the requests that were open when the drain ended
         self._since_drain_s: Callable[[], float] = lambda: inf
 
-    def request(self, queue: str, timeout_s: float | None = None) -> ItemRequest:
+    def request(self, queue: str) -> ItemRequest:
         """Return a context manager for the time in which the caller asks for its next item of ``queue``."""
-        return ItemRequest(self, self._scope_here(), queue, timeout_s)
+        return ItemRequest(self, self._scope_here(), queue)
 
     def between_items(self) -> set[int]:
         """Return the tasks and threads that ask for their next item."""
@@ -69,10 +70,10 @@ class ItemRequest:
     The gate ignores the request of a cron run or of another claim's block, which could need the item in order to finish.
     """
 
-    __slots__ = ("_gate", "_timeout_s", "queue", "scope")
+    __slots__ = ("_gate", "queue", "scope")
 
-    def __init__(self, gate: ClaimGate, scope: int, queue: str, timeout_s: float | None) -> None:
-        self._gate, self.scope, self.queue, self._timeout_s = gate, scope, queue, timeout_s
+    def __init__(self, gate: ClaimGate, scope: int, queue: str) -> None:
+        self._gate, self.scope, self.queue = gate, scope, queue
 
     def __enter__(self) -> Self:
         blocks = blocks_here()
@@ -89,12 +90,4 @@ class ItemRequest:
         gate = self._gate
         if gate.is_draining_here():
             return self in gate._requests
-        return self in gate._held and gate._since_drain_s() < min(self._timeout_s or inf, MAX_HOLD_S)
-
-    @property
-    def times_out(self) -> bool:
-        """Whether the request ends without an item after its wait, so that the worker can check its stop flag.
-
-        A timeout of 0 asks whether the queue is empty, and always gets the true answer.
-        """
-        return bool(self._timeout_s) and self in self._gate._held
+        return self in gate._held and gate._since_drain_s() < MAX_HOLD_S

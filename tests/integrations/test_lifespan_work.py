@@ -259,16 +259,15 @@ async def test_a_shutdown_can_wait_until_its_worker_has_emptied_the_queue(monkey
 
 
 @on_both_backends
-async def test_a_worker_with_a_stop_flag_finishes_its_batch_and_gets_no_other_item() -> None:
+async def test_a_worker_that_collects_a_batch_is_held_and_is_not_told_that_the_queue_is_empty(monkeypatch) -> None:
+    monkeypatch.setattr(claim_gate, "MAX_HOLD_S", 0.1)
     app = Application()
 
     async def work() -> None:
         batch = [await app.mail.claim()]
         app.steps.append("begun")
         await app.reach_drain()
-        while "shutdown" not in app.steps:
-            with suppress(tauraft.QueueEmpty):
-                batch.append(await app.mail.claim(timeout=0.05))
+        batch.append(await app.mail.claim(timeout=0.05))
         for item in batch:
             async with item:
                 app.steps.append(item.body.decode())
@@ -282,4 +281,4 @@ async def test_a_worker_with_a_stop_flag_finishes_its_batch_and_gets_no_other_it
 
     async with app.running(inside):
         await app.reach("begun")
-    assert app.steps == ["begun", "shutdown", "first"]
+    assert app.steps == ["begun", "shutdown", "first", "second"]

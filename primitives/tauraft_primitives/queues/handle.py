@@ -656,7 +656,7 @@ class AsyncQueue:
         return (await self._claim(command, wait_timeout))[0]
 
     async def _claim(self, command: TakeItems, wait_timeout: float | None) -> list[AsyncClaim]:
-        with self._gate().request(self.name, wait_timeout) as request:
+        with self._gate().request(self.name) as request:
             return await self._claim_at_gate(command, wait_timeout, request)
 
     def _gate(self) -> Any:
@@ -673,8 +673,6 @@ class AsyncQueue:
             await AsyncHere.raise_if_cancelled()
             while request.must_wait:
                 await AsyncTasks().pause(GATE_POLL_S)
-            if request.times_out:
-                raise errors.QueueEmpty(f"queue {self.name!r} gave this worker no item, because its application stops")
             started = holder.now()
             left = None if give_up is None else give_up - started
             if command.wait and left is not None and left <= 0:
@@ -721,7 +719,7 @@ class AsyncQueue:
                 started = holder.now()
                 kept = await holder.submit(Extend(tuple(claimed.token for claimed in taken), visibility))
                 taken = [claimed for claimed in taken if claimed.token in kept]
-            if request.must_wait or request.times_out:
+            if request.must_wait:
                 self._give_back(taken)
                 return []
             for claimed in taken:
