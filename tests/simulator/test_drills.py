@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 import pytest
 import trio
@@ -331,10 +332,38 @@ async def test_new_nodes_wait_for_a_backup_of_the_chosen_cluster(world: World, c
     [new] = deployment.start(1, expect=1)
     new.key_names = (KEY,)
     await trio.sleep(SILENCE_S + 10)
-    assert "has no backup there yet" in new.namespace.unavailable_reason
+    assert "has no intact backup there" in new.namespace.unavailable_reason
     deployment.restart([restored])
     await deployment.until_ready([restored, new])
     assert await deployment.get(new) == b"old"
+
+
+def add_cut_off_backup(deployment: Deployment, **fields: object) -> None:
+    files = deployment.storage.files
+    model = complete_backups({name: len(data) for name, data in files.items()})[0]
+    files[replace(model, **fields).name] = b"x"
+
+
+async def test_new_nodes_do_not_advise_deleting_the_backups_of_a_displaced_cluster(world: World) -> None:
+    deployment, original = await production(world)
+    restored = await made_by_hand(deployment)
+    await original.terminate()
+    await claim_backups(world, restored)
+    add_cut_off_backup(deployment, revision=1 << 52, cluster_id=records_of(restored).load_genesis().cluster_id.hex())
+    [new] = deployment.start(1, expect=1)
+    new.key_names = (KEY,)
+    await trio.sleep(SILENCE_S + 10)
+    assert "To restore a displaced cluster instead" in new.namespace.unavailable_reason
+
+
+async def test_a_restore_continues_above_the_revisions_of_a_displaced_cluster(world: World) -> None:
+    deployment, original = await production(world)
+    await original.terminate()
+    await claim_backups(world, other := await made_by_hand(deployment))
+    add_cut_off_backup(deployment, revision=1 << 52, cluster_id=records_of(other).load_genesis().cluster_id.hex())
+    await claim_backups(world, original)
+    [new] = await add(deployment)
+    assert new.replica.machine.revision > 1 << 52
 
 
 async def test_the_command_brings_a_displaced_cluster_back(world: World) -> None:

@@ -239,7 +239,7 @@ class Restorer:
 
     async def _judge(self, view: FolderView, own: str) -> BackupVerdict:
         url, sign, listing, backups = self._storage.url, view.sign, view.listing, view.backups_to_restore
-        self._highest = max([self._highest, view.generation, sign.revision, *(backup.revision for backup in backups)])
+        self._highest = max([self._highest, view.generation, sign.revision, *(one.revision for one in view.backups)])
         self._has_rival = False
         if sign.cluster_id != own:
             self._stop_mark = sign if sign.is_stopped else Sign()
@@ -257,7 +257,7 @@ class Restorer:
                 f"two clusters have used {url}: it names {view.current}, but also has later backups of {view.rival}. "
                 "Choose the one to restore with `tauraft claim-backups --cluster ID`"
             )
-        if not backups:
+        if not view.backups:
             self._loaded = None
             return await self._judge_without_backups(view)
         has_final = not sign.backup or any(covers_stop(one, sign) for one in catalog.complete_backups(listing))
@@ -274,6 +274,13 @@ class Restorer:
             if not backup.is_complete(listing) and backup not in self._cut_off:
                 self._cut_off.add(backup)
                 _log.warning("%s: skipped %s/%s, because its upload was cut off", self._namespace, url, backup.name)
+        if len(backups) < len(view.backups):
+            self._loaded = None
+            return BackupVerdict(
+                f"an operator has given {url} to the cluster {view.current}, which has no intact backup there. Start that "
+                "cluster with this backup_url. To restore a displaced cluster instead, run `tauraft claim-backups "
+                "--cluster ID`"
+            )
         return BackupVerdict(
             f"every backup with data in {url} is incomplete or damaged. Put an intact one there, or delete the folder to "
             "begin with an empty cluster"
@@ -281,12 +288,6 @@ class Restorer:
 
     async def _judge_without_backups(self, view: FolderView) -> BackupVerdict:
         url = self._storage.url
-        if view.backups:
-            return BackupVerdict(
-                f"an operator has given {url} to the cluster {view.current}, which has no backup there yet. Start that "
-                "cluster with this backup_url. To restore a displaced cluster instead, run `tauraft claim-backups "
-                "--cluster ID`"
-            )
         if copied := sorted(name for name in view.listing if ".tar" in name):
             return BackupVerdict(
                 f"{url} has no automatic backup, but {copied[0]} may be a manual one. Pass it to `tauraft restore` and "
