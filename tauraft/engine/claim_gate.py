@@ -32,13 +32,17 @@ class ClaimGate:
         self._held: set[ItemRequest] = set()  # the requests that were open when the drain ended
         self._since_drain_s: Callable[[], float] = lambda: inf
 
-    def request(self, queue: str) -> ItemRequest:
-        """Return a context manager for the time in which the caller asks for its next item of ``queue``."""
-        return ItemRequest(self, self._scope_here(), queue)
+    def request(self, *, has_item: bool = False) -> ItemRequest:
+        """Return a context manager for the time in which the caller asks for its next item."""
+        return ItemRequest(self, self._scope_here(), has_item)
 
     def between_items(self) -> set[int]:
         """Return the tasks and threads that ask for their next item."""
         return {request.scope for request in self._requests.copy()}
+
+    def before_blocks(self) -> set[int]:
+        """Return the tasks and threads that wait to enter the block of an item that was claimed in advance."""
+        return {request.scope for request in self._requests.copy() if request.has_item}
 
     def is_draining_here(self) -> bool:
         return self.is_draining and self._only in (None, self._scope_here())
@@ -54,11 +58,6 @@ class ClaimGate:
             self._since_drain_s = lambda: clock_s() - ended_s
             self.is_draining = False
 
-    def note_put(self, queue: str) -> None:
-        """Release the workers of ``queue`` if the drain is over, because the new item may be what stops them."""
-        if self._held:
-            self._held -= {request for request in self._held.copy() if request.queue == queue}
-
     def open(self) -> None:
         self._since_drain_s = lambda: inf
         self.is_draining = False
@@ -70,10 +69,10 @@ class ItemRequest:
     The gate ignores the request of a cron run or of another claim's block, which could need the item in order to finish.
     """
 
-    __slots__ = ("_gate", "queue", "scope")
+    __slots__ = ("_gate", "has_item", "scope")
 
-    def __init__(self, gate: ClaimGate, scope: int, queue: str) -> None:
-        self._gate, self.scope, self.queue = gate, scope, queue
+    def __init__(self, gate: ClaimGate, scope: int, has_item: bool) -> None:
+        self._gate, self.scope, self.has_item = gate, scope, has_item
 
     def __enter__(self) -> Self:
         blocks = blocks_here()

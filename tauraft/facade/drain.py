@@ -37,7 +37,9 @@ class Drain:
             return set()
         idle = {scope for one in self._work for scope in one.claim_gate.between_items()}
         self._workers |= self._claimants()
-        return {scope for scope in self._workers - idle if not has_ended(scope)}
+        # A worker that is idle or has ended may have passed its unsettled claims on.
+        unsettled = self._claimants().difference(*(one.claim_gate.before_blocks() for one in self._work))
+        return unsettled | {scope for scope in self._workers - idle if not has_ended(scope)}
 
     def end(self) -> None:
         work, self._work = self._work, {}

@@ -141,7 +141,7 @@ class AsyncSigtermGuard(_Handler):
 
         Return True if SIGTERM ended the block, in which case the program should exit too.
         """
-        if not self.has_come:
+        if not self.has_come or signal.getsignal(signal.SIGTERM) != self._handle:
             self._restore()
         self._tasks.stop()
         if self._drain is not None:
@@ -214,7 +214,7 @@ class SigtermGuard(_Handler):
             with self._repeating:  # a repeated signal must not reach the previous handler
                 self._drain.end()
             self._on_stop("shutdown")
-        if not self.has_come:
+        if not self.has_come or signal.getsignal(signal.SIGTERM) != self._handle:
             self._restore()
 
     def ended(self, error: BaseException | None) -> bool:

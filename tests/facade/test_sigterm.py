@@ -22,6 +22,7 @@ from tests.async_tests import on_both_backends
 from tests.facade.concurrency import InThread
 from tests.facade.facades import NAMESPACE
 from tests.polling import wait_until
+from tests.project.fresh_process import in_fresh_process
 from tests.service.machine_replica import MachineHost
 
 
@@ -282,3 +283,14 @@ def test_a_close_shortens_its_wait_only_for_work_that_has_outlasted_a_drain(
         patch.setattr(cluster._caller, "_polls", lambda timeout: waits_s.append(timeout) or ())
         cluster._caller.rest(None)
     assert waits_s == [expected_s]
+
+
+def test_the_block_restores_the_first_handler_although_the_application_has_chained_its_own() -> None:
+    code = """
+import contextlib, signal, tauraft
+with contextlib.suppress(SystemExit), tauraft.Cluster("/raft/chained", storage="memory", expect=1, signals=True):
+    ours = signal.signal(signal.SIGTERM, lambda *arguments: ours(*arguments))
+    signal.raise_signal(signal.SIGTERM)
+print(signal.getsignal(signal.SIGTERM) is signal.SIG_DFL)
+"""
+    assert in_fresh_process(code) == "True\n"

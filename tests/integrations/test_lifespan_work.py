@@ -196,7 +196,7 @@ async def test_a_worker_finishes_its_item_before_the_shutdown_and_gets_no_other(
 
 @on_both_backends
 async def test_a_shutdown_can_stop_its_worker_with_a_last_item(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(claim_gate, "MAX_HOLD_S", 600)
+    monkeypatch.setattr(claim_gate, "MAX_HOLD_S", 0.1)
     app = Application()
 
     async def work() -> None:
@@ -261,12 +261,13 @@ async def test_a_shutdown_can_wait_until_its_worker_has_emptied_the_queue(monkey
 @on_both_backends
 async def test_a_worker_that_collects_a_batch_is_held_and_is_not_told_that_the_queue_is_empty(monkeypatch) -> None:
     monkeypatch.setattr(claim_gate, "MAX_HOLD_S", 0.1)
-    app = Application()
+    app = Application(shutdown_timeout=0.2)
+    stopping = anyio.Event()
 
     async def work() -> None:
         batch = [await app.mail.claim()]
         app.steps.append("begun")
-        await app.reach_drain()
+        await stopping.wait()
         batch.append(await app.mail.claim(timeout=0.05))
         for item in batch:
             async with item:
@@ -281,4 +282,56 @@ async def test_a_worker_that_collects_a_batch_is_held_and_is_not_told_that_the_q
 
     async with app.running(inside):
         await app.reach("begun")
+        stopping.set()
     assert app.steps == ["begun", "shutdown", "first", "second"]
+
+
+@on_both_backends
+async def test_the_drain_waits_for_an_item_that_its_claimer_has_passed_on() -> None:
+    app = Application()
+
+    async def handle(item: Any) -> None:
+        app.steps.append("begun")
+        await app.reach_drain()
+        await anyio.sleep(0.1)
+        app.steps.append("done")
+        await item.ack()
+
+    async def dispatch(tasks: Any) -> None:
+        while True:
+            tasks.start_soon(handle, await app.mail.claim(timeout=None))
+
+    async def inside(_: object) -> AsyncIterator[None]:
+        await app.mail.put("first")
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(dispatch, tasks)
+            yield
+            tasks.cancel_scope.cancel()
+
+    async with app.running(inside):
+        await app.reach("begun")
+    assert app.steps == ["begun", "done"]
+
+
+@on_both_backends
+async def test_an_item_that_is_claimed_during_the_drain_can_be_buried() -> None:
+    app = Application()
+
+    async def work() -> None:
+        async with app.mail.claim():
+            app.steps.append("begun")
+            await app.reach_drain()
+            with suppress(tauraft.QueueEmpty):
+                while True:
+                    await (await app.mail.claim()).bury("invalid")
+                    app.steps.append("buried")
+
+    async def inside(_: object) -> AsyncIterator[None]:
+        await app.mail.put_many(["whole", "part"])
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(work)
+            yield
+
+    async with app.running(inside):
+        await app.reach("begun")
+    assert app.steps == ["begun", "buried"]

@@ -139,6 +139,7 @@ class Claim:
         self._is_over = False
         self._work: tracing.Work | None = None
         self._in_hand._as_claim(tenure)
+        self._predates_drain = not self._in_hand._claim_gate.is_draining
 
     def __del__(self) -> None:
         # Nobody can finish a claim that the program has dropped, so a stopping application does not wait for it.
@@ -189,7 +190,7 @@ class Claim:
         stop may have caused the failure. Raises ``StaleClaim`` if the claim has ended.
         """
         command: Command[None] = Bury(self.token, reason)
-        if self._in_hand._claim_gate.is_draining_here():
+        if self._predates_drain and self._in_hand._claim_gate.is_draining_here():
             command = Nack(self.token, 0, reason)
         self._end(command)
 
@@ -217,8 +218,9 @@ class Claim:
     def _wait_for_stop(self) -> None:
         """Keep a worker from beginning an item that it has claimed in advance (SAFETY 103)."""
         try:
-            with self._in_hand._claim_gate.request(self._queue.name) as request:
+            with self._in_hand._claim_gate.request(has_item=True) as request:
                 while request.must_wait:
+                    self._in_hand._drop_claim()
                     Tasks().pause(GATE_POLL_S)
         except BaseException:
             self._is_over = True
@@ -402,7 +404,6 @@ class Queue:
         """
         timeout_s = check_timeout(timeout)
         command = Enqueue(self.name, as_bytes(body, "body"), id, delay, priority, group, dedupe_for, ttl, headers)
-        self._gate().note_put(self.name)
         with tracing.putting(self.name):
             self._declare()
             return self._holder.submit(_traced(command), timeout=timeout_s)
@@ -419,7 +420,6 @@ class Queue:
         values = [as_bytes(body, "bodies") for body in bodies]
         if not values:
             return []
-        self._gate().note_put(self.name)
         with tracing.putting(self.name):
             self._declare()
             if FEW_ITEMS < len(values) <= MAX_PARTS:
@@ -657,14 +657,10 @@ class Queue:
         return (self._claim(command, wait_timeout))[0]
 
     def _claim(self, command: TakeItems, wait_timeout: float | None) -> list[Claim]:
-        with self._gate().request(self.name) as request:
-            return self._claim_at_gate(command, wait_timeout, request)
-
-    def _gate(self) -> Any:
-        """Return the ``ClaimGate`` of the cluster object, which has a new one after each restart."""
-        work = self._holder.begin_work()
+        work = self._holder.begin_work()  # only to reach the gate, which is new after each restart
         work.ended()
-        return work._claim_gate
+        with work._claim_gate.request() as request:
+            return self._claim_at_gate(command, wait_timeout, request)
 
     def _claim_at_gate(self, command: TakeItems, wait_timeout: float | None, request: Any) -> list[Claim]:
         self._declare()

@@ -138,6 +138,7 @@ class AsyncClaim:
         self._is_over = False
         self._work: tracing.Work | None = None
         self._in_hand._as_claim(tenure)
+        self._predates_drain = not self._in_hand._claim_gate.is_draining
 
     def __del__(self) -> None:
         # Nobody can finish a claim that the program has dropped, so a stopping application does not wait for it.
@@ -188,7 +189,7 @@ class AsyncClaim:
         stop may have caused the failure. Raises ``StaleClaim`` if the claim has ended.
         """
         command: Command[None] = Bury(self.token, reason)
-        if self._in_hand._claim_gate.is_draining_here():
+        if self._predates_drain and self._in_hand._claim_gate.is_draining_here():
             command = Nack(self.token, 0, reason)
         await self._end(command)
 
@@ -216,8 +217,9 @@ class AsyncClaim:
     async def _wait_for_stop(self) -> None:
         """Keep a worker from beginning an item that it has claimed in advance (SAFETY 103)."""
         try:
-            with self._in_hand._claim_gate.request(self._queue.name) as request:
+            with self._in_hand._claim_gate.request(has_item=True) as request:
                 while request.must_wait:
+                    self._in_hand._drop_claim()
                     await AsyncTasks().pause(GATE_POLL_S)
         except BaseException:
             self._is_over = True
@@ -401,7 +403,6 @@ class AsyncQueue:
         """
         timeout_s = check_timeout(timeout)
         command = Enqueue(self.name, as_bytes(body, "body"), id, delay, priority, group, dedupe_for, ttl, headers)
-        self._gate().note_put(self.name)
         with tracing.putting(self.name):
             await self._declare()
             return await self._holder.submit(_traced(command), timeout=timeout_s)
@@ -418,7 +419,6 @@ class AsyncQueue:
         values = [as_bytes(body, "bodies") for body in bodies]
         if not values:
             return []
-        self._gate().note_put(self.name)
         with tracing.putting(self.name):
             await self._declare()
             if FEW_ITEMS < len(values) <= MAX_PARTS:
@@ -656,14 +656,10 @@ class AsyncQueue:
         return (await self._claim(command, wait_timeout))[0]
 
     async def _claim(self, command: TakeItems, wait_timeout: float | None) -> list[AsyncClaim]:
-        with self._gate().request(self.name) as request:
-            return await self._claim_at_gate(command, wait_timeout, request)
-
-    def _gate(self) -> Any:
-        """Return the ``ClaimGate`` of the cluster object, which has a new one after each restart."""
-        work = self._holder.begin_work()
+        work = self._holder.begin_work()  # only to reach the gate, which is new after each restart
         work.ended()
-        return work._claim_gate
+        with work._claim_gate.request() as request:
+            return await self._claim_at_gate(command, wait_timeout, request)
 
     async def _claim_at_gate(self, command: TakeItems, wait_timeout: float | None, request: Any) -> list[AsyncClaim]:
         await self._declare()
