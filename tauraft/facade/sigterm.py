@@ -80,6 +80,11 @@ class _Handler:
             work = [user.work for user in engine.users.copy()]
             self._drain = Drain(work, self.caller.shutdown_timeout, time.monotonic, only)
 
+    def _restore_unless_needed(self) -> None:
+        """Restore the previous handler, unless this one is still installed and a duplicate SIGTERM may follow."""
+        if not self.has_come or signal.getsignal(signal.SIGTERM) != self._handle:
+            self._restore()
+
     def closed(self) -> None:
         """Restore the previous handler, if this one has stayed to protect the close from a duplicate SIGTERM."""
         if signal.getsignal(signal.SIGTERM) == self._handle:
@@ -141,8 +146,7 @@ class AsyncSigtermGuard(_Handler):
 
         Return True if SIGTERM ended the block, in which case the program should exit too.
         """
-        if not self.has_come or signal.getsignal(signal.SIGTERM) != self._handle:
-            self._restore()
+        self._restore_unless_needed()
         self._tasks.stop()
         if self._drain is not None:
             self._drain.end()
@@ -214,8 +218,7 @@ class SigtermGuard(_Handler):
             with self._repeating:  # a repeated signal must not reach the previous handler
                 self._drain.end()
             self._on_stop("shutdown")
-        if not self.has_come or signal.getsignal(signal.SIGTERM) != self._handle:
-            self._restore()
+        self._restore_unless_needed()
 
     def ended(self, error: BaseException | None) -> bool:
         """Stop guarding the block. Return True if it has ended by itself after a SIGTERM."""
