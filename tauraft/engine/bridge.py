@@ -872,7 +872,9 @@ class InFlightWork:
         self._loops: dict[int, AsyncioMailbox | TrioMailbox] = {}  # for the work that a task began
         self._closers: list[tuple[int, SignalState]] = []
         # By work number, the task or thread that has each claim, and the claim's tenure if it is outside a block.
-        self._claims: dict[int, tuple[int, Any]] = {}
+        # A pair for each claim would burden the garbage collector.
+        self._claims: dict[int, int] = {}
+        self._outside_blocks: dict[int, Any] = {}
         self.claim_gate = ClaimGate(scope_here)
         self.overdue: set[int] = set()  # the work that has had all of ``shutdown_timeout`` in a drain
 
@@ -886,18 +888,19 @@ class InFlightWork:
 
     def note_claim(self, number: int, tenure: object) -> None:
         if ending_waits(blocks_here()) is None:  # the claims of a cron run are part of that run
-            self._claims[number] = scope_here(), tenure
+            self._outside_blocks[number], self._claims[number] = tenure, scope_here()
 
     def drop_claim(self, number: int) -> None:
         self._claims.pop(number, None)
+        self._outside_blocks.pop(number, None)
 
     def claimants(self) -> set[int]:
         """Return the tasks and threads that have claimed an unsettled queue item, or have entered its block."""
         scopes = self._scopes.copy()
         return {
             scope
-            for number, (user, tenure) in self._claims.copy().items()
-            if number in scopes and (tenure is None or not tenure.was_given_up)
+            for number, user in self._claims.copy().items()
+            if number in scopes and ((tenure := self._outside_blocks.get(number)) is None or not tenure.was_given_up)
             for scope in (scopes[number], user)
         }
 
@@ -923,7 +926,7 @@ class InFlightWork:
 
     def end(self, number: int) -> None:
         self._loops.pop(number, None)
-        self._claims.pop(number, None)
+        self.drop_claim(number)
         if self._scopes.pop(number, None) is not None and self._closers:
             self._post(self._look, None)
 
