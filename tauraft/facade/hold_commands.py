@@ -82,7 +82,7 @@ class HoldChange:
 
     def is_safe_without(self, lost: EngineTenure) -> bool:
         """Return whether a block may send the command although it has lost the hold ``lost`` (SAFETY 81)."""
-        fences = {part for part, hold in self.ends.items() if hold is lost or hold.kind == lost.kind == "claim"}
+        fences = {part for part, hold in self.ends.items() if hold is lost or hold.is_in_batch_with(lost)}
         return bool(self.ends) and not may_write_without(self._whole, fences, harmless=self.ends)
 
     # ---- in the engine ----

@@ -81,6 +81,7 @@ class EngineTenure(SignalState):
         "recall",
         "release",
         "renew_at_ns",
+        "source",
         "thread",
         "was_given_up",
     )  # fmt: skip
@@ -103,6 +104,7 @@ class EngineTenure(SignalState):
         self._caller = caller
         self._session = life.session
         self.kind: Literal["lock", "lease", "claim"] = "lock"
+        self.source = ""
         self._ttl_ns = ttl_ns
         self._deadline_ns = NEVER if ttl_ns is None else started_ns + ttl_ns - margin_ns(ttl_ns)
         self._deadline_hooks: tuple[Callable[[], object], ...] = ()
@@ -385,6 +387,9 @@ class EngineTenure(SignalState):
         """
         is_same_object = caller is self._caller or (caller.lineage is self._caller.lineage and self.is_own)
         return is_same_object and self.refuses_calls and not (change is not None and change.is_safe_without(self))
+
+    def is_in_batch_with(self, other: EngineTenure) -> bool:
+        return self.kind == other.kind == "claim" and self.source == other.source
 
     @property
     def refuses_calls(self) -> bool:

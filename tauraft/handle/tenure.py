@@ -25,10 +25,12 @@ class Tenure(Protocol):
 
     - ``"lock"``, the default, protects the block and the tasks that it starts.
     - ``"lease"`` protects only the task or thread that has entered the block.
-    - ``"claim"`` is like ``"lock"``, but does not protect a transaction that ends another claim.
+    - ``"claim"`` is like ``"lock"``, but does not protect a transaction that ends another claim with the same
+      ``source``, such as the name of a queue.
     """
 
     kind: Literal["lock", "lease", "claim"]
+    source: str
 
     @property
     def deadline(self) -> float:

@@ -55,6 +55,13 @@ def test_each_claim_of_a_batch_can_finish_although_two_are_lost(cluster):
     assert all(map(cluster.kv.get, "abcd"))
 
 
+def test_a_lost_claim_cannot_write_with_the_ack_of_another_queues_item(cluster):
+    (vouchers := cluster.queue("vouchers")).put(b"", id="a")
+    with vouchers.claim() as voucher, lost_claim(cluster), pytest.raises(errors.StaleClaim):
+        cluster.transaction(PUT, Ack(voucher.token))
+    assert (cluster.kv.get("k"), vouchers.get("a").state) == (None, "ready")
+
+
 @pytest.mark.parametrize("background_ack", [False, True])
 @pytest.mark.parametrize("send", ["submit", "submit_soon"])
 def test_an_item_whose_work_was_refused_is_delivered_again(cluster, send, background_ack):

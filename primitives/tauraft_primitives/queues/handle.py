@@ -133,7 +133,7 @@ class AsyncClaim:
         self._visibility = visibility
         self._in_hand = queue._holder.begin_work()
         tenure.state.add_hook(self._in_hand.ended)
-        tenure.kind = "claim"
+        tenure.kind, tenure.source = "claim", queue.name
         tenure.declare_end(Ack(self.token))
         self._is_over = False
         self._work: tracing.Work | None = None

@@ -65,7 +65,9 @@ class LostBlocks(Subject):
         """Work on two items at once, and lose the claim of the first."""
         queue = cluster.queue(name := self.scene.unique("batch"))
         await queue.put_many([b"", b""])
-        async with queue.claim(visibility=600) as lost, queue.claim(visibility=600) as live:
+        await (resources := cluster.queue(f"{name}/resources")).put(b"")
+        resource = await resources.claim(visibility=600)
+        async with resource, queue.claim(visibility=600) as lost, queue.claim(visibility=600) as live:
             await cluster.kv.transaction(when=NEVER_TRUE, then=[Ack(live.token)])
             self.require(passes(live) or not passes(lost), f"an Ack that did not run has ended a claim of {name}")
             await queue.cancel(lost.id, interrupt=True)
@@ -74,6 +76,8 @@ class LostBlocks(Subject):
             with suppress(errors.StaleClaim):
                 late = Put(f"late/{name}", b"")
                 await cluster.kv.transaction(when=NEVER_TRUE, then=[Ack(lost.token)], otherwise=[late])
+            with suppress(errors.StaleClaim):
+                await cluster.transaction(late, Ack(resource.token))
             try:
                 await cluster.transaction(Put(name, b""), *([Ack(live.token)] if is_explicit else []))
             except errors.StaleClaim as error:
