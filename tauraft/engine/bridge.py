@@ -875,7 +875,7 @@ class InFlightWork:
         # A pair for each claim would burden the garbage collector.
         self._claims: dict[int, int] = {}
         self._outside_blocks: dict[int, Any] = {}
-        self.claim_gate = ClaimGate(scope_here)
+        self.claim_gate = ClaimGate(scope_here, self._has_expiring_claim)
         self.overdue: set[int] = set()  # the work that has had all of ``shutdown_timeout`` in a drain
 
     def begin(self) -> Work:
@@ -903,6 +903,12 @@ class InFlightWork:
             if number in scopes and ((tenure := self._outside_blocks.get(number)) is None or not tenure.was_given_up)
             for scope in (scopes[number], user)
         }
+
+    def _has_expiring_claim(self, scope: int) -> bool:
+        return any(
+            tenure is not None and self._claims.get(number) == scope and tenure.is_half_spent
+            for number, tenure in self._outside_blocks.copy().items()
+        )
 
     def numbers(self) -> set[int]:
         """Return the numbers of the work in progress."""

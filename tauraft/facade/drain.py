@@ -36,9 +36,10 @@ class Drain:
         if not self.has_time_left():
             return set()
         idle = {scope for one in self._work for scope in one.claim_gate.between_items()}
-        self._workers |= self._claimants()
+        claimants = self._claimants()
+        self._workers |= claimants
         # A worker that is idle or has ended may have passed its unsettled claims on.
-        unsettled = self._claimants().difference(*(one.claim_gate.before_blocks() for one in self._work))
+        unsettled = claimants.difference(*(one.claim_gate.before_blocks() for one in self._work))
         return unsettled | {scope for scope in self._workers - idle if not has_ended(scope)}
 
     def end(self) -> None:

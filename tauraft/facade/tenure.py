@@ -388,6 +388,12 @@ class EngineTenure(SignalState):
         is_same_object = caller is self._caller or (caller.lineage is self._caller.lineage and self.is_own)
         return is_same_object and self.refuses_calls and not (change is not None and change.is_safe_without(self))
 
+    @property
+    def is_half_spent(self) -> bool:
+        """Whether the hold is still held, but has less than half of its TTL left."""
+        left_ns = self._deadline_ns - self._caller.now_ns()
+        return self._ttl_ns is not None and left_ns < self._ttl_ns // 2 and self.hold_state is HoldState.HELD
+
     def is_in_batch_with(self, other: EngineTenure) -> bool:
         return self.kind == other.kind == "claim" and self.source == other.source
 

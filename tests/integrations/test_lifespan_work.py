@@ -286,6 +286,33 @@ async def test_a_worker_that_collects_a_batch_is_held_and_is_not_told_that_the_q
     assert app.steps == ["begun", "shutdown", "first", "second"]
 
 
+@pytest.mark.slow
+@on_both_backends
+async def test_the_drain_does_not_cost_a_worker_the_claims_that_it_has_collected() -> None:
+    app = Application()
+
+    async def work() -> None:
+        batch = [await app.mail.claim(visibility=6)]
+        app.steps.append("begun")
+        await app.reach_drain()
+        batch.append(await app.mail.claim())
+        for item in batch:
+            await item.ack()
+            app.steps.append(item.body.decode())
+        await app.mail.claim(timeout=None)
+
+    async def inside(_: object) -> AsyncIterator[None]:
+        await app.mail.put_many(["first", "second"])
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(work)
+            yield
+            tasks.cancel_scope.cancel()
+
+    async with app.running(inside):
+        await app.reach("begun")
+    assert app.steps == ["begun", "first", "second"]
+
+
 @on_both_backends
 async def test_the_drain_waits_for_an_item_that_its_claimer_has_passed_on() -> None:
     app = Application()
