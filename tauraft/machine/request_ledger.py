@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
+from tauraft.fsm.tables import row_hash
 from tauraft.keys import Rank
 from tauraft.limits import (
     FULL_LEDGER_QUOTA_BYTES,
@@ -79,6 +80,9 @@ class Record(NamedTuple):
         packed: bytes = msgpack.packb(self[1:])
         return packed
 
+    def answer_hash(self) -> int:
+        return row_hash(self.kind.name, self.key, self.data or b"")
+
     @classmethod
     def decode(cls, key: bytes, blob: bytes) -> Record:
         command_hash, share, expires_ns, kind, data, sole_attempt = msgpack.unpackb(blob, use_list=False)
@@ -94,6 +98,7 @@ class RequestLedger:
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.records: OrderedDict[bytes, Record] = OrderedDict()
+        self.digest = 0  # the sum of the records' ``answer_hash``
         self._counts: Counter[int | bytes] = Counter()  # the number of records of each share
         # By the hash of each name, the number of its records and its part of ``_counted_bytes``.
         self._of_names: dict[bytes, tuple[int, int]] = {}
@@ -152,6 +157,7 @@ class RequestLedger:
     def remove(self, key: bytes) -> None:
         record = self.records.pop(key, None)
         if record is not None:
+            self.digest -= record.answer_hash()
             self._large_bytes -= _large_bytes(record.data)
             self._counted_bytes -= _counted_bytes(record.kind, record.data)
             self._count_for_name(record, -1)
@@ -181,6 +187,7 @@ class RequestLedger:
         self._count_for_name(record, 1)
         self.records[record.key] = record
         self._counts[record.share] += 1
+        self.digest += record.answer_hash()
         self._large_bytes += _large_bytes(record.data)
         self._counted_bytes += _counted_bytes(record.kind, record.data)
 

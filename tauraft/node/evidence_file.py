@@ -8,6 +8,7 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Sequence
 from contextlib import suppress
+from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 from tauraft.fsm.attributes import all_tables
@@ -31,12 +32,15 @@ class SavedDigests(NamedTuple):
     digests: Sequence[Sequence[Any]] = ()  # pairs of a plugin's name and its digest
     revision: int = 0
     timers: Sequence[Sequence[Any]] = ()  # a plugin's name and its ``TimerDigest``; only in ``of_third_party``
+    whole: bytes = b""  # the ``whole_digest``; only in ``of_all``
 
     @classmethod
     def of_all(cls, machine: Machine) -> SavedDigests:
         sums = machine.row_digests().items()
         digests = [[name, total.to_bytes(DIGEST_BYTES)] for name, total in sums if name != SYSTEM]
-        return cls(machine.applied_index, digests, machine.revision)
+        # The digests leave out the rows that a migration has staged (SAFETY 94).
+        whole = whole_digest(machine) if machine.receipts.third_party and not machine.paused else b""
+        return cls(machine.applied_index, digests, machine.revision, whole=whole)
 
     @classmethod
     def of_third_party(cls, machine: Machine) -> SavedDigests:
@@ -110,6 +114,13 @@ class EvidenceFile:
         if file is not None:
             with suppress(OSError):
                 file.close()
+
+
+def whole_digest(machine: Machine) -> bytes:
+    """Return one digest of all rows, timers, counters, sessions and stored answers."""
+    counters = machine.revision, machine.now_ns, machine.wall_ns, machine.timers.order, machine.user_commands
+    parts = sum(machine.row_digests().values()), machine.sessions.digest(), machine.requests.digest, *counters
+    return blake2b(b" ".join(b"%d" % part for part in parts), digest_size=16).digest()
 
 
 def _differing(saved: Sequence[Sequence[Any]], now: Sequence[Sequence[Any]], column: int) -> list[str]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from enum import Enum, auto
 from functools import cached_property, partial
@@ -47,6 +47,7 @@ from tauraft.node.formation_records import Records, incarnation_of, leave_cluste
 from tauraft.node.hook_calls import samples
 from tauraft.node.joins import Joins
 from tauraft.node.live_recovery import LiveRecovery
+from tauraft.node.passing_difference import skip_passing_difference
 from tauraft.node.plugin_reset import PluginReset, advice, with_advice
 from tauraft.node.recent_changes import RecentChanges
 from tauraft.node.redeclaration import accept_edits
@@ -85,6 +86,7 @@ class _Next(Enum):
 
     RECOVER = auto()
     BECOME_NEW_NODE = auto()
+    SKIP_DIFFERENCE = auto()
 
 
 class Participant:
@@ -98,6 +100,7 @@ class Participant:
         self.loading: SnapshotMover | None = None  # set while the newest snapshot is being loaded at startup
         self._folder_checks: FolderChecks | None = None  # of the current or last member
         self._has_taken_part = False
+        self._has_tried_skipping = False
         self._recovery = LiveRecovery(self._node, self._options)
 
     async def join_and_serve(self, transport: Transport, discoverers: Sequence[Discoverer]) -> None:
@@ -209,6 +212,9 @@ class Participant:
             await self._recover(files, paths, record)
             return
         self.backup_writer = None
+        if ended is _Next.SKIP_DIFFERENCE:
+            await self._skip_difference(files, paths, record)
+            return
         if ended is _Next.BECOME_NEW_NODE:
             _log.warning(
                 "%s: the backup storage shows that the cluster %s has ended or has been replaced, so this node continues "
@@ -286,6 +292,17 @@ class Participant:
             # A final backup stores a snapshot of the old replica, so it is possible only while the folder is the old one.
             if load_member(files, paths.path) == old:
                 self.backup_writer = writer
+
+    async def _skip_difference(self, files: FileSystem, paths: NamespacePaths, record: MemberRecord) -> None:
+        node, self._has_tried_skipping = self._node, True
+        self._waits_for("this node is checking whether an edited plugin has changed any data")
+        try:
+            with closing(open_log(node.hook_calls, self._options, files, paths, must_exist=True)) as log:
+                log.open()
+                saved = EvidenceFile(files, paths.path, record.cluster_id).load(log)
+                await skip_passing_difference(node.registry, record, self._snapshot_mover(files, paths), log, saved)
+        finally:
+            self._waits_for("")
 
     def _snapshot_mover(self, files: FileSystem, paths: NamespacePaths) -> SnapshotMover:
         snapshots = SnapshotStore(paths.snapshots, files=files, secret=self._node.snapshot_secret)
@@ -426,12 +443,16 @@ class Participant:
         try:
             with naming_out_of_memory(replica.machine, options.namespace, None if node.is_in_memory else node.data_dir):
                 async with trio.open_nursery() as nursery:
+                    events = {_Next.RECOVER: self._recovery.is_requested}
                     if node.is_durable:
                         how_to_reset = partial(advice, options.namespace, node.data_dir)
                         check = ReplayCheck(replica, EvidenceFile(files, paths.path, record.cluster_id), how_to_reset)
                         replica.results.recover_command = command_line(options.namespace, node.data_dir, "recover")
                         self._shutdown.note_replica(replica, check, reset)
                         nursery.start_soon(check.run)
+                        if not self._has_tried_skipping:
+                            replica.results.try_skipping = check.try_skipping
+                            events[_Next.SKIP_DIFFERENCE] = check.wants_skipping
                     assembly.start(nursery, partial(self._stopped_applying, replica))
                     for discoverer in discoverers:
                         nursery.start_soon(_keep_learning, discoverer, transport)
@@ -440,7 +461,6 @@ class Participant:
                     nursery.start_soon(rejoiner.when_used_again, administration)
                     nursery.start_soon(detector.run)
                     self._start_backups(nursery, replica, administration)
-                    events = {_Next.RECOVER: self._recovery.is_requested}
                     if options.disposable and self.backup_writer is not None:
                         events[_Next.BECOME_NEW_NODE] = self.backup_writer.cluster_ended
                         nursery.start_soon(self.backup_writer.watch_while_removed)
@@ -455,7 +475,8 @@ class Participant:
                     self._namespace.notify_changed()
                     ended = await _until_dissolved(replica, detector, events)
                     self._shutdown.forget_replica()
-                    service.was_dissolved(had_data=isinstance(ended, _Next) or ended.had_data)
+                    if ended is not _Next.SKIP_DIFFERENCE:  # the same cluster continues, with its sessions
+                        service.was_dissolved(had_data=isinstance(ended, _Next) or ended.had_data)
                     assembly.stop_serving()
                     self._namespace.service = None
                     self._namespace.notify_changed()

@@ -34,6 +34,7 @@ class ReplayCheck:
         self._replica, self._machine, self._file, self._advice = replica, replica.machine, file, advice
         self._of_all, self._of_third_party, receipts = file.load(replica.log_store)
         self._saved_through = max(self._of_all.entry, self._of_third_party.entry, *(one[0] for one in receipts))
+        self.wants_skipping = trio.Event()  # set if the node should close the replica, and use ``passing_difference``
         self._reported: set[str] = set()
         self._has_plugin_run = False
         self._order_at_start = self._machine.timers.order
@@ -46,6 +47,12 @@ class ReplayCheck:
     @property
     def has_differed(self) -> bool:
         return bool(self._reported) or self._machine.receipts.difference is not None
+
+    def try_skipping(self, difference: Difference) -> bool:
+        """Set ``wants_skipping`` and return True if a saved digest could show that ``difference`` has passed."""
+        if self._of_all.whole and difference.index < self._of_all.entry:
+            self.wants_skipping.set()
+        return self.wants_skipping.is_set()
 
     async def run(self) -> None:
         """Save the digests of all plugins periodically, and once more when this task is cancelled."""

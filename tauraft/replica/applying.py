@@ -304,11 +304,16 @@ class Applying:
         self.is_renewing = True
         self._raft.never_lead()
         if self._results.is_from_replay and self._is_sole_voter():
-            self.stop(self._results.refusal(difference))
+            self.refuse(difference)
         else:
             _log.error(
                 "%s. This member serves again once it has the leader's state", self._results.describe(difference)
             )
+
+    def refuse(self, difference: Difference) -> None:
+        """Give up a replay that differs, because no other member can supply the state."""
+        if not self._results.try_skipping(difference):
+            self.stop(self._results.refusal(difference))
 
     def _is_sole_voter(self) -> bool:
         """Return whether this member is the only voter, and no later entry of its log could change that."""

@@ -628,7 +628,7 @@ class Replica:
                 self.compaction.ask_leader(above=self.machine.applied_index - 1, is_urgent=True)
         elif self.raft.leader is None:
             if results.is_from_replay and results.all_reached_for_ns(self.is_connected, now) > limit_ns:
-                self.applying.stop(results.refusal(difference))
+                self.applying.refuse(difference)
         elif results.wanted is not None:
             for command in results.take_suspensions():
                 self.proposer.propose_first(command)

@@ -39,6 +39,8 @@ class ResultCheck:
         self.forget_saved: Callable[[], object] = lambda: None
         self.saved_at: Index = 0
         self.recover_command = "tauraft recover"
+        # Called before a refusal. It returns True if the node will close this replica and try to get past the difference.
+        self.try_skipping: Callable[[Difference], bool] = lambda difference: False
         self.has_met_unopened = False  # whether the replay has dropped a command of a session that it never opened
         self.is_from_replay = False  # whether the current difference was found in the replay
         self.wanted: tuple[int, Index] | None = None  # a term, and an index that its leader's snapshot must include

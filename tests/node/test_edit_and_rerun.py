@@ -11,6 +11,7 @@ from click.testing import CliRunner
 import tauraft
 from tauraft.cli.main import root
 from tauraft.node import evidence_file, recent_changes
+from tauraft.node.replay_check import ReplayCheck
 from tauraft.node.shutdown import ShutdownSequence
 from tests.node.crashes import without_closing_snapshots
 
@@ -50,6 +51,7 @@ class Seats(FSM, name="acme.seats"):
 LOG = "    log: Table[int, str]\n"
 NEW_PRICE, NEW_TABLE = ("Seat(10)", "Seat(20)"), (LOG, LOG + "    notes: Table[str, str]\n")
 ONE_MORE_REVISION = "return 0", "return context.new_revision()"
+REWORDED = 'b"reserved"', 'b"taken"'
 EXPIRY_PUTS = "del self.seats[seat]", 'context.run(Put(seat, b"%d" % self.seats.pop(seat).price))'
 
 
@@ -265,8 +267,44 @@ def test_both_remedies_work_after_changed_rows_have_reached_other_data(author, c
         assert cluster.kv.get("a").value == (b"20" if keeps_served_data else b"10")
 
 
+def send_mail(author):
+    """Let a reservation enqueue a mail, deliver that mail, and leave the log to be replayed."""
+    author.source = SOURCE.replace("Put(name,", 'Enqueue("mails",').replace("import Put", "import Enqueue")
+    with without_closing_snapshots(), author.start() as cluster:
+        cluster.submit(author.seats.reserve("a"))
+        with cluster.queue("mails").claim():
+            pass
+
+
+def test_a_delivered_mail_can_be_reworded_without_a_clean_close(author, caplog):
+    send_mail(author)
+    with without_closing_snapshots():
+        assert author.reserve("b", *REWORDED) == (10, 10)
+    author.file(evidence_file.FILE).unlink()  # as a power cut may
+    assert author.reserve("c", *REWORDED) == (10, 10, 10)
+    assert caplog.text.count("gave exactly the earlier data") == 1 and "does not serve" not in caplog.text
+
+
+def test_a_reworded_mail_does_not_make_changed_rows_permanent(author):
+    send_mail(author)
+    author.source = author.source.replace(*REWORDED)
+    assert "the rows of tauraft.queues" in author.refusal(*NEW_PRICE)
+    assert author.reserve("b") == (10, 10)
+
+
+def test_a_mail_after_the_saved_digest_is_refused_without_a_snapshot(author, monkeypatch):
+    send_mail(author)
+    monkeypatch.setattr(ReplayCheck, "_save_all", lambda self: None)
+    with without_closing_snapshots():
+        author.reserve("b")
+    before = author.stored()
+    assert "the rows of tauraft.queues" in author.refusal(*REWORDED)
+    assert author.stored() == before
+
+
 @without_closing_snapshots()
-def test_recover_keeps_all_rows_and_says_so_if_the_differing_row_was_deleted(author):
+def test_recover_keeps_all_rows_and_says_so_if_the_differing_row_was_deleted(author, monkeypatch):
+    monkeypatch.setattr(evidence_file, "whole_digest", lambda machine: b"")  # otherwise the start would succeed
     with author.start() as cluster:
         cluster.submit(author.seats.reserve("a"))
         cluster.kv.delete("a")

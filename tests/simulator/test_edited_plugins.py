@@ -13,6 +13,8 @@ IN_CI = {
     ("more_puts", "close", "sole", 0),
     ("fewer_timers", "kill", "sole", 0),
     ("random_timers", "kill", "sole", 0),
+    ("reworded_and_consumed", "kill", "sole", 0),
+    ("reworded_and_one_left", "kill", "sole", 0),
     ("now_succeeds", "power_cut", "sole", 0),
     ("transaction_fails", "power_cut", "sole", 0),
     ("later_timers", "close", "one_of_three", 0),

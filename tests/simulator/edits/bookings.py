@@ -39,6 +39,7 @@ class Code:
     revisions: int = 0
     notes: int = 0  # nested commands of the plugin itself
     puts: int = 0
+    wording: str = ""  # how the values of puts begin
     added: int = 0  # to the counter "seats"
     timers: int = 0
     lapse_s: float = 0.2
@@ -62,7 +63,7 @@ def bookings(code: Code, seed: int = 0) -> type[FSM]:
             for _ in range(code.notes):
                 context.run(Note(command.name))
             for number in range(code.puts):
-                context.run(Put(f"{command.name}/{number}", str(drawn).encode()))
+                context.run(Put(f"{command.name}/{number}", f"{code.wording}{drawn}".encode()))
             if code.added:
                 context.run(Add("seats", code.added))
             for number in range(code.timers):
@@ -90,6 +91,8 @@ class Edit:
     after: Code
     is_confined: bool = False  # whether it changes only the plugin's own rows and timers, so that nodes must serve
     in_transactions: bool = False  # whether the clients book in a transaction with a put
+    # If set, the clients delete all but this many of the keys that bookings have put, well before the members stop.
+    unconsumed: int | None = None
 
 
 def _both_ways(forward: str, back: str, one: Code, other: Code, **options: bool) -> dict[str, Edit]:
@@ -116,4 +119,7 @@ EDITS: Final = {
     "other_amount": Edit(Code(added=1), Code(added=2)),
     "random_timers": Edit(_RANDOM_TIMERS, _RANDOM_TIMERS, is_confined=True),
     "random_puts": Edit(_RANDOM_PUTS, _RANDOM_PUTS),
+    "reworded_and_consumed": Edit(Code(puts=1), Code(puts=1, wording="new"), unconsumed=0),
+    "reworded_and_one_left": Edit(Code(puts=1), Code(puts=1, wording="new"), unconsumed=1),
+    "random_and_consumed": Edit(Code(puts=1, is_random=True), Code(puts=1, is_random=True), unconsumed=0),
 }

@@ -7,6 +7,7 @@ from typing import Final
 
 import trio
 
+from tauraft.node.replay_check import SAVE_EVERY_S
 from tauraft.simulator.world import SimulatedClient, World, run_world
 from tauraft_primitives.counters.messages import Add
 from tests.simulator.edits.bookings import EDITS, Code, Edit
@@ -63,6 +64,10 @@ async def _story(world: World, edit: Edit, ending: str, scope: str, last_action:
         await last_action(customers, client)
     else:
         await customers.book(client, seats=2)
+        if edit.unconsumed is not None:
+            await customers.consume(client, leave=edit.unconsumed)
+            await trio.sleep(2 * SAVE_EVERY_S)
+            await customers.hold(client)  # no saved digest covers this entry after a kill
         if ending == "power_cut" and not others:
             # Until the next entry, or for 20 ms, only an unsynced file has the receipt (docs/internals/replays.md).
             await (client.submit(Add("later")) if random.random() < 0.5 else trio.sleep(0.03))
@@ -75,6 +80,7 @@ async def _story(world: World, edit: Edit, ending: str, scope: str, last_action:
     has_served = await _check(customers, members)
     if not has_served:
         assert not edit.is_confined, "an edit that stays inside the plugin was not served"
+        assert edit.unconsumed != 0 or ending == "power_cut", "a difference that had passed was not served"
         assert not others, "the edited member did not get the state of the healthy ones"
         assert (ending, scope) != ("close", "sole"), "an edit after a clean close was not served"
         if edit.before.is_random:

@@ -10,10 +10,10 @@ from typing import Final
 
 import trio
 
-from tauraft.errors import PluginSuspended, Refused, TauraftError
+from tauraft.errors import Compacted, PluginSuspended, Refused, TauraftError
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
 from tauraft_primitives.counters.messages import Add, Count
-from tauraft_primitives.kv.messages import Items, Put
+from tauraft_primitives.kv.messages import Delete, Get, Items, Put
 from tauraft_primitives.kv.transaction import Transaction
 from tauraft_primitives.locks.messages import Acquire, Info, Release
 from tests.simulator.edits.bookings import LAPSED, Book
@@ -39,6 +39,7 @@ class Customers:
         self._world, self._in_transactions = world, in_transactions
         self._random, self._numbers = Random(world.random.getrandbits(64)), count()
         self._keys: dict[str, tuple[bytes, int]] = {}
+        self._consumed: dict[str, tuple[bytes, int]] = {}
         self._counters = {"visits": 0, "seats": 0}
         self._holds: dict[str, tuple[SimulatedClient, int]] = {}
         self._newest = 0  # the greatest token or revision so far
@@ -65,6 +66,13 @@ class Customers:
             await client.submit(Transaction((), [book, Put(name, b"paid")]).command if self._in_transactions else book)
         self._keys = _by_key(await client.query(Items())) | self._keys
         self._counters["seats"] = await client.query(Count("seats"))
+
+    async def consume(self, client: SimulatedClient, leave: int) -> None:
+        """Delete all but the last ``leave`` of the keys that bookings have put, as a worker empties an outbox."""
+        keys = sorted((key for key in self._keys if key.startswith("booking-")), key=lambda key: -self._keys[key][1])
+        for key in keys[leave:]:
+            await client.submit(Delete(key))
+            self._consumed[key] = self._keys.pop(key)
 
     async def put(self, client: SimulatedClient) -> None:
         key, value = f"key-{next(self._numbers)}", self._random.randbytes(4)
@@ -96,6 +104,10 @@ class Customers:
             tasks.cancel_scope.cancel()
         if keys is not None:
             self._compare(dict.fromkeys(self._keys) | keys)
+            for key, (value, revision) in self._consumed.items():
+                expect(key, None, keys.get(key))
+                with suppress(Compacted):
+                    expect(f"the past of {key}", value, (await client.query(Get(key, at_revision=revision))).value)
             for name, value in self._counters.items():
                 expect(f"the counter {name}", value, await client.query(Count(name)))
             for name, (_, token) in self._holds.items():
@@ -123,7 +135,7 @@ class Customers:
     def _compare(self, keys: dict) -> None:
         for key, found in keys.items():
             if key in self._keys or not key.startswith(LAPSED):  # a timer may have fired since the last read
-                expect(key, self._keys.get(key), found)
+                expect(key, self._keys.get(key, self._consumed.get(key)), found)
 
     async def _acquire(self, client: SimulatedClient, name: str) -> int:
         return self._must_be_new((await client.submit(Acquire(name), waits=True)).token)

@@ -1,0 +1,76 @@
+"""Gets a member past log entries that replay differently, if nothing of that difference lasts (SAFETY 99).
+
+A reworded mail that was delivered long ago is the usual case. The log is replayed on a machine that no client, watch or
+history sees. If its whole state matches the saved digest, that state becomes a snapshot, and the replica starts from there
+as it would from a leader's. The snapshot appears atomically, so after a crash the next start either uses it or tries again.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import islice
+from typing import Final
+
+import trio
+
+from tauraft.core import EntryKind, InvalidChange, Membership, apply_change, decode_change
+from tauraft.errors import PluginMissing
+from tauraft.logs import get_logger
+from tauraft.machine import Machine, Registry
+from tauraft.node.evidence_file import Evidence, whole_digest
+from tauraft.node.replay_audit import ReplayAudit
+from tauraft.replica import SnapshotMover, entries_after
+from tauraft.storage.log_store import LogStore
+from tauraft.storage.member_record import MemberRecord
+
+_log: Final = get_logger("tauraft.plugins")
+
+
+async def skip_passing_difference(
+    registry: Registry, record: MemberRecord, mover: SnapshotMover, log: LogStore, saved: Evidence
+) -> None:
+    """Store a snapshot beyond all entries that differ, or change nothing. Call this while the replica is closed."""
+
+    async def rebuild() -> Machine | None:
+        machine = Machine(registry)
+        machine.membership = Membership(voters=frozenset(record.founders))
+        await mover.read_ahead(machine, is_logged=False)
+        mover.restore_newest(machine, log.first_index - 1)
+        if mover.missing is not None or not log.first_index - 1 <= machine.applied_index < saved.of_all.entry:
+            return None
+        await _replay(machine, log, saved, saved.of_all.entry)
+        return machine if whole_digest(machine) == saved.of_all.whole else None
+
+    with suppress(PluginMissing):  # the replica reports the earlier difference
+        machine = await rebuild()
+        if machine is not None and machine.applied_index < log.last_index:
+            # A start that is refused for a later entry must change nothing, so try those entries first.
+            audit = await _replay(machine, log, saved, log.last_index)
+            if audit.changed or audit.differing:
+                return
+            del machine, audit  # two states may not fit into memory
+            machine = await rebuild()
+        if machine is not None:
+            await mover.take(machine, lambda: True)
+            _log.warning(
+                "%s: a handler of %s was edited or is not deterministic, but the replay gave exactly the earlier data "
+                "at revision %d. The node continues from there. Watches cannot resume from before that revision, and "
+                "the history may have a gap",
+                mover.namespace,
+                " or ".join(fsm.fsm_name for fsm in machine.receipts.third_party),
+                machine.revision,
+            )
+
+
+async def _replay(machine: Machine, log: LogStore, saved: Evidence, through: int) -> ReplayAudit:
+    """Apply the entries up to the index ``through``, and return what they have shown."""
+    start = machine.applied_index
+    audit = ReplayAudit(machine, saved, (), entries_after(log, start))
+    for entry in islice(entries_after(log, start), through - start):
+        audit.apply(entry)
+        audit.check(has_other_code=False)
+        if entry.kind is EntryKind.CONFIG:
+            with suppress(InvalidChange):  # the entry had no effect on any replica
+                machine.membership = apply_change(machine.membership, decode_change(entry.data))
+        await trio.lowlevel.checkpoint()
+    return audit
