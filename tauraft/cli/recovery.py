@@ -28,6 +28,11 @@ if TYPE_CHECKING:
 
 RECOVERY_S = 2.0 * MAX_SESSION_TTL_S  # below cluster level 4, a recovery waits for the hold-off itself
 NOT_COMPARED = "This log was not compared with automatic backups. If there are any, set TAURAFT_BACKUP_URL."
+REPLACES_ORIGINAL = (
+    "If this node runs with the old cluster's backup_url and key, it REPLACES that cluster, even one that is healthy: "
+    "disposable replicas then set their data aside.\n"
+    "For a drill on a copied disk, run the node only without backup_url and with a key of its own."
+)
 
 
 @click.command()
@@ -208,6 +213,9 @@ def recover(
     The command refuses if an automatic backup has writes that this node lacks. For a stopped node, it needs the
     backup_url in TAURAFT_BACKUP_URL or in tauraft.toml to check that.
 
+    The new cluster replaces the old one in the backup folder, even if the old one is healthy. For a drill on a copied
+    disk, run the node only without backup_url and with a key of its own.
+
     Writes that only the lost nodes had are lost. New fencing tokens and ids start at the current time in microseconds,
     above the old ones, so this host's clock must be right.
     """
@@ -234,6 +242,7 @@ def recover(
             lost,
             target,
             notes=[NOT_COMPARED] if options.backup_url is None else [],
+            last_lines=[REPLACES_ORIGINAL],
             dry_run=dry_run,
             yes=yes,
             keep_ids=keep_ids,
@@ -308,10 +317,12 @@ async def _go_on_with(
     hold_off_s: float | None,
     tokens_above: int = 0,
     notes: Sequence[str] = (),
+    last_lines: Sequence[str] = (),
 ) -> dict[str, Any]:
     """Ask for confirmation, begin a new cluster from the data in ``old``, and return what to print.
 
     ``advice`` helps the user choose which member's data to use. It is shown if the old cluster had several members.
+    ``last_lines`` come directly before the question. They also end the result, because ``yes`` skips the question.
     """
     from tauraft.node import new_cluster
 
@@ -328,7 +339,7 @@ async def _go_on_with(
         "skipped": _skipped(old),
         "warnings": list(old.warnings),
     }
-    said = "\n".join([_said(found, last, advice), *notes])
+    said = "\n".join([_said(found, last, advice), *notes, *last_lines])
     if dry_run:
         return {"found": found, "text": said}
     if not yes:
@@ -351,6 +362,7 @@ async def _go_on_with(
         *_numbering(new, keep_ids),
         *_hold_off_lines(new),
         f"Start this node{others}.",
+        *last_lines,
     ]
     return {"found": found, "text": "\n".join(lines)}
 
@@ -401,6 +413,7 @@ def _recover_running(
             **{name: told[name] for name in ("term", "entry", "members", "survivors")},
         }
         said = _said(found, last, "No running member has more of the log. Writes that only the others had are lost.")
+        said += f"\n{REPLACES_ORIGINAL}"
         if dry_run:
             return found, said
         if not yes:

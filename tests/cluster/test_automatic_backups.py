@@ -256,6 +256,14 @@ def test_a_superseded_member_with_a_lasting_disk_starts_only_after_a_recovery(no
     assert value(nodes.make("third", backup_url=url).start(timeout=25)) == b"old"
 
 
+def test_recover_ends_by_saying_what_it_replaces_and_how_to_run_a_drill(nodes: Nodes, url: Path) -> None:
+    leave_a_backup(nodes, url)
+    command = ["-n", NAMESPACE, "--data-dir", str(nodes.directory / "old"), "recover"]
+    for flag in ("--dry-run", "--yes"):
+        *_, danger, advice = CliRunner().invoke(root, [*command, flag]).stdout.splitlines()
+        assert "REPLACES that cluster" in danger and "For a drill" in advice
+
+
 def test_a_standby_of_a_disposable_member_takes_over_during_an_outage(nodes: Nodes, url: Path) -> None:
     holder, standby = (nodes.make("a", backup_url=url, disposable=True, expect=1).start(timeout=25) for _ in range(2))
     standby.kv.put("key", b"kept")

@@ -64,6 +64,13 @@ def test_running_members_and_a_waiting_node_join_the_recovered_survivor(nodes: N
     assert roles(survivor) == ["voter", "learner", "learner"]
 
 
+def test_recover_tells_a_running_survivors_operator_what_it_would_replace(nodes: Nodes) -> None:
+    voter, *survivors = start_three(nodes)
+    survivor, _ = stop(voter, survivors)
+    result = CliRunner().invoke(recover, ["-n", NAMESPACE, "--data-dir", str(survivor.options.data_dir), "--dry-run"])
+    assert "REPLACES that cluster" in result.stdout
+
+
 def test_a_majority_that_returns_keeps_its_data_and_reports_a_split_brain(nodes: Nodes) -> None:
     voter, *survivors = start_three(nodes)
     old_id = voter.status().cluster_id

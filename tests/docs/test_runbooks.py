@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import tauraft
+from tauraft.storage.data_dir import default_data_directory
 from tests.docs.runbooks import steps_of
 from tests.polling import wait_until
 
@@ -62,6 +64,17 @@ def test_a_rehearsal_shows_the_backup_and_leaves_production_alone(production: ta
     output = run(step)
     assert "monday" in output and "tuesday" not in output
     assert keys_of(production) == ["monday", "tuesday"] and len(list(Path("old").glob("*/claim-*"))) == 1
+
+
+def test_a_rehearsed_recovery_leaves_production_alone(production: tauraft.Cluster) -> None:
+    production.close()
+    shutil.copytree(default_data_directory("/raft/app"), "drill")
+    [step] = steps_of("Rehearsing a recovery")
+    with node("old") as original:
+        original.kv.put("wednesday", b"")
+        output = run(step, TAURAFT_STATE_DIR=os.path.abspath("other-host"))
+        assert "tuesday" in output and "wednesday" not in output
+        assert "wednesday" in keys_of(original) and len(list(Path("old").glob("*/claim-*"))) == 1
 
 
 def test_new_nodes_restore_from_the_new_bucket_after_a_move(production: tauraft.Cluster) -> None:
