@@ -6,9 +6,9 @@ the original revisions. It cannot always succeed, so ``node.replay_audit`` check
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from tauraft.core import Entry, EntryKind
 from tauraft.errors import InvalidCommand
@@ -21,20 +21,39 @@ from tauraft.machine.notifications import Notifications
 from tauraft.machine.registry import Registry
 from tauraft.machine.runner import Result, Runner
 from tauraft.machine.scheduler import Scheduler
+from tauraft.machine.sessions import Outcome, SessionEvent
 from tauraft.machine.stand_ins import LenientRegistry
 from tauraft.machine.tables import MissedCall, TimerRow
 from tauraft.machine.unknown import Unknown
 from tauraft.protocol import AnswerKind
-from tauraft.protocol.system import Close, KeepAlive, Open, Rest, Resume, Retire, Transaction
+from tauraft.protocol.system import Activate, Close, KeepAlive, Open, Rest, Resume, Retire, Transaction
+
+F = TypeVar("F", bound=FSM)
 
 
 class _Runner(Runner):
-    """Fails the commands of the plugins that are left out."""
+    """Fails the commands of the plugins that are left out, and notes which missing plugin the log needs."""
 
     without: frozenset[str]
     skipped: frozenset[tuple[int, str]]
+    missing: tuple[str, int, bytes, str] | None = None  # the name, version, digest and package
+
+    def need(self, name: str) -> None:
+        """Note that the entry needs this plugin's code. This does not raise, because a handler could catch the error."""
+        if _is_awaited(self, name):
+            row = self.system.manifest[name]
+            self.missing = name, row.version, row.digest, row.package
+
+    def decode_part(self, payload: bytes) -> Message[Any]:
+        self.need(names_of(payload)[0])
+        return super().decode_part(payload)
+
+    def read_for(self, reader: str, fsm: type[F]) -> F:
+        self.need(fsm.fsm_name)
+        return super().read_for(reader, fsm)
 
     def _call(self, message: Message[Any], session_id: int | None, sequence: int) -> tuple[Any, bool]:
+        self.need(message.fsm)
         if message.fsm in self.without:  # a failure also undoes the transaction that contains this command
             self.trace.note_run(message.fsm)
             raise InvalidCommand(f"{message.fsm} is left out; nothing changed")
@@ -121,7 +140,23 @@ class RecoveryMachine(Machine):
             self.activation.abandon_migration(self.paused)  # a stand-in cannot continue it
         return before
 
+    def apply(
+        self, entry: Entry, decoded: Sequence[Message[Any] | None] | None = None
+    ) -> tuple[Sequence[Outcome], Sequence[SessionEvent]]:
+        """Apply an entry. After ``PluginMissing``, the machine must be discarded (SAFETY 68)."""
+        runner = self._runner
+        results = super().apply(entry, decoded)
+        if runner.missing is not None:
+            self.registry.must_run(*runner.missing)
+        return results
+
     def _run_of_system(self, message: Message[Any]) -> None:
+        if (
+            isinstance(message, Activate)
+            and (old := self._fsms.get(message.fsm_name))
+            and old.version < message.version
+        ):
+            self._runner.need(message.fsm_name)
         if not isinstance(message, Open):
             super()._run_of_system(message)
             return

@@ -1,13 +1,20 @@
 """The machine of a recovery infers session ids from the log, and does without the code of some plugins."""
 
+from contextlib import suppress
+
 import pytest
 
 from tauraft.core import Entry, EntryKind, SnapshotMeta
+from tauraft.errors import PluginMissing
+from tauraft.fsm import FSM, Command, Table, applies
 from tauraft.fsm.payloads import encode_message
 from tauraft.machine import Item, Machine, Registry, encode_batch
 from tauraft.machine.recovery import RecoveryMachine, certain_session_ids
-from tauraft.protocol.system import Barrier, Close, KeepAlive, Open, Resume
+from tauraft.protocol.system import Activate, Barrier, Close, KeepAlive, Open, Resume
+from tests.fsm.plugins_of import NAME as CALLER, message
 from tests.machine.desks import NAME, First, Second, Take, Write, activate, finish, started
+from tests.machine.test_receipts import STOCK, Stamp, Stock
+from tests.primitives.harness import Harness
 
 
 def entry_of(step):
@@ -81,3 +88,42 @@ def test_a_plugin_learns_of_withdrawals_and_session_ends_during_a_recovery_or_af
     replica.restore()
     replica.system(Resume(NAME))
     assert waiting.value
+
+
+Call = message("Call", Command[None], ("only_reads", bool))
+
+
+class Caller(FSM, name=CALLER, reads=(Stock,)):
+    @applies(Call)
+    def call(self, command, context):
+        with suppress(Exception):
+            context.read(Stock) if command.only_reads else context.run(Stamp())
+
+
+class EditedStock(Stock, name=STOCK, version=1):
+    added: Table[str, int]
+
+
+class NextStock(Stock, version=2):
+    pass
+
+
+def recovering_with(installed):
+    replica, registry = Harness(Stock, Caller), Registry([installed, Caller])
+    registry.keeps_unknown = True
+    continue_in(RecoveryMachine(registry), replica)
+    return replica
+
+
+@pytest.mark.parametrize(("installed", "text"), [(EditedStock, "were changed"), (NextStock, "only version 2")])
+@pytest.mark.parametrize("command", [Stamp(), Call(False), Call(True)], ids=["direct", "nested", "read"])
+def test_a_recovery_stops_at_a_command_that_needs_missing_code(command, installed, text):
+    session = recovering_with(installed).open()
+    with pytest.raises(PluginMissing, match=text):
+        session.run(command)
+
+
+def test_a_recovery_stops_at_an_upgrade_from_missing_code():
+    replica = recovering_with(NextStock)
+    with pytest.raises(PluginMissing, match="only version 2"):
+        replica.system(Activate(STOCK, 2, replica.machine.registry.digest_of(STOCK, 2), "tests"))
