@@ -10,6 +10,8 @@ from typing import Any
 
 import click
 
+from tauraft.errors import TauraftError
+
 plugin_option = click.option(
     "--plugin",
     "plugins",
@@ -30,6 +32,11 @@ def loaded(names: Iterable[str]) -> list[Any]:
             sys.path.insert(0, os.getcwd())
         try:
             found.append(pkgutil.resolve_name(name))
+        except TauraftError as error:
+            raise click.UsageError(
+                f"importing the plugin {name} failed. If its module starts a cluster, move that code under "
+                f'`if __name__ == "__main__":`, and repeat this command. The import raised: {error}'
+            ) from error
         except (ImportError, AttributeError, ValueError) as error:
             raise click.UsageError(f"the plugin {name} cannot be imported: {error}") from error
     return found

@@ -204,3 +204,10 @@ def test_receipts_keep_later_conditional_writes_and_name_the_write_that_is_lost(
     assert f"for the rows of tauraft.kv (1 in entry {index})." in told["warnings"][0]
     with operator.start(Things) as cluster:
         assert (cluster.kv.get("a").value, cluster.kv.get("nested")) == (b"2", None)
+
+
+def test_a_plugin_module_whose_cluster_fails_at_import_is_told_to_add_a_main_guard(tmp_path, monkeypatch):
+    (tmp_path / "unguarded.py").write_text("import tauraft\nraise tauraft.PluginMissing('edited')")
+    monkeypatch.syspath_prepend(tmp_path)
+    arguments = ["-n", NAMESPACE, "--data-dir", str(tmp_path / "node"), "recover", "--yes", "--plugin", "unguarded"]
+    assert '__name__ == "__main__"' in CliRunner().invoke(root, arguments).output
