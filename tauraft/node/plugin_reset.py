@@ -179,8 +179,8 @@ class PluginReset:
             except _Inexact as inexact:
                 self._drop_request()
                 raise DataDirectoryError(
-                    f"{listed} was not reset, and nothing has changed: replaying the log without the earlier code "
-                    f"{inexact}. Undo the edit, start and close the node once, and then repeat the edit and the reset",
+                    f"{listed} was not reset, and nothing has changed: replaying the log {inexact}. "
+                    "Undo the edit, start and close the node once, and then repeat the edit and the reset",
                     path=self._folder,
                 ) from None
         commands = [command for name in names for command in (Retire(name), Resume(name))]
@@ -216,9 +216,16 @@ class PluginReset:
             machine.membership = membership
             return machine, is_checked
 
-        with suppress(PluginMissing, SnapshotCorrupt, _Inexact):
+        try:
             return await replay(LenientRegistry(self._node.registry, names, runs_edited=True))
-        return await replay(LenientRegistry(self._node.registry, names, runs_edited=False))
+        except _Inexact as inexact:
+            with_edit = str(inexact)
+        except (PluginMissing, SnapshotCorrupt) as error:
+            with_edit = f"fails ({error})"
+        try:
+            return await replay(LenientRegistry(self._node.registry, names, runs_edited=False))
+        except _Inexact as inexact:
+            raise _Inexact(f"with the installed code {with_edit}. Leaving out {', '.join(names)} {inexact}") from None
 
     async def _load(self, registry: Registry, directory: str, newest: Manifest | None) -> Machine:
         """Return a machine with the snapshot that ``_newest`` has found."""

@@ -159,7 +159,7 @@ def test_a_reset_after_a_crash_keeps_other_data(developer, edit, counts):
     [
         (5, True, "would change the rows of .*tauraft.counters"),
         (5, False, "later session"),
-        (6, False, "would change the rows of tauraft.counters"),
+        (6, False, "the edited code cannot read. Leaving out .* would change the rows of tauraft.counters"),
     ],
     ids=["digests", "sessions", "receipts"],
 )
