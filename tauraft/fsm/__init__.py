@@ -758,7 +758,7 @@ class FSM:
         This method runs twice: first as a trial on a copy of the state, and then for real, in the log entry that
         activates this version. Tables that keep their name already contain their old rows. ``context.read(Old)``, where
         ``Old`` is the class of the old version, gives access to all old tables, including those in ``drops``. If this
-        method raises, the old version stays active.
+        method raises, the old version stays active. It may not call ``context.run``; schedule a command that does.
 
         A new version does not inherit this method. If an older version defines ``upgrade``, the new version must define
         its own, which may be empty.

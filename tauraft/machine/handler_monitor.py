@@ -65,7 +65,7 @@ class HandlerMonitor:
         self.observer: HandlerObserver | None = None
         self.slow: dict[Handler, SlowCalls] = {}
         self._clock_ns = clock_ns
-        self._blamed_ns = 0  # the total time that has been attributed to slow calls
+        self._blamed_ns = 0  # the total time that has been attributed to slow or untimed calls
 
     def call(self, plugin: str, name: str, run: Callable[..., R], *arguments: Any) -> R:
         """Call ``run(*arguments)`` as the handler ``name`` of ``plugin``, and return its result."""
@@ -88,6 +88,14 @@ class HandlerMonitor:
             taken_ns = self._clock_ns() - self._blamed_ns - began_ns
             if taken_ns - (gc_time.total_ns[0] - collected_ns) > SLOW_NS:
                 self._record(handler, taken_ns)
+
+    def untimed(self, run: Callable[..., R], *arguments: Any) -> R:
+        """Call ``run(*arguments)``, and do not count its time for the running handlers."""
+        began_ns = self._clock_ns()
+        try:
+            return run(*arguments)
+        finally:
+            self._blamed_ns += self._clock_ns() - began_ns
 
     def recently_slow(self) -> dict[Handler, SlowCalls]:
         """Return the handlers that were slow within the last hour."""

@@ -122,7 +122,7 @@ class Runner:
         fsm = self.fsms.get(name)
         if isinstance(fsm, Dormant):
             try:
-                fsm = self.fsms[name] = self.registry.make(name, fsm.version)
+                fsm = self.fsms[name] = self.monitor.untimed(self.registry.make, name, fsm.version)
                 self.add_tables(fsm)
             except BaseException as error:  # even a full stack would fail only the members on which it is dormant
                 self.registry.load_failure = error
@@ -629,7 +629,11 @@ class Runner:
         inactive = self.why_inactive(payload, message)
         if inactive is not None:
             raise inactive
-        return self.registry.decode(payload) if message is None else message
+        if message is not None:
+            return message
+        if type(self.fsms.get(names_of(payload)[0])) is Dormant:  # decoding imports the plugin
+            return self.monitor.untimed(self.registry.decode, payload)
+        return self.registry.decode(payload)
 
     def _counted(self, answer: bytes) -> bytes:
         """Count the size of ``answer``, the result of one step of a transaction, and return ``answer``.

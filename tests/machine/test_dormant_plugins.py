@@ -12,7 +12,7 @@ import pytest
 from tauraft import InvalidCommand, InvalidOption, PluginMissing, Shutdown, hookimpl
 from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.fsm.payloads import encode_message
-from tauraft.machine import levels, load_plugins
+from tauraft.machine import HandlerMonitor, levels, load_plugins
 from tauraft.machine._catalog import BUNDLED
 from tauraft.machine.catalog import Dormant
 from tauraft.plugin_finder import OWN_PLUGINS
@@ -209,3 +209,13 @@ def test_an_import_that_fails_between_entries_refuses_only_that_request(monkeypa
             replica.registry.decode(encode_message(Add("n", 1)))
     assert replica.open().run(Add("n", 1)).value == 1
     assert not replica.machine.may_be_within_entry
+
+
+def test_the_import_of_a_dormant_plugin_does_not_make_its_caller_a_slow_handler(monkeypatch):
+    replica, imported = Harness(Forwarder, catalog=BUNDLED), []
+    monitor = replica.machine._runner.monitor = HandlerMonitor(clock_ns=lambda: len(imported) * 10**12)
+    monkeypatch.setattr(
+        "tauraft.machine.registry.import_late", lambda name: imported.append(name) or import_module(name)
+    )
+    replica.open().run(Forward(encode_message(Add("counter", 1))))
+    assert imported and not monitor.slow
