@@ -620,6 +620,11 @@ class TableSet:
                 changes.append(change)
         return changes
 
+    def uncommitted(self) -> Iterator[Change]:
+        """Yield each row that the open transactions have written, even if it is unchanged or its table is hidden."""
+        for table, key, old in _first_changes(self.journal):
+            yield table.name, key, old, table.rows.get(key, ABSENT)
+
     def is_change(self, table: Table[Any, Any], old: Any, new: Any) -> bool:
         """Return whether replacing the row ``old`` with ``new`` is a change. Either may be ``ABSENT``."""
         if table.differs(old, new):

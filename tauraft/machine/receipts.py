@@ -1,12 +1,13 @@
 """Records what each log entry did outside third-party plugins, and holds later runs of that entry to it (SAFETY 99).
 
 An entry consists of *steps*: first all due timers, and then each command. Its *receipt* is the list
-``[index, steps, plugins, timers]``, which is stored in the log:
+``[index, steps, plugins, timers, *finished]``, which is stored in the log:
 
 - ``steps`` has the revision before the entry, and then one item for each step. The item is the revision after the step,
   or ``[revision, {plugin: hash}]`` if the step has changed rows that must be checked.
 - ``plugins`` names the third-party plugins whose code ran. It is not compared.
 - ``timers`` has a pair for each timer that fired: a hash of its name, and the revision before it. It is not compared.
+- ``finished`` has a hash for each command that finished queue items (``finished_items``). Only a recovery reads it.
 
 On replicas that run the same deterministic code, nothing here changes the state. docs/internals/replays.md has the
 design, and ``replica.result_check`` acts on a difference.
@@ -24,6 +25,7 @@ from tauraft.fsm.holds import IssuesTokens
 from tauraft.fsm.tables import ABSENT, row_hash
 from tauraft.machine import levels
 from tauraft.machine.batch import Receipt
+from tauraft.machine.finished_items import hash_finished
 from tauraft.machine.runner import Runner
 from tauraft.names import SYSTEM, is_bundled
 from tauraft.records import dataclass
@@ -88,7 +90,7 @@ class Receipts:
         for index, receipt in self.unlogged.items():
             if index > after and steps < MAX_STEPS_LOGGED:
                 found.append(receipt)
-                steps += len(receipt[1]) + len(receipt[3])
+                steps += len(receipt[1]) + len(receipt[3]) + len(receipt[4:])
         return found
 
     # Applying an entry.
@@ -145,7 +147,10 @@ class Receipts:
             self._trace.clear()
 
     def end(self, index: int) -> None:
-        receipt = [index, self._steps, sorted(self._plugins), self._timers]
+        receipt: Receipt = [index, self._steps, sorted(self._plugins), self._timers]
+        for frame in self._runner.changes:
+            if finished := hash_finished(frame.changes):
+                receipt.append(finished)
         self._plugins.clear()
         wanted, self._wanted = self._wanted, None
         if wanted is not None and wanted[1] != self._steps:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, TypeVar
 
 from tauraft.core import Entry, EntryKind
@@ -16,6 +17,7 @@ from tauraft.fsm import FSM, Message, Query
 from tauraft.fsm.codec import names_of
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import decode_batch
+from tauraft.machine.finished_items import hash_finished
 from tauraft.machine.image import PreparedState
 from tauraft.machine.notifications import Notifications
 from tauraft.machine.registry import Registry
@@ -32,11 +34,12 @@ F = TypeVar("F", bound=FSM)
 
 
 class _Runner(Runner):
-    """Fails the commands of the plugins that are left out, and notes which missing plugin the log needs."""
+    """Fails the commands of left-out plugins and those that finish the wrong items, and notes missing code."""
 
     without: frozenset[str]
     skipped: frozenset[tuple[int, str]]
     missing: tuple[str, int, bytes, str] | None = None  # the name, version, digest and package
+    may_finish: Collection[int] | None = None  # results of ``hash_finished``, or None to allow any
 
     def need(self, name: str) -> None:
         """Note that the entry needs this plugin's code. This does not raise, because a handler could catch the error."""
@@ -62,7 +65,14 @@ class _Runner(Runner):
     def execute(
         self, message: Message[Any], session_id: int | None, sequence: int, run: Callable[..., Result] | None = None
     ) -> Result:
-        result = super().execute(message, session_id, sequence, run)
+        def run_checked(*arguments: Any) -> Result:
+            result = (run or self.run_command)(*arguments)
+            finished = hash_finished(self.tables.uncommitted())
+            if finished and self.may_finish is not None and finished not in self.may_finish:
+                raise InvalidCommand("the first run did not finish these queue items; nothing changed")
+            return result
+
+        result = super().execute(message, session_id, sequence, run_checked)
         if result[0] is AnswerKind.ERROR and isinstance(message, Transaction):
             # A failed transaction uses one revision. If the recovery made it fail, it has probably succeeded before.
             parts = [part for part in map(self.decode_stored, message.commands) if part is not None]
@@ -122,11 +132,17 @@ class RecoveryMachine(Machine):
         self.without, self.skipped = frozenset(without), frozenset(skipped)
         self._runner.without, self._runner.skipped = self.without, self.skipped
         self.session_ids: Mapping[bytes, int] = {}  # see ``certain_session_ids``
+        self._has_differed = False
 
     @property
     def has_placeholder(self) -> bool:
         """Whether an active plugin is left out, or its code is missing."""
         return any(isinstance(fsm, Unknown) for fsm in self._fsms.values())
+
+    @cached_property
+    def _finished_originally(self) -> set[int]:
+        """The hashes of finished items in the whole log. This is first read before any receipt is used up."""
+        return {finished for receipt in self.receipts.expected.values() for finished in receipt[4:]}
 
     def drop_left_out(self) -> None:
         """Delete the plugins in ``without`` with their data. The new cluster may activate them again."""
@@ -145,7 +161,10 @@ class RecoveryMachine(Machine):
     ) -> tuple[Sequence[Outcome], Sequence[SessionEvent]]:
         """Apply an entry. After ``PluginMissing``, the machine must be discarded (SAFETY 68)."""
         runner = self._runner
+        is_checked = self._has_differed or entry.index in self.receipts.expected
+        runner.may_finish = self._finished_originally if is_checked else None
         results = super().apply(entry, decoded)
+        self._has_differed |= self.receipts.difference is not None
         if runner.missing is not None:
             self.registry.must_run(*runner.missing)
         return results

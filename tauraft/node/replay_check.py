@@ -118,7 +118,7 @@ class ReplayCheck:
 
     def _save_receipt(self, receipt: Receipt) -> None:
         """Save the evidence for an entry whose callers are about to be answered."""
-        index, steps, plugins, _ = receipt
+        index, steps, plugins, *_ = receipt
         # Until third-party code has run, a replay has the same timers, so it cannot run such code either.
         self._has_plugin_run |= bool(plugins)
         # Evidence against this replay may still come from later entries, and must not be overwritten.

@@ -11,6 +11,8 @@ from tauraft.fsm.payloads import encode_message
 from tauraft.machine import Item, Machine, Registry, encode_batch
 from tauraft.machine.recovery import RecoveryMachine, certain_session_ids
 from tauraft.protocol.system import Activate, Barrier, Close, KeepAlive, Open, Resume
+from tauraft_plugins.queues.fsm import Queues
+from tauraft_primitives.queues.messages import Ack, AckMany, Bury, Enqueue, Length, Pop, TakeItems
 from tests.fsm.plugins_of import NAME as CALLER, message
 from tests.machine.desks import NAME, First, Second, Take, Write, activate, finish, started
 from tests.machine.test_receipts import STOCK, Stamp, Stock
@@ -127,3 +129,57 @@ def test_a_recovery_stops_at_an_upgrade_from_missing_code():
     replica = recovering_with(NextStock)
     with pytest.raises(PluginMissing, match="only version 2"):
         replica.system(Activate(STOCK, 2, replica.machine.registry.digest_of(STOCK, 2), "tests"))
+
+
+Mail = message("Mail", Command[None])
+ENDINGS = {
+    "ack": Ack,
+    "ack_many": lambda token: AckMany("mails", (token,)),
+    "bury": lambda token: Bury(token, "invalid"),
+    "pop": None,
+}
+
+
+def mailer(body=b"receipt", **options):
+    class Mailer(FSM, name=CALLER):
+        @applies(Mail)
+        def mail(self, command, context):
+            context.run(Enqueue("mails", body, **options))
+
+    return Mailer
+
+
+def left_after_recovery(edited, ending, *, loses_last_receipt=False):
+    """Finish a plugin's mail but not a later one. Return how many mails a replay keeps with ``edited`` or no plugin."""
+
+    def play(replica):
+        session = replica.open()
+        session.run(Mail())
+        session.run(Enqueue("mails", b"password reset"))
+        session.run(Enqueue("other", b""))
+        assert session.run(Pop("other")).value
+        session.run(ending(session.run(TakeItems("mails")).value[0].token) if ending else Pop("mails"))
+        return replica.query(Length("mails"))
+
+    first, replay = Harness(Queues, mailer()), Harness(Queues, mailer())
+    assert play(first) == 1
+    continue_in(RecoveryMachine(Registry([Queues, edited or mailer()]), [] if edited else [CALLER]), replay)
+    receipts = list(first.machine.receipts.unlogged.values())
+    replay.machine.receipts.expect(receipts[:-1] if loses_last_receipt else receipts, replay.machine.applied_index)
+    return play(replay)
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize(("edited", "left"), [(None, 1), (mailer(priority=-1), 2)], ids=["without", "reordered"])
+def test_a_recovery_finishes_no_other_queue_item_than_the_first_run(edited, left, ending):
+    assert left_after_recovery(edited, ENDINGS[ending]) == left
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_recovery_finishes_an_item_that_was_only_reworded(ending):
+    assert left_after_recovery(mailer(b"bill"), ENDINGS[ending]) == 1
+
+
+@pytest.mark.parametrize("edited", [None, mailer()], ids=["without", "unedited"])
+def test_an_ack_without_a_receipt_fails_only_after_a_difference(edited):
+    assert left_after_recovery(edited, Ack, loses_last_receipt=True) == 1
