@@ -23,9 +23,9 @@ import threading
 import time
 import unicodedata
 import weakref
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
 from typing import Any, Final, Literal, TypeAlias
 
@@ -43,15 +43,15 @@ from tauraft.handle import Frame, State, Watch
 from tauraft.types import as_seconds
 from tauraft_integrations.clusters import Address, AnyCluster
 from tauraft_integrations.kazoo_session import KazooSession
-from tauraft_integrations.znodes import MAX_SESSION_S, NODES, Change, Changed, Node, Seen, parent_of
+from tauraft_integrations.znodes import MAX_SESSION_S, NODES, Change, Changed, Node, Seen
 
 EPHEMERAL: Final = 1
 SEQUENCE: Final = 2
 POLL_S: Final = 1.0  # how soon an idle client notices a lost connection
 MIN_SESSION_S: Final = 4.0  # ZooKeeper raises a shorter timeout to two ticks
 MIN_START_S: Final = 5.0  # with a shorter timeout, a node cannot report what it is waiting for
-# How many recent changes to keep, for watchers that miss a change between reading a znode and being registered.
-REMEMBERED: Final = 10_000
+# How many reads to remember for each watcher. If the changes lag further behind, several events are merged into one.
+REMEMBERED: Final = 100
 
 What: TypeAlias = Literal["data", "children"]
 Watcher: TypeAlias = Callable[[WatchedEvent], object]
@@ -135,45 +135,58 @@ class _Watches:
     def __init__(self, client: KazooClient) -> None:
         self._client = client
         self._lock = threading.Lock()
-        # (what, path) -> {id(watcher): revision}. Storing ids instead of watchers lets a watcher be freed after its
-        # recipe has removed it.
-        self._since: dict[tuple[What, str], dict[int, int]] = defaultdict(dict)
-        self._told: deque[tuple[What, str, str, int]] = deque(maxlen=REMEMBERED)
+        # (what, path) -> {id(watcher): the revisions of its reads}. Changes can arrive after later reads, so each read
+        # may be owed an event. Storing ids instead of watchers lets a watcher be freed after its recipe has removed it.
+        self._reads: dict[tuple[What, str], dict[int, list[int]]] = defaultdict(dict)
+        self._deferred: list[Frame[str, Node] | State[str, Node]] | None = None
+
+    @contextmanager
+    def deferring(self) -> Iterator[None]:
+        """Defer changes until the block ends, so that none is delivered between a read and its ``add``."""
+        with self._lock:
+            self._deferred = []
+        try:
+            yield
+        finally:
+            with self._lock:
+                deferred, self._deferred = self._deferred, None
+                for told in deferred:
+                    self._deliver(told)
 
     def add(self, what: What, path: str, watcher: Watcher | None, revision: int) -> None:
-        """Register a watcher for changes after ``revision``, or call it now if such a change has already arrived."""
+        """Register a watcher for the first change after ``revision``."""
         if watcher is None:
             return
         with self._lock:
-            for told_what, told_path, kind, changed in self._told:
-                if (told_what, told_path) == (what, path) and changed > revision:
-                    self._call(watcher, kind, path)
-                    return
-            self._watchers(what)[path].add(watcher)
-            self._since[what, path][id(watcher)] = revision
+            watchers, reads = self._watchers(what)[path], self._reads[what, path]
+            # Equal watchers, such as bound methods, can have different ids. Recipes change the set without our lock.
+            known = next((one for one in tuple(watchers) if one == watcher), None) if watcher in watchers else None
+            if known is None:
+                watchers.add(watcher)
+                reads[id(watcher)] = [revision]
+            elif revision not in (revisions := reads.setdefault(id(known), [])):
+                revisions.append(revision)
+                del revisions[1:-REMEMBERED]
 
     def tell(self, told: Frame[str, Node] | State[str, Node]) -> None:
         with self._lock:
-            if isinstance(told, State):
-                # Some changes were missed, so trigger all watchers to make them read again.
-                for what, path in list(self._since):
-                    self._fire(what, path, EventType.CHANGED if what == "data" else EventType.CHILD, told.revision)
-                return
-            for change in told.changes:
-                path, old, new = change.key, change.old, change.new
-                if old is None or new is None:
-                    self._fire("data", path, EventType.CREATED if old is None else EventType.DELETED, told.revision)
-                    if new is None:
-                        self._fire("children", path, EventType.DELETED, told.revision)
-                    if path != "/":
-                        self._fire("children", parent_of(path), EventType.CHILD, told.revision)
-                elif old.version != new.version:
-                    self._fire("data", path, EventType.CHANGED, told.revision)
+            if self._deferred is None:
+                self._deliver(told)
+            else:
+                self._deferred.append(told)
 
     def forget(self) -> None:
         with self._lock:
-            self._since.clear()
-            self._told.clear()
+            self._reads.clear()
+
+    def _deliver(self, told: Frame[str, Node] | State[str, Node]) -> None:
+        if isinstance(told, State):
+            # Some changes were missed, so trigger all watchers to make them read again.
+            for what, path in list(self._reads):
+                self._fire(what, path, EventType.CHANGED if what == "data" else EventType.CHILD, told.revision)
+        else:
+            for what, path, kind in _events(told):
+                self._fire(what, path, kind, told.revision)
 
     def _watchers(self, what: What) -> dict[str, set[Watcher]]:
         """Return kazoo's current dict of data or child watchers. Kazoo replaces these when the connection is lost."""
@@ -182,20 +195,41 @@ class _Watches:
         return found
 
     def _fire(self, what: What, path: str, kind: str, revision: int) -> None:
-        self._told.append((what, path, kind, revision))
-        since = self._since.pop((what, path), {})
-        for watcher in self._watchers(what).pop(path, ()):
-            if revision > since.get(id(watcher), 0):
-                self._call(watcher, kind, path)
-            else:
+        reads = self._reads.pop((what, path), {})
+        for watcher in tuple(self._watchers(what).pop(path, ())):
+            revisions = reads.get(id(watcher), [0])
+            if later := [read for read in revisions if read >= revision]:
                 self._watchers(what)[path].add(watcher)
-                self._since[what, path][id(watcher)] = since[id(watcher)]
+                self._reads[what, path][id(watcher)] = later
+            if revisions[0] < revision:
+                self._call(watcher, kind, path)
 
     def _call(self, watcher: Watcher, kind: str, path: str) -> None:
         client = self._client
         if not client._stopped.is_set():
             event = WatchedEvent(kind, client._state, client.unchroot(path))
             client.handler.dispatch_callback(Callback("watch", watcher, (event,)))
+
+
+def _events(frame: Frame[str, Node]) -> Iterator[tuple[What, str, str]]:
+    """Yield the events for a frame, which has only the net change of each znode in a transaction."""
+    parents = []
+    for change in frame.changes:
+        path, new = change.key, change.new
+        old = change.old or (Node() if path == "/" else None)  # the root exists before it has a row
+        if old is None:
+            yield "data", path, EventType.CREATED
+        elif new is None or new.created_revision != old.created_revision:
+            yield "data", path, EventType.DELETED
+            yield "children", path, EventType.DELETED
+        else:
+            if new.version != old.version:
+                yield "data", path, EventType.CHANGED
+            if new.children_version != old.children_version:
+                parents.append(path)
+    # As in ZooKeeper, the parent's event comes last. TreeCache must drop a replaced child before it lists the children.
+    for path in parents:
+        yield "children", path, EventType.CHILD
 
 
 class _Socket:
@@ -374,7 +408,8 @@ class _Connection(ConnectionHandler):
 
     def _answer(self, session: KazooSession, request: Any, result: Any) -> None:
         try:
-            response = self._carry_out(session, request)
+            with nullcontext() if getattr(request, "watcher", None) is None else self.watches.deferring():
+                response = self._carry_out(session, request)
         except exceptions.SessionExpiredError as error:
             result.set_exception(error)
             raise
