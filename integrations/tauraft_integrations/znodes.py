@@ -111,11 +111,12 @@ class Write(Command[tuple[Changed, ...]], fsm=ZNODES):
 
 @dataclass(frozen=True, slots=True)
 class Stamp:
-    """A process, and a time on its monotonic clock. ``host`` names that clock and the process's data directory."""
+    """A process, and a time on the monotonic clock named ``clock``. ``host`` names the process's data directory."""
 
     host: str
     process: str
     at_ns: int
+    clock: str = ""
 
     def after(self, delay_ns: int) -> int:
         return min(self.at_ns + delay_ns, 2**63 - 1)  # a row cannot store more
@@ -159,6 +160,20 @@ class EndDeadSession(Command[None], fsm=ZNODES, level=HAS_STAMPS, declares=True)
 
     session: int
     dead: Stamp
+    _is_redeclared: ClassVar[bool] = False
+    _authorized_as = Write.tag
+
+
+@dataclass(frozen=True, slots=True)
+class MoveDeadline(Command[None], fsm=ZNODES, level=HAS_STAMPS, declares=True):
+    """Restarts a session's timeout at ``now``, on another clock, if its deadline is still ``due``.
+
+    The sender must take the time after it has read ``due``.
+    """
+
+    session: int
+    due: Stamp
+    now: Stamp
     _is_redeclared: ClassVar[bool] = False
     _authorized_as = Write.tag
 
@@ -266,8 +281,14 @@ class Znodes(FSM, name=ZNODES, version=1):
     @applies(EndDeadSession, uses_reserve=True)
     def end_dead_session(self, command: EndDeadSession, context: Context) -> None:
         due, dead = self.deadlines.get(command.session), command.dead
-        if due is not None and (due.host, due.process) == (dead.host, dead.process) and due.at_ns <= dead.at_ns:
+        if due is not None and replace(due, at_ns=dead.at_ns) == dead and due.at_ns <= dead.at_ns:
             self._end(command.session, context)
+
+    @applies(MoveDeadline, uses_reserve=True)
+    def move_deadline(self, command: MoveDeadline, context: Context) -> None:
+        if self.deadlines.get(command.session) == command.due:
+            at_ns = command.now.after(self.sessions[command.session].lifetime_ns)
+            self.deadlines[command.session] = replace(command.due, at_ns=at_ns, clock=command.now.clock)
 
     @answers(ListDeadlines)
     def list_deadlines(self, query: ListDeadlines, context: QueryContext) -> tuple[tuple[int, Stamp], ...]:
@@ -312,7 +333,7 @@ class Znodes(FSM, name=ZNODES, version=1):
         before = self.deadlines.get(session) if session in self.sessions else sent
         if before is None:
             return
-        if sent is None or sent.host != before.host:
+        if sent is None or (sent.host, sent.clock) != (before.host, before.clock):
             del self.deadlines[session]
         else:
             # A renewal whose sender gave up on it can be applied after a later one.

@@ -7,7 +7,17 @@ from pathlib import Path
 import pytest
 
 import tauraft
-from tauraft_integrations.znodes import Change, Connect, EndDeadSession, Look, Stamp, Write, Znodes
+from tauraft_integrations.znodes import (
+    Change,
+    Connect,
+    EndDeadSession,
+    ListDeadlines,
+    Look,
+    MoveDeadline,
+    Stamp,
+    Write,
+    Znodes,
+)
 from tests.polling import wait_until
 from tests.primitives.harness import SECOND_NS, Harness
 
@@ -60,10 +70,14 @@ def test_a_live_process_keeps_its_session(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_clock_of_another_boot_ends_nothing(abandoned: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("uptime_s", [5, 2 * TIMEOUT_S])
+def test_a_reboot_restarts_the_timeout_once(abandoned: Path, monkeypatch: pytest.MonkeyPatch, uptime_s: int) -> None:
     monkeypatch.setattr(kazoo_dead_sessions, "_name_monotonic_clock", lambda: "another boot")
     with member(abandoned) as cluster:
-        assert has_leader(cluster, 2 * TIMEOUT_S)
+        assert has_leader(cluster, uptime_s)
+        assert has_leader(cluster, uptime_s + TIMEOUT_S + 2)
+    with member(abandoned) as cluster:
+        assert not has_leader(cluster, uptime_s + TIMEOUT_S + 4)
 
 
 @pytest.mark.slow
@@ -94,6 +108,7 @@ FIRST = Stamp("host", "dead", 0)
         ([Stamp("host", "successor", 0)], True),
         ([Stamp("host", "dead", 10 * SECOND_NS), FIRST], True),
         ([Stamp("elsewhere", "dead", 0), FIRST], True),
+        ([Stamp("host", "dead", 0, "another boot"), FIRST], True),
         ([None, FIRST], True),
     ],
 )
@@ -106,3 +121,16 @@ def test_a_report_of_a_death_must_cover_every_renewal(renewals: list[Stamp | Non
         assert connection.run(Connect(session, b"", TIMEOUT_S, sent=sent)).value == session
     connection.run(EndDeadSession(session, Stamp("host", "dead", (TIMEOUT_S + 4) * SECOND_NS)))
     assert (replica.query(Look("/leader")).node is not None) == survives
+
+
+@pytest.mark.parametrize("sent", [None, Stamp("host", "dead", SECOND_NS), Stamp("elsewhere", "successor", 0)])
+def test_a_deadline_does_not_move_after_a_renewal_that_the_sender_has_not_seen(sent: Stamp | None) -> None:
+    replica = Harness(Znodes)
+    connection = replica.open()
+    connection.run(Connect(0, b"", TIMEOUT_S, sent=FIRST))
+    ((session, due),) = replica.query(ListDeadlines("host"))
+    connection.run(Write((CREATE,), session))
+    connection.run(Connect(session, b"", TIMEOUT_S, sent=sent))
+    connection.run(MoveDeadline(session, due, Stamp("host", "reporter", 0, "another boot")))
+    connection.run(EndDeadSession(session, Stamp("host", "dead", 2 * TIMEOUT_S * SECOND_NS, "another boot")))
+    assert replica.query(Look("/leader")).node is not None

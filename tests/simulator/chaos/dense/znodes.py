@@ -13,7 +13,9 @@ from tauraft_integrations.znodes import (
     CloseSession,
     Connect,
     EndDeadSession,
+    ListDeadlines,
     Look,
+    MoveDeadline,
     Stamp,
     Write,
 )
@@ -33,11 +35,14 @@ class Ephemerals(Subject):
         await trio.sleep(9)
         async with self.scene.actor() as other:
             await other.cluster.submit(EndDeadSession(session, _stamp()))
+            await _report_from_another_clock(other.cluster)
             await self.inspect(other.cluster)
 
     async def step(self, cluster: AsyncClient, random: Random) -> None:
         if recent := list(self._promised_s)[-20:]:  # even a false report of a death must not shorten the timeout
             await cluster.submit(EndDeadSession(random.choice(recent), _stamp()))
+        if random.random() < 0.2:
+            await _report_from_another_clock(cluster)
         timeout_s = random.choice((4, 10))
         session = await self._open(cluster, timeout_s)
         await trio.sleep(random.uniform(0, 4))
@@ -69,6 +74,15 @@ class Ephemerals(Subject):
 
 def _stamp() -> Stamp:
     return Stamp("host", "process", int(trio.current_time() * 1e9))
+
+
+async def _report_from_another_clock(cluster: AsyncClient) -> None:
+    """Report deaths as a client does whose disk has moved to a host with a longer uptime."""
+    for session, due in (await cluster.query(ListDeadlines("host")))[-3:]:
+        now = Stamp("host", "process", int((trio.current_time() + 1_000) * 1e9), "another boot")
+        if due.clock != now.clock:
+            await cluster.submit(MoveDeadline(session, due, now))
+        await cluster.submit(EndDeadSession(session, now))
 
 
 async def _owners(cluster: AsyncClient) -> set[int]:
