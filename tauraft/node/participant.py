@@ -148,11 +148,13 @@ class Participant:
             keep_keys=node.keep_keys,
             ask_backups=None if restorer is None else restorer.verdict,
             has_cluster_ended=lambda: restorer is not None and restorer.has_cluster_ended(),
-            is_superseded=lambda other: options.disposable and folder is not None and folder.is_superseded(other),
+            is_superseded=lambda other: (
+                options.disposable and folder is not None and folder.is_superseded(other, before)
+            ),
         )
         self.formation = formation
         try:
-            formed = await _form(formation, restorer, before[-1].into if before else None)
+            formed = await _form(formation, restorer, before)
             if formed is None:
                 records.delete_dissolved()
                 return
@@ -528,13 +530,13 @@ class Participant:
         return with_advice(missing, self._node.registry, self._options.namespace, self._node.data_dir)
 
 
-async def _form(formation: Formation, restorer: Restorer | None, awaited: bytes | None) -> Formed | None:
-    """Form or join a cluster. Return None if the backup folder shows the end of ``awaited``, the only one to join."""
+async def _form(formation: Formation, restorer: Restorer | None, dissolved: Sequence[Dissolved]) -> Formed | None:
+    """Form or join a cluster. Return None if the backup folder shows the end of the one that ``dissolved`` leads to."""
     formed = None
     async with trio.open_nursery() as nursery:
 
         async def watch(restorer: Restorer) -> None:
-            await restorer.watch(until_end_of=awaited)
+            await restorer.watch(dissolved)
             nursery.cancel_scope.cancel()
 
         if restorer is not None:

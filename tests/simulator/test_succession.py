@@ -18,7 +18,7 @@ from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
 from tauraft.storage.data_dir import NamespacePaths
 from tests.simulator.chaos.pods import Pod, assembling_pods
-from tests.simulator.deployment import KEY, OTHER_KEY, Deployment, add, may_resume, stopped_pod
+from tests.simulator.deployment import KEY, OTHER_KEY, Deployment, add, clusters_of, may_resume, stopped_pod
 
 pytestmark = [pytest.mark.slow, pytest.mark.untimed, pytest.mark.simulation(seed=1, replicas=1)]
 
@@ -208,3 +208,48 @@ async def test_a_node_of_a_dissolved_cluster_waits_only_until_the_folder_shows_t
     else:
         await deployment.until_ready([pod])
         assert await deployment.get(pod) == b"old"
+
+
+async def heal(deployment: Deployment, kept: Pod, discarded: Pod) -> None:
+    world, cluster_id = deployment.world, kept.replica.cluster_id
+    world.network.heal()
+    await world.wait_until(lambda: bool(kept.replica.rivals.known()), 120)
+    await kept.namespace.administration.call("heal", {"keep": cluster_id.hex()})
+    await world.wait_until(lambda: clusters_of([discarded]) == {cluster_id}, SILENCE_S)
+    await trio.sleep(5)
+
+
+@pytest.mark.parametrize("disk", ["lasting", "disposable"])
+async def test_a_heal_gives_the_folder_back_to_a_superseded_cluster(world: World, disk: str) -> None:
+    deployment, route = Deployment(world), MemoryBackupStorage()
+    route.files, world.backup_storage = deployment.storage.files, route
+    [kept] = await deployment.begin(1, is_disposable=False)
+    route.is_down, world.backup_storage = True, deployment.storage
+    [discarded] = deployment.start(1, expect=1, is_disposable=disk == "disposable")
+    world.network.cut(kept.peer_id, discarded.peer_id)
+    await deployment.until_ready([discarded])
+    await deployment.put(discarded, b"discarded")
+    await deployment.put(kept, b"kept")
+    route.is_down = False
+    await heal(deployment, kept, discarded)
+    await discarded.terminate()
+    await kept.terminate()
+    assert kept.namespace.shutdown.failure is None
+    [new] = await add(deployment)
+    assert await deployment.get(new) == b"kept"
+
+
+@pytest.mark.parametrize("had_data", [False, True])
+async def test_silence_ends_the_wait_for_a_superseded_cluster_unless_an_operator_has_kept_it(
+    world: World, had_data: bool
+) -> None:
+    deployment = Deployment(world)
+    await stopped_pod(deployment)
+    kept = bytes.fromhex(deployment.sign.cluster_id)
+    [pod] = await add(deployment)
+    ended = Dissolved(pod.replica.cluster_id, kept, had_data, ())
+    await pod.kill()
+    leave_cluster(pod.disk, NamespacePaths("/node"), ended)
+    deployment.restart([pod])
+    await trio.sleep(3 * SILENCE_S)
+    assert pod.is_ready != had_data

@@ -6,7 +6,7 @@ checks the order of the requests, so change that model first.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from random import Random
@@ -14,6 +14,7 @@ from typing import Final
 
 import trio
 
+from tauraft.formation import Dissolved
 from tauraft.node.backups.catalog import SIGN_FILE, Listing, Sign, StoredBackup, generation_at
 from tauraft.node.backups.claims import Claim, Cutoff, FolderView, Standing, bids
 from tauraft.node.backups.comparison import is_within
@@ -121,8 +122,10 @@ class BackupFolder:
         """Return whether, by the last read, this member's disk entitles its cluster to replace the current one."""
         return self.view.may_succeed(replace(own, key_names=self.key_names()), self.predecessors)
 
-    def is_superseded(self, cluster_id: bytes) -> bool:
-        """Return whether the last read has shown a successor of this cluster."""
+    def is_superseded(self, cluster_id: bytes, dissolved: Sequence[Dissolved] = ()) -> bool:
+        """Return whether the last read has shown a successor of this cluster, other than one of ``dissolved``."""
+        if any(one.cluster_id.hex() == self.view.current for one in dissolved):
+            return False
         return self.view.has_superseded(cluster_id.hex(), self.key_names())
 
     async def enter(self, own: Sign) -> Standing:

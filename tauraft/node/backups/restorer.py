@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from hashlib import blake2b
@@ -21,7 +21,7 @@ import trio
 
 from tauraft.core import Member
 from tauraft.errors import TauraftError
-from tauraft.formation import BackupVerdict
+from tauraft.formation import BackupVerdict, Dissolved
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine import Machine, Registry, RunInWorker, choose_floor
@@ -101,21 +101,24 @@ class Restorer:
         """Return whether the last poll has shown that a cluster has used the folder, and has stopped or fallen silent."""
         return self._has_ended
 
-    async def watch(self, *, until_end_of: bytes | None = None) -> None:
-        """Keep the verdict up to date, until cancelled or until the folder shows that the given cluster has ended."""
+    async def watch(self, dissolved: Sequence[Dissolved] = ()) -> None:
+        """Keep the verdict up to date, until cancelled or until the cluster that ``dissolved`` leads to has ended."""
         shutil.rmtree(self._scratch, ignore_errors=True)  # a crash may have left a download behind
         while True:
             self._wanted = trio.Event()
             await self._poll("", is_founder=trio.current_time() - self._asked_at_s <= ASKED_S)
             self.has_polled.set()
-            if until_end_of is not None and self._shows_end_of(until_end_of):
+            if dissolved and self._shows_end_of_kept_cluster(dissolved):
                 return
             with trio.move_on_after(POLL_S):
                 await self._wanted.wait()
 
-    def _shows_end_of(self, cluster_id: bytes) -> bool:
-        folder = self._folder
-        return self._has_ended if folder.view.current == cluster_id.hex() else folder.is_superseded(cluster_id)
+    def _shows_end_of_kept_cluster(self, dissolved: Sequence[Dissolved]) -> bool:
+        kept = dissolved[-1].into
+        if self._folder.view.current == kept.hex():
+            return self._has_ended
+        # Only an operator dissolves a cluster with data, and that choice outlasts any silence (SAFETY 84).
+        return self._folder.is_superseded(kept, [one for one in dissolved if one.had_data or not self._has_ended])
 
     async def restore(
         self,
