@@ -253,3 +253,20 @@ async def test_silence_ends_the_wait_for_a_superseded_cluster_unless_an_operator
     deployment.restart([pod])
     await trio.sleep(3 * SILENCE_S)
     assert pod.is_ready != had_data
+
+
+async def test_a_heal_causes_a_backup_that_outranks_those_of_the_discarded_cluster(world: World) -> None:
+    deployment = Deployment(world)
+    [kept] = await deployment.begin(1)
+    await world.wait_until(lambda: deployment.sign.has_data, SILENCE_S)
+    world.backup_storage = MemoryBackupStorage()
+    [discarded] = await add(deployment, apart=[kept])
+    for _ in range(20):
+        await deployment.put(discarded, b"discarded")
+    await discarded.kill()
+    world.backup_storage = deployment.storage
+    deployment.restart([discarded])
+    await trio.sleep(10)
+    assert "also has later backups" in kept.replica.backup_report.problems["outranked"]
+    await heal(deployment, kept, discarded)
+    assert "outranked" not in kept.replica.backup_report.problems

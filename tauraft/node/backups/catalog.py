@@ -151,5 +151,8 @@ def fingerprint_of(machine: Machine) -> str:
     system = machine.system
     rows = sorted((name, digest) for name, digest in machine.row_digests().items() if name != SYSTEM)
     settings = [table.digest for table in (system.manifest, system.retired, system.tokens)]
+    # A heal raises the revision above the discarded cluster's backups. Without one, the digest is that of 0.6.0.
+    if system.decisions.get(0) is not None:
+        settings.append(system.decisions.digest)
     quota = None if system.quota is None or system.quota.is_automatic else system.quota.size_bytes
     return blake2b(repr((machine.user_commands, rows, settings, quota)).encode(), digest_size=DIGEST_BYTES).hexdigest()
