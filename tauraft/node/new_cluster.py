@@ -300,9 +300,11 @@ async def read_backup(
 def read_archive(path: str) -> Machine:
     """Load the state from a backup, in order to query it.
 
-    Raises ``InvalidArgument`` if the backup is damaged, and ``PluginMissing`` if it needs a plugin that is missing.
+    The rows of a plugin that this process lacks stay undecoded. Raises ``InvalidArgument`` if the backup is damaged.
     """
-    machine = Machine(load_plugins())
+    registry = load_plugins()
+    registry.keeps_unknown = True
+    machine = Machine(registry)
     with tempfile.TemporaryDirectory() as directory:
         load_backup(BackupFile(path), SnapshotStore(directory), machine)
     return machine

@@ -8,10 +8,11 @@ import pytest
 
 import tauraft
 from tauraft.machine import Machine, load_plugins
-from tauraft.node.new_cluster import load_backup
+from tauraft.node.new_cluster import load_backup, read_archive
 from tauraft.replica.maintenance.old_versions import OldVersions
 from tauraft.storage.backup_file import BackupFile
 from tauraft.storage.snapshot_store import SnapshotStore
+from tauraft_primitives.kv.messages import Items
 from tests.node.crashes import without_closing_snapshots
 from tests.polling import wait_until
 from tests.simulator.plugin_upgrades import BOTH, NAME, Add, TallyV1, TallyV2
@@ -74,3 +75,10 @@ def test_the_error_for_a_backup_from_before_the_upgrade_says_that_it_needs_the_o
     machine = Machine(load_plugins([TallyV2]))
     with pytest.raises(tauraft.PluginMissing, match="A backup that was taken before the upgrade always needs it"):
         load_backup(BackupFile(str(tmp_path / "before.tar")), SnapshotStore(str(tmp_path)), machine)
+
+
+def test_the_keys_of_an_archive_are_read_without_any_class_of_its_plugin(start, tmp_path):
+    with start(TallyV1) as cluster:
+        cluster.kv.put("key", b"")
+        (tmp_path / "archive.tar").write_bytes(b"".join(cluster.backup()))
+    assert [entry.key for entry in read_archive(str(tmp_path / "archive.tar")).answer(Items())] == ["key"]
