@@ -25,12 +25,12 @@ def heal(target: Target, keep: str, import_missing_keys: bool, keep_ids: bool) -
     """Resolve a split brain, in which two clusters with the same name both have data. Keep the cluster with this ID.
 
     `tauraft status` shows both ids. The other cluster stops accepting writes, and its nodes join the one you kept. Its
-    data is not merged. Each of its nodes keeps the old data in a folder of its data directory that ends in .old-1, with
-    a backup named archive.tar. If this command is interrupted, run it again. Fencing tokens and ids continue above
-    those of both clusters.
+    data is not merged. Each of its nodes keeps the old data in a folder of its data directory that ends in .old-1. Those
+    that are online add a backup named archive.tar. If this command is interrupted, run it again. Fencing tokens and ids
+    continue above those of both clusters.
 
     --import-missing-keys copies the key-value entries that only the discarded cluster had. It reads archive.tar, so run
-    it on a host of the discarded cluster. You can do that later, without --keep.
+    it on a host that has that file. You can do that later, without --keep.
     """
     if import_missing_keys:
         system.require_posix("--import-missing-keys", "run the command on a host of the discarded cluster")
@@ -69,7 +69,8 @@ def _import_missing_keys(target: Target, kept: str) -> int:
         raise Refused(
             "no-archive",
             f"no keys were imported, because {directory} has no archive of a dissolved cluster. The rest of the heal "
-            "is complete. Run `tauraft heal --import-missing-keys` on a host of the dissolved cluster",
+            "is complete. Run `tauraft heal --import-missing-keys` on a host of the dissolved cluster that was online "
+            "during the heal",
         )
     archive, imported, cursor = read_archive(path), 0, None
     with target.client() as client:
