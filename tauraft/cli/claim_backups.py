@@ -64,7 +64,7 @@ def claim_backups(target: Target, url: str | None, cluster: str, dry_run: bool, 
             if target.as_json or not sys.stdin.isatty():
                 raise click.UsageError("nothing was done: check the output of --dry-run, then pass --yes")
             click.confirm(f"{text}\nGive the folder to {chosen}?", abort=True)
-        if not await folder.give_to(chosen, view):
+        if not await folder.give_to(chosen, view, "" if cluster else _last_url(target)):
             raise Refused("claim-refused", "nothing was done, because another cluster has used the folder meanwhile")
         done = f"The folder now names the cluster {chosen}."
         target.show(found, f"{text}\n{done}" if yes else done)
@@ -77,20 +77,33 @@ def claim_backups(target: Target, url: str | None, cluster: str, dry_run: bool, 
 
 def _chosen_cluster(target: Target, prefix: str, view: FolderView) -> str:
     """Return the cluster that ``prefix`` names. An unknown id is refused, because a typo would displace every cluster."""
-    from tauraft.storage.data_dir import encode_namespace
     from tauraft.storage.file_system import RealFileSystem
     from tauraft.storage.member_record import load_member
 
     known = sorted({*view.lineage, *(backup.cluster_id for backup in view.backups)})
     matching = [one for one in known if prefix and one.startswith(prefix)]
     if not matching:
-        path = f"{data_directory_of(target)}/{encode_namespace(target.required_namespace())}"
-        member = load_member(RealFileSystem(), path)
+        member = load_member(RealFileSystem(), _member_path(target))
         matching = [member.cluster_id.hex()] if member and member.cluster_id.hex().startswith(prefix) else []
     if len(matching) != 1:
         choices = "; ".join(_described(view, one) for one in known)
         raise click.UsageError(f"run this on a member's host, or pass --cluster with one of these: {choices}")
     return matching[0]
+
+
+def _last_url(target: Target) -> str:
+    """Return the folder in which this node's cluster was last current, or "" if the node has recorded none."""
+    from tauraft.node.formation_records import Records
+    from tauraft.storage.data_dir import NamespacePaths
+    from tauraft.storage.file_system import RealFileSystem
+
+    return Records(RealFileSystem(), NamespacePaths(_member_path(target))).load_folder_record().url
+
+
+def _member_path(target: Target) -> str:
+    from tauraft.storage.data_dir import encode_namespace
+
+    return f"{data_directory_of(target)}/{encode_namespace(target.required_namespace())}"
 
 
 def _consequences(view: FolderView, url: str, chosen: str, key_names: list[str]) -> str:

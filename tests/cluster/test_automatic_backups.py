@@ -19,6 +19,7 @@ from tauraft.errors import DataDirectoryError, NoLeader
 from tauraft.formation import NotLeader
 from tauraft.node import participant
 from tauraft.node.backups import restorer, resuming
+from tauraft.node.backups.catalog import SIGN_FILE, Sign
 from tauraft.node.joins import Joins
 from tauraft.storage.segment_log import SegmentLog
 from tests.cluster.nodes import NAMESPACE, Nodes
@@ -271,3 +272,21 @@ def test_a_standby_of_a_disposable_member_takes_over_during_an_outage(nodes: Nod
     holder.close()
     assert value(standby) == b"kept"
     away.rename(url)
+
+
+def sign_after_a_claim(nodes: Nodes, url: Path, *words: str) -> Sign:
+    target = ["-n", NAMESPACE, "--data-dir", str(nodes.directory / "old")]
+    result = CliRunner().invoke(root, [*target, "claim-backups", str(url), "--yes", *words])
+    assert result.exit_code == 0, result.output
+    return Sign.decode(next(url.glob(f"*/{SIGN_FILE}")).read_bytes())
+
+
+def test_only_a_members_claim_of_another_folder_marks_a_move(nodes: Nodes, url: Path) -> None:
+    nodes.make("old", backup_url=url, expect=1).start(timeout=90).close()
+    [file] = url.glob(f"*/{SIGN_FILE}")
+    cluster_id = Sign.decode(file.read_bytes()).cluster_id
+    file.write_bytes(Sign(cluster_id).encode())  # as if the cluster were running
+    copy = shutil.copytree(url, url.with_name("copy"))
+    assert not sign_after_a_claim(nodes, url).is_moving
+    assert sign_after_a_claim(nodes, copy).is_moving
+    assert not sign_after_a_claim(nodes, copy, "--cluster", cluster_id).is_moving

@@ -58,9 +58,9 @@ async def rehearse_in_a_copy(deployment: Deployment, url: str = "memory://copy")
     return copy
 
 
-async def claim_backups(world: World, pod: Pod, key: str = KEY) -> None:
+async def claim_backups(world: World, pod: Pod, key: str = KEY, last_url: str = "") -> None:
     folder = BackupFolder(world.backup_storage, world.random, lambda: (key,))
-    assert await folder.give_to(records_of(pod).load_genesis().cluster_id.hex(), await folder.read())
+    assert await folder.give_to(records_of(pod).load_genesis().cluster_id.hex(), await folder.read(), last_url)
 
 
 async def test_a_restore_that_has_seen_a_running_cluster_needs_a_command(world: World) -> None:
@@ -520,3 +520,27 @@ async def test_a_member_that_has_never_read_the_folder_gives_way_to_a_running_su
     await add(deployment, apart=[new])
     route.is_down = False
     await world.wait_until(lambda: new.replica is None, SILENCE_S)
+
+
+@pytest.mark.parametrize("remedy", ["copy", "copy-and-claim", "restart", "claim"])
+async def test_new_nodes_do_not_restore_a_copy_that_was_claimed_for_a_running_cluster(
+    world: World, remedy: str
+) -> None:
+    deployment, original = await production(world)
+    copy = world.backup_storage = MemoryBackupStorage()
+    copy.url, copy.files = "memory://copy", dict(deployment.storage.files)
+    await claim_backups(world, original, last_url=deployment.storage.location)
+    await deployment.put(original, b"later")
+    await (original.terminate() if "copy" in remedy else original.kill())
+    [new] = deployment.start(1, expect=1)
+    new.key_names = (KEY,)
+    await trio.sleep(SILENCE_S + 10)
+    assert not new.is_ready and "is moving" in new.namespace.unavailable_reason
+    if "copy" in remedy:
+        copy.files |= deployment.storage.files
+    if "claim" in remedy:
+        await claim_backups(world, original, last_url=deployment.storage.location if "copy" in remedy else "")
+    if remedy == "restart":
+        deployment.restart([original])
+    await deployment.until_ready([new])
+    assert await deployment.get(new) == (b"old" if remedy == "claim" else b"later")

@@ -70,6 +70,7 @@ class Sign:
     index: int = 0  # of that entry
     may_return: bool = False  # whether the voter that has stopped has a lasting disk
     backup: str = ""  # the name of the backup that has all writes of the stopped cluster; not written up to 0.6.0
+    is_moving: bool = False  # whether the cluster still wrote to another folder when an operator claimed this one
 
     def encode(self, previous: Sign | None = None) -> bytes:
         """Encode this sign. With ``previous``, only tauraft 0.5.0 reads it, and ``decode`` returns ``previous``."""
@@ -87,7 +88,7 @@ class Sign:
                 found = found["previous"]
             revision = found["revision"]
             defaults = {"peer_id": "", "generation": generation_at(revision), "has_data": revision > 0, "key_names": []}
-            defaults |= {"term": 0, "index": 0, "may_return": False, "backup": ""}
+            defaults |= {"term": 0, "index": 0, "may_return": False, "backup": "", "is_moving": False}
             values = {name: (defaults | found)[name] for name in _SIGN_FIELDS}
         except (ValueError, TypeError, KeyError, RecursionError):
             return cls()
@@ -100,7 +101,7 @@ class Sign:
 _SIGN_FIELDS: Final = {
     "cluster_id": str, "host": str, "revision": int, "is_stopped": bool, "nonce": str,
     "peer_id": str, "generation": int, "has_data": bool, "key_names": list, "term": int, "index": int,
-    "may_return": bool, "backup": str,
+    "may_return": bool, "backup": str, "is_moving": bool,
 }  # fmt: skip
 
 

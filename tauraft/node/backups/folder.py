@@ -150,8 +150,11 @@ class BackupFolder:
         await self.write_cutoffs(cutoffs)
         return True
 
-    async def give_to(self, cluster_id: str, shown: FolderView) -> bool:
-        """Claim for an operator, who has seen ``shown``. Return False if that would now displace other clusters."""
+    async def give_to(self, cluster_id: str, shown: FolderView, last_url: str = "") -> bool:
+        """Claim for an operator, who has seen ``shown``. Return False if that would now displace other clusters.
+
+        ``last_url`` is where the cluster was last current, if that is known (SAFETY 86).
+        """
         async with self.turn(cluster_id):
             sign, displaced = self.view.sign, self.view.displaced_by(cluster_id)
             if set(displaced) != set(shown.displaced_by(cluster_id)):
@@ -160,6 +163,8 @@ class BackupFolder:
                 own = replace(sign, is_stopped=sign.is_stopped and not displaced)  # a displaced cluster may still run
             else:
                 own = Sign(cluster_id, has_data=bool(self.view.backups))
+            has_stopped = sign.cluster_id == cluster_id and sign.is_stopped
+            own = replace(own, is_moving=last_url not in ("", self.storage.location) and not has_stopped)
             # The generation keeps the next restore above the revision of the sign that this claim overwrites.
             cutoffs = await self._displace(own, self._next_generation(sign), displaced)
         await self.write_cutoffs(cutoffs)
