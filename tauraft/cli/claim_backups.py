@@ -31,8 +31,9 @@ def claim_backups(target: Target, url: str | None, cluster: str, dry_run: bool, 
     """Give the folder of the automatic backups to a cluster, which may be running or stopped.
 
     URL defaults to the backup_url in TAURAFT_BACKUP_URL or in tauraft.toml. New nodes then restore this cluster, and need
-    the key with which you run this command, if any. The other clusters in the folder are displaced: their disposable
-    replicas set their data aside, and their other members refuse to start. The newest backup of each is kept.
+    the key with which you run this command. Without one, the folder keeps its keys. The other clusters in the folder are
+    displaced: their disposable replicas set their data aside, and their other members refuse to start. The newest backup of
+    each is kept.
     """
     system.require_posix("`tauraft claim-backups`", "run it on a member's host")
     from random import Random
@@ -47,11 +48,13 @@ def claim_backups(target: Target, url: str | None, cluster: str, dry_run: bool, 
     options = cluster_options(target.required_namespace(), given)
     if options.backup_url is None:
         raise click.UsageError("pass the backup_url as an argument, or set TAURAFT_BACKUP_URL")
-    storage, key_names = FsspecStorage(options.backup_url, options.namespace), [k.name for k in options.encryption_key]
+    storage = FsspecStorage(options.backup_url, options.namespace)
 
     async def work() -> None:
-        folder = BackupFolder(storage, Random(), lambda: tuple(key_names))
+        folder = BackupFolder(storage, Random())
         view = await folder.read()
+        key_names = [key.name for key in options.encryption_key] or list(view.sign.key_names)
+        folder.key_names = lambda: tuple(key_names)
         if view.is_unused:
             raise Refused("claim-refused", f"no cluster has used {storage.url}, so it needs no claim; check the URL")
         chosen = _chosen_cluster(target, cluster, view)
@@ -111,7 +114,7 @@ def _consequences(view: FolderView, url: str, chosen: str, key_names: list[str])
     lines = [f"folder: {url}", f"goes to: {_described(view, chosen)}"]
     lines += [f"displaces: {_described(view, one)}" for one in displaced] or ["displaces: no other cluster"]
     if set(view.sign.key_names) != set(key_names):
-        lines.append(f"keys: {', '.join(key_names) or 'any'}, in place of {', '.join(view.sign.key_names) or 'any'}")
+        lines.append(f"keys: {', '.join(key_names)}, in place of {', '.join(view.sign.key_names) or 'any'}")
     if displaced and not view.newest_of(chosen):
         lines.append("Run this cluster with this backup_url next, because new nodes need a backup of it.")
     if displaced:

@@ -290,3 +290,11 @@ def test_only_a_members_claim_of_another_folder_marks_a_move(nodes: Nodes, url: 
     assert not sign_after_a_claim(nodes, url).is_moving
     assert sign_after_a_claim(nodes, copy).is_moving
     assert not sign_after_a_claim(nodes, copy, "--cluster", cluster_id).is_moving
+
+
+def test_a_claim_without_a_key_keeps_the_keys_of_the_folder(nodes: Nodes, url: Path) -> None:
+    key_file = str(url.with_name("cluster.key"))
+    assert CliRunner().invoke(root, ["key", "new", key_file]).exit_code == 0
+    with nodes.make("old", backup_url=url, expect=1, key_file=key_file) as cluster:
+        [key] = cluster.options.encryption_key
+    assert sign_after_a_claim(nodes, url).key_names == (key.name,)
