@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -362,3 +363,35 @@ async def test_an_item_that_is_claimed_during_the_drain_can_be_buried() -> None:
     async with app.running(inside):
         await app.reach("begun")
     assert app.steps == ["begun", "buried"]
+
+
+@pytest.mark.parametrize(("backend", "how"), [("asyncio", "task"), ("asyncio", "scope"), ("trio", "scope")])
+async def test_the_shutdown_runs_although_the_drain_is_cancelled(backend: str, how: str) -> None:
+    app, scope = Application(), anyio.CancelScope()
+
+    @app.cluster.cron(NEVER, name="long", run_now=True)
+    async def long(tick: tauraft.AsyncTick) -> None:
+        app.steps.append("begun")
+        await app.reach_drain()
+        server.cancel()
+        await app.reach("left")
+
+    async def inside(_: object) -> AsyncIterator[None]:
+        try:
+            async with anyio.create_task_group():
+                yield
+                await anyio.lowlevel.checkpoint()
+                app.steps.append("shutdown")
+        finally:
+            app.steps.append("left")
+
+    async def serve() -> None:
+        with scope:
+            async with app.running(inside):
+                await app.reach("begun")
+            app.steps.append("not cancelled")
+
+    server: Any = asyncio.create_task(serve()) if how == "task" else scope
+    await (asyncio.wait([server]) if how == "task" else serve())
+    assert app.steps == ["begun", "shutdown", "left"]
+    assert server.cancelled() if how == "task" else scope.cancelled_caught
