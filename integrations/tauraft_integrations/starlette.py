@@ -38,8 +38,8 @@ def lifespan(
     get ``shutdown_timeout`` to finish, and no new ones begin. These rules let ``inside`` wait for work of its own:
 
     - A job that it triggers or creates runs at once. Declared jobs with ``run_now=True`` wait for the startup for at
-      most 30 s, and all others for five minutes.
-    - If other runs of that job's function use up the function's ``concurrency``, they begin after 30 s.
+      most 20 s, and all others for five minutes.
+    - If other runs of that job's function use up the function's ``concurrency``, they begin after 20 s.
     - Its shutdown code can claim items. Workers that it has not stopped get items again after 5 s, or after 1 s if
       their claim has a timeout.
     """

@@ -395,3 +395,8 @@ async def test_the_shutdown_runs_although_the_drain_is_cancelled(backend: str, h
     await (asyncio.wait([server]) if how == "task" else serve())
     assert app.steps == ["begun", "shutdown", "left"]
     assert server.cancelled() if how == "task" else scope.cancelled_caught
+
+
+def test_a_waiting_startup_gets_its_run_well_before_gunicorn_cancels_it() -> None:
+    gunicorn_limit_s = 30
+    assert max(runner.SLOW_STARTUP_S, runs.MAX_BLOCKING_S) + 10 <= gunicorn_limit_s

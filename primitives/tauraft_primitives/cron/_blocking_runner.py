@@ -60,8 +60,8 @@ logger: Final = logging.getLogger("tauraft.cron")  # noqa: TID251 - never used o
 # more jobs, it lists all jobs in one query and registers only the additions.
 FEW_JOBS: Final = 16
 RETRY_S: Final = 0.5
-SLOW_STARTUP_S: Final = 30.0
-STUCK_STARTUP_S: Final = 270.0  # counted from the end of ``SLOW_STARTUP_S``
+SLOW_STARTUP_S: Final = 20.0  # gunicorn's asgi worker cancels a startup after 30 s
+STUCK_STARTUP_S: Final = 280.0  # counted from the end of ``SLOW_STARTUP_S``
 PAUSE_S: Final = 0.05  # the polling interval while this process has as many runs as it may have
 
 

@@ -42,7 +42,7 @@ MAX_AT_ONCE_BELOW_LEVEL_4: Final = MAX_RUNS_OF_FUNCTION  # such a cluster does n
 EXIT_S: Final = 30.0  # how long a failure that looks like the effect of a stop waits for that stop
 MAX_LEFT_OVER_OF_JOB: Final = 10
 MAX_LEFT_OVER_OF_FUNCTION: Final = 100
-MAX_BLOCKING_S: Final = 30.0  # how long held runs may use up a limit that an exempt run could be waiting for
+MAX_BLOCKING_S: Final = 20.0  # how long held runs may use up a limit that an exempt run could be waiting for
 # The batches begin small, so that a few long runs still spread over all processes. They end after a while, because only
 # ``Serve`` gets repeats and the ticks of ``run_on="all"``.
 _BATCH_SIZES: Final = (1, 2, 4, 8, 16, *[BATCH] * 10)
