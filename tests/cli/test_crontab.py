@@ -291,3 +291,13 @@ def test_a_runner_needs_none_of_the_options_of_the_node_on_its_host(tmp_path: Pa
             stack.callback(process.communicate)
             stack.callback(process.kill)
             assert process.stdout is not None and expected in process.stdout.readline()
+
+
+@pytest.mark.slow
+def test_a_line_that_returns_with_its_pause_is_reported(start: Start) -> None:
+    runner = start("@yearly echo one\n", name="rollback")
+    runner.client.schedules.pause(runner.jobs[0])
+    runner.reload("@yearly echo two\n")
+    assert "is paused" not in runner.stderr.read_text()
+    runner.reload("@yearly echo one\n")
+    assert f":1: this line is paused until you run `tauraft cron resume {runner.jobs[0]}`" in runner.stderr.read_text()

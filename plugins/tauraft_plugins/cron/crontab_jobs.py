@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -65,6 +66,11 @@ class CrontabJobs:
             cron.replace_jobs(jobs)
         except InvalidCommand:  # a cluster below level 4 stores no arguments
             cron.replace_jobs([(replace(declare, plan=NO_PLAN), command) for declare, command in jobs])
+        paused = {job.name for job in cluster.schedules.list(prefix) if job.paused}
+        for match in matches:
+            if match.name in paused:
+                resume = f"tauraft cron resume {shlex.quote(match.name)}"
+                print_notice(f"{self._file}:{match.entry.line}: this line is paused until you run `{resume}`")
         if others := sorted({job.name for job in stored} - {match.name for match in matches}):
             print_notice(
                 f"tauraft: these jobs are not in {self._file}, and are deleted when no host runs them: "
