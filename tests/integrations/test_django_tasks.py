@@ -280,6 +280,22 @@ def test_a_task_that_cannot_be_imported_is_delayed_and_eventually_fails(
     assert result.status == "FAILED" and "cannot be imported" in result.errors[0].traceback
 
 
+@pytest.mark.parametrize(("own_limit", "status", "dead"), [(None, "FAILED", 0), (20, "READY", 1)])
+def test_only_a_limit_that_the_user_has_set_dead_letters_an_unknown_task(
+    backend: TauraftBackend, monkeypatch: pytest.MonkeyPatch, own_limit: int | None, status: str, dead: int
+) -> None:
+    queue = backend.cluster.queue("django/tasks/default/default", max_attempts=own_limit)
+    with pytest.raises(tauraft.QueueEmpty):
+        queue.claim()  # the first use sets the limit
+    result = note.enqueue()
+    with monkeypatch.context() as older:
+        older.delattr(sys.modules[__name__], "note")
+        older.setattr("tauraft_integrations.django.tasks.UNKNOWN_DELAY_S", 0)
+        work()
+    result.refresh()
+    assert (result.status, queue.stats().dead) == (status, dead)
+
+
 @pytest.mark.parametrize(
     ("options", "told"),
     [

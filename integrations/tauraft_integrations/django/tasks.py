@@ -40,8 +40,10 @@ from django.utils.module_loading import import_string
 
 import tauraft
 from tauraft.commands import Enqueue, Put
+from tauraft.handle import State
 from tauraft.types import as_seconds
 from tauraft_integrations.clusters import AnyCluster, cluster_at
+from tauraft_primitives.queues.messages import ROWS, Declare
 
 if django.VERSION >= (6, 0):
     from django.tasks import task_backends as task_backends
@@ -67,6 +69,8 @@ LONGEST_TRACEBACK: Final = 20_000
 # the queue for other workers, for up to ten minutes in total.
 UNKNOWN_DELAY_S: Final = 10.0
 UNKNOWN_CLAIMS: Final = 60
+SPARE_CLAIMS: Final = 20  # for deliveries that end before the task starts
+READ_LIMIT_S: Final = 5.0
 QUOTA_PAUSE_S: Final = 5.0  # the pause between attempts to store a record while the quota is exceeded
 
 logger = logging.getLogger(__name__)
@@ -266,7 +270,21 @@ class TauraftBackend(BaseTaskBackend):
 
     def claim(self, queue_name: str, timeout: float | timedelta | None) -> tauraft.Claim:
         """Claim the next task of a queue, to pass to ``run``. Raises ``tauraft.QueueEmpty`` after ``timeout``."""
-        return self.cluster.queue(self._name(queue_name)).claim(timeout=timeout)
+        queue = self._name(queue_name)
+        claim = self.cluster.queue(queue).claim(timeout=timeout)
+        if claim.attempts > 1:
+            self._raise_default_limit(queue)
+        return claim
+
+    def _raise_default_limit(self, queue: str) -> None:
+        """Let the queue deliver a task until this backend fails it, unless the queue has a limit of its own."""
+        try:
+            with self.cluster.watch(ROWS, key=queue, with_state=True) as rows:
+                found = rows.next(READ_LIMIT_S)
+            if isinstance(found, State) and all(row.max_attempts is None for _, row in found.rows):
+                self.cluster.submit(Declare(queue, UNKNOWN_CLAIMS + self.max_attempts + SPARE_CLAIMS))
+        except tauraft.TauraftError as error:
+            logger.warning("could not raise max_attempts of queue %s; the next redelivery retries: %s", queue, error)
 
     def run(self, claim: tauraft.Claim, worker_id: str) -> None:
         """Run a claimed task, and store its result or error.
