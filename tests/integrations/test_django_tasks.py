@@ -204,6 +204,56 @@ def test_a_task_whose_worker_died_runs_again_until_it_has_had_its_attempts(backe
     assert result.errors[0].exception_class_path == "tauraft_integrations.django.tasks.WorkerDied"
 
 
+@pytest.fixture
+def sigterm() -> Iterator[Callable[[], None]]:
+    """Return a function that calls the handler of SIGTERM, so that a missing handler cannot end the tests."""
+
+    def deliver() -> None:
+        handler: Any = signal.getsignal(signal.SIGTERM)
+        handler(signal.SIGTERM, None)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+    before = {number: signal.signal(number, signal.SIG_DFL) for number in (signal.SIGINT, signal.SIGTERM)}
+    yield deliver
+    for number, handler in before.items():
+        signal.signal(number, handler)
+
+
+def test_a_task_that_fails_during_a_stop_runs_again_while_it_has_attempts(
+    backend: TauraftBackend, sigterm: Callable[[], None]
+) -> None:
+    during["stop"] = lambda context: (sigterm(), 1 / 0)
+    result = do.enqueue("stop")
+    for expected in ("RUNNING", 1), ("FAILED", 2):
+        with pytest.raises(SystemExit, match="143"):
+            work()
+        result.refresh()
+        assert (result.status, result.attempts) == expected
+    assert result.errors[0].exception_class is ZeroDivisionError
+
+
+def test_a_stopping_worker_finishes_its_task_and_starts_no_other(
+    backend: TauraftBackend, sigterm: Callable[[], None]
+) -> None:
+    during["stop"] = lambda context: sigterm()
+    running = do.enqueue("stop")
+    note.using(queue_name="mail").enqueue()
+    with pytest.raises(SystemExit):
+        work("default", "mail")
+    assert (backend.get_result(running.id).status, done) == ("SUCCESSFUL", [])
+    with backend.claim("mail", timeout=0) as claim:
+        assert claim.attempts == 1
+
+
+@pytest.mark.usefixtures("sigterm")
+def test_until_empty_leaves_the_signal_handlers_of_its_caller(backend: TauraftBackend) -> None:
+    signal.signal(signal.SIGINT, print)
+    during["look"] = lambda context: done.append(signal.getsignal(signal.SIGINT))
+    do.enqueue("look")
+    work()
+    assert (done, signal.getsignal(signal.SIGTERM)) == ([print], signal.SIG_DFL)
+
+
 def test_a_task_redelivered_after_its_result_was_written_does_not_run_again(
     backend: TauraftBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:

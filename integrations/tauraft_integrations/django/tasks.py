@@ -22,7 +22,7 @@ import inspect
 import json
 import logging
 import time
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime, timedelta
 from traceback import format_exception
@@ -209,6 +209,7 @@ class TauraftBackend(BaseTaskBackend):
         if address is None:
             raise ImproperlyConfigured(f'TASKS[{alias!r}] needs the setting TAURAFT = "tauraft:///name"')
         self._address: str = address
+        self._is_worker_stopping: Callable[[], bool] = lambda: False  # set by ``tauraft_worker``
 
     def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
         if apps.is_installed("tauraft_integrations.django"):
@@ -317,7 +318,12 @@ class TauraftBackend(BaseTaskBackend):
             except KeyboardInterrupt:
                 raise
             except BaseException as error:
-                self._finish(claim, record.failed(error))
+                if len(record.worker_ids) < self.max_attempts and self._is_worker_stopping():
+                    # The signal may have killed the task's subprocess (SAFETY 103).
+                    logger.warning("task %s failed in a stopping worker, and will run again", claim.id, exc_info=True)
+                    claim.nack(reason="the worker was stopping")
+                else:
+                    self._finish(claim, record.failed(error))
             else:
                 self._finish(claim, finished)
 

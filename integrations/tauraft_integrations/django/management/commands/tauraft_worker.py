@@ -1,8 +1,8 @@
 """``manage.py tauraft_worker`` runs the tasks that ``TauraftBackend`` has enqueued.
 
 Each queue has a thread, which runs one task at a time while holding that thread's ``turn`` lock. For a graceful
-shutdown, the main thread acquires all of these locks, which waits for the running tasks and keeps new ones from
-starting.
+shutdown, a flag keeps new tasks from starting, and the main thread waits for each of these locks. With ``--until-empty``,
+the calling thread runs all tasks itself.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ from tauraft_integrations.django.tasks import TauraftBackend, task_backends
 logger = logging.getLogger(__name__)
 PAUSE_S = 1.0  # how long to wait before retrying when the cluster is unavailable
 SAME_SIGTERM_S = 1.0  # a wrapper such as `uv run` forwards the SIGTERM that this process has already got
+SIGNAL_LAG_S = 0.05  # a signal to a whole service can kill a task's subprocess before this process has handled it
+STOP_SIGNALS = signal.SIGINT, signal.SIGTERM
 
 
 class Command(BaseCommand):
@@ -48,8 +50,7 @@ class Command(BaseCommand):
     def handle(self, *args: Any, queues: list[str], backend: str, until_empty: bool, **options: Any) -> None:
         worker = Worker(_backend(backend, queues))
         if until_empty:
-            while any(worker.work(queue, timeout=0, turn=nullcontext()) for queue in queues):
-                pass  # check all queues again, because a task may have enqueued tasks in another queue
+            worker.run_until_empty(queues)
             return
         self.stdout.write(
             f"{worker.id} is waiting for tasks in {', '.join(queues)}. Ctrl-C stops it once the running tasks have "
@@ -76,16 +77,21 @@ class Worker:
     def __init__(self, backend: TauraftBackend) -> None:
         self.id = f"{socket.gethostname()}:{os.getpid()}"
         self._backend = backend
+        self._is_stopping = False
+        backend._is_worker_stopping = self._stops_soon
         # Receives a thread's exception, or None when a signal asks the worker to stop.
         self._ended: SimpleQueue[BaseException | None] = SimpleQueue()
 
     def work(self, queue: str, timeout: float | None, turn: AbstractContextManager[Any]) -> bool:
-        """Claim and run the next task of ``queue``. Return False if none arrived within ``timeout``."""
+        """Claim and run the next task of ``queue``. Return False after ``timeout``, or if the worker is stopping."""
         try:
             claim = self._backend.claim(queue, timeout)
         except tauraft.QueueEmpty:
             return False
         with turn:
+            if self._is_stopping:
+                _return_unstarted(claim)
+                return False
             close_old_connections()
             try:
                 self._backend.run(claim, self.id)
@@ -95,16 +101,49 @@ class Worker:
                 close_old_connections()
         return True
 
+    def run_until_empty(self, queues: list[str]) -> None:
+        """Run tasks in this thread until none is left. After SIGINT or SIGTERM, finish one and exit with an error.
+
+        Other programs call this through ``call_command``, so their own signal handlers stay in place.
+        """
+        pid, received = os.getpid(), list[int]()
+
+        def stop(number: int, frame: FrameType | None) -> None:
+            if os.getpid() == pid:
+                received.append(number)
+                self._stop(number, frame)
+            else:  # a task must be able to terminate a process that it has forked
+                signal.signal(number, signal.SIG_DFL)
+                signal.raise_signal(number)
+
+        replaced = {
+            number: signal.signal(number, stop)
+            for number in STOP_SIGNALS
+            if threading.current_thread() is threading.main_thread()
+            and signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler)
+        }
+        try:
+            while any(self.work(queue, timeout=0, turn=nullcontext()) for queue in queues):
+                pass  # check all queues again, because a task may have enqueued tasks in another queue
+        finally:
+            for number, handler in replaced.items():
+                if signal.getsignal(number) is stop:
+                    signal.signal(number, handler)
+        if received:
+            raise SystemExit(128 + received[0])  # success would mean that the queues are empty
+
     def run(self, queues: list[str]) -> None:
         """Run tasks with one thread per queue, until SIGINT or SIGTERM arrives or one of the threads fails."""
         turns = [threading.Lock() for _ in queues]
-        for number in signal.SIGINT, signal.SIGTERM:
+        for number in STOP_SIGNALS:
             signal.signal(number, self._stop)
         for queue, turn in zip(queues, turns, strict=True):
             threading.Thread(target=self._serve, args=(queue, turn), name=f"tasks of {queue}", daemon=True).start()
         error = self._wait_for_end()
+        self._is_stopping = True
         for turn in turns:
-            turn.acquire()
+            with turn:
+                pass
         if error is not None:
             raise error
 
@@ -115,7 +154,7 @@ class Worker:
 
     def _serve(self, queue: str, turn: threading.Lock) -> None:
         try:
-            while True:
+            while not self._is_stopping:
                 try:
                     self.work(queue, None, turn)
                 except (tauraft.Unavailable, tauraft.QuotaExceeded) as error:
@@ -126,7 +165,20 @@ class Worker:
 
     def _stop(self, number: int, frame: FrameType | None) -> None:
         signal.signal(number, partial(_end_at_once, time.monotonic()))
+        self._is_stopping = True
         self._ended.put(None)
+
+    def _stops_soon(self) -> bool:
+        time.sleep(SIGNAL_LAG_S)
+        return self._is_stopping
+
+
+def _return_unstarted(claim: tauraft.Claim) -> None:
+    with suppress(tauraft.NotHolder):
+        try:
+            claim.snooze(0)
+        except tauraft.InvalidCommand:  # below cluster level 3, a return costs a delivery
+            claim.nack()
 
 
 def _end_at_once(first_s: float, number: int, frame: FrameType | None) -> None:
