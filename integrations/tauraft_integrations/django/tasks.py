@@ -23,6 +23,7 @@ import json
 import logging
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime, timedelta
 from traceback import format_exception
@@ -40,10 +41,8 @@ from django.utils.module_loading import import_string
 
 import tauraft
 from tauraft.commands import Enqueue, Put
-from tauraft.handle import State
 from tauraft.types import as_seconds
 from tauraft_integrations.clusters import AnyCluster, cluster_at
-from tauraft_primitives.queues.messages import ROWS, Declare
 
 if django.VERSION >= (6, 0):
     from django.tasks import task_backends as task_backends
@@ -70,7 +69,6 @@ LONGEST_TRACEBACK: Final = 20_000
 UNKNOWN_DELAY_S: Final = 10.0
 UNKNOWN_CLAIMS: Final = 60
 SPARE_CLAIMS: Final = 20  # for deliveries that end before the task starts
-READ_LIMIT_S: Final = 5.0
 QUOTA_PAUSE_S: Final = 5.0  # the pause between attempts to store a record while the quota is exceeded
 
 logger = logging.getLogger(__name__)
@@ -280,10 +278,10 @@ class TauraftBackend(BaseTaskBackend):
     def _raise_default_limit(self, queue: str) -> None:
         """Let the queue deliver a task until this backend fails it, unless the queue has a limit of its own."""
         try:
-            with self.cluster.watch(ROWS, key=queue, with_state=True) as rows:
-                found = rows.next(READ_LIMIT_S)
-            if isinstance(found, State) and all(row.max_attempts is None for _, row in found.rows):
-                self.cluster.submit(Declare(queue, UNKNOWN_CLAIMS + self.max_attempts + SPARE_CLAIMS))
+            if any(row["max_attempts"] is None for row in self.cluster.browse("tauraft_queues_queues", under=[queue])):
+                handle = self.cluster.queue(queue, max_attempts=UNKNOWN_CLAIMS + self.max_attempts + SPARE_CLAIMS)
+                with suppress(tauraft.QueueEmpty):
+                    handle.claim(groups=["none"])  # a handle sets the limit at its first use, and no task has a group
         except tauraft.TauraftError as error:
             logger.warning("could not raise max_attempts of queue %s; the next redelivery retries: %s", queue, error)
 
