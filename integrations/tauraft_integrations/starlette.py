@@ -40,8 +40,7 @@ def lifespan(
     - A job that it triggers or creates runs at once. Declared jobs with ``run_now=True`` wait for the startup for at
       most 20 s, and all others for five minutes.
     - If other runs of that job's function use up the function's ``concurrency``, they begin after 20 s.
-    - Its shutdown code can claim items. Workers that it has not stopped get items again after 5 s, or after 1 s if
-      their claim has a timeout.
+    - Its shutdown code can claim items. Workers that it has not stopped get items again after 1 s.
     """
     address = Address.parse(cluster)[0] if isinstance(cluster, str) else None
     if inspect.isasyncgenfunction(inside):  # its decorator was forgotten
