@@ -210,7 +210,8 @@ class CallerCore(OfThisProcess):
     @property
     def session(self) -> Session:
         self.lifecycle.must_be_open()
-        assert self._session is not None
+        if self._session is None:
+            raise _still_starting()
         return self._session
 
     @property
@@ -422,8 +423,9 @@ class CallerCore(OfThisProcess):
 
     def _begin(self, reply: Reply) -> None:
         reply.session = session = self._session
-        assert session is not None
         try:
+            if session is None:
+                raise _still_starting()
             if reply.blocks:
                 refuse_if_lost(reply.blocks, self, reply.change)
             reply.held = reply.ask(session, reply)
@@ -854,3 +856,7 @@ class HostKeeperCore(CallerCore):
             await self.kept.is_settled.wait()
             self._has_opened()
             await self.lifecycle.until_closing()
+
+
+def _still_starting() -> errors.NoLeader:
+    return errors.NoLeader("the node or client is still starting; nothing was sent, try again later")
