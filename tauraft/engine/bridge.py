@@ -845,11 +845,14 @@ class Work:
     def _claim_gate(self) -> ClaimGate:
         return self._of.claim_gate
 
-    def _as_claim(self, tenure: object = None) -> None:
+    def _as_claim(self, tenure: Any = None, renewal: object = None) -> None:
         """Count this work as a claim of the calling task or thread, for which a stopping application waits.
 
-        With a ``tenure``, it no longer counts once the claim has been acknowledged in a transaction.
+        With a ``tenure``, it no longer counts once the claim has been acknowledged in a transaction, and the stop
+        keeps the claim alive with the command ``renewal``.
         """
+        if tenure is not None:
+            tenure.prepare_renewal(renewal)
         self._of.note_claim(self.number, tenure)
 
     def _drop_claim(self) -> None:
@@ -875,7 +878,7 @@ class InFlightWork:
         # A pair for each claim would burden the garbage collector.
         self._claims: dict[int, int] = {}
         self._outside_blocks: dict[int, Any] = {}
-        self.claim_gate = ClaimGate(scope_here, self._has_expiring_claim)
+        self.claim_gate = ClaimGate(scope_here)
         self.overdue: set[int] = set()  # the work that has had all of ``shutdown_timeout`` in a drain
 
     def begin(self) -> Work:
@@ -904,11 +907,11 @@ class InFlightWork:
             for scope in (scopes[number], user)
         }
 
-    def _has_expiring_claim(self, scope: int) -> bool:
-        return any(
-            tenure is not None and self._claims.get(number) == scope and tenure.is_half_spent
-            for number, tenure in self._outside_blocks.copy().items()
-        )
+    def renew_claims(self) -> None:
+        """Renew the claims outside a block from now on, like those in one."""
+        for tenure in self._outside_blocks.copy().values():
+            if tenure is not None:
+                tenure.begin_prepared_renewal()
 
     def numbers(self) -> set[int]:
         """Return the numbers of the work in progress."""

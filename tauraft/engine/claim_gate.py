@@ -21,14 +21,12 @@ MAX_HOLD_S: Final = 1.0  # counted from the end of the drain
 class ClaimGate:
     """The gate of one cluster object. Any thread, and a signal handler, may use it.
 
-    ``scope_here`` returns the number of the calling task or thread. ``has_expiring_claim`` says whether the one with a
-    given number has a claim that nobody renews, and that a longer wait would cost.
+    ``scope_here`` returns the number of the calling task or thread.
     """
 
-    def __init__(self, scope_here: Callable[[], int], has_expiring_claim: Callable[[int], bool]) -> None:
+    def __init__(self, scope_here: Callable[[], int]) -> None:
         self.is_draining = False
         self._scope_here = scope_here
-        self._has_expiring_claim = has_expiring_claim
         self._only: int | None = None
         self._requests: set[ItemRequest] = set()
         self._held: set[ItemRequest] = set()  # the requests that were open when the drain ended
@@ -88,9 +86,6 @@ class ItemRequest:
 
     @property
     def must_wait(self) -> bool:
-        return self._is_held() and (self.has_item or not self._gate._has_expiring_claim(self.scope))
-
-    def _is_held(self) -> bool:
         gate = self._gate
         if gate.is_draining_here():
             return self in gate._requests

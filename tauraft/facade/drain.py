@@ -23,6 +23,7 @@ class Drain:
         self._work = {one: one.numbers() for one in work}
         for one in work:
             one.claim_gate.begin_drain(only)
+            one.renew_claims()
         self._workers = self._claimants()
 
     def has_time_left(self) -> bool:

@@ -64,6 +64,7 @@ class EngineTenure(SignalState):
         "_is_forfeited",
         "_kept_for",
         "_life",
+        "_prepared_renewal",
         "_renewal",
         "_renewals_in_flight",
         "_return_command",
@@ -110,6 +111,7 @@ class EngineTenure(SignalState):
         self._deadline_hooks: tuple[Callable[[], object], ...] = ()
         self._renewal = renewal
         never_collect(renewal)
+        self._prepared_renewal: Command[Any] | None = None
         self.renew_at_ns = NEVER if ttl_ns is None else started_ns + ttl_ns // 3
         self.looked_at_ns = NEVER  # the time of the next check by ``HoldRenewals``
         self.has_ended = False  # the hold was released
@@ -269,6 +271,15 @@ class EngineTenure(SignalState):
             self.renew_at_ns = 0
             self._caller.post_if_open(self.reschedule, None)
 
+    def prepare_renewal(self, renewal: Command[Any]) -> None:
+        """Store the command for ``begin_prepared_renewal``, with which a drain keeps a claim alive (SAFETY 103)."""
+        never_collect(renewal)
+        self._prepared_renewal = renewal
+
+    def begin_prepared_renewal(self) -> None:
+        if self._renewal is None and self._prepared_renewal is not None:
+            self.renew_by(self._prepared_renewal)
+
     def declare_end(self, command: Command[Any]) -> None:
         payload = encode_message(command)
         self.release = self.release or payload
@@ -387,12 +398,6 @@ class EngineTenure(SignalState):
         """
         is_same_object = caller is self._caller or (caller.lineage is self._caller.lineage and self.is_own)
         return is_same_object and self.refuses_calls and not (change is not None and change.is_safe_without(self))
-
-    @property
-    def is_half_spent(self) -> bool:
-        """Whether the hold is still held, but has less than half of its TTL left."""
-        left_ns = self._deadline_ns - self._caller.now_ns()
-        return self._ttl_ns is not None and left_ns < self._ttl_ns // 2 and self.hold_state is HoldState.HELD
 
     def is_in_batch_with(self, other: EngineTenure) -> bool:
         return self.kind == other.kind == "claim" and self.source == other.source

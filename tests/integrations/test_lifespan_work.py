@@ -290,28 +290,27 @@ async def test_a_worker_that_collects_a_batch_is_held_and_is_not_told_that_the_q
 @pytest.mark.slow
 @on_both_backends
 async def test_the_drain_does_not_cost_a_worker_the_claims_that_it_has_collected() -> None:
-    app = Application()
+    app = Application(shutdown_timeout=6)
 
     async def work() -> None:
-        batch = [await app.mail.claim(visibility=6)]
+        batch = [await app.mail.claim(visibility=5)]
         app.steps.append("begun")
         await app.reach_drain()
         batch.append(await app.mail.claim())
         for item in batch:
             await item.ack()
             app.steps.append(item.body.decode())
-        await app.mail.claim(timeout=None)
 
     async def inside(_: object) -> AsyncIterator[None]:
         await app.mail.put_many(["first", "second"])
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(work)
             yield
-            tasks.cancel_scope.cancel()
+            app.steps.append("shutdown")
 
     async with app.running(inside):
         await app.reach("begun")
-    assert app.steps == ["begun", "first", "second"]
+    assert app.steps == ["begun", "shutdown", "first", "second"]
 
 
 @on_both_backends

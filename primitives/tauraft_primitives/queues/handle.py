@@ -137,7 +137,7 @@ class AsyncClaim:
         tenure.declare_end(Ack(self.token))
         self._is_over = False
         self._work: tracing.Work | None = None
-        self._in_hand._as_claim(tenure)
+        self._in_hand._as_claim(tenure, Extend((self.token,), visibility))
         self._predates_drain = not self._in_hand._claim_gate.is_draining
 
     def __del__(self) -> None:
