@@ -67,14 +67,15 @@ def test_pages_for_users_name_releases_by_their_version_numbers() -> None:
 
 def test_the_releases_are_the_same_in_the_changelog_the_fixtures_and_the_package_version() -> None:
     releases = table(section(ROOT / "CONTRIBUTING.md", "Releases"))
-    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-    assert re.findall(r"^## (\d\S+)", changelog, flags=re.MULTILINE) == [version for version, _, _ in releases]
-
     recorded = {path.parent.name for path in (ROOT / "tests" / "released").glob("*/surface.txt")}
     assert recorded <= {commit.strip("`") for _, commit, _ in releases}
 
     package = Version(tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["version"])
     assert package > Version(releases[0][0])  # a release enters the table in the commit after it
+
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    newest = "Unreleased" if package.is_devrelease else str(package)
+    assert re.findall(r"^## (\S+)", changelog, flags=re.MULTILINE) == [newest, *(row[0] for row in releases)]
 
 
 @pytest.mark.parametrize("name", ["install.md", "updating.md"])
