@@ -35,7 +35,8 @@ def lifespan(
     lifespan of your own, which is entered after the cluster has started.
 
     This process takes cron runs only after the startup of ``inside``. Before its shutdown, runs and claimed queue items
-    get ``shutdown_timeout`` to finish, and no new ones begin. These rules let ``inside`` wait for work of its own:
+    get ``shutdown_timeout`` to finish, and no new ones begin. Under gunicorn, the shutdown begins after at most 15 s,
+    and they get the remaining time after it. These rules let ``inside`` wait for work of its own:
 
     - A job that it triggers or creates runs at once. Declared jobs with ``run_now=True`` wait for the startup for at
       most 20 s, and all others for five minutes.

@@ -879,7 +879,8 @@ class InFlightWork:
         self._claims: dict[int, int] = {}
         self._outside_blocks: dict[int, Any] = {}
         self.claim_gate = ClaimGate(scope_here)
-        self.overdue: set[int] = set()  # the work that has had all of ``shutdown_timeout`` in a drain
+        self.overdue: set[int] = set()  # the work that has outlasted a whole drain
+        self.drained_s = 0.0  # how long that drain lasted
 
     def begin(self) -> Work:
         work = Work(self)
@@ -917,8 +918,10 @@ class InFlightWork:
         """Return the numbers of the work in progress."""
         return set(self._scopes.copy())
 
-    def is_all_overdue(self) -> bool:
-        return bool(self.overdue) and self.numbers() <= self.overdue
+    def time_to_finish_s(self, shutdown_timeout_s: float) -> float:
+        """Return how long a close waits. A drain that all the work has outlasted counts for up to half of the timeout."""
+        drained_s = self.drained_s if self.overdue and self.numbers() <= self.overdue else 0.0
+        return max(shutdown_timeout_s - drained_s, shutdown_timeout_s / 2)
 
     def end_stranded(self) -> None:
         """End the work of tasks whose event loop has stopped. Call this at exit, when no loop will start again."""

@@ -99,7 +99,7 @@ class AsyncCaller(CallerCore):
             return True
         if timeout is None:
             # A drain and a whole second wait would together reach Docker's default of 10 s (SAFETY 103).
-            timeout = self.shutdown_timeout / 2 if self.work.is_all_overdue() else self.shutdown_timeout
+            timeout = self.work.time_to_finish_s(self.shutdown_timeout)
         for wait_s in self._polls(timeout):
             if await AsyncSignal(resting).wait(wait_s):
                 return True

@@ -19,7 +19,7 @@ class Drain:
     def __init__(
         self, work: list[InFlightWork], timeout_s: float, clock_s: Callable[[], float], only: int | None = None
     ) -> None:
-        self._clock_s, self._deadline_s = clock_s, clock_s() + timeout_s
+        self._clock_s, self._timeout_s, self._deadline_s = clock_s, timeout_s, clock_s() + timeout_s
         self._work = {one: one.numbers() for one in work}
         for one in work:
             one.claim_gate.begin_drain(only)
@@ -48,7 +48,7 @@ class Drain:
         for one, numbers in work.items():
             one.claim_gate.end_drain(self._clock_s)
             if not self.has_time_left():
-                one.overdue = numbers
+                one.overdue, one.drained_s = numbers, self._timeout_s
 
     def _claimants(self) -> set[int]:
         return {scope for one in self._work for scope in one.claimants()}

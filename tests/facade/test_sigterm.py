@@ -269,14 +269,17 @@ def test_a_duplicate_sigterm_is_ignored_until_the_close_has_ended(kind: str, mon
         signal.signal(signal.SIGTERM, before)
 
 
-@pytest.mark.parametrize(("has_new_work", "expected_s"), [(True, 600), (False, 300)])
+@pytest.mark.parametrize(
+    ("has_new_work", "drain_s", "expected_s"), [(True, 600, 600), (False, 600, 300), (False, 15, 585)]
+)
 def test_a_close_shortens_its_wait_only_for_work_that_has_outlasted_a_drain(
-    has_new_work: bool, expected_s: float, monkeypatch: pytest.MonkeyPatch
+    has_new_work: bool, drain_s: float, expected_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    waits_s = []
+    waits_s, now_s = [], 0.0
     with tauraft.Cluster(NAMESPACE, **WORKER) as cluster, monkeypatch.context() as patch:
         work = [cluster.begin_work()]
-        drain = Drain([cluster._caller.work], 0, lambda: 0)
+        drain = Drain([cluster._caller.work], drain_s, lambda: now_s)
+        now_s = drain_s
         if has_new_work:
             work.append(cluster.begin_work())
         drain.end()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -364,36 +363,29 @@ async def test_an_item_that_is_claimed_during_the_drain_can_be_buried() -> None:
     assert app.steps == ["begun", "buried"]
 
 
-@pytest.mark.parametrize(("backend", "how"), [("asyncio", "task"), ("asyncio", "scope"), ("trio", "scope")])
-async def test_the_shutdown_runs_although_the_drain_is_cancelled(backend: str, how: str) -> None:
-    app, scope = Application(), anyio.CancelScope()
+@on_both_backends
+async def test_under_gunicorn_the_shutdown_begins_early_and_a_run_keeps_its_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("SERVER_SOFTWARE", "gunicorn/23.0.0")
+    monkeypatch.setattr("tauraft.facade.lifespan.GUNICORN_DRAIN_S", 0.05)
+    app = Application()
 
     @app.cluster.cron(NEVER, name="long", run_now=True)
     async def long(tick: tauraft.AsyncTick) -> None:
         app.steps.append("begun")
-        await app.reach_drain()
-        server.cancel()
-        await app.reach("left")
+        with anyio.move_on_after(5):
+            await app.reach("shutdown")
+        app.steps.append("finished")
 
     async def inside(_: object) -> AsyncIterator[None]:
-        try:
-            async with anyio.create_task_group():
-                yield
-                await anyio.lowlevel.checkpoint()
-                app.steps.append("shutdown")
-        finally:
-            app.steps.append("left")
+        yield
+        app.steps.append("shutdown")
+        assert app.cluster._caller.work.time_to_finish_s(600) == 600 - 0.05
 
-    async def serve() -> None:
-        with scope:
-            async with app.running(inside):
-                await app.reach("begun")
-            app.steps.append("not cancelled")
-
-    server: Any = asyncio.create_task(serve()) if how == "task" else scope
-    await (asyncio.wait([server]) if how == "task" else serve())
-    assert app.steps == ["begun", "shutdown", "left"]
-    assert server.cancelled() if how == "task" else scope.cancelled_caught
+    async with app.running(inside):
+        await app.reach("begun")
+    assert app.steps == ["begun", "shutdown", "finished"]
 
 
 def test_a_waiting_startup_gets_its_run_well_before_gunicorn_cancels_it() -> None:
