@@ -34,7 +34,7 @@ from tauraft_primitives.cron.admission import Admission, Phase
 from tauraft_primitives.cron._blocking_attempt import Tick
 from tauraft_primitives.cron._blocking_callbacks import Callbacks
 from tauraft_primitives.cron.child import in_process
-from tauraft_primitives.cron.forking_parent import ForkingParentWarning
+from tauraft_primitives.cron.gunicorn_master import warn_in_gunicorn_master
 from tauraft_primitives.cron.messages import (
     MAX_JOBS,
     MAX_PAGE,
@@ -84,7 +84,6 @@ class Cron(BackgroundWork):
         self._runs = self._new_runs()
         self._has_begun = False  # whether the cluster object has started
         self._serves = False
-        self._fork_warning = ForkingParentWarning()
 
     def _new_runs(self) -> Runs:
         functions = ChainMap(self.functions, self._removed)
@@ -238,7 +237,6 @@ class Cron(BackgroundWork):
     def on_closing(self) -> None:
         """Unregister this process from its cron jobs, so that other processes get the future runs."""
         self._runs.is_closing = self._callbacks.is_closing = True
-        self._fork_warning.serving_ends()
         if self._serves and not self.tasks.is_closed:
             self.holder.submit_soon(Register((), self.holder.whoami()))
 
@@ -285,7 +283,7 @@ class Cron(BackgroundWork):
             self._callbacks.listen()
         if not self._serves:
             self._serves = True
-            self._fork_warning.serving_begins()
+            warn_in_gunicorn_master()
             self.tasks.start(self._serve)
 
     def _stored(self, declares: Sequence[Declare]) -> dict[str, JobInfo]:

@@ -33,7 +33,7 @@ from tauraft_primitives.cron.admission import Admission, Phase
 from tauraft_primitives.cron.attempt import AsyncTick
 from tauraft_primitives.cron.callbacks import AsyncCallbacks
 from tauraft_primitives.cron.child import in_process
-from tauraft_primitives.cron.forking_parent import ForkingParentWarning
+from tauraft_primitives.cron.gunicorn_master import warn_in_gunicorn_master
 from tauraft_primitives.cron.messages import (
     MAX_JOBS,
     MAX_PAGE,
@@ -83,7 +83,6 @@ class AsyncCron(AsyncBackgroundWork):
         self._runs = self._new_runs()
         self._has_begun = False  # whether the cluster object has started
         self._serves = False
-        self._fork_warning = ForkingParentWarning()
 
     def _new_runs(self) -> AsyncRuns:
         functions = ChainMap(self.functions, self._removed)
@@ -237,7 +236,6 @@ class AsyncCron(AsyncBackgroundWork):
     def on_closing(self) -> None:
         """Unregister this process from its cron jobs, so that other processes get the future runs."""
         self._runs.is_closing = self._callbacks.is_closing = True
-        self._fork_warning.serving_ends()
         if self._serves and not self.tasks.is_closed:
             self.holder.submit_soon(Register((), self.holder.whoami()))
 
@@ -284,7 +282,7 @@ class AsyncCron(AsyncBackgroundWork):
             self._callbacks.listen()
         if not self._serves:
             self._serves = True
-            self._fork_warning.serving_begins()
+            warn_in_gunicorn_master()
             self.tasks.start(self._serve)
 
     async def _stored(self, declares: Sequence[Declare]) -> dict[str, JobInfo]:
