@@ -254,6 +254,42 @@ def test_until_empty_leaves_the_signal_handlers_of_its_caller(backend: TauraftBa
     assert (done, signal.getsignal(signal.SIGTERM)) == ([print], signal.SIG_DFL)
 
 
+FORKING_WORKER = """
+import os, signal, types
+from django.conf import settings
+settings.configure()
+from tauraft_integrations.django.management.commands.tauraft_worker import Worker
+
+def fork(in_child):
+    if (child := os.fork()) == 0:
+        os._exit(in_child() or 0)
+    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+
+def stop_service():
+    os.kill(os.getppid(), signal.SIGTERM)
+    while not worker._stop_signal[0]:
+        os.sched_yield()
+    signal.raise_signal(signal.SIGTERM)
+
+def serve(claim, worker_id):
+    fork(lambda: signal.raise_signal(signal.SIGTERM))
+    fork(stop_service)
+
+worker = Worker(types.SimpleNamespace())
+worker.work = lambda *_, **__: fork(lambda: signal.getsignal(signal.SIGTERM) != signal.SIG_DFL)
+worker.run_until_empty(["default"])
+worker = Worker(types.SimpleNamespace(claim=lambda *_: None, run=serve))
+worker.run(["default"])
+"""
+
+
+@pytest.mark.slow
+def test_sigterm_ends_a_forked_child_unless_the_whole_service_stops() -> None:
+    printed = subprocess.check_output([sys.executable, "-c", FORKING_WORKER], timeout=60)
+    until_empty, terminated, in_service_stop = map(int, printed.split())
+    assert (until_empty, terminated, in_service_stop) == (0, -signal.SIGTERM, 0)
+
+
 def test_a_task_redelivered_after_its_result_was_written_does_not_run_again(
     backend: TauraftBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -8,12 +8,14 @@ the calling thread runs all tasks itself.
 from __future__ import annotations
 
 import logging
+import mmap
 import os
 import signal
 import socket
 import threading
 import time
 from argparse import ArgumentParser
+from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -31,7 +33,10 @@ logger = logging.getLogger(__name__)
 PAUSE_S = 1.0  # how long to wait before retrying when the cluster is unavailable
 SAME_SIGTERM_S = 1.0  # a wrapper such as `uv run` forwards the SIGTERM that this process has already got
 SIGNAL_LAG_S = 0.05  # a signal to a whole service can kill a task's subprocess before this process has handled it
+PARENT_LAG_S = 0.25  # how long a forked child waits to learn whether the worker has got its SIGTERM too
 STOP_SIGNALS = signal.SIGINT, signal.SIGTERM
+
+_replaced: dict[int, tuple[Any, Any]] = {}  # by signal, the last handler of ``--until-empty`` and the one before it
 
 
 class Command(BaseCommand):
@@ -78,6 +83,8 @@ class Worker:
         self.id = f"{socket.gethostname()}:{os.getpid()}"
         self._backend = backend
         self._is_stopping = False
+        self._pid = os.getpid()
+        self._stop_signal = mmap.mmap(-1, 1)  # the signal's number or 0, which forked children can read too
         backend._is_worker_stopping = self._stops_soon
         # Receives a thread's exception, or None when a signal asks the worker to stop.
         self._ended: SimpleQueue[BaseException | None] = SimpleQueue()
@@ -106,31 +113,21 @@ class Worker:
 
         Other programs call this through ``call_command``, so their own signal handlers stay in place.
         """
-        pid, received = os.getpid(), list[int]()
-
-        def stop(number: int, frame: FrameType | None) -> None:
-            if os.getpid() == pid:
-                received.append(number)
-                self._stop(number, frame)
-            else:  # a task must be able to terminate a process that it has forked
-                signal.signal(number, signal.SIG_DFL)
-                signal.raise_signal(number)
-
-        replaced = {
-            number: signal.signal(number, stop)
+        numbers = [
+            number
             for number in STOP_SIGNALS
             if threading.current_thread() is threading.main_thread()
             and signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler)
-        }
+        ]
+        for number in numbers:
+            _replaced[number] = self._stop, signal.signal(number, self._stop)
         try:
             while any(self.work(queue, timeout=0, turn=nullcontext()) for queue in queues):
                 pass  # check all queues again, because a task may have enqueued tasks in another queue
         finally:
-            for number, handler in replaced.items():
-                if signal.getsignal(number) is stop:
-                    signal.signal(number, handler)
-        if received:
-            raise SystemExit(128 + received[0])  # success would mean that the queues are empty
+            _restore_handlers(numbers)
+        if self._stop_signal[0]:
+            raise SystemExit(128 + self._stop_signal[0])  # success would mean that the queues are empty
 
     def run(self, queues: list[str]) -> None:
         """Run tasks with one thread per queue, until SIGINT or SIGTERM arrives or one of the threads fails."""
@@ -164,6 +161,14 @@ class Worker:
             self._ended.put(error)
 
     def _stop(self, number: int, frame: FrameType | None) -> None:
+        if os.getpid() == self._pid:
+            self._stop_signal[0] = number
+        elif number == signal.SIGTERM:
+            # A task can terminate its child, but a pool would hang if a stop of the whole service did so (SAFETY 103).
+            time.sleep(PARENT_LAG_S)
+            if not self._stop_signal[0]:
+                signal.signal(number, signal.SIG_DFL)
+                signal.raise_signal(number)
         signal.signal(number, partial(_end_at_once, time.monotonic()))
         self._is_stopping = True
         self._ended.put(None)
@@ -185,3 +190,14 @@ def _end_at_once(first_s: float, number: int, frame: FrameType | None) -> None:
     if number != signal.SIGTERM or time.monotonic() - first_s >= SAME_SIGTERM_S:
         signal.signal(number, signal.SIG_DFL)
         signal.raise_signal(number)
+
+
+def _restore_handlers(numbers: Iterable[int]) -> None:
+    for number in numbers:
+        own, earlier = _replaced[number]
+        if signal.getsignal(number) == own:
+            signal.signal(number, earlier)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=partial(_restore_handlers, _replaced))
