@@ -299,6 +299,7 @@ class AsyncCalls:
         A plain function runs on a worker thread, and keeps running there if this task is cancelled. If the function
         raises something that is not an ``Exception``, such as ``SystemExit``, it is converted to a ``RuntimeError``.
         """
+        _check_async_connections_soon()
         if _is(function, inspect.iscoroutinefunction):
             with AsException():
                 _discard(await _result_of(function(*arguments)), function)
@@ -505,6 +506,25 @@ def close_connections() -> None:
         database.connections.close_all()
     except Exception:
         _log.exception("could not close this thread's Django database connections")
+
+
+def _check_async_connections_soon() -> None:
+    """Make the thread of Django's async ORM close its broken connections before it runs the caller's next query.
+
+    Outside requests, all tasks share that thread, and Django never checks its connections. Another task may be using
+    the thread or a connection, so nothing waits for the check, and working connections stay open.
+    """
+    with suppress(KeyError, AttributeError, RuntimeError):  # Django is not in use, or Python is exiting
+        executor = sys.modules["asgiref.sync"].SyncToAsync.single_thread_executor
+        if executor._threads:  # once its thread has started, the executor hangs in forked children
+            executor.submit(_close_broken_connections, sys.modules["django.db"].connections)
+
+
+def _close_broken_connections(connections: Any) -> None:
+    for one in connections.all(initialized_only=True):
+        if one.connection is not None and one.autocommit and not one.is_usable():  # a transaction is left to its owner
+            with suppress(Exception):  # Django drops the connection even if closing it fails
+                one.close()
 
 
 def check_callback(function: object, what: str, takes: Sequence[str] | None) -> None:

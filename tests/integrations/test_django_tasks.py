@@ -9,6 +9,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
@@ -32,6 +33,7 @@ from django.conf import settings
 if not settings.configured:
     settings.configure()
 
+from asgiref.sync import sync_to_async
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.test import override_settings
@@ -252,6 +254,13 @@ def test_until_empty_leaves_the_signal_handlers_of_its_caller(backend: TauraftBa
     do.enqueue("look")
     work()
     assert (done, signal.getsignal(signal.SIGTERM)) == ([print], signal.SIG_DFL)
+
+
+def test_the_queries_of_a_decorated_async_task_run_in_the_workers_thread(backend: TauraftBackend) -> None:
+    during["query"] = lambda context: sync_to_async(threading.get_ident)()
+    result = do.enqueue("query")
+    work()
+    assert backend.get_result(result.id).return_value == threading.get_ident()
 
 
 FORKING_WORKER = """

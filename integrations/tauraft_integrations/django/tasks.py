@@ -17,7 +17,6 @@ On Django 5.2 this module uses the ``django-tasks`` package, on which Django's o
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import json
 import logging
@@ -31,6 +30,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 import django
+from asgiref.sync import async_to_sync
 from django.apps import apps
 from django.conf import settings
 from django.core import checks
@@ -339,7 +339,7 @@ class TauraftBackend(BaseTaskBackend):
         value = result.task.call(*context, *result.args, **result.kwargs)
         # Django does not detect a coroutine function as async if a plain decorator wraps it.
         if inspect.isawaitable(value):
-            value = asyncio.run(_awaited(value))
+            value = async_to_sync(_awaited)(value)  # queries run in this thread, whose connections the worker closes
         return normalize_json(value)
 
     def _finish(self, claim: tauraft.Claim, record: Record) -> None:
