@@ -1,13 +1,14 @@
 """Records what each log entry did outside third-party plugins, and holds later runs of that entry to it (SAFETY 99).
 
 An entry consists of *steps*: first all due timers, and then each command. Its *receipt* is the list
-``[index, steps, plugins, timers, *finished]``, which is stored in the log:
+``[index, steps, plugins, timers, put, finished]``, which is stored in the log:
 
 - ``steps`` has the revision before the entry, and then one item for each step. The item is the revision after the step,
   or ``[revision, {plugin: hash}]`` if the step has changed rows that must be checked.
 - ``plugins`` names the third-party plugins whose code ran. It is not compared.
 - ``timers`` has a pair for each timer that fired: a hash of its name, and the revision before it. It is not compared.
-- ``finished`` has a hash for each command that finished queue items (``finished_items``). Only a recovery reads it.
+- ``put`` lists the queue items that the entry put, or is None if they are too many. ``finished`` has a hash for each
+  command that finished items. Only a recovery reads these two (``finished_items``). They are omitted if both are empty.
 
 On replicas that run the same deterministic code, nothing here changes the state. docs/internals/replays.md has the
 design, and ``replica.result_check`` acts on a difference.
@@ -16,7 +17,7 @@ design, and ``replica.result_check`` acts on a difference.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from itertools import zip_longest
+from itertools import pairwise, zip_longest
 from typing import Any, Final
 from zlib import crc32
 
@@ -25,13 +26,14 @@ from tauraft.fsm.holds import IssuesTokens
 from tauraft.fsm.tables import ABSENT, row_hash
 from tauraft.machine import levels
 from tauraft.machine.batch import Receipt
-from tauraft.machine.finished_items import hash_finished
+from tauraft.machine.finished_items import PutItem, hash_finished, items_put
 from tauraft.machine.runner import Runner
 from tauraft.names import SYSTEM, is_bundled
 from tauraft.records import dataclass
 
 MAX_UNLOGGED: Final = 1_024  # the most receipts that a replica keeps until the log has them
 MAX_STEPS_LOGGED: Final = 4_096  # an entry takes no further receipt once it carries this many steps
+MAX_ITEMS_LISTED: Final = 1_024  # the most queue items in a receipt; each takes about 20 bytes
 HASH_MODULUS: Final = 1 << 63
 REVISIONS: Final = "revisions, tokens and session ids"
 
@@ -90,7 +92,7 @@ class Receipts:
         for index, receipt in self.unlogged.items():
             if index > after and steps < MAX_STEPS_LOGGED:
                 found.append(receipt)
-                steps += len(receipt[1]) + len(receipt[3]) + len(receipt[4:])
+                steps += len(receipt[1]) + sum(map(len, filter(None, receipt[3:])))
         return found
 
     # Applying an entry.
@@ -122,6 +124,17 @@ class Receipts:
             return None
         return _parts_of(self._wanted[1][len(self._steps)])[0]
 
+    def wanted_items(self) -> list[PutItem] | None:
+        """Return the queue items that the current command or timer originally put, if that is known."""
+        wanted, last = self._wanted, self.wanted_revision
+        if wanted is None or last is None or (listed := wanted[4] if wanted[4:] else []) is None:
+            return None
+        spans = [(_parts_of(wanted[1][len(self._steps) - 1])[0], last)]
+        if len(self._steps) == 1 and self._timers:
+            timers = pairwise([*wanted[3], (None, last)])
+            spans = [(start, end) for (name, start), (_, end) in timers if name == self._timers[-1][0]]
+        return [PutItem(*item) for start, end in spans for item in listed if start < item[0] <= end]
+
     def begin_timer(self, fsm: str, key: str) -> None:
         """Let a timer begin at its original revision, whichever other timers have fired before it."""
         name = crc32(f"{fsm} {key}".encode())
@@ -148,9 +161,13 @@ class Receipts:
 
     def end(self, index: int) -> None:
         receipt: Receipt = [index, self._steps, sorted(self._plugins), self._timers]
+        put, finished = [], []
         for frame in self._runner.changes:
-            if finished := hash_finished(frame.changes):
-                receipt.append(finished)
+            put += items_put(frame.changes)
+            if hashed := hash_finished(frame.changes):
+                finished.append(hashed)
+        if put or finished:
+            receipt += [list(item) for item in put] if len(put) <= MAX_ITEMS_LISTED else None, finished
         self._plugins.clear()
         wanted, self._wanted = self._wanted, None
         if wanted is not None and wanted[1] != self._steps:

@@ -6,6 +6,7 @@ the original revisions. It cannot always succeed, so ``node.replay_audit`` check
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -17,7 +18,7 @@ from tauraft.fsm import FSM, Message, Query
 from tauraft.fsm.codec import names_of
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import decode_batch
-from tauraft.machine.finished_items import hash_finished
+from tauraft.machine.finished_items import PutItem, hash_finished, items_put, pair_items
 from tauraft.machine.image import PreparedState
 from tauraft.machine.notifications import Notifications
 from tauraft.machine.registry import Registry
@@ -40,6 +41,8 @@ class _Runner(Runner):
     skipped: frozenset[tuple[int, str]]
     missing: tuple[str, int, bytes, str] | None = None  # the name, version, digest and package
     may_finish: Collection[int] | None = None  # results of ``hash_finished``, or None to allow any
+    origins: dict[int, int]  # the results of ``pair_items`` so far
+    wanted_items: Callable[[], list[PutItem] | None]
 
     def need(self, name: str) -> None:
         """Note that the entry needs this plugin's code. This does not raise, because a handler could catch the error."""
@@ -67,7 +70,7 @@ class _Runner(Runner):
     ) -> Result:
         def run_checked(*arguments: Any) -> Result:
             result = (run or self.run_command)(*arguments)
-            finished = hash_finished(self.tables.uncommitted())
+            finished = hash_finished(self.tables.uncommitted(), ChainMap(self._new_origins(), self.origins))
             if finished and self.may_finish is not None and finished not in self.may_finish:
                 raise InvalidCommand("the first run did not finish these queue items; nothing changed")
             return result
@@ -80,6 +83,16 @@ class _Runner(Runner):
             if any(part.fsm in self.without or (index, part.fsm) in self.skipped for part in parts):
                 self.revision += max(0, sum(not isinstance(part, Query) for part in parts) - 1)
         return result
+
+    def finish_scope(self, first: int = 0, session: int | None = None) -> None:
+        self.origins |= self._new_origins()
+        super().finish_scope(first, session)
+
+    def _new_origins(self) -> dict[int, int]:
+        """Pair the queue items that the open transaction has put with those of the first run."""
+        put = items_put(self.tables.uncommitted())
+        original = self.wanted_items() if put else None
+        return {} if original is None else pair_items(put, original)
 
 
 class _Scheduler(Scheduler):
@@ -131,6 +144,7 @@ class RecoveryMachine(Machine):
         super().__init__(LenientRegistry(registry, without, runs_edited=False) if without else registry)
         self.without, self.skipped = frozenset(without), frozenset(skipped)
         self._runner.without, self._runner.skipped = self.without, self.skipped
+        self._runner.origins, self._runner.wanted_items = {}, self.receipts.wanted_items
         self.session_ids: Mapping[bytes, int] = {}  # see ``certain_session_ids``
         self._has_differed = False
 
@@ -142,7 +156,7 @@ class RecoveryMachine(Machine):
     @cached_property
     def _finished_originally(self) -> set[int]:
         """The hashes of finished items in the whole log. This is first read before any receipt is used up."""
-        return {finished for receipt in self.receipts.expected.values() for finished in receipt[4:]}
+        return {finished for receipt in self.receipts.expected.values() if receipt[4:] for finished in receipt[5]}
 
     def drop_left_out(self) -> None:
         """Delete the plugins in ``without`` with their data. The new cluster may activate them again."""

@@ -1,6 +1,7 @@
 """The machine of a recovery infers session ids from the log, and does without the code of some plugins."""
 
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 
@@ -183,3 +184,67 @@ def test_a_recovery_finishes_an_item_that_was_only_reworded(ending):
 @pytest.mark.parametrize("edited", [None, mailer()], ids=["without", "unedited"])
 def test_an_ack_without_a_receipt_fails_only_after_a_difference(edited):
     assert left_after_recovery(edited, Ack, loses_last_receipt=True) == 1
+
+
+MailLater = message("MailLater", Command[None])
+A, B, OTHER = Enqueue("mails", b"a"), Enqueue("mails", b"b"), Enqueue("other", b"")
+# What a handler runs in place of OTHER, A and B, and the mails that a recovery keeps if the first one or two were sent.
+OUTBOX_EDITS = {
+    "unedited": ([OTHER, A, B], b"bz", b"z"),
+    "ids": ([OTHER, Enqueue("mails", b"a", id="2"), Enqueue("mails", b"b", id="1")], b"bz", b"z"),
+    "moved": ([A, B, OTHER], b"bz", b"z"),
+    "moved_and_reworded": ([Enqueue("mails", b"A"), Enqueue("mails", b"B"), OTHER], b"Bz", b"z"),
+    "fewer_commands": ([A, B], b"bz", b"z"),
+    "swapped": ([OTHER, B, A], b"baz", b"z"),
+    "first_dropped": ([OTHER, B], b"bz", b"z"),
+    "second_dropped": ([OTHER, A], b"z", b"z"),
+    "dropped_and_reworded": ([OTHER, Enqueue("mails", b"B")], b"Bz", b"Bz"),
+    "appended": ([A, B, Enqueue("mails", b"c")], b"bcz", b"cz"),
+}
+
+
+def outbox(commands):
+    class Outbox(FSM, name=CALLER):
+        @applies(Mail)
+        def mail(self, command, context):
+            for nested in commands:
+                context.run(nested)
+
+        @applies(MailLater)
+        def mail_later(self, command, context):
+            context.schedule("mail", timedelta(seconds=1), Mail())
+
+    return Outbox
+
+
+def mails_after_recovery(commands, play):
+    """Return the bodies that are left after ``play`` has been replayed with a handler that runs ``commands``."""
+    first, replay = (Harness(Queues, outbox([OTHER, A, B])) for _ in range(2))
+    play(first, first.open())
+    continue_in(RecoveryMachine(Registry([Queues, outbox(commands)])), replay)
+    replay.machine.receipts.expect(first.machine.receipts.unlogged.values(), replay.machine.applied_index)
+    play(replay, replay.open())
+    queues = replay.fsm(Queues)
+    return b"".join(queues.contents["mails", id_].body for _, id_ in queues.line.under("mails"))
+
+
+@pytest.mark.parametrize("sent", [1, 2])
+@pytest.mark.parametrize(("command", "pops"), [(Mail(), False), (MailLater(), True)], ids=["command-ack", "timer-pop"])
+@pytest.mark.parametrize("edit", OUTBOX_EDITS)
+def test_a_recovery_recognises_the_items_of_an_edited_handler(edit, command, pops, sent):
+    def play(replica, session):
+        session.run(command)
+        replica.advance(2)
+        session.run(Enqueue("mails", b"z"))
+        for _ in range(sent):
+            session.run(Pop("mails") if pops else Ack(session.run(TakeItems("mails")).value[0].token))
+
+    assert mails_after_recovery(OUTBOX_EDITS[edit][0], play) == OUTBOX_EDITS[edit][sent]
+
+
+def test_a_recovery_keeps_pops_although_revisions_have_shifted():
+    def play(replica, session):
+        for command in Mail(), Enqueue("mails", b"y"), Enqueue("mails", b"z"), *[Pop("mails")] * 3:
+            session.run(command)
+
+    assert mails_after_recovery([OTHER, OTHER, A, B], play) == b"z"
