@@ -174,11 +174,14 @@ class RecoveryMachine(Machine):
         self, entry: Entry, decoded: Sequence[Message[Any] | None] | None = None
     ) -> tuple[Sequence[Outcome], Sequence[SessionEvent]]:
         """Apply an entry. After ``PluginMissing``, the machine must be discarded (SAFETY 68)."""
-        runner = self._runner
-        is_checked = self._has_differed or entry.index in self.receipts.expected
+        runner, receipt = self._runner, self.receipts.expected.get(entry.index)
+        is_checked = self._has_differed or receipt is not None
         runner.may_finish = self._finished_originally if is_checked else None
         results = super().apply(entry, decoded)
         self._has_differed |= self.receipts.difference is not None
+        if receipt is not None and self.receipts.difference is not None:
+            for name in receipt[2]:  # a postponed timer or notification would repeat its effects on other data
+                runner.need(name)
         if runner.missing is not None:
             self.registry.must_run(*runner.missing)
         return results

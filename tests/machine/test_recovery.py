@@ -1,6 +1,6 @@
 """The machine of a recovery infers session ids from the log, and does without the code of some plugins."""
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 
 import pytest
@@ -248,3 +248,17 @@ def test_a_recovery_keeps_pops_although_revisions_have_shifted():
             session.run(command)
 
     assert mails_after_recovery([OTHER, OTHER, A, B], play) == b"z"
+
+
+@pytest.mark.parametrize("commands", [[], [A]], ids=["confined", "enqueues"])
+def test_a_recovery_needs_the_code_of_a_timer_only_if_it_wrote_other_data(commands):
+    first, replay = (Harness(Queues, outbox(commands)) for _ in range(2))
+    for replica in first, replay:
+        replica.open().run(MailLater())
+    first.advance(2)
+    registry = Registry([Queues])
+    registry.keeps_unknown = True
+    continue_in(RecoveryMachine(registry), replay)
+    replay.machine.receipts.expect(first.machine.receipts.unlogged.values(), replay.machine.applied_index)
+    with pytest.raises(PluginMissing, match=CALLER) if commands else nullcontext():
+        replay.advance(2)
