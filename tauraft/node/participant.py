@@ -453,7 +453,7 @@ class Participant:
                         self._shutdown.note_replica(replica, check, reset)
                         nursery.start_soon(check.run)
                         if not self._has_tried_skipping:
-                            replica.results.try_skipping = check.try_skipping
+                            replica.results.may_skip, replica.results.skip = check.may_skip, check.wants_skipping.set
                             events[_Next.SKIP_DIFFERENCE] = check.wants_skipping
                     assembly.start(nursery, partial(self._stopped_applying, replica))
                     for discoverer in discoverers:

@@ -48,11 +48,9 @@ class ReplayCheck:
     def has_differed(self) -> bool:
         return bool(self._reported) or self._machine.receipts.difference is not None
 
-    def try_skipping(self, difference: Difference) -> bool:
-        """Set ``wants_skipping`` and return True if a saved digest could show that ``difference`` has passed."""
-        if self._of_all.whole and difference.index < self._of_all.entry:
-            self.wants_skipping.set()
-        return self.wants_skipping.is_set()
+    def may_skip(self, difference: Difference) -> bool:
+        """Return whether a saved digest could show that ``difference`` has passed."""
+        return bool(self._of_all.whole) and difference.index < self._of_all.entry
 
     async def run(self) -> None:
         """Save the digests of all plugins periodically, and once more when this task is cancelled."""

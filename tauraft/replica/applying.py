@@ -312,7 +312,9 @@ class Applying:
 
     def refuse(self, difference: Difference) -> None:
         """Give up a replay that differs, because no other member can supply the state."""
-        if not self._results.try_skipping(difference):
+        if self._results.may_skip(difference):
+            self._results.skip()
+        else:
             self.stop(self._results.refusal(difference))
 
     def _is_sole_voter(self) -> bool:

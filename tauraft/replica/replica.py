@@ -296,7 +296,8 @@ class Replica:
         if self._full:
             return Suspension.of_full_disk(self._full)
         if (difference := self.machine.receipts.difference) is not None:
-            return Suspension(self.results.why_suspended(difference), serves_stale=False)
+            reason = self.results.why_suspended(difference)
+            return Suspension(reason, serves_stale=False, is_brief=self.results.awaits_skip(difference))
         return Suspension.of_split_state() if self.applying.is_split else None
 
     @property
@@ -627,7 +628,9 @@ class Replica:
             elif asks_for_snapshot:
                 self.compaction.ask_leader(above=self.machine.applied_index - 1, is_urgent=True)
         elif self.raft.leader is None:
-            if results.is_from_replay and results.all_reached_for_ns(self.is_connected, now) > limit_ns:
+            if results.awaits_skip(difference) and leaderless_ns > limit_ns:
+                results.skip()
+            elif results.is_from_replay and results.all_reached_for_ns(self.is_connected, now) > limit_ns:
                 self.applying.refuse(difference)
         elif results.wanted is not None:
             for command in results.take_suspensions():

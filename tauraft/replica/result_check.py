@@ -39,8 +39,9 @@ class ResultCheck:
         self.forget_saved: Callable[[], object] = lambda: None
         self.saved_at: Index = 0
         self.recover_command = "tauraft recover"
-        # Called before a refusal. It returns True if the node will close this replica and try to get past the difference.
-        self.try_skipping: Callable[[Difference], bool] = lambda difference: False
+        # If ``may_skip`` allows it, ``skip`` makes the node close this replica and try to get past the difference.
+        self.may_skip: Callable[[Difference], bool] = lambda difference: False
+        self.skip: Callable[[], object] = lambda: None
         self.has_met_unopened = False  # whether the replay has dropped a command of a session that it never opened
         self.is_from_replay = False  # whether the current difference was found in the replay
         self.wanted: tuple[int, Index] | None = None  # a term, and an index that its leader's snapshot must include
@@ -117,7 +118,13 @@ class ResultCheck:
             "new version, or is not deterministic"
         )
 
+    def awaits_skip(self, difference: Difference) -> bool:
+        """Return whether the node will soon try to get past ``difference``, unless a leader appears."""
+        return self.is_from_replay and self._raft.leader is None and self.may_skip(difference)
+
     def why_suspended(self, difference: Difference) -> str:
+        if self.awaits_skip(difference):
+            return f"this member is about to check its data, because {self.describe(difference)}"
         if self.is_from_replay and self._raft.leader is None:
             return str(self.refusal(difference))
         advice = ". Start the former leader, or restart this member" if self._raft.leader is None else ""

@@ -28,11 +28,13 @@ class LeaderInfo:
 class Suspension:
     """The reason why a replica temporarily accepts no commands.
 
-    ``serves_stale`` says whether stale reads still work.
+    ``serves_stale`` says whether stale reads still work. If it ``is_brief``, no call fails: even this host's clients
+    are disconnected, so that they send their calls again.
     """
 
     reason: str
     serves_stale: bool
+    is_brief: bool = False
 
     @classmethod
     def of_full_disk(cls, path: str) -> Suspension:

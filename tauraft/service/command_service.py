@@ -394,8 +394,8 @@ class CommandService:
                 end, message = incoming.popleft()
                 if end.is_closed or (end.is_of_host and relay and relay.is_engaged and relay.takes(end, message)):
                     continue
-                suspension = None if end.is_of_host else self._replica.suspension
-                if suspension is not None and not _is_served(message, suspension):
+                suspension = self._replica.suspension
+                if suspension and (suspension.is_brief or not end.is_of_host) and not _is_served(message, suspension):
                     end.turn_away(suspension.reason)
                 else:
                     self._handlers[type(message)](end, message)

@@ -166,7 +166,9 @@ class Requests:
         self._shares.release(waiting.end, waiting.size)
         if waiting.end.is_closed:
             return
-        if suspension is not None and waiting.refuse is not None:
+        if suspension is not None and suspension.is_brief:
+            waiting.end.turn_away(suspension.reason)
+        elif suspension is not None and waiting.refuse is not None:
             waiting.refuse(suspension.error())
         else:
             waiting.do()

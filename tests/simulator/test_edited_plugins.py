@@ -3,10 +3,16 @@
 from itertools import product
 
 import pytest
+import trio
 
+from tauraft.node.replay_check import SAVE_EVERY_S
+from tauraft.simulator.world import run_world
+from tauraft_primitives.counters.messages import Add, Count
 from tests.simulator.chaos.batches import quickly
 from tests.simulator.edits.bookings import EDITS
-from tests.simulator.edits.cases import ENDINGS, SCOPES, play
+from tests.simulator.edits.cases import ENDINGS, SCOPES, play, start_members
+from tests.simulator.edits.customers import Customers
+from tests.simulator.edits.members import assembling_members
 
 pytestmark = pytest.mark.untimed
 IN_CI = {
@@ -41,3 +47,30 @@ def test_other_data_is_intact_or_not_served(edit, ending, scope, seed):
 def test_timers_that_would_write_other_data_early_are_not_served(scope):
     with quickly():
         assert not play("earlier_put_by_timer", "kill", scope, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_majority_skips_a_passed_difference_while_calls_wait(count):
+    edit = EDITS["reworded_and_consumed"]
+
+    async def story(world):
+        world.snapshot_commands = 100_000
+        members, customers = await start_members(world, count, edit.before), Customers(world, in_transactions=False)
+        client = await customers.connect(members[0])
+        await customers.book(client, seats=2)
+        await customers.consume(client, leave=0)
+        await trio.sleep(2 * SAVE_EVERY_S)
+        for member in members:
+            await member.kill()
+        for member in members[:2]:
+            member.start_with(edit.after)
+        with trio.fail_after(30):
+            async with trio.open_nursery() as tasks:
+                tasks.start_soon(client.query, Count("later"))
+                tasks.start_soon(client.submit, Add("later"))
+        assert await client.query(Count("later")) == 1
+        assert await customers.check(members[0])
+
+    with quickly(), assembling_members():
+        run_world(0, story, replicas=0)
