@@ -239,6 +239,27 @@ async def test_a_heal_gives_the_folder_back_to_a_superseded_cluster(world: World
     assert await deployment.get(new) == b"kept"
 
 
+async def test_a_cluster_that_regains_the_folder_backs_up_before_its_next_interval(world: World) -> None:
+    deployment, route = Deployment(world), MemoryBackupStorage()
+    route.files, world.backup_storage, world.backup_interval_s = deployment.storage.files, route, 3600
+    [kept] = deployment.start(1, expect=1, is_disposable=False)
+    await world.wait_until(lambda: bool(deployment.sign.cluster_id) and kept.is_ready, SILENCE_S)
+    await trio.sleep(3)
+    route.is_down, world.backup_storage = True, deployment.storage
+    [discarded] = deployment.start(1, expect=1)
+    world.network.cut(kept.peer_id, discarded.peer_id)
+    await deployment.until_ready([discarded])
+    await deployment.put(discarded, b"discarded")
+    await deployment.put(kept, b"kept")
+    route.is_down = False
+    await trio.sleep(2)
+    await heal(deployment, kept, discarded)
+    await discarded.kill()
+    await kept.kill()
+    [new] = await add(deployment)
+    assert await deployment.get(new) == b"kept"
+
+
 @pytest.mark.parametrize("had_data", [False, True])
 async def test_silence_ends_the_wait_for_a_superseded_cluster_unless_an_operator_has_kept_it(
     world: World, had_data: bool

@@ -67,6 +67,7 @@ class BackupWriter:
         self._cluster_id = replica.cluster_id.hex()
         self._report = replica.backup_report = BackupReport(replica.clock)
         self._has_signed = False
+        self._lacks_folder, self._folder_regained = False, trio.Event()
         self._began_wall_s = replica.clock.wall_ns() / SECOND_NS
         self._has_seen_other_sign = False
         self._first_activity: object = None
@@ -173,7 +174,9 @@ class BackupWriter:
                 or (replica.raft.leader is None and not replica.is_removed)
             ):
                 has_succeeded = await self._try_to_sign(is_recovering=is_recovering)
-                await trio.sleep(SIGN_EVERY_S if has_succeeded else QUICK_RETRY_S)
+                # A superseded cluster has no backups of its writes, so it must notice a heal soon.
+                pause_s = LOOK_AGAIN_S if self._standing is Standing.SUPERSEDED else SIGN_EVERY_S
+                await trio.sleep(pause_s if has_succeeded else QUICK_RETRY_S)
             else:
                 self._report.problems.pop("sign", None)
                 with trio.move_on_after(LOOK_AGAIN_S):
@@ -251,6 +254,7 @@ class BackupWriter:
                 with trio.move_on_after(RETRY_S):
                     await confirm_read(replica)
             pause_s, was_leader, leader_known = self._interval_s, replica.is_leader, replica.leader_known
+            self._folder_regained = trio.Event()
             try:
                 listing = await self._list()
                 await self._check_for_gap(self._newest_own(listing))
@@ -269,7 +273,7 @@ class BackupWriter:
                 self._fail("backup", f"automatic backups are failing: {error}")
             with trio.move_on_after(pause_s):
                 # A new leader checks at once. Otherwise frequent elections could postpone the backup forever.
-                await (trio.sleep_forever() if was_leader else leader_known.wait())
+                await (self._folder_regained if was_leader else leader_known).wait()
 
     async def _check_for_gap(self, newest: StoredBackup | None) -> None:
         """Report missing writes. Only a read that begins after the listing tells a gap from a member that lags."""
@@ -327,6 +331,9 @@ class BackupWriter:
             view = await self._folder.read()
         listing, own, standing = view.listing, self._newest_own(view.listing), self._standing
         self._report.newest_at_s = None if own is None else own.taken_at.timestamp()
+        if self._lacks_folder and standing is Standing.CURRENT:
+            self._folder_regained.set()
+        self._lacks_folder = standing is not Standing.CURRENT
         if view.ends_cluster(standing):
             self.cluster_ended.set()
         if standing is Standing.SUPERSEDED or ((standing in _UNNAMED or view.rival) and self._is_current):
