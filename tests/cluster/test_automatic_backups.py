@@ -6,6 +6,7 @@ import shutil
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from tauraft.errors import DataDirectoryError, NoLeader
 from tauraft.formation import NotLeader
 from tauraft.node import participant
 from tauraft.node.backups import restorer, resuming
-from tauraft.node.backups.catalog import SIGN_FILE, Sign
+from tauraft.node.backups.catalog import MOVE_MARK_PREFIX, SIGN_FILE, Sign
 from tauraft.node.joins import Joins
 from tauraft.storage.segment_log import SegmentLog
 from tests.cluster.nodes import NAMESPACE, Nodes
@@ -274,27 +275,20 @@ def test_a_standby_of_a_disposable_member_takes_over_during_an_outage(nodes: Nod
     away.rename(url)
 
 
-def sign_after_a_claim(nodes: Nodes, url: Path, *words: str) -> Sign:
+def claim_marks_a_move(nodes: Nodes, url: Path, *words: str) -> bool:
     target = ["-n", NAMESPACE, "--data-dir", str(nodes.directory / "old")]
     result = CliRunner().invoke(root, [*target, "claim-backups", str(url), "--yes", *words])
     assert result.exit_code == 0, result.output
-    return Sign.decode(next(url.glob(f"*/{SIGN_FILE}")).read_bytes())
+    return any(url.glob(f"*/{MOVE_MARK_PREFIX}*"))
 
 
-def test_only_a_members_claim_of_another_folder_marks_a_move(nodes: Nodes, url: Path) -> None:
+def test_a_claim_marks_a_move_only_if_a_running_cluster_has_signed_elsewhere(nodes: Nodes, url: Path) -> None:
     nodes.make("old", backup_url=url, expect=1).start(timeout=90).close()
+    assert not claim_marks_a_move(nodes, shutil.copytree(url, url.with_name("stopped")))
     [file] = url.glob(f"*/{SIGN_FILE}")
-    cluster_id = Sign.decode(file.read_bytes()).cluster_id
-    file.write_bytes(Sign(cluster_id).encode())  # as if the cluster were running
-    copy = shutil.copytree(url, url.with_name("copy"))
-    assert not sign_after_a_claim(nodes, url).is_moving
-    assert sign_after_a_claim(nodes, copy).is_moving
-    assert not sign_after_a_claim(nodes, copy, "--cluster", cluster_id).is_moving
-
-
-def test_a_claim_without_a_key_keeps_the_keys_of_the_folder(nodes: Nodes, url: Path) -> None:
-    key_file = str(url.with_name("cluster.key"))
-    assert CliRunner().invoke(root, ["key", "new", key_file]).exit_code == 0
-    with nodes.make("old", backup_url=url, expect=1, key_file=key_file) as cluster:
-        [key] = cluster.options.encryption_key
-    assert sign_after_a_claim(nodes, url).key_names == (key.name,)
+    sign = replace(Sign.decode(file.read_bytes()), is_stopped=False)
+    for place in "", sign.place:  # tauraft 0.6.0 writes none
+        file.write_bytes(replace(sign, place=place).encode())
+        assert not claim_marks_a_move(nodes, url)
+    assert claim_marks_a_move(nodes, shutil.copytree(url, url.with_name("copy")))
+    assert claim_marks_a_move(nodes, shutil.copytree(url, url.with_name("remote")), "--cluster", sign.cluster_id)

@@ -16,6 +16,7 @@ from tauraft.node.backups.folder import SILENCE_S, BackupFolder
 from tauraft.node.formation_records import FolderRecord, LogEnd
 from tauraft.simulator.backup_storage import MemoryBackupStorage
 from tauraft.simulator.world import World
+from tests.simulator.chaos.drills import copy_of
 from tests.simulator.chaos.pods import Pod, assembling_pods
 from tests.simulator.deployment import (
     KEY,
@@ -522,14 +523,14 @@ async def test_a_member_that_has_never_read_the_folder_gives_way_to_a_running_su
     await world.wait_until(lambda: new.replica is None, SILENCE_S)
 
 
-@pytest.mark.parametrize("remedy", ["copy", "copy-and-claim", "restart", "claim"])
+@pytest.mark.parametrize("remedy", ["copy", "copy-and-claim", "restart", "delete"])
 async def test_new_nodes_do_not_restore_a_copy_that_was_claimed_for_a_running_cluster(
     world: World, remedy: str
 ) -> None:
     deployment, original = await production(world)
-    copy = world.backup_storage = MemoryBackupStorage()
-    copy.url, copy.files = "memory://copy", dict(deployment.storage.files)
-    await claim_backups(world, original, last_url=deployment.storage.location)
+    copy = world.backup_storage = copy_of(deployment.storage, "memory://copy")
+    await claim_backups(world, original)
+    copy.files |= deployment.storage.files
     await deployment.put(original, b"later")
     await (original.terminate() if "copy" in remedy else original.kill())
     [new] = deployment.start(1, expect=1)
@@ -539,8 +540,47 @@ async def test_new_nodes_do_not_restore_a_copy_that_was_claimed_for_a_running_cl
     if "copy" in remedy:
         copy.files |= deployment.storage.files
     if "claim" in remedy:
-        await claim_backups(world, original, last_url=deployment.storage.location if "copy" in remedy else "")
+        await claim_backups(world, original)
+    if remedy == "delete":
+        [mark] = [name for name in copy.files if f"delete {copy.url}/{name} " in new.namespace.unavailable_reason]
+        del copy.files[mark]
     if remedy == "restart":
         deployment.restart([original])
     await deployment.until_ready([new])
-    assert await deployment.get(new) == (b"old" if remedy == "claim" else b"later")
+    assert await deployment.get(new) == (b"old" if remedy == "delete" else b"later")
+
+
+async def test_a_members_claim_marks_a_move_even_if_the_sign_is_a_drills(world: World) -> None:
+    deployment, original = await production(world)
+    folder = BackupFolder(await rehearse_in_a_copy(deployment), world.random)
+    await claim_backups(world, original, last_url=deployment.storage.location)
+    await folder.read()
+    assert folder.move_mark
+
+
+async def test_a_claim_through_another_spelling_of_the_url_does_not_hold_up_a_restore(world: World) -> None:
+    deployment, original = await production(world)
+    await original.kill()
+    alias = world.backup_storage = MemoryBackupStorage()
+    alias.url, alias.files = "memory://alias", deployment.storage.files
+    await claim_backups(world, original)
+    world.backup_storage = deployment.storage
+    [new] = await add(deployment)
+    assert await deployment.get(new) == b"old"
+
+
+async def test_a_finished_move_does_not_hold_up_a_restore_from_an_unclaimed_copy(world: World) -> None:
+    deployment, original = await production(world)
+    home, away = deployment.storage, copy_of(deployment.storage, "memory://copy")
+    for old, new in (home, away), (away, home):
+        new.files |= old.files
+        world.backup_storage = new
+        await claim_backups(world, original)
+        await original.kill()
+        deployment.restart([original])
+        await deployment.until_ready([original])
+        await trio.sleep(1)
+    await original.kill()
+    world.backup_storage = copy_of(home, "memory://replica")
+    [pod] = await add(deployment)
+    assert await deployment.get(pod) == b"old"

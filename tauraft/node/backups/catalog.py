@@ -18,6 +18,8 @@ from tauraft.records import dataclass
 
 SIGN_FILE: Final = "alive.json"
 PROBE_FILE: Final = "probe"
+MOVE_MARK_PREFIX: Final = "moving-from-"
+UNKNOWN_PLACE: Final = "unknown"
 DIGEST_BYTES: Final = 8
 _TIME: Final = "%Y%m%dT%H%M%SZ"
 _NAME: Final = re.compile(
@@ -70,7 +72,7 @@ class Sign:
     index: int = 0  # of that entry
     may_return: bool = False  # whether the voter that has stopped has a lasting disk
     backup: str = ""  # the name of the backup that has all writes of the stopped cluster; not written up to 0.6.0
-    is_moving: bool = False  # whether the cluster still wrote to another folder when an operator claimed this one
+    place: str = ""  # the ``place_of`` the folder in which the cluster has signed; not written up to 0.6.0
 
     def encode(self, previous: Sign | None = None) -> bytes:
         """Encode this sign. With ``previous``, only tauraft 0.5.0 reads it, and ``decode`` returns ``previous``."""
@@ -88,7 +90,7 @@ class Sign:
                 found = found["previous"]
             revision = found["revision"]
             defaults = {"peer_id": "", "generation": generation_at(revision), "has_data": revision > 0, "key_names": []}
-            defaults |= {"term": 0, "index": 0, "may_return": False, "backup": "", "is_moving": False}
+            defaults |= {"term": 0, "index": 0, "may_return": False, "backup": "", "place": ""}
             values = {name: (defaults | found)[name] for name in _SIGN_FIELDS}
         except (ValueError, TypeError, KeyError, RecursionError):
             return cls()
@@ -101,8 +103,13 @@ class Sign:
 _SIGN_FIELDS: Final = {
     "cluster_id": str, "host": str, "revision": int, "is_stopped": bool, "nonce": str,
     "peer_id": str, "generation": int, "has_data": bool, "key_names": list, "term": int, "index": int,
-    "may_return": bool, "backup": str, "is_moving": bool,
+    "may_return": bool, "backup": str, "place": str,
 }  # fmt: skip
+
+
+def place_of(location: str) -> str:
+    """Return a digest of a folder's location that fits into a file name."""
+    return blake2b(ascii(location).encode(), digest_size=DIGEST_BYTES).hexdigest() if location else UNKNOWN_PLACE
 
 
 def generation_at(revision: int) -> int:

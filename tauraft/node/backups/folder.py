@@ -15,7 +15,16 @@ from typing import Final
 import trio
 
 from tauraft.formation import Dissolved
-from tauraft.node.backups.catalog import SIGN_FILE, Listing, Sign, StoredBackup, generation_at
+from tauraft.node.backups.catalog import (
+    MOVE_MARK_PREFIX,
+    SIGN_FILE,
+    UNKNOWN_PLACE,
+    Listing,
+    Sign,
+    StoredBackup,
+    generation_at,
+    place_of,
+)
 from tauraft.node.backups.claims import Claim, Cutoff, FolderView, Standing, bids
 from tauraft.node.backups.comparison import is_within
 from tauraft.node.backups.gaps import Gaps
@@ -128,6 +137,16 @@ class BackupFolder:
             return False
         return self.view.has_superseded(cluster_id.hex(), self.key_names())
 
+    @property
+    def move_mark(self) -> str:
+        """The file which says, by the last read, that the cluster has yet to arrive here, or "" (SAFETY 86)."""
+        name = self._move_mark_for(self.view.sign)
+        return name if name in self.view.listing else ""
+
+    def _move_mark_for(self, sign: Sign) -> str:
+        is_elsewhere = sign.place not in ("", UNKNOWN_PLACE, place_of(self.storage.location))
+        return MOVE_MARK_PREFIX + sign.place if is_elsewhere and not sign.is_stopped else ""
+
     async def enter(self, own: Sign) -> Standing:
         """Sign for a member that wants to serve, if its cluster is the current one or may become it."""
         await self.read()
@@ -153,20 +172,22 @@ class BackupFolder:
     async def give_to(self, cluster_id: str, shown: FolderView, last_url: str = "") -> bool:
         """Claim for an operator, who has seen ``shown``. Return False if that would now displace other clusters.
 
-        ``last_url`` is where the cluster was last current, if that is known (SAFETY 86).
+        ``last_url`` is where the cluster was last current, if known. It counts only if the sign is another cluster's.
         """
         async with self.turn(cluster_id):
             sign, displaced = self.view.sign, self.view.displaced_by(cluster_id)
             if set(displaced) != set(shown.displaced_by(cluster_id)):
                 return False
             if sign.cluster_id == cluster_id:
-                own = replace(sign, is_stopped=sign.is_stopped and not displaced)  # a displaced cluster may still run
+                is_stopped = sign.is_stopped and not displaced  # a displaced cluster may still run
+                place = sign.place if sign.place and not sign.is_stopped else UNKNOWN_PLACE
+                own = replace(sign, is_stopped=is_stopped, place=place)
             else:
-                own = Sign(cluster_id, has_data=bool(self.view.backups))
-            has_stopped = sign.cluster_id == cluster_id and sign.is_stopped
-            own = replace(own, is_moving=last_url not in ("", self.storage.location) and not has_stopped)
+                own = Sign(cluster_id, has_data=bool(self.view.backups), place=place_of(last_url))
             # The generation keeps the next restore above the revision of the sign that this claim overwrites.
             cutoffs = await self._displace(own, self._next_generation(sign), displaced)
+            if mark := self._move_mark_for(own):  # after the claim, because a running drill would delete it before
+                await self.storage.write(mark, [b"New nodes wait for a cluster that is moving to this folder.\n"])
         await self.write_cutoffs(cutoffs)
         return True
 
@@ -270,12 +291,17 @@ class BackupFolder:
             generation=view.generation if view.current == own.cluster_id else 0,
             has_data=own.has_data or view.sign.has_data,
             key_names=self.key_names(),
+            place=own.place or place_of(self.storage.location),
         ).encode(view.sign if is_announcement else None)
         await self.storage.write(SIGN_FILE, [encoded])
         return encoded
 
     async def tidy(self) -> None:
-        """Delete the abandoned bids and the oldest claim, if there are too many. A failure is ignored."""
+        """Delete move marks, abandoned bids, and the oldest claim if there are too many. A failure is ignored."""
+        for name in self.view.listing:
+            if name.startswith(MOVE_MARK_PREFIX):
+                with suppress(StorageProblem):
+                    await self.storage.delete(name)
         for name in list(filter(self._is_abandoned, self._bids_seen_at_s)):
             await self._withdraw(name)
         if len(self.view.claims) > KEPT_CLAIMS:

@@ -246,11 +246,11 @@ class Restorer:
         self._has_rival = False
         if sign.cluster_id != own:
             self._stop_mark = sign if sign.is_stopped else Sign()
-        if sign.is_moving:
+        if mark := self._folder.move_mark:
             return BackupVerdict(
                 f"the cluster {sign.cluster_id} is moving to {url}, and its old folder may have later backups. If the "
-                "cluster has stopped, copy all files of the old folder again. If that folder is lost, run `tauraft "
-                f"claim-backups --cluster {sign.cluster_id}` to restore this copy"
+                f"cluster has stopped, copy the old folder again, and overwrite existing files such as {catalog.SIGN_FILE}. "
+                f"If this node still waits then, or if that folder is lost, delete {url}/{mark} to restore this copy"
             )
         if not (view.is_unused or self._has_ended or (own and sign.cluster_id == own)):
             self._loaded, self._has_rival = None, self._silence.was_broken
