@@ -11,9 +11,10 @@ from tauraft.fsm.holds import IssuesTokens
 from tauraft.machine import REVISIONS
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.transaction import Transaction
+from tests.machine.stock import STOCK, StampLater, Stock, Take
 from tests.primitives.harness import Harness
 
-SHOP, STOCK = "test.shop", "test.stock"
+SHOP = "test.shop"
 
 
 @dataclass(frozen=True)
@@ -22,39 +23,8 @@ class Order(Command[None], fsm=SHOP):
 
 
 @dataclass(frozen=True)
-class Take(Command[None], fsm=STOCK):
-    amount: int
-
-
-@dataclass(frozen=True)
 class OrderLater(Command[None], fsm=SHOP):
     pass
-
-
-@dataclass(frozen=True)
-class Stamp(Command[None], fsm=STOCK):
-    pass
-
-
-@dataclass(frozen=True)
-class StampLater(Command[None], fsm=STOCK):
-    pass
-
-
-class Stock(FSM, name=STOCK):
-    taken: Table[str, int]
-
-    @applies(Take)
-    def take(self, command: Take, context: Context) -> None:
-        self.taken["all"] = self.taken.get("all", 0) + command.amount
-
-    @applies(Stamp)
-    def stamp(self, command: Stamp, context: Context) -> None:
-        self.taken["revision"] = context.revision
-
-    @applies(StampLater)
-    def stamp_later(self, command: StampLater, context: Context) -> None:
-        context.schedule("stamp", timedelta(seconds=1), Stamp())
 
 
 def shop(*mixins, tokens=0, takes=0, refuses=False):

@@ -16,7 +16,7 @@ from tauraft_plugins.queues.fsm import Queues
 from tauraft_primitives.queues.messages import Ack, AckMany, Bury, Enqueue, Length, Pop, TakeItems
 from tests.fsm.plugins_of import NAME as CALLER, message
 from tests.machine.desks import NAME, First, Second, Take, Write, activate, finish, started
-from tests.machine.test_receipts import STOCK, Stamp, Stock
+from tests.machine.stock import STOCK, Stamp, Stock
 from tests.primitives.harness import Harness
 
 
