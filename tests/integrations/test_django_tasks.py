@@ -264,7 +264,7 @@ def test_the_queries_of_a_decorated_async_task_run_in_the_workers_thread(backend
 
 
 FORKING_WORKER = """
-import os, signal, types
+import ctypes, os, signal, types
 from django.conf import settings
 settings.configure()
 from tauraft_integrations.django.management.commands.tauraft_worker import Worker
@@ -272,11 +272,12 @@ from tauraft_integrations.django.management.commands.tauraft_worker import Worke
 def fork(in_child):
     if (child := os.fork()) == 0:
         os._exit(in_child() or 0)
-    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+    ctypes.PyDLL(None).waitpid(child, ctypes.byref(status := ctypes.c_int()), 0)  # this call keeps the GIL
+    print(os.waitstatus_to_exitcode(status.value))
 
 def stop_service():
     os.kill(os.getppid(), signal.SIGTERM)
-    while not worker._stop_signal[0]:
+    while not worker._signals.has_stop():
         os.sched_yield()
     signal.raise_signal(signal.SIGTERM)
 

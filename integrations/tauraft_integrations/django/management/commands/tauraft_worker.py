@@ -8,7 +8,6 @@ the calling thread runs all tasks itself.
 from __future__ import annotations
 
 import logging
-import mmap
 import os
 import signal
 import socket
@@ -34,6 +33,7 @@ PAUSE_S = 1.0  # how long to wait before retrying when the cluster is unavailabl
 SAME_SIGTERM_S = 1.0  # a wrapper such as `uv run` forwards the SIGTERM that this process has already got
 SIGNAL_LAG_S = 0.05  # a signal to a whole service can kill a task's subprocess before this process has handled it
 PARENT_LAG_S = 0.25  # how long a forked child waits to learn whether the worker has got its SIGTERM too
+MAX_SIGNALS = 128  # a socket's default buffer takes at least this many single bytes
 STOP_SIGNALS = signal.SIGINT, signal.SIGTERM
 
 _replaced: dict[int, tuple[Any, Any]] = {}  # by signal, the last handler of ``--until-empty`` and the one before it
@@ -84,7 +84,8 @@ class Worker:
         self._backend = backend
         self._is_stopping = False
         self._pid = os.getpid()
-        self._stop_signal = mmap.mmap(-1, 1)  # the signal's number or 0, which forked children can read too
+        self._stop_signal = 0
+        self._signals: _SignalRecord | None = None
         backend._is_worker_stopping = self._stops_soon
         # Receives a thread's exception, or None when a signal asks the worker to stop.
         self._ended: SimpleQueue[BaseException | None] = SimpleQueue()
@@ -126,21 +127,27 @@ class Worker:
                 pass  # check all queues again, because a task may have enqueued tasks in another queue
         finally:
             _restore_handlers(numbers)
-        if self._stop_signal[0]:
-            raise SystemExit(128 + self._stop_signal[0])  # success would mean that the queues are empty
+        if self._stop_signal:
+            raise SystemExit(128 + self._stop_signal)  # success would mean that the queues are empty
 
     def run(self, queues: list[str]) -> None:
         """Run tasks with one thread per queue, until SIGINT or SIGTERM arrives or one of the threads fails."""
         turns = [threading.Lock() for _ in queues]
+        if hasattr(os, "fork"):
+            self._signals = _SignalRecord()
         for number in STOP_SIGNALS:
             signal.signal(number, self._stop)
         for queue, turn in zip(queues, turns, strict=True):
             threading.Thread(target=self._serve, args=(queue, turn), name=f"tasks of {queue}", daemon=True).start()
-        error = self._wait_for_end()
-        self._is_stopping = True
-        for turn in turns:
-            with turn:
-                pass
+        try:
+            error = self._wait_for_end()
+            self._is_stopping = True
+            for turn in turns:
+                with turn:
+                    pass
+        finally:
+            if self._signals is not None:
+                self._signals.close()
         if error is not None:
             raise error
 
@@ -162,11 +169,11 @@ class Worker:
 
     def _stop(self, number: int, frame: FrameType | None) -> None:
         if os.getpid() == self._pid:
-            self._stop_signal[0] = number
+            self._stop_signal = number
         elif number == signal.SIGTERM:
             # A task can terminate its child, but a pool would hang if a stop of the whole service did so (SAFETY 103).
             time.sleep(PARENT_LAG_S)
-            if not self._stop_signal[0]:
+            if self._signals is None or not self._signals.has_stop():
                 signal.signal(number, signal.SIG_DFL)
                 signal.raise_signal(number)
         signal.signal(number, partial(_end_at_once, time.monotonic()))
@@ -176,6 +183,38 @@ class Worker:
     def _stops_soon(self) -> bool:
         time.sleep(SIGNAL_LAG_S)
         return self._is_stopping
+
+
+class _SignalRecord:
+    """Lets forked children see which signals this process has got.
+
+    A handler could not tell them while a task holds the GIL, but Python writes to its wakeup descriptor at once.
+    """
+
+    def __init__(self) -> None:
+        self._reader, self._writer = socket.socketpair()
+        self._reader.setblocking(False)
+        self._writer.setblocking(False)
+        self._earlier: int | None = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
+        os.register_at_fork(after_in_child=self._stop_recording)
+
+    def has_stop(self) -> bool:
+        """Return whether a stop signal has come, or may have been dropped because other signals filled the record."""
+        try:
+            numbers = self._reader.recv(MAX_SIGNALS, socket.MSG_PEEK)
+        except OSError:  # the record is empty or closed
+            return False
+        return len(numbers) == MAX_SIGNALS or any(number in STOP_SIGNALS for number in numbers)
+
+    def close(self) -> None:
+        self._stop_recording()
+        self._reader.close()
+        self._writer.close()
+
+    def _stop_recording(self) -> None:
+        earlier, self._earlier = self._earlier, None
+        if earlier is not None:
+            signal.set_wakeup_fd(earlier)
 
 
 def _return_unstarted(claim: tauraft.Claim) -> None:
