@@ -908,11 +908,9 @@ class InFlightWork:
             for scope in (scopes[number], user)
         }
 
-    def renew_claims(self) -> None:
-        """Renew the claims outside a block from now on, like those in one."""
-        for tenure in self._outside_blocks.copy().values():
-            if tenure is not None:
-                tenure.begin_prepared_renewal()
+    def claims_outside_blocks(self) -> list[Any]:
+        """Return the tenures of the claims that no block renews."""
+        return [tenure for tenure in self._outside_blocks.copy().values() if tenure is not None]
 
     def numbers(self) -> set[int]:
         """Return the numbers of the work in progress."""

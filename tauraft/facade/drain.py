@@ -23,7 +23,9 @@ class Drain:
         self._work = {one: one.numbers() for one in work}
         for one in work:
             one.claim_gate.begin_drain(only)
-            one.renew_claims()
+        self._renewed = [tenure for one in work for tenure in one.claims_outside_blocks()]
+        for tenure in self._renewed:
+            tenure.use_prepared_renewal(True)
         self._workers = self._claimants()
 
     def has_time_left(self) -> bool:
@@ -45,6 +47,8 @@ class Drain:
 
     def end(self) -> None:
         work, self._work = self._work, {}
+        for tenure in self._renewed:
+            tenure.use_prepared_renewal(False)
         for one, numbers in work.items():
             one.claim_gate.end_drain(self._clock_s)
             if not self.has_time_left():

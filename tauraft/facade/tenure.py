@@ -74,6 +74,7 @@ class EngineTenure(SignalState):
         "_shortest_ttl_ns",
         "_ttl_change",
         "_ttl_ns",
+        "_uses_prepared_renewal",
         "has_ended",
         "is_unattended",
         "kind",
@@ -112,6 +113,7 @@ class EngineTenure(SignalState):
         self._renewal = renewal
         never_collect(renewal)
         self._prepared_renewal: Command[Any] | None = None
+        self._uses_prepared_renewal = False
         self.renew_at_ns = NEVER if ttl_ns is None else started_ns + ttl_ns // 3
         self.looked_at_ns = NEVER  # the time of the next check by ``HoldRenewals``
         self.has_ended = False  # the hold was released
@@ -267,18 +269,22 @@ class EngineTenure(SignalState):
 
     def renew_by(self, renewal: Command[Any]) -> None:
         self._renewal = renewal
+        self._renew_if_missed()
+
+    def _renew_if_missed(self) -> None:
         if self.renew_at_ns == NEVER:  # a renewal was due, but there was no command for it yet
             self.renew_at_ns = 0
             self._caller.post_if_open(self.reschedule, None)
 
     def prepare_renewal(self, renewal: Command[Any]) -> None:
-        """Store the command for ``begin_prepared_renewal``, with which a drain keeps a claim alive (SAFETY 103)."""
+        """Store the command for ``use_prepared_renewal``, with which a drain keeps a claim alive (SAFETY 103)."""
         never_collect(renewal)
         self._prepared_renewal = renewal
 
-    def begin_prepared_renewal(self) -> None:
-        if self._renewal is None and self._prepared_renewal is not None:
-            self.renew_by(self._prepared_renewal)
+    def use_prepared_renewal(self, is_used: bool) -> None:
+        self._uses_prepared_renewal = is_used
+        if is_used:
+            self._renew_if_missed()
 
     def declare_end(self, command: Command[Any]) -> None:
         payload = encode_message(command)
@@ -471,6 +477,8 @@ class EngineTenure(SignalState):
     def renewal(self) -> Command[Any]:
         """The command that renews this hold. Read it only after ``take_renewal`` has returned True."""
         renewal = self._renewal if self._ttl_change is None else self._ttl_change
+        if renewal is None:
+            renewal = self._prepared_renewal
         assert renewal is not None
         return renewal
 
@@ -519,7 +527,7 @@ class EngineTenure(SignalState):
         # Write ``renew_at_ns`` before reading ``_renewal``. ``renew_by`` uses the opposite order, so if the two race,
         # at least one of them sees the other's write.
         self.renew_at_ns = NEVER
-        return self._renewal is not None or self._deadline_ns < self._asked_until_ns
+        return self._renewal is not None or self._uses_prepared_renewal or self._deadline_ns < self._asked_until_ns
 
     def change_ttl(self, command: Command[Any], ttl_ns: int, now_ns: int) -> None:
         """Record that ``command``, which sets the TTL to ``ttl_ns``, is about to be sent."""

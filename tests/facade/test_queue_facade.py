@@ -571,7 +571,13 @@ class Interrupted(Holder):
     def tenure(self, *, ttl: float | None, started: float, renewal: Any, recall: Any = None) -> Any:
         if self.at == "tenure":
             raise KeyboardInterrupt
-        return SimpleNamespace(state=SignalState(None), is_lost=False, end=lambda: None, declare_end=lambda _: None)
+        return SimpleNamespace(
+            state=SignalState(None),
+            is_lost=False,
+            end=lambda: None,
+            declare_end=lambda _: None,
+            prepare_renewal=lambda _: None,
+        )
 
     def begin_work(self) -> Work:
         return InFlightWork(lambda call, argument: None).begin()

@@ -312,6 +312,22 @@ async def test_the_drain_does_not_cost_a_worker_the_claims_that_it_has_collected
     assert app.steps == ["begun", "shutdown", "first", "second"]
 
 
+@pytest.mark.slow
+@on_both_backends
+async def test_a_claim_can_expire_again_after_the_drain() -> None:
+    app = Application(shutdown_timeout=0.1)
+
+    async def inside(_: object) -> AsyncIterator[None]:
+        await app.mail.put("first")
+        abandoned = await app.mail.claim(visibility=2)
+        yield
+        async with app.mail.claim(timeout=30) as item:
+            assert (item.id, item.attempts) == (abandoned.id, 2)
+
+    async with app.running(inside):
+        pass
+
+
 @on_both_backends
 async def test_the_drain_waits_for_an_item_that_its_claimer_has_passed_on() -> None:
     app = Application()
