@@ -19,6 +19,7 @@ import itertools
 import json
 import os
 import random
+import select
 import signal
 import sys
 import threading
@@ -185,6 +186,9 @@ class Callers:
 
 
 def _read_line() -> None:
+    # A SIGTERM that arrives just before a blocking read does not interrupt it, so the handler would never run.
+    while not select.select([sys.stdin], [], [], PAUSE_S)[0]:
+        pass
     # The parent has exited, and the other members may be gone too, so do not try to close gracefully.
     if not sys.stdin.readline():
         os._exit(1)
