@@ -50,6 +50,8 @@ class AppliedListener(Protocol):
 
     def applying_stopped(self) -> None: ...
 
+    def state_distrusted(self) -> None: ...
+
     def send_now(self, messages: Sequence[Message]) -> None: ...
 
     def wake(self) -> None: ...
@@ -309,6 +311,7 @@ class Applying:
             _log.error(
                 "%s. This member serves again once it has the leader's state", self._results.describe(difference)
             )
+            self._listener.state_distrusted()
 
     def refuse(self, difference: Difference) -> None:
         """Give up a replay that differs, because no other member can supply the state."""

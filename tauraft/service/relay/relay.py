@@ -76,7 +76,7 @@ class Relay:
         self._held_bytes = 0
         self._unopened: dict[ClientConnection, Open] = {}
         self._has_closed_dead_sessions = False
-        replica.on_disk_full = self._became_unable
+        replica.on_suspended = self._became_unable
 
     @property
     def may_serve(self) -> bool:

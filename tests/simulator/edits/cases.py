@@ -78,6 +78,7 @@ async def _story(world: World, edit: Edit, ending: str, scope: str, last_action:
         member.start_with(edit.after)
 
     has_served = await _check(customers, members)
+    assert not (others and customers.failed_reads), f"reads failed beside healthy members: {customers.failed_reads}"
     if not has_served:
         assert not edit.is_confined, "an edit that stays inside the plugin was not served"
         assert edit.unconsumed != 0 or ending == "power_cut", "a difference that had passed was not served"

@@ -42,6 +42,7 @@ class Customers:
         self._consumed: dict[str, tuple[bytes, int]] = {}
         self._counters = {"visits": 0, "seats": 0}
         self._holds: dict[str, tuple[SimulatedClient, int]] = {}
+        self.failed_reads: list[TauraftError] = []
         self._newest = 0  # the greatest token or revision so far
 
     async def connect(self, node: SimulatedNode) -> SimulatedClient:
@@ -99,7 +100,8 @@ class Customers:
                 while keys is None:
                     try:
                         keys = _by_key(await client.query(Items()))
-                    except TauraftError:
+                    except TauraftError as error:
+                        self.failed_reads.append(error)
                         await trio.sleep(0.5)
             tasks.cancel_scope.cancel()
         if keys is not None:
