@@ -6,12 +6,14 @@ drained, the application shuts down, and the cluster object closes.
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import anyio
+import anyio.lowlevel
 
 from tauraft.engine.bridge import scope_here
 from tauraft.facade.drain import DRAIN_POLL_S, Drain
@@ -33,14 +35,35 @@ async def around(
 ) -> AsyncIterator[T]:
     """Enter ``cluster`` and then ``application()``, and yield the value of the latter."""
     with cron.admission.from_startup():
-        async with cluster, application() as state:
+        async with cluster, _deferred_cancellation(cluster._caller.shutdown_timeout) as defer, application() as state:
             caller = cluster._caller
             try:
                 await cron.application_started()
                 yield state
-                await _drain(caller, cron)
+                try:
+                    await _drain(caller, cron)
+                except anyio.get_cancelled_exc_class() as cancellation:
+                    defer(cancellation)  # it would skip the code after the application's ``yield``
             finally:
                 cron.application_stops("shutdown")
+
+
+@asynccontextmanager
+async def _deferred_cancellation(timeout_s: float) -> AsyncIterator[Callable[[BaseException], None]]:
+    """Yield a function that postpones a caught cancellation until the block ends, for at most ``timeout_s``."""
+    to_raise: list[BaseException] = []
+
+    def defer(cancellation: BaseException) -> None:
+        # A cancelled scope raises again by itself, but asyncio's ``Task.cancel`` raises only once.
+        if anyio.current_effective_deadline() != -math.inf:
+            to_raise.append(cancellation)
+        scope.shield, scope.deadline = True, anyio.current_time() + timeout_s
+
+    with anyio.CancelScope() as scope:
+        yield defer
+    if to_raise:
+        raise to_raise.pop()
+    await anyio.lowlevel.checkpoint_if_cancelled()
 
 
 async def _drain(caller: CallerCore, cron: AsyncCron) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -402,6 +403,38 @@ async def test_under_gunicorn_the_shutdown_begins_early_and_a_run_keeps_its_time
     async with app.running(inside):
         await app.reach("begun")
     assert app.steps == ["begun", "shutdown", "finished"]
+
+
+@pytest.mark.parametrize(("backend", "how"), [("asyncio", "task"), ("asyncio", "scope"), ("trio", "scope")])
+async def test_the_shutdown_runs_although_the_drain_is_cancelled(backend: str, how: str) -> None:
+    app, scope = Application(), anyio.CancelScope()
+
+    @app.cluster.cron(NEVER, name="long", run_now=True)
+    async def long(tick: tauraft.AsyncTick) -> None:
+        app.steps.append("begun")
+        await app.reach_drain()
+        server.cancel()
+        await app.reach("left")
+
+    async def inside(_: object) -> AsyncIterator[None]:
+        try:
+            async with anyio.create_task_group():
+                yield
+                await anyio.lowlevel.checkpoint()
+                app.steps.append("shutdown")
+        finally:
+            app.steps.append("left")
+
+    async def serve() -> None:
+        with scope:
+            async with app.running(inside):
+                await app.reach("begun")
+            app.steps.append("not cancelled")
+
+    server: Any = asyncio.create_task(serve()) if how == "task" else scope
+    await (asyncio.wait([server]) if how == "task" else serve())
+    assert app.steps == ["begun", "shutdown", "left"]
+    assert server.cancelled() if how == "task" else scope.cancelled_caught
 
 
 def test_a_waiting_startup_gets_its_run_well_before_gunicorn_cancels_it() -> None:
