@@ -241,6 +241,7 @@ class Subscription:
 
     def watching(self, message: Watching) -> None:
         self._cluster_id = message.cluster_id
+        self._drop_parts()  # a replica can start a watch over
         if self._cursor is None and not self.request.with_state:
             self._cursor = (message.cluster_id, message.revision)
         opened, self.opened = self.opened, None

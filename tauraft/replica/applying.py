@@ -305,13 +305,13 @@ class Applying:
         self._results.found(difference, self._clock.monotonic_ns())
         self.is_renewing = True
         self._raft.never_lead()
+        self._listener.state_distrusted()
         if self._results.is_from_replay and self._is_sole_voter():
             self.refuse(difference)
         else:
             _log.error(
                 "%s. This member serves again once it has the leader's state", self._results.describe(difference)
             )
-            self._listener.state_distrusted()
 
     def refuse(self, difference: Difference) -> None:
         """Give up a replay that differs, because no other member can supply the state."""

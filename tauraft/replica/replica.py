@@ -219,7 +219,8 @@ class Replica:
         self.dissolved = trio.Event()  # see ``Machine.ending``
         # Called with the peer id of any sender that acts as a member but is not known as one.
         self.heard_unknown_member: Callable[[str], object] = lambda peer_id: None
-        self.on_suspended: Callable[[], object] = lambda: None  # not for a split state, which suspends all members
+        self.on_disk_full: Callable[[], object] = lambda: None
+        self.on_distrusted: Callable[[], object] = lambda: None
         self.backup_report: BackupReport | None = None  # None without automatic backups
         self.relayed_through = ""  # the member that serves this host's clients instead (``service.relay``), if any
 
@@ -872,7 +873,7 @@ class Replica:
     def _suspend(self, ready: Ready, full: StorageFull) -> None:
         if not self._full:
             _log.error("%s; this replica accepts no commands until it can write again", full)
-            self.on_suspended()
+            self.on_disk_full()
         self._unwritten, self._full = ready, full.path
         self._retry_at_ns = self.clock.monotonic_ns() + SECOND_NS
         if self.is_leader:
@@ -991,7 +992,7 @@ class Replica:
         self.stopped.set()
 
     def state_distrusted(self) -> None:
-        self.on_suspended()
+        self.on_distrusted()
 
     # Heartbeat payloads: clocks, last log indexes and digests (``heartbeats``).
 

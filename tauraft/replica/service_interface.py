@@ -63,6 +63,7 @@ class ServedReplica(Protocol):
     namespace: str
     cluster_id: bytes
     read_lag_ns: int  # see ``Timing``
+    on_distrusted: Callable[[], object]  # called when the replica finds that its results differ (SAFETY 99)
 
     @property
     def applied_index(self) -> int: ...

@@ -167,6 +167,7 @@ class CommandService:
         self._timer = trio.Event()
         self._nursery: trio.Nursery | None = None
         self._watches = WatchService(replica)
+        replica.on_distrusted = self._state_distrusted
         self._requests = Requests(replica, call, authority, self._sweep_soon)
         self._dead_processes = DeadProcesses(
             replica,
@@ -331,6 +332,12 @@ class CommandService:
 
     def relay_ended(self) -> None:
         self._dead_processes.suspect_all()
+
+    def _state_distrusted(self) -> None:
+        self._watches.start_over()
+        self._wake.set()
+        if self.relay is not None:
+            self.relay.hold_if_distrusted()
 
     def _suspect_trouble(self) -> None:
         if self.relay is not None and not self.relay.route.through:
@@ -739,6 +746,8 @@ class CommandService:
                 end.deliver(says)
         if leader is None:
             self._suspect_trouble()
+        elif self.relay is not None:
+            self.relay.hold_if_distrusted()
         self._unavailable_reason.leader_changed(leader)
         self._timer.set()
         if leader is not None:

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from typing import Any, Final, Protocol, TypeAlias
 
 import trio
@@ -167,8 +168,11 @@ class WatchService:
         watcher = _Watcher(link, message, authorize)
         link.watchers[message.watch] = watcher
         # A resumed watch starts at once if its table exists. Otherwise it first obtains a read index, because a replica
-        # that has just started may not have applied the entry that created the table.
-        if message.start is WatchStart.CURSOR and self._log.table(message.table) is not None:
+        # that has just started may not have applied the entry that created the table. It also waits for one while
+        # the rows may be wrong (SAFETY 99).
+        suspension = self._replica.suspension
+        is_trusted = suspension is None or suspension.serves_stale
+        if message.start is WatchStart.CURSOR and is_trusted and self._log.table(message.table) is not None:
             self._begin(watcher)
         else:
             self._unconfirmed[watcher] = None
@@ -203,6 +207,21 @@ class WatchService:
         if link is not None:
             for watcher in list(link.watchers.values()):
                 self._drop(watcher)
+
+    def start_over(self) -> None:
+        """Make the whole state the next event of every watch, because its rows or its cursor may be wrong (SAFETY 99).
+
+        Here, each watch waits like a new one. In case its client moves, it gets a cursor that belongs to no cluster.
+        """
+        for watcher in [watcher for watcher in self._all() if watcher.range is not None]:
+            if watcher.state_revision is None:  # otherwise it has no recent cursor
+                watcher.link.end.deliver(Watching(watcher.number, watcher.told, 0, b""))
+                self._flush(watcher, watcher.told)
+            if not watcher.is_over:
+                self._unindex(watcher)
+                watcher.is_live, watcher.range, watcher.codecs, watcher.state_next = False, None, None, ABSENT
+                watcher.message = replace(watcher.message, start=WatchStart.STATE)
+                self._unconfirmed[watcher] = None
 
     def confirm(self) -> None:
         """Request a single read index for all new watches. Called once in each turn of the event loop."""

@@ -13,7 +13,6 @@ import pytest
 import trio
 
 from tauraft import errors
-from tauraft.client.watch import watch_request
 from tauraft.fsm import Command
 from tauraft.fsm.caller_types import types_of
 from tauraft.fsm.payloads import encode_message
@@ -25,12 +24,11 @@ from tauraft.service.relay.calls import answer_relay_call
 from tauraft.simulator.host_socket import serve_socket
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World, run_world
 from tauraft.testing import SimulatedCluster
-from tauraft_primitives.kv.messages import KEYS, Get, Put
+from tauraft_primitives.kv.messages import Get, Put
 from tauraft_primitives.locks.messages import Acquire
 from tests.simulator.helpers import ask_stale, make_full, make_room
 from tests.simulator.plugin_upgrades import Add, upgraded_without
-from tests.simulator.three_members import call, sessions, start_members
-from tests.watch.roamer import Watched
+from tests.simulator.three_members import call, sessions, start_members, watch
 
 Story = Callable[[World, SimulatedNode, SimulatedNode, SimulatedNode], Awaitable[None]]
 
@@ -52,17 +50,6 @@ def through(node: SimulatedNode) -> str:
 async def cut_from_leader(world: World, leader: SimulatedNode, here: SimulatedNode) -> None:
     world.network.cut(leader.peer_id, here.peer_id)
     await world.wait_until(lambda: bool(through(here)), 5)
-
-
-async def watch(client: SimulatedClient, key: str) -> Watched:
-    watched = Watched(watch_request(KEYS, key=key, low=None, high=None, since_revision=None, with_state=False))
-    opened: list[BaseException | None] = []
-    client.connector.session.watch(watched.subscription, opened.append)
-    while not opened:
-        await trio.sleep(0.01)
-    if opened[0] is not None:
-        raise opened[0]
-    return watched
 
 
 FAULTS: dict[str, Callable[[World, SimulatedNode, SimulatedNode], object]] = {

@@ -7,8 +7,11 @@ from typing import Any
 import msgpack
 import trio
 
+from tauraft.client.watch import watch_request
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World
+from tauraft_primitives.kv.messages import KEYS
 from tests.simulator.plugin_upgrades import TallyV1
+from tests.watch.roamer import Watched
 
 
 async def start_members(world: World) -> tuple[SimulatedNode, SimulatedNode, SimulatedNode]:
@@ -35,3 +38,14 @@ async def call(client: SimulatedClient, method: str, **arguments: Any) -> Any:
     if error is not None:
         raise error
     return msgpack.unpackb(data)
+
+
+async def watch(client: SimulatedClient, key: str) -> Watched:
+    watched = Watched(watch_request(KEYS, key=key, low=None, high=None, since_revision=None, with_state=False))
+    opened: list[BaseException | None] = []
+    client.connector.session.watch(watched.subscription, opened.append)
+    while not opened:
+        await trio.sleep(0.01)
+    if opened[0] is not None:
+        raise opened[0]
+    return watched

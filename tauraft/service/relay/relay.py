@@ -76,7 +76,7 @@ class Relay:
         self._held_bytes = 0
         self._unopened: dict[ClientConnection, Open] = {}
         self._has_closed_dead_sessions = False
-        replica.on_suspended = self._became_unable
+        replica.on_disk_full = self._became_unable
 
     @property
     def may_serve(self) -> bool:
@@ -257,6 +257,11 @@ class Relay:
             self.links[end].send(self._unopened.pop(end))
 
     # Queueing messages until a relay target is found.
+
+    def hold_if_distrusted(self) -> None:
+        """Queue messages if this member's results differ. Call this again when a leader appears, which may serve them."""
+        if self._replica.machine.receipts.difference is not None and self._hold_until_s is None:
+            self._became_unable()
 
     def _became_unable(self) -> None:
         if self.route.through:
