@@ -19,6 +19,7 @@ change that arrives before the watcher is registered.
 from __future__ import annotations
 
 import os
+import sys
 import threading
 import time
 import unicodedata
@@ -26,6 +27,7 @@ import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Final, Literal, TypeAlias
 
@@ -376,8 +378,9 @@ class _Connection(ConnectionHandler):
 
     def _follow(self, watch: Watch[Frame[str, Node] | State[str, Node]]) -> None:
         try:
-            for told in watch:
-                self.watches.tell(told)
+            for number, told in enumerate(watch):
+                # A later state may correct a member whose revisions were too high, so it outdates every read.
+                self.watches.tell(replace(told, revision=sys.maxsize) if number and isinstance(told, State) else told)
         except tauraft.TauraftError as error:
             # The cluster object has stopped. The connection's thread will notice that by itself.
             self.logger.info("Watches have stopped: %s", error)

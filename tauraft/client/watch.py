@@ -257,7 +257,8 @@ class Subscription:
         self._received += size
         self._buffered += size
         records = decode_records(message.data)
-        if self.request.with_progress and not records and self._parts_are is None:
+        # A revision that belongs to no cluster only invalidates the cursor, and is no progress.
+        if self.request.with_progress and not records and self._parts_are is None and self._cluster_id:
             records = [(False, True, message.revision, None, 0, [])]
         for is_state, is_last, revision, session, now_ns, rows in records:
             if self._parts_are != (is_state, revision):

@@ -294,9 +294,10 @@ class Replica:
 
     @property
     def suspension(self) -> Suspension | None:
+        difference = self.machine.receipts.difference
         if self._full:
-            return Suspension.of_full_disk(self._full)
-        if (difference := self.machine.receipts.difference) is not None:
+            return Suspension.of_full_disk(self._full, serves_stale=difference is None and not self.applying.is_split)
+        if difference is not None:
             reason = self.results.why_suspended(difference)
             return Suspension(reason, serves_stale=False, is_brief=self.results.awaits_skip(difference))
         return Suspension.of_split_state() if self.applying.is_split else None

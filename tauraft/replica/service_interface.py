@@ -37,8 +37,9 @@ class Suspension:
     is_brief: bool = False
 
     @classmethod
-    def of_full_disk(cls, path: str) -> Suspension:
-        return cls(f"the disk of this replica is full; it accepts no new commands until there is space in {path}", True)
+    def of_full_disk(cls, path: str, *, serves_stale: bool) -> Suspension:
+        reason = f"the disk of this replica is full; it accepts no new commands until there is space in {path}"
+        return cls(reason, serves_stale)
 
     @classmethod
     def of_split_state(cls) -> Suspension:

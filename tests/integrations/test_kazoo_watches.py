@@ -108,3 +108,12 @@ def test_a_gap_in_the_changes_during_a_read_triggers_its_watcher(observer: Obser
     session.look = overtaken
     observer.client.get("/", observer.note)
     assert observer.events == ["CHANGED /"]
+
+
+@pytest.mark.parametrize(("states", "expected"), [(1, []), (2, ["CHANGED /"])])
+def test_only_a_state_after_the_first_triggers_a_watcher_whose_read_seems_newer(
+    observer: Observer, states: int, expected: list[str]
+) -> None:
+    observer.client.get("/", observer.note)
+    observer.client._connection._follow([State(1, 0, ())] * states)
+    assert observer.deliver(states) == expected

@@ -1,5 +1,6 @@
 """Checks what the clients of a member see while its results differ from those of the others (SAFETY 99)."""
 
+from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
@@ -9,11 +10,12 @@ from tauraft.client.watch import State
 from tauraft.service.relay.route import RelayRoute
 from tauraft.simulator.world import run_world
 from tauraft_primitives.counters.messages import Add, Count
-from tauraft_primitives.kv.messages import Delete, Put
+from tauraft_primitives.kv.messages import Delete, Get, Put
 from tests.simulator.chaos.batches import quickly
 from tests.simulator.edits.bookings import Book, Code
 from tests.simulator.edits.cases import start_members
 from tests.simulator.edits.members import assembling_members
+from tests.simulator.helpers import ask_stale, make_full
 from tests.simulator.three_members import watch
 
 pytestmark = [pytest.mark.slow, pytest.mark.untimed]
@@ -56,6 +58,7 @@ def test_a_watch_that_got_a_wrong_row_and_revision_is_corrected(how):
         await trio.sleep(4)
         writer = await connect(world, host=others[0])
         watched = await watch(await connect(world, **{"home" if how == "remote" else "host": here}), "b/0")
+        watched.subscription.request = replace(watched.subscription.request, with_progress=True)
         await writer.submit(Book("b"))
         await trio.sleep(2)
         await writer.submit(Put("b/0", b"later"))
@@ -64,6 +67,23 @@ def test_a_watch_that_got_a_wrong_row_and_revision_is_corrected(how):
 
     with patch.object(RelayRoute, "_search", find_nobody if how == "repaired" else RelayRoute._search):
         play(story)
+
+
+def test_a_full_disk_does_not_allow_stale_reads_of_a_differing_state():
+    async def story(world, here, others):
+        await here.kill()
+        here.start_with(REWORDED)
+        await trio.sleep(4)
+        writer, reader = await connect(world, host=others[0]), await connect(world, host=here)
+        with patch.object(here.replica.compaction, "ask_leader"):
+            await writer.submit(Book("b"))
+            await world.wait_until(lambda: here.replica.suspension is not None)
+            make_full(here)
+            while not here.replica.is_disk_full:
+                await writer.submit(Put("large", bytes(400_000)))
+            assert (await ask_stale(reader, Get("b/0"))).value == b"1"
+
+    play(story)
 
 
 def test_a_resumed_watch_gets_no_row_of_a_differing_replay():
