@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from random import Random
 from typing import Final
 
@@ -11,6 +12,7 @@ from tauraft.facade.cluster import AsyncClient
 from tauraft.simulator.world import SimulatedNode, World
 from tests.simulator.chaos.holders import _passes_check
 from tests.simulator.chaos.programs import Program
+from tests.simulator.chaos.workload import Workload
 
 TTL_S: Final = 10.0
 SHORT_TTL_S: Final = 2.0
@@ -25,7 +27,9 @@ def can_spare_a_node(world: World) -> bool:
     return len(membership.voters) == len(world.nodes) >= 3 and not membership.is_joint
 
 
-async def freeze_beside_a_holder(node: SimulatedNode, random: Random, *, is_killed: bool) -> None:
+async def freeze_beside_a_holder(
+    node: SimulatedNode, random: Random, *, is_killed: bool, workloads: Sequence[Workload] = ()
+) -> None:
     """Freeze ``node`` for longer than a TTL, and then resume it or restart it. No other fault may be under way."""
     world = node.world
 
@@ -50,4 +54,6 @@ async def freeze_beside_a_holder(node: SimulatedNode, random: Random, *, is_kill
         await hold.release()
 
     program = Program(world, random, [TTL_S], world.client(host=node))
+    for workload in workloads:
+        workload.spared.add(program.name)
     await program.run(hold_a_lock)

@@ -29,5 +29,7 @@ async def end_a_session(workload: Workload, random: Random) -> None:
         holder = (await operator.query(Info(LOCK))).holder
         listed = (await operator.query(ListSessions(0, 100))).sessions
         victim = holder.session if holder is not None and random.random() < 0.7 else random.choice(listed).id
+        if any(session.id == victim and session.label in workload.spared for session in listed):
+            return  # that program checks that a freeze alone costs it nothing
         workload.revoked.add(victim)
         await operator.submit(RevokeSession(victim))

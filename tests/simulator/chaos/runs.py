@@ -175,7 +175,7 @@ async def _story(
             if can_spare_a_node(world):
                 node, is_killed = world.random.choice(world.nodes), world.random.random() < 0.5
                 if node.newest_level >= levels.ALLOWS_DETOURS:
-                    await freeze_beside_a_holder(node, _fork(world), is_killed=is_killed)
+                    await freeze_beside_a_holder(node, _fork(world), is_killed=is_killed, workloads=workloads)
 
     workloads += _workloads(world, plan)
     faults = partial(stage.run, forced.steps) if forced else random_faults

@@ -51,6 +51,7 @@ class Workload:
         self.acknowledged = 0
         self.called_back: set[tuple[str, datetime, str]] = set()  # the cron outcomes that a callback has had
         self.revoked: set[int] = set()  # the sessions that an operator has tried to end
+        self.spared: set[str] = set()  # the labels of sessions that the operator must not end
         self.is_over = False
         self.clients: list[SimulatedClient] = []  # the clients that are currently running
         self.programs: list[Program] = []
