@@ -168,7 +168,9 @@ class CommandService:
         self._nursery: trio.Nursery | None = None
         self._watches = WatchService(replica)
         replica.on_distrusted = self._state_distrusted
-        self._requests = Requests(replica, call, authority, self._sweep_soon)
+        self._requests = Requests(
+            replica, call, authority, self._sweep_soon, lambda: self.relay is not None and self.relay.is_holding
+        )
         self._dead_processes = DeadProcesses(
             replica,
             has_ended,

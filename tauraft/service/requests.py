@@ -57,6 +57,7 @@ class Requests:
     """Serves the queries and administrative calls of one replica's clients.
 
     ``retry_soon`` schedules another call of ``sweep`` and ``confirm``, for requests that are still waiting.
+    ``is_holding`` says whether the relay is looking for another member. Until that ends, no waiting request is refused.
     """
 
     def __init__(
@@ -65,8 +66,10 @@ class Requests:
         administer: Administer,
         authority: Authority | None,
         retry_soon: Callable[[], object],
+        is_holding: Callable[[], bool],
     ) -> None:
         self._replica, self._administer, self._authority, self._retry_soon = replica, administer, authority, retry_soon
+        self._is_holding = is_holding
         self._shares = FairLimit(MAX_PENDING, MAX_PENDING_BYTES)
         self._waiting: list[_Waiting] = []
         self._unconfirmed: list[_Waiting] = []  # they got no read index, and wait for a leader or the next sweep
@@ -157,12 +160,18 @@ class Requests:
         suspension = self._replica.suspension if index is None else None
         for waiting in asked:
             if index is None and not waiting.end.is_closed and (suspension is None or waiting.refuse is None):
-                self._unconfirmed.append(waiting)
-                self._retry_soon()
-                continue
-            self._end_wait(waiting, suspension)
+                self._keep_waiting(waiting)
+            else:
+                self._end_wait(waiting, suspension)
+
+    def _keep_waiting(self, waiting: _Waiting) -> None:
+        self._unconfirmed.append(waiting)
+        self._retry_soon()
 
     def _end_wait(self, waiting: _Waiting, suspension: Suspension | None) -> None:
+        if suspension is not None and self._is_holding() and waiting.end.is_of_host and not waiting.end.is_closed:
+            self._keep_waiting(waiting)
+            return
         self._shares.release(waiting.end, waiting.size)
         if waiting.end.is_closed:
             return

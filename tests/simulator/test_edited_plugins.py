@@ -25,6 +25,7 @@ IN_CI = {
     ("transaction_fails", "power_cut", "sole", 0),
     ("later_timers", "close", "one_of_three", 0),
     ("earlier_timers", "kill", "one_of_three", 0),
+    ("earlier_put_by_timer", "close", "one_of_three", 0),
     ("fewer_puts", "kill", "one_of_three", 0),
     ("other_amount", "power_cut", "one_of_three", 0),
     ("more_revisions", "close", "all_three", 0),

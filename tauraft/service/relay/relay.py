@@ -81,7 +81,12 @@ class Relay:
     @property
     def may_serve(self) -> bool:
         """Whether the requests of this host's clients are being relayed to another member, or may soon be."""
-        return bool(self.route.through) or self._hold_until_s is not None
+        return bool(self.route.through) or self.is_holding
+
+    @property
+    def is_holding(self) -> bool:
+        """Whether the requests of this host's clients are being queued until a relay target is found."""
+        return self._hold_until_s is not None
 
     async def run(self, host: RelayHost) -> None:
         self._host = host
@@ -260,7 +265,7 @@ class Relay:
 
     def hold_if_distrusted(self) -> None:
         """Queue messages if this member's results differ. Call this again when a leader appears, which may serve them."""
-        if self._replica.machine.receipts.difference is not None and self._hold_until_s is None:
+        if self._replica.machine.receipts.difference is not None and not self.is_holding:
             self._became_unable()
 
     def _became_unable(self) -> None:
