@@ -6,6 +6,8 @@ import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+import trio
+
 from tauraft.core import StepKind
 from tauraft.limits import STANDBYS_TIMEOUT_S
 from tests.simulator.chaos.faults import _changing
@@ -60,7 +62,9 @@ async def terminate_a_removed_pod(stage: Stage) -> None:
         replica = pod.replica
         assert replica is not None
         await orchestrator._at_leader(stage.world.namespace, _changing(StepKind.REMOVE, pod))
-        await stage.world.wait_until(lambda: replica.is_removed)
+        with trio.fail_after(30):
+            while not replica.is_removed:
+                await trio.sleep(0.0005)  # the pod can join again between two polls of ``wait_until``
         stage.isolate(pod.peer_id)  # otherwise it would join again
         await orchestrator._terminate([pod])
 
