@@ -71,7 +71,7 @@ async def test_a_replay_with_a_difference_answers_no_stale_read(world):
 @pytest.mark.slow
 async def test_a_replay_with_a_difference_is_not_stored_in_a_snapshot(world):
     member = await restart_alone_with_a_difference(world)
-    with suppress(SnapshotNotFound):
+    with pytest.raises(SnapshotNotFound, match="until it has fetched the leader's state"):
         await member.replica.snapshots.take(member.replica.machine, lambda: True)
     await member.kill()
     member.plugins = None
