@@ -50,14 +50,14 @@ async def find_nobody(route):
     return ""
 
 
-@pytest.mark.parametrize("how", ["relayed", "repaired", "remote"])
+@pytest.mark.parametrize("how", ["relayed", "repaired", "embedded"])
 def test_a_watch_that_got_a_wrong_row_and_revision_is_corrected(how):
     async def story(world, here, others):
         await here.kill()
         here.start_with(Code(puts=1, wording="wrong", revisions=5))
         await trio.sleep(4)
         writer = await connect(world, host=others[0])
-        watched = await watch(await connect(world, **{"home" if how == "remote" else "host": here}), "b/0")
+        watched = await watch(await connect(world, **{"home" if how == "embedded" else "host": here}), "b/0")
         watched.subscription.request = replace(watched.subscription.request, with_progress=True)
         await writer.submit(Book("b"))
         await trio.sleep(2)
