@@ -113,21 +113,23 @@ def test_too_many_messages_for_a_slow_handler_are_dropped_and_counted(
     handle: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tauraft.logs.MAX_RECORDS", 50)
-    may_go_on, handled = threading.Event(), list[str]()
+    is_busy, may_go_on, handled = threading.Event(), threading.Event(), list[str]()
 
     def slow(message: str) -> None:
+        is_busy.set()
         may_go_on.wait(20)
         handled.append(message)
 
     handle(slow)
     with handled_apart():
-        for number in range(100):
+        get_logger(NAME).warning("first")
+        assert is_busy.wait(20)  # from now on, no record leaves the queue
+        for number in range(80):
             get_logger(NAME).warning("%d", number)
         may_go_on.set()
-        wait_until(
-            lambda: any("dropped" in message for message in handled), "it says how many are missing", timeout_s=30
-        )
-    assert {"0", "49"} <= set(handled) and "99" not in handled
+        wait_until(lambda: "49" in handled, "the queued messages are handled", timeout_s=30)
+    notice = "30 earlier log messages were dropped because the log handlers are too slow"
+    assert handled == ["first", notice, *map(str, range(50))]
 
 
 def test_pending_log_records_are_handled_before_the_engine_stops(host: MachineHost, handle: Any) -> None:
