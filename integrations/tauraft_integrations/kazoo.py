@@ -9,7 +9,8 @@ state machine in ``tauraft_integrations.znodes``, in order, as they would on a Z
 checks, retries, listeners, transactions and recipes therefore work unchanged.
 
 Watches follow the changes of the znode table. A watcher sees every change made after its znode was read, including a
-change that arrives before the watcher is registered.
+change that arrives before the watcher is registered. As in ZooKeeper, a client that has fallen too far behind can miss a
+znode that was created and deleted meanwhile.
 
 - Without a quorum the state is SUSPENDED, as with ZooKeeper. It becomes CONNECTED again when the cluster recovers.
 - If the session is lost, the state is LOST, and then a new session is opened.
@@ -19,24 +20,21 @@ change that arrives before the watcher is registered.
 from __future__ import annotations
 
 import os
-import sys
 import threading
 import time
 import unicodedata
 import weakref
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import replace
 from datetime import timedelta
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final
 
 from kazoo import exceptions
 from kazoo.client import KazooClient as ZooKeeperClient
 from kazoo.protocol import serialization as requests
 from kazoo.protocol.connection import _CONNECTION_DROP, _SESSION_EXPIRED, STOP_CONNECTING, ConnectionHandler
 from kazoo.protocol.paths import normpath
-from kazoo.protocol.states import Callback, EventType, KeeperState, WatchedEvent, ZnodeStat
+from kazoo.protocol.states import KeeperState, ZnodeStat
 from kazoo.retry import ForceRetryError
 from kazoo.security import OPEN_ACL_UNSAFE
 
@@ -45,6 +43,7 @@ from tauraft.handle import Frame, State, Watch
 from tauraft.types import as_seconds
 from tauraft_integrations.clusters import Address, AnyCluster
 from tauraft_integrations.kazoo_session import KazooSession
+from tauraft_integrations.kazoo_watches import REMEMBERED as REMEMBERED, Watcher as Watcher, Watches, What as What
 from tauraft_integrations.znodes import MAX_SESSION_S, NODES, Change, Changed, Node, Seen
 
 EPHEMERAL: Final = 1
@@ -52,11 +51,6 @@ SEQUENCE: Final = 2
 POLL_S: Final = 1.0  # how soon an idle client notices a lost connection
 MIN_SESSION_S: Final = 4.0  # ZooKeeper raises a shorter timeout to two ticks
 MIN_START_S: Final = 5.0  # with a shorter timeout, a node cannot report what it is waiting for
-# How many reads to remember for each watcher. If the changes lag further behind, several events are merged into one.
-REMEMBERED: Final = 100
-
-What: TypeAlias = Literal["data", "children"]
-Watcher: TypeAlias = Callable[[WatchedEvent], object]
 
 
 class KazooClient(ZooKeeperClient):
@@ -127,113 +121,6 @@ class KazooClient(ZooKeeperClient):
             self._connection.watches.forget()
 
 
-class _Watches:
-    """Triggers the client's one-shot watchers when znodes change.
-
-    The connection's thread registers watchers, and the watching thread delivers changes. Watchers are stored in kazoo's
-    own dicts, because its recipes access those directly.
-    """
-
-    def __init__(self, client: KazooClient) -> None:
-        self._client = client
-        self._lock = threading.Lock()
-        # (what, path) -> {id(watcher): the revisions of its reads}. Changes can arrive after later reads, so each read
-        # may be owed an event. Storing ids instead of watchers lets a watcher be freed after its recipe has removed it.
-        self._reads: dict[tuple[What, str], dict[int, list[int]]] = defaultdict(dict)
-        self._deferred: list[Frame[str, Node] | State[str, Node]] | None = None
-
-    @contextmanager
-    def deferring(self) -> Iterator[None]:
-        """Defer changes until the block ends, so that none is delivered between a read and its ``add``."""
-        with self._lock:
-            self._deferred = []
-        try:
-            yield
-        finally:
-            with self._lock:
-                deferred, self._deferred = self._deferred, None
-                for told in deferred:
-                    self._deliver(told)
-
-    def add(self, what: What, path: str, watcher: Watcher | None, revision: int) -> None:
-        """Register a watcher for the first change after ``revision``."""
-        if watcher is None:
-            return
-        with self._lock:
-            watchers, reads = self._watchers(what)[path], self._reads[what, path]
-            # Equal watchers, such as bound methods, can have different ids. Recipes change the set without our lock.
-            known = next((one for one in tuple(watchers) if one == watcher), None) if watcher in watchers else None
-            if known is None:
-                watchers.add(watcher)
-                reads[id(watcher)] = [revision]
-            elif revision not in (revisions := reads.setdefault(id(known), [])):
-                revisions.append(revision)
-                del revisions[1:-REMEMBERED]
-
-    def tell(self, told: Frame[str, Node] | State[str, Node]) -> None:
-        with self._lock:
-            if self._deferred is None:
-                self._deliver(told)
-            else:
-                self._deferred.append(told)
-
-    def forget(self) -> None:
-        with self._lock:
-            self._reads.clear()
-
-    def _deliver(self, told: Frame[str, Node] | State[str, Node]) -> None:
-        if isinstance(told, State):
-            # Some changes were missed, so trigger all watchers to make them read again.
-            for what, path in list(self._reads):
-                self._fire(what, path, EventType.CHANGED if what == "data" else EventType.CHILD, told.revision)
-        else:
-            for what, path, kind in _events(told):
-                self._fire(what, path, kind, told.revision)
-
-    def _watchers(self, what: What) -> dict[str, set[Watcher]]:
-        """Return kazoo's current dict of data or child watchers. Kazoo replaces these when the connection is lost."""
-        found: dict[str, set[Watcher]]
-        found = self._client._data_watchers if what == "data" else self._client._child_watchers
-        return found
-
-    def _fire(self, what: What, path: str, kind: str, revision: int) -> None:
-        reads = self._reads.pop((what, path), {})
-        for watcher in tuple(self._watchers(what).pop(path, ())):
-            revisions = reads.get(id(watcher), [0])
-            if later := [read for read in revisions if read >= revision]:
-                self._watchers(what)[path].add(watcher)
-                self._reads[what, path][id(watcher)] = later
-            if revisions[0] < revision:
-                self._call(watcher, kind, path)
-
-    def _call(self, watcher: Watcher, kind: str, path: str) -> None:
-        client = self._client
-        if not client._stopped.is_set():
-            event = WatchedEvent(kind, client._state, client.unchroot(path))
-            client.handler.dispatch_callback(Callback("watch", watcher, (event,)))
-
-
-def _events(frame: Frame[str, Node]) -> Iterator[tuple[What, str, str]]:
-    """Yield the events for a frame, which has only the net change of each znode in a transaction."""
-    parents = []
-    for change in frame.changes:
-        path, new = change.key, change.new
-        old = change.old or (Node() if path == "/" else None)  # the root exists before it has a row
-        if old is None:
-            yield "data", path, EventType.CREATED
-        elif new is None or new.created_revision != old.created_revision:
-            yield "data", path, EventType.DELETED
-            yield "children", path, EventType.DELETED
-        else:
-            if new.version != old.version:
-                yield "data", path, EventType.CHANGED
-            if new.children_version != old.children_version:
-                parents.append(path)
-    # As in ZooKeeper, the parent's event comes last. TreeCache must drop a replaced child before it lists the children.
-    for path in parents:
-        yield "children", path, EventType.CHILD
-
-
 class _Socket:
     """Stands in for kazoo's socket, which programs such as Patroni close to make the client reconnect."""
 
@@ -259,7 +146,7 @@ class _Connection(ConnectionHandler):
 
     def __init__(self, client: KazooClient, retry_sleeper: Any, logger: Any) -> None:
         super().__init__(client, retry_sleeper, logger=logger)
-        self.watches = _Watches(client)
+        self.watches = Watches(client)
         self.problem: Exception | None = None  # why there is no connection
         self.pid: int | None = None  # the id of the process that opened the connection
         self._socket = _Socket()
@@ -367,6 +254,7 @@ class _Connection(ConnectionHandler):
         chroot = self.client.chroot
         low, high = (chroot, f"{chroot}0") if chroot else (None, None)  # "0" is the character after "/"
         watch = cluster.watch(NODES, low=low, high=high, with_state=True)
+        self.watches.expect_first_state()
         follower = threading.Thread(target=self._follow, args=(watch,), name="tauraft-kazoo", daemon=True)
         try:
             with watch:
@@ -378,9 +266,8 @@ class _Connection(ConnectionHandler):
 
     def _follow(self, watch: Watch[Frame[str, Node] | State[str, Node]]) -> None:
         try:
-            for number, told in enumerate(watch):
-                # A later state may correct a member whose revisions were too high, so it outdates every read.
-                self.watches.tell(replace(told, revision=sys.maxsize) if number and isinstance(told, State) else told)
+            for told in watch:
+                self.watches.tell(told)
         except tauraft.TauraftError as error:
             # The cluster object has stopped. The connection's thread will notice that by itself.
             self.logger.info("Watches have stopped: %s", error)
@@ -440,17 +327,17 @@ class _Connection(ConnectionHandler):
                 return _stat(self._write(session, request)[0].node)
             case requests.Exists():
                 seen = session.look(request.path)
-                self.watches.add("data", request.path, request.watcher, seen.revision)
+                self.watches.add("data", request.path, request.watcher, seen)
                 return None if seen.node is None else _stat(seen.node)
             case requests.GetData():
                 seen = session.look(request.path)
                 node = _there(seen, request.path)
-                self.watches.add("data", request.path, request.watcher, seen.revision)
+                self.watches.add("data", request.path, request.watcher, seen)
                 return node.data, _stat(node)
             case requests.GetChildren() | requests.GetChildren2():
                 seen = session.look(request.path, with_children=True)
                 node = _there(seen, request.path)
-                self.watches.add("children", request.path, request.watcher, seen.revision)
+                self.watches.add("children", request.path, request.watcher, seen)
                 names = list(seen.children)
                 return names if isinstance(request, requests.GetChildren) else (names, _stat(node))
             case requests.GetACL():

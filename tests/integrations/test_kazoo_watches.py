@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import queue
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tauraft.handle import Frame, State
-from tauraft_integrations.znodes import Node, Seen
+from tauraft.handle import Frame, RowChange, State
+from tauraft_integrations.znodes import NODES, Node, Seen
+from tests.polling import wait_until
 
 pytest.importorskip("kazoo", reason="needs the package kazoo")
 
 from kazoo.protocol.states import WatchedEvent
 
-from tauraft_integrations.kazoo import REMEMBERED, KazooClient
+from tauraft_integrations.kazoo import KazooClient
+from tauraft_integrations.kazoo_watches import REMEMBERED
 
 pytestmark = pytest.mark.slow
 
@@ -41,6 +44,14 @@ class Observer:
         events, self.events = self.events, []
         return events
 
+    def skip(self, writes: int) -> list[str]:
+        """Deliver the whole state in place of the next changes."""
+        for _ in range(writes):
+            self._arrived.get(timeout=20)
+        with self.client._connection._cluster.watch(NODES, with_state=True) as watch:
+            self.tell(next(iter(watch)))
+        return self.deliver(0)
+
 
 @pytest.fixture
 def observer() -> Iterator[Observer]:
@@ -51,16 +62,18 @@ def observer() -> Iterator[Observer]:
     observer.client.close()
 
 
-def test_a_replaced_znode_is_reported_as_deleted_before_its_parent_is_notified(observer: Observer) -> None:
+@pytest.mark.parametrize("arrive", [Observer.deliver, Observer.skip])
+def test_a_replaced_znode_is_reported_as_deleted_before_its_parent_is_notified(observer: Observer, arrive) -> None:
     client = observer.client
     client.create("/db")
+    observer.deliver(1)
     client.get_children("/", observer.note)
     client.get("/db", observer.note)
     client.get_children("/db", observer.note)
     with client.transaction() as transaction:
         transaction.delete("/db")
         transaction.create("/db")
-    assert observer.deliver(2) == ["DELETED /db", "DELETED /db", "CHILD /"]
+    assert arrive(observer, 1) == ["DELETED /db", "DELETED /db", "CHILD /"]
 
 
 def test_a_child_that_exists_only_within_a_transaction_triggers_a_child_event(observer: Observer) -> None:
@@ -90,9 +103,9 @@ def test_each_read_gets_the_first_change_after_it(observer: Observer, is_same_ob
 
 def test_a_watcher_with_too_many_reads_keeps_its_first_and_its_latest(observer: Observer) -> None:
     for revision in range(2 * REMEMBERED):
-        observer.client._connection.watches.add("data", "/", observer.note, revision)
+        observer.client._connection.watches.add("data", "/", observer.note, Seen(revision, Node()))
     for revision in (1, 2, 2 * REMEMBERED - 1, 2 * REMEMBERED):
-        observer.tell(State(revision, 0, ()))
+        observer.tell(Frame(revision, None, 0, (RowChange("/", Node(), Node(version=1)),)))
     assert observer.events == ["CHANGED /"] * 3
 
 
@@ -102,7 +115,7 @@ def test_a_gap_in_the_changes_during_a_read_triggers_its_watcher(observer: Obser
 
     def overtaken(path: str) -> Seen:
         seen = look(path)
-        observer.tell(State(seen.revision + 1, 0, ()))
+        observer.tell(State(seen.revision + 1, 0, (("/", Node(version=1)),)))
         return seen
 
     session.look = overtaken
@@ -110,10 +123,50 @@ def test_a_gap_in_the_changes_during_a_read_triggers_its_watcher(observer: Obser
     assert observer.events == ["CHANGED /"]
 
 
-@pytest.mark.parametrize(("states", "expected"), [(1, []), (2, ["CHANGED /"])])
-def test_only_a_state_after_the_first_triggers_a_watcher_whose_read_seems_newer(
-    observer: Observer, states: int, expected: list[str]
-) -> None:
+def test_a_gap_triggers_only_the_watchers_of_changed_znodes_and_names_each_change(observer: Observer) -> None:
+    client, paths = observer.client, ("/same", "/set", "/deleted", "/replaced", "/parent")
+    for path in paths:
+        client.create(path)
+        client.get_children(path, observer.note)
+    for path in *paths, "/", "/created", "/absent":
+        client.exists(path, observer.note)
+    client.set("/set", b"")
+    for path in "/deleted", "/replaced":
+        client.delete(path)
+    for path in "/replaced", "/created", "/parent/child":
+        client.create(path)
+    deletions = ["DELETED /deleted", "DELETED /replaced"] * 2
+    assert sorted(observer.skip(11)) == sorted(["CHANGED /set", "CHILD /parent", "CREATED /created", *deletions])
+    client.create("/absent")
+    for path in "/same", "/set":
+        client.set(path, b"")
+    assert observer.deliver(3) == ["CREATED /absent", "CHANGED /same"]
+
+
+@pytest.mark.parametrize("gap", ["before the read", "before the removal", "over the removal"])
+def test_a_barrier_opens_despite_a_gap(observer: Observer, gap: str) -> None:
+    barrier = observer.client.Barrier("/barrier")
+    barrier.create()
+    with ThreadPoolExecutor(1) as pool:
+        has_opened = pool.submit(barrier.wait, 20)
+        wait_until(lambda: observer.client._data_watchers.get("/barrier"), "the barrier is watched", timeout_s=20)
+        observer.client.create("/other")
+        if gap == "before the read":
+            observer.tell(State(1, 0, ()))
+        (observer.skip if gap == "before the removal" else observer.deliver)(2)
+        assert observer.client._data_watchers.get("/barrier")
+        barrier.remove()
+        (observer.skip if gap == "over the removal" else observer.deliver)(1)
+        assert has_opened.result()
+
+
+def test_a_watcher_whose_read_has_too_high_a_revision_is_told_to_read_again(observer: Observer) -> None:
+    watches = observer.client._connection.watches
+    watches.expect_first_state()
+    watches.add("data", "/", observer.note, Seen(10**6, Node()))
+    assert observer.skip(0) == []
+    assert observer.skip(0) == ["CHANGED /"]
     observer.client.get("/", observer.note)
-    observer.client._connection._follow([State(1, 0, ())] * states)
-    assert observer.deliver(states) == expected
+    observer.client.set("/", b"")
+    assert observer.deliver(1) == ["CHANGED /"]
+    assert not observer.client._data_watchers
