@@ -9,20 +9,26 @@ from unittest.mock import patch
 
 import trio
 
+from tauraft.client.watch import State
 from tauraft.errors import TauraftError
 from tauraft.simulator.agreement import Agreement
 from tauraft.simulator.world import SimulatedClient, SimulatedNode
+from tauraft_primitives.kv.messages import Put
 from tauraft_primitives.locks.messages import Acquire, Info, Release
 from tests.simulator.chaos.checkers.exclusion import TwoHolders
 from tests.simulator.chaos.checkers.receipts import EDITED
-from tests.simulator.chaos.forced.script import Stage, forces
+from tests.simulator.chaos.forced.script import LONG_TTL_S, Stage, forces
 from tests.simulator.edits.bookings import Book, Code, bookings
+from tests.simulator.three_members import watch
+from tests.watch.roamer import Roamer, Watched
 
 ORIGINAL: Final = bookings(Code(revisions=2))
 FEWER_REVISIONS: Final = bookings(Code())
 ANOTHER_PUT: Final = bookings(Code(puts=1))
-EDITED.update((FEWER_REVISIONS, ANOTHER_PUT))
+LATER_PUT: Final = bookings(Code(revisions=500, puts=1))  # a watch that keeps this revision misses the next changes
+EDITED.update((FEWER_REVISIONS, ANOTHER_PUT, LATER_PUT))
 LOCK: Final = "after the booking"
+KEY: Final = "seat/0"  # what a booking puts
 
 
 @forces("revision restored from a receipt")
@@ -43,6 +49,31 @@ async def follow_with_fewer_revisions(stage: Stage) -> None:
             await _book(stage)
         async with _holding(stage) as token:
             await _contend(rival, token)
+
+
+@forces("difference found while following")
+async def watch_a_row_that_only_the_follower_has(stage: Stage) -> None:
+    """Watch from the follower's process, from its host and over the network. Each watch must lose the wrong row."""
+    async with _edited_follower(stage, LATER_PUT) as follower:
+        await stage.settled()
+        remote = Roamer(stage.world, "remote watcher", LONG_TTL_S)
+        remote.stays_with = follower.peer_id
+        async with remote, stage.client(home=follower) as embedded, stage.client(host=follower) as local:
+            watches = [await watch(client, KEY) for client in (embedded, local, remote)]
+            with stage.nemesis.workloads[0].idle("no client"):
+                await _book(stage)
+            await trio.sleep(3)
+            await local.submit(Put(KEY, b"later"))
+            await trio.sleep(1)
+            seen = [_values(watched) for watched in watches]
+            assert seen == [[b"1", None, b"later"]] * 3, f"the watches saw {seen}"
+
+
+def _values(watched: Watched) -> list[bytes | None]:
+    """Return the value of the watched key after each event."""
+    watched.read()
+    rows = [dict(seen.rows).get(KEY) if isinstance(seen, State) else seen.changes[0].new for seen in watched.seen]
+    return [None if row is None else row.value for row in rows]
 
 
 async def _replay_with(stage: Stage, edited: object) -> None:
