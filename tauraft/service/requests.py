@@ -57,7 +57,8 @@ class Requests:
     """Serves the queries and administrative calls of one replica's clients.
 
     ``retry_soon`` schedules another call of ``sweep`` and ``confirm``, for requests that are still waiting.
-    ``is_holding`` says whether the relay is looking for another member. Until that ends, no waiting request is refused.
+    ``is_holding`` says whether the relay is looking for another member. Until that ends, the waiting requests of
+    this host's clients are not refused.
     """
 
     def __init__(
@@ -208,6 +209,9 @@ class Requests:
 
     def _serve_now(self, end: ClientConnection, ask: Ask, has_lagged: bool) -> None:
         replica = self._replica
+        if (suspension := replica.suspension) is not None and not suspension.serves_stale:
+            end.turn_away(suspension.reason)  # the suspension began while the query was postponed
+            return
         index = replica.applied_index
         if ask.seen_index > index:
             # This replica has applied everything committed, so the cluster never reached that index.

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from tauraft.client.watch import State
+from tauraft.service.connections import StreamConnection
 from tauraft.service.relay.route import RelayRoute
 from tauraft.simulator.world import run_world
 from tauraft_primitives.counters.messages import Add, Count
@@ -82,6 +83,30 @@ def test_a_full_disk_does_not_allow_stale_reads_of_a_differing_state():
             while not here.replica.is_disk_full:
                 await writer.submit(Put("large", bytes(400_000)))
             assert (await ask_stale(reader, Get("b/0"))).value == b"1"
+
+    play(story)
+
+
+def test_a_read_that_was_postponed_for_a_slow_client_gets_no_differing_row():
+    async def story(world, here, others):
+        await here.kill()
+        here.start_with(REWORDED)
+        await trio.sleep(4)
+        writer, reader = await connect(world, host=others[0]), await connect(world, host=here)
+
+        async def read():
+            assert (await reader.query(Get("b/0"))).value == b"1"
+
+        async with trio.open_nursery() as tasks:
+            with patch.object(StreamConnection, "postpone") as postpone:
+                tasks.start_soon(read)
+                await world.wait_until(lambda: postpone.called)
+            with patch.object(here.replica.compaction, "ask_leader"), patch.object(RelayRoute, "_search", find_nobody):
+                await writer.submit(Book("b"))
+                await world.wait_until(lambda: here.replica.suspension is not None)
+                serve, _ = postpone.call_args.args
+                serve()
+                await trio.sleep(0.1)
 
     play(story)
 
