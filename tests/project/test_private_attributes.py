@@ -52,7 +52,8 @@ ALLOWED: Final = {
     "tauraft/mesh": {"task._runner"},
     "tauraft/node": {"fsm._tables_of"},
     "tauraft/simulator": {"getattr(trio, '_core', None)._run"},
-    "tauraft_integrations/kazoo.py": {"client._state", "client._stopped", "self.client._queue", "self.client._stopped"},
+    "tauraft_integrations/kazoo.py": {"client._stopped", "self.client._queue", "self.client._stopped"},
+    "tauraft_integrations/kazoo_watches.py": {"client._state", "client._stopped"},
     # Only kazoo's sessions need to prove a process's death, and a public name would have to stay for good.
     "tauraft_integrations/kazoo_dead_sessions.py": {
         "cluster._is_only_voter",
