@@ -9,8 +9,8 @@ state machine in ``tauraft_integrations.znodes``, in order, as they would on a Z
 checks, retries, listeners, transactions and recipes therefore work unchanged.
 
 Watches follow the changes of the znode table. A watcher sees every change made after its znode was read, including a
-change that arrives before the watcher is registered. As in ZooKeeper, a client that has fallen too far behind can miss a
-znode that was created and deleted meanwhile.
+change that arrives before the watcher is registered. A client that has fallen too far behind reports CHANGED for an absent
+znode that may have existed meanwhile. ``DoubleBarrier.enter()`` ignores that event, and then does not return.
 
 - Without a quorum the state is SUSPENDED, as with ZooKeeper. It becomes CONNECTED again when the cluster recovers.
 - If the session is lost, the state is LOST, and then a new session is opened.

@@ -1,18 +1,18 @@
 """Turns the changes of the znode table into the events of kazoo's one-shot watchers.
 
-A watcher stays registered until its znode has really changed, and is then told the kind of change. Recipes such as
+A watcher stays registered until its znode has changed, and is then told the kind of change. Recipes such as
 ``Barrier`` wait for one kind and never register again, so any other event in its place would make them hang.
 
-After a gap in the changes, the watch delivers the whole state, and each read is compared with that. A read with a higher
-revision cannot be compared: it is either newer, or came from a member whose revisions were wrong (SAFETY 99). Its watcher
-gets an extra event, which makes most recipes read again. The first state follows no gap, so it causes no extra event.
+After a gap in the changes, the watch delivers the whole state, and each read is compared with that. An absent znode counts
+as changed if it may have existed meanwhile. A read whose revisions do not fit the state may have come from a member whose
+revisions were wrong (SAFETY 99). Its watcher stays registered and gets an extra event, which makes most recipes read again.
 """
 
 from __future__ import annotations
 
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Final, Literal, TypeAlias
@@ -21,7 +21,7 @@ from kazoo.client import KazooClient
 from kazoo.protocol.states import Callback, EventType, WatchedEvent
 
 from tauraft.handle import Frame, State
-from tauraft_integrations.znodes import Node, Seen
+from tauraft_integrations.znodes import Node, Seen, parent_of
 
 # How many reads to remember for each watcher. If the changes lag further behind, several events are merged into one.
 REMEMBERED: Final = 100
@@ -95,9 +95,11 @@ class Watches:
 
     def _deliver(self, told: Frame[str, Node] | State[str, Node]) -> None:
         if isinstance(told, State):
-            nodes = {"/": Node(), **dict(told.rows)}  # the root exists before it has a row
+            nodes = dict(told.rows)
+            if not self._client.chroot:
+                nodes.setdefault("/", Node())  # the root exists before it has a row
             for what, path in sorted(self._reads, key=lambda key: key[1], reverse=True):  # a parent comes last
-                self._compare(what, path, Seen(told.revision, nodes.get(path)))
+                self._compare(what, path, told.revision, nodes)
             self._has_state = True
         else:
             for what, path, kind in _events(told):
@@ -116,15 +118,24 @@ class Watches:
             if len(later) < len(reads):
                 self._call(watcher, kind, path)
 
-    def _compare(self, what: What, path: str, now: Seen) -> None:
+    def _compare(self, what: What, path: str, revision: int, nodes: Mapping[str, Node]) -> None:
+        now, absent_since = Seen(revision, nodes.get(path)), _absent_since(path, revision, nodes)
         for watcher, reads in self._take(what, path):
-            missed = [_missed(what, read.node, now.node) if read.revision <= now.revision else None for read in reads]
+            missed = [_missed(what, read, now, absent_since) for read in reads]
             self._keep(what, path, watcher, [read for read, kind in zip(reads, missed, strict=True) if kind is None])
             kinds = [kind for kind in dict.fromkeys(missed) if kind is not None]
-            if not kinds and self._has_state and any(read.revision > now.revision for read in reads):
+            if not kinds and any(self._is_in_doubt(read, now) for read in reads):
                 kinds.append(_CHANGED[what])
             for kind in kinds:
                 self._call(watcher, kind, path)
+
+    def _is_in_doubt(self, read: Seen, now: Seen) -> bool:
+        if read.revision > now.revision:
+            return self._has_state  # reads are usually newer than the first state
+        # Either one revision is wrong, or the znode was replaced while the cluster's wall clock stood still.
+        return (
+            read.node is not None and now.node is not None and read.node.created_revision != now.node.created_revision
+        )
 
     def _take(self, what: What, path: str) -> list[tuple[Watcher, list[Seen]]]:
         """Unregister the watchers of a path, and return each with its reads."""
@@ -164,11 +175,27 @@ def _events(frame: Frame[str, Node]) -> Iterator[tuple[What, str, str]]:
         yield "children", path, EventType.CHILD
 
 
-def _missed(what: What, old: Node | None, new: Node | None) -> str | None:
-    """Return the kind of event that is owed for a read of ``old``, now that the znode is ``new``."""
+def _absent_since(path: str, revision: int, nodes: Mapping[str, Node]) -> int:
+    """Return a revision since which a znode that ``nodes`` lacks cannot have existed, by its nearest ancestor."""
+    while path != "/":
+        path = parent_of(path)
+        if (ancestor := nodes.get(path)) is not None:
+            has_lost_a_child = ancestor.children < ancestor.next_child
+            return ancestor.children_revision if has_lost_a_child else ancestor.created_revision
+    return revision  # the chroot hides the ancestors
+
+
+def _missed(what: What, read: Seen, now: Seen, absent_since: int) -> str | None:
+    """Return the kind of event that is owed for a read, if any."""
+    if read.revision > now.revision:
+        return None
+    old, new = read.node, now.node
     kind: str | None = None
     if old is None:
-        kind = None if new is None else EventType.CREATED
+        if new is not None:
+            kind = EventType.CREATED
+        elif read.revision < absent_since:
+            kind = _CHANGED[what]  # a wrong CREATED would open a DoubleBarrier too early
     elif new is None or new.created_ns != old.created_ns:  # unlike a revision, the time is right on every member
         kind = EventType.DELETED
     elif (new.version != old.version) if what == "data" else (new.children_version != old.children_version):

@@ -128,7 +128,7 @@ def test_a_gap_triggers_only_the_watchers_of_changed_znodes_and_names_each_chang
     for path in paths:
         client.create(path)
         client.get_children(path, observer.note)
-    for path in *paths, "/", "/created", "/absent":
+    for path in *paths, "/", "/created", "/same/absent":
         client.exists(path, observer.note)
     client.set("/set", b"")
     for path in "/deleted", "/replaced":
@@ -137,10 +137,58 @@ def test_a_gap_triggers_only_the_watchers_of_changed_znodes_and_names_each_chang
         client.create(path)
     deletions = ["DELETED /deleted", "DELETED /replaced"] * 2
     assert sorted(observer.skip(11)) == sorted(["CHANGED /set", "CHILD /parent", "CREATED /created", *deletions])
-    client.create("/absent")
+    client.create("/same/absent")
     for path in "/same", "/set":
         client.set(path, b"")
-    assert observer.deliver(3) == ["CREATED /absent", "CHANGED /same"]
+    assert observer.deliver(3) == ["CREATED /same/absent", "CHILD /same", "CHANGED /same"]
+
+
+@pytest.mark.parametrize("path", ["/brief", "/parent/brief"])
+def test_a_znode_that_exists_only_within_a_gap_triggers_its_watcher_once(observer: Observer, path: str) -> None:
+    client, depth = observer.client, path.count("/")
+    client.exists(path, observer.note)
+    assert observer.skip(0) == []
+    client.ensure_path(path)
+    client.delete("/" + path.split("/")[1], recursive=True)
+    assert observer.skip(2 * depth) == [f"CHANGED {path}"]
+    client.ensure_path(path)
+    assert observer.deliver(depth) == []
+
+
+def test_a_first_state_that_hides_a_znode_and_its_replaced_parent_triggers_the_watcher(observer: Observer) -> None:
+    client = observer.client
+    client._connection.watches.expect_first_state()
+    client.exists("/parent/brief", observer.note)
+    client.ensure_path("/parent/brief")
+    client.delete("/parent", recursive=True)
+    client.create("/parent")
+    assert observer.skip(5) == ["CHANGED /parent/brief"]
+
+
+def test_a_znode_that_is_replaced_while_the_clock_stands_still_triggers_its_watcher(observer: Observer) -> None:
+    observer.client._connection.watches.add("data", "/db", observer.note, Seen(5, Node(created_revision=5)))
+    observer.tell(State(7, 0, (("/db", Node(created_revision=7)),)))
+    assert observer.events == ["CHANGED /db"]
+
+
+def test_a_chroot_that_exists_only_within_a_gap_triggers_the_watchers_below_it(observer: Observer) -> None:
+    observer.client.chroot = "/app"
+    observer.client.exists("/brief", observer.note)
+    observer.tell(State(10**6, 0, ()))
+    assert observer.events == ["CHANGED /brief"]
+
+
+def test_a_double_barrier_opens_although_a_participant_entered_within_a_gap(observer: Observer) -> None:
+    client = observer.client
+    entering = client.handler.spawn(client.DoubleBarrier("/barrier", 3).enter)
+    wait_until(lambda: client._data_watchers.get("/barrier/ready"), "the barrier is watched", timeout_s=20)
+    client.create("/barrier/second")
+    observer.skip(3)
+    assert entering.is_alive()
+    client.create("/barrier/ready")
+    observer.deliver(1)
+    entering.join(20)
+    assert not entering.is_alive()
 
 
 @pytest.mark.parametrize("gap", ["before the read", "before the removal", "over the removal"])
