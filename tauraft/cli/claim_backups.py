@@ -67,7 +67,7 @@ def claim_backups(target: Target, url: str | None, cluster: str, dry_run: bool, 
             if target.as_json or not sys.stdin.isatty():
                 raise click.UsageError("nothing was done: check the output of --dry-run, then pass --yes")
             click.confirm(f"{text}\nGive the folder to {chosen}?", abort=True)
-        if not await folder.give_to(chosen, view, "" if cluster else _last_url(target)):
+        if not await folder.give_to(chosen, view, "" if cluster else last_backup_folder(target)):
             raise Refused("claim-refused", "nothing was done, because another cluster has used the folder meanwhile")
         done = f"The folder now names the cluster {chosen}."
         target.show(found, f"{text}\n{done}" if yes else done)
@@ -94,7 +94,7 @@ def _chosen_cluster(target: Target, prefix: str, view: FolderView) -> str:
     return matching[0]
 
 
-def _last_url(target: Target) -> str:
+def last_backup_folder(target: Target) -> str:
     """Return the folder in which this node's cluster was last current, or "" if the node has recorded none."""
     from tauraft.node.formation_records import Records
     from tauraft.storage.data_dir import NamespacePaths

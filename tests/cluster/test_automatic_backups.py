@@ -16,10 +16,10 @@ from click.testing import CliRunner, Result
 
 import tauraft
 from tauraft.cli.main import root
-from tauraft.errors import DataDirectoryError, NoLeader
+from tauraft.errors import DataDirectoryError, NoLeader, Refused
 from tauraft.formation import NotLeader
 from tauraft.node import participant
-from tauraft.node.backups import restorer, resuming
+from tauraft.node.backups import restorer, resuming, writer
 from tauraft.node.backups.catalog import MOVE_MARK_PREFIX, SIGN_FILE, Sign
 from tauraft.node.joins import Joins
 from tauraft.storage.segment_log import SegmentLog
@@ -250,7 +250,7 @@ def test_a_superseded_member_with_a_lasting_disk_starts_only_after_a_recovery(no
     leave_a_backup(nodes, url)
     with nodes.make("new", backup_url=url) as cluster:
         cluster.kv.put("key", b"new")
-    with pytest.raises(DataDirectoryError, match="has replaced it"):
+    with pytest.raises(DataDirectoryError, match=r"has replaced it.*\n.*only a drill.*claim-backups.*\n.*set-aside"):
         nodes.make("old", backup_url=url).start(timeout=25)
     result = CliRunner().invoke(root, ["-n", NAMESPACE, "--data-dir", str(nodes.directory / "old"), "recover", "--yes"])
     assert result.exit_code == 0, result.output
@@ -264,6 +264,44 @@ def test_recover_ends_by_saying_what_it_replaces_and_how_to_run_a_drill(nodes: N
     for flag in ("--dry-run", "--yes"):
         *_, danger, advice = CliRunner().invoke(root, [*command, flag]).stdout.splitlines()
         assert "REPLACES that cluster" in danger and "For a drill" in advice
+
+
+def run_on(nodes: Nodes, name: str, *words: str, **variables: str) -> Result:
+    return CliRunner().invoke(root, ["-n", NAMESPACE, "--data-dir", str(nodes.directory / name), *words], env=variables)
+
+
+def test_recover_does_not_warn_of_a_backup_folder_that_the_cluster_never_had(nodes: Nodes) -> None:
+    nodes.start("old", expect=1)[0].close()
+    for flag in ("--dry-run", "--yes"):
+        result = run_on(nodes, "old", "recover", flag)
+        assert result.exit_code == 0 and "REPLACES" not in result.stdout
+
+
+def test_recover_refuses_a_copy_while_its_original_signs_the_folder(
+    nodes: Nodes, url: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writer, "SIGN_EVERY_S", 0.3)
+    leave_a_backup(nodes, url)
+    shutil.copytree(nodes.directory / "old", nodes.directory / "copy")
+    with nodes.make("old", backup_url=url):
+        assert run_on(nodes, "copy", "recover", "--dry-run", TAURAFT_BACKUP_URL=str(url)).exit_code == 0
+        refusal = run_on(nodes, "copy", "recover", "--yes", "--ignore-backups", TAURAFT_BACKUP_URL=str(url)).exception
+        assert isinstance(refusal, Refused) and "the old cluster still writes" in str(refusal)
+        assert not list((nodes.directory / "copy").glob("*.old-*"))
+    assert run_on(nodes, "copy", "recover", "--yes", TAURAFT_BACKUP_URL=str(url)).exit_code == 0
+
+
+def test_production_takes_the_folder_back_from_a_drill_as_its_refusal_advises(nodes: Nodes, url: Path) -> None:
+    leave_a_backup(nodes, url)
+    shutil.copytree(nodes.directory / "old", nodes.directory / "copy")
+    assert run_on(nodes, "copy", "recover", "--yes").exit_code == 0
+    with nodes.make("copy", backup_url=url) as drill:
+        drill.kv.put("key", b"drill")
+    with pytest.raises(DataDirectoryError, match="only a drill"):
+        nodes.make("old", backup_url=url).start(timeout=25)
+    assert run_on(nodes, "old", "claim-backups", str(url), "--yes").exit_code == 0
+    nodes.make("old", backup_url=url).start(timeout=25).close()
+    assert value(nodes.make("new", backup_url=url).start(timeout=90)) == b"old"
 
 
 def test_a_standby_of_a_disposable_member_takes_over_during_an_outage(nodes: Nodes, url: Path) -> None:
