@@ -234,3 +234,27 @@ def test_an_address_in_use_is_reported_before_the_node_starts(nodes: Nodes) -> N
     error = json.loads(done.stderr)["error"]
     assert address in error["message"] and "in use" in error["message"]
     assert not (nodes.directory / "1").exists()
+
+
+@pytest.mark.slow
+def test_a_process_that_does_not_run_the_node_answers_readyz_at_once_while_it_starts(nodes: Nodes) -> None:
+    """Every process is in this state until it has locked the data directory. A standby stays in it."""
+    holder = nodes.start("1", "--expect", "3")
+    wait_until(lambda: answers(holder, "/livez") == 200, "it serves", timeout_s=60)
+    wait_until(lambda: "tauraft_loop_lag_seconds" in get(holder, "/metrics")[1], "it runs the node", timeout_s=60)
+    standby = tauraft.Cluster(NAMESPACE, data_dir=nodes.directory / "1", preset="local", expect=3)
+
+    def start_until_closed() -> None:
+        with suppress(tauraft.Shutdown):
+            standby.start()
+
+    starter = threading.Thread(target=start_until_closed)
+    with tauraft.http.serve(standby, "127.0.0.1:0") as server:
+        starter.start()
+        try:
+            wait_until(lambda: standby.state == "standby", "it has found the directory locked", timeout_s=60)
+            status, text = get(server.address, "/readyz")
+        finally:
+            standby.close()
+            starter.join()
+    assert (status, text) == (503, "not ready: the node is starting, or is waiting for other nodes to form a cluster\n")
