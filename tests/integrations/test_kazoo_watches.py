@@ -5,6 +5,7 @@ from __future__ import annotations
 import queue
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
@@ -14,7 +15,8 @@ from tests.polling import wait_until
 
 pytest.importorskip("kazoo", reason="needs the package kazoo")
 
-from kazoo.protocol.states import WatchedEvent
+from kazoo.protocol.states import Callback, WatchedEvent
+from kazoo.recipe.cache import TreeCache
 
 from tauraft_integrations.kazoo import KazooClient
 from tauraft_integrations.kazoo_watches import REMEMBERED
@@ -218,3 +220,70 @@ def test_a_watcher_whose_read_has_too_high_a_revision_is_told_to_read_again(obse
     observer.client.set("/", b"")
     assert observer.deliver(1) == ["CHANGED /"]
     assert not observer.client._data_watchers
+
+
+def settle(cache: TreeCache) -> None:
+    """Wait until the cache has handled the results of all its reads, and of the reads that those cause."""
+    is_idle: queue.Queue[bool] = queue.Queue()
+
+    def check() -> bool:
+        cache._in_background(lambda: is_idle.put(cache._outstanding_ops == 0))
+        return is_idle.get(timeout=20)
+
+    wait_until(check, "the cache is idle", timeout_s=20)
+
+
+def run_callbacks(callbacks: list[Callback]) -> None:
+    while callbacks:
+        callback = callbacks.pop(0)
+        callback.func(*callback.args)
+
+
+@pytest.mark.parametrize("arrive", [Observer.deliver, Observer.skip])
+@pytest.mark.parametrize("first", ["the listing's result", "the changes"])
+def test_a_tree_cache_keeps_a_recreated_znode_that_it_lists_before_it_handles_the_deletion(
+    observer: Observer, arrive, first: str
+) -> None:
+    client, callbacks = observer.client, []
+    client.handler.dispatch_callback = callbacks.append
+    client.create("/app/db", b"old", makepath=True)
+    observer.deliver(2)
+    with closing(TreeCache(client, "/app")) as cache:
+        cache.start()
+        settle(cache)
+        client.create("/app/other")
+        observer.deliver(1)  # the cache will list the parent for this change
+        client.delete("/app/db")
+        client.create("/app/db", b"new")
+        if first == "the changes":
+            arrive(observer, 2)
+        run_callbacks([callbacks.pop(0)])
+        settle(cache)
+        if first == "the listing's result":
+            arrive(observer, 2)
+        run_callbacks(callbacks)
+        settle(cache)
+        assert cache.get_children("/app") == {"db", "other"}
+        assert cache.get_data("/app/db").data == b"new"
+
+
+def test_a_watcher_beside_a_tree_cache_gets_no_event_for_changes_before_its_listing(observer: Observer) -> None:
+    client, callbacks = observer.client, []
+    client.handler.dispatch_callback = callbacks.append
+    client.ensure_path("/app/db")
+    observer.deliver(2)
+    with closing(TreeCache(client, "/app")) as cache:
+        cache.start()
+        settle(cache)
+        client.delete("/app/db")
+        client.create("/app/db")
+        client.get_children("/app", observer.note)
+        observer.deliver(2)
+        run_callbacks(callbacks)
+        settle(cache)
+        assert observer.events == []
+        client.create("/app/other")
+        observer.deliver(1)
+        run_callbacks(callbacks)
+        assert observer.events == ["CHILD /app"]
+        settle(cache)
