@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -36,6 +37,7 @@ if not settings.configured:
 from asgiref.sync import sync_to_async
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
+from django.db import ConnectionHandler, connections, transaction
 from django.test import override_settings
 from django.utils import timezone
 
@@ -254,6 +256,53 @@ def test_until_empty_leaves_the_signal_handlers_of_its_caller(backend: TauraftBa
     do.enqueue("look")
     work()
     assert (done, signal.getsignal(signal.SIGTERM)) == ([print], signal.SIG_DFL)
+
+
+@pytest.fixture
+def database(tmp_path: Path) -> Iterator[Any]:
+    """Replace the default connection with one to a file, because Django never closes a database in memory."""
+    name = str(tmp_path / "db.sqlite3")
+    connection = ConnectionHandler({"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": name}})["default"]
+    before, connections["default"] = connections["default"], connection
+    connection.cursor().execute("CREATE TABLE orders (id)")
+    during["order"] = lambda context: connection.cursor().execute("INSERT INTO orders VALUES (1)").rowcount
+    yield connection
+    connection.close()
+    connections["default"] = before
+
+
+def count_orders(database: Any) -> int:
+    return database.cursor().execute("SELECT count(*) FROM orders").fetchone()[0]
+
+
+@pytest.mark.parametrize("is_atomic", [True, False])
+def test_until_empty_runs_tasks_in_the_transaction_of_its_caller(
+    backend: TauraftBackend, database: Any, is_atomic: bool
+) -> None:
+    if not is_atomic:
+        transaction.set_autocommit(False)
+    with transaction.atomic() if is_atomic else nullcontext():
+        for _ in range(2):
+            do.enqueue("order")
+        work()
+        assert count_orders(database) == 2
+        transaction.set_rollback(True) if is_atomic else transaction.rollback()
+    assert count_orders(database) == 0
+
+
+@pytest.mark.parametrize("until_empty", [True, False])
+def test_a_worker_closes_an_obsolete_connection_before_a_task_and_an_abandoned_transaction_after_it(
+    backend: TauraftBackend, database: Any, until_empty: bool
+) -> None:
+    def abandon(context: ClaimedTaskContext) -> None:
+        done.append(database.connection)
+        transaction.set_autocommit(False)
+        during["order"](context)
+
+    during["abandon"] = abandon
+    do.enqueue("abandon")
+    work() if until_empty else tauraft_worker.Worker(backend).work("default", 0, nullcontext())
+    assert (done, database.connection, count_orders(database)) == ([None], None, 0)
 
 
 def test_the_queries_of_a_decorated_async_task_run_in_the_workers_thread(backend: TauraftBackend) -> None:
