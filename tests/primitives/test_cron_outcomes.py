@@ -75,6 +75,29 @@ def test_a_bad_outcome_is_logged_counted_and_passed_to_the_callback(policy, even
     assert [(row.job, row.state) for row in listener.report_all()] == [("job", state)]
 
 
+@pytest.mark.parametrize(
+    ("misfire", "pause_s", "skipped", "words"),
+    [
+        ("latest", 20, 1, "the run of job 'job' for {first} UTC was skipped, because it"),
+        ("latest", 100, 9, "9 runs of job 'job' from {first} to {last} UTC were skipped, because they"),
+        ("earliest", 100, 9, "9 runs of job 'job' from {first} to {last} UTC were skipped, because they"),
+        ("latest", 3_600, 21, "at least 22 runs of job 'job' from {first} to {last} UTC were skipped, because they"),
+    ],
+    ids=["one run", "latest", "earliest", "more runs than rows"],
+)
+def test_the_runs_that_were_skipped_during_an_outage_share_one_log_line(misfire, pause_s, skipped, words):
+    replica = Logging()
+    declare(replica, misfire=misfire)
+    listener, _ = Listener(replica, "job"), Runner(replica, "job")
+    replica.wall_ns += pause_s * 10**9
+    replica.advance(0.1)
+    missed = [row for row in rows(replica) if row.state == "SKIPPED"]
+    first, last = missed[0].scheduled_at, missed[-1].until or missed[-1].scheduled_at
+    said = words.format(first=f"{first:%Y-%m-%d %H:%M:%S}", last=f"{last:%Y-%m-%d %H:%M:%S}")
+    assert replica.lines == [f"{said} could not start in time"]
+    assert len(missed) == len(listener.report_all()) == replica.metric("failures_total") == skipped
+
+
 def test_a_success_clears_the_problem_but_not_the_total():
     replica = Logging()
     declare(replica, retries=1)

@@ -6,6 +6,7 @@ already handled (see ``Stand``), and skips those ticks when the clock reaches th
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 from datetime import datetime
 from typing import Final
@@ -21,6 +22,7 @@ from tauraft_plugins.cron.due import (
     undecided_single_run,
     what_is_due,
 )
+from tauraft_plugins.cron.outcomes import missed_in_words
 from tauraft_plugins.cron.rows import JobRow, Stand
 from tauraft_plugins.cron.runs import Runs
 from tauraft_plugins.cron.tables import (
@@ -68,16 +70,24 @@ class Firing(Runs):
         self._arm(job, row, advanced(stand, due, folded, chosen), context)
         makes_up = row.policy.misfire == "all" and len(chosen) > 1
         fired = set(chosen)
+        missed: list[tuple[datetime, datetime]] = []
+
+        def miss(at: datetime, until: datetime | None = None) -> None:
+            if self._skip(job, at, "misfire", context, until, logs=False):
+                missed.append((at, until or at))
+
         for at_us in due:
             if folded is not None and at_us > folded[1]:
-                self._skip(job, moment(folded[0]), "misfire", context, until=moment(folded[1]))
+                miss(moment(folded[0]), moment(folded[1]))
                 folded = None
             if at_us in fired:
                 self._admit(job, row, moment(at_us), makes_up, context)
             else:
-                self._skip(job, moment(at_us), "misfire", context)
+                miss(moment(at_us))
         if folded is not None:
-            self._skip(job, moment(folded[0]), "misfire", context, until=moment(folded[1]))
+            miss(moment(folded[0]), moment(folded[1]))
+        if missed:
+            context.log(logging.WARNING, missed_in_words(job, missed))
         self._settle(job, context)
 
     @applies(GraceEnds)
@@ -197,11 +207,15 @@ class Firing(Runs):
             return True
         return False
 
-    def _skip(self, job: str, at: datetime, reason: str, context: Context, until: datetime | None = None) -> None:
+    def _skip(
+        self, job: str, at: datetime, reason: str, context: Context, until: datetime | None = None, *, logs: bool = True
+    ) -> bool:
+        """Record a skipped tick. Return False if the tick has already been started or skipped."""
         if not self._is_open(job, at, context):
-            return
+            return False
         tick = Tick("SKIPPED", context.new_revision(), finished=wall_of(context), reason=reason, until=until)
-        self._record((job, at), tick, context)
+        self._record((job, at), tick, context, logs=logs)
+        return True
 
     def _stop_all(self, job: str, context: Context) -> None:
         """End all of the job's runs, whether started or still waiting, for ``overlap="replace"``."""

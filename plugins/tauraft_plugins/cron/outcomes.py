@@ -7,7 +7,9 @@ paused, deleted or cancelled it is not a bad outcome.
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from dataclasses import replace
+from datetime import datetime
 from itertools import islice
 from typing import Final
 
@@ -44,14 +46,14 @@ OVERLAPS: Final = f"a run was skipped, because {_WHY_SKIPPED['overlap']}"  # the
 
 
 class Outcomes(Notices):
-    def _record(self, key: Key, tick: Tick, context: Context) -> None:
-        """Store a tick that has just ended, and report its outcome."""
+    def _record(self, key: Key, tick: Tick, context: Context, *, logs: bool = True) -> None:
+        """Store a tick that has just ended, and report its outcome. With ``logs=False``, the caller logs it."""
         self.ticks[key] = tick
         self._has_found_process(tick)
         if tick.state == "OK":
             self._note_success(key[0], tick, context)
         elif problem := _problem_of(tick):
-            self._note_problem(key, tick, problem, context)
+            self._note_problem(key, tick, problem, context, logs=logs)
         self.origins.pop(tick.order, None)
         self._to_ledger(key, tick)
 
@@ -69,11 +71,14 @@ class Outcomes(Notices):
         if function := row.plan.function:
             self.functions[function] = replace(self.functions[function], succeeded=now)
 
-    def _note_problem(self, key: Key, tick: Tick, problem: str, context: Context, *, is_retried: bool = False) -> None:
+    def _note_problem(
+        self, key: Key, tick: Tick, problem: str, context: Context, *, is_retried: bool = False, logs: bool = True
+    ) -> None:
         """Report a bad outcome. ``problem`` completes the words "the run", and never includes the job's own error."""
         job, at = key
         error = f": {tick.error:.{MAX_LOGGED_CHARS}}" if tick.error and tick.state != "LOST" else ""
-        context.log(logging.WARNING, f"{_run_in_words(key)} {problem}{error}")
+        if logs:
+            context.log(logging.WARNING, f"{_run_in_words(key)} {problem}{error}")
         row, origin = self._row_of(job, tick), self.origins.get(tick.order)
         ran = origin.function if origin is not None else job if row is None else function_of(job, row)
         if ran in self.watched and not is_retried:
@@ -168,6 +173,19 @@ def _problem_of(tick: Tick) -> str:
 
 def how_it_failed(error: str | None) -> str:
     return "timed out" if error is not None and error.startswith(TIMED_OUT) else "failed"
+
+
+def missed_in_words(job: str, missed: Sequence[tuple[datetime, datetime]]) -> str:
+    """Describe skipped runs in one line. ``missed`` has the first and last time of each history row, oldest first."""
+    first, last = missed[0][0], missed[-1][1]
+    if first == last:
+        return f"{_run_in_words((job, first))} was skipped, because {_WHY_SKIPPED['misfire']}"
+    series = sum(start != end for start, end in missed)  # such a row does not say how many runs it stands for
+    count = f"at least {len(missed) + series}" if series else len(missed)
+    return (
+        f"{count} runs of job {job!r} from {first:%Y-%m-%d %H:%M:%S} to {last:%Y-%m-%d %H:%M:%S} UTC were skipped, "
+        "because they could not start in time"
+    )
 
 
 def _run_in_words(key: Key) -> str:
