@@ -12,6 +12,7 @@ This runs in the engine. ``client/session.py`` decides when a wait counts as lon
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
@@ -35,6 +36,7 @@ logger: Final = get_logger("tauraft.locks")
 
 FIRST_PAUSE_S: Final = 1.0
 LAST_PAUSE_S: Final = 60.0
+ELECTIONS: Final = "tauraft.elections"
 
 # Callers that wait for the same thing, oldest first.
 _Waits: TypeAlias = deque[tuple[Reply, Reminder]]
@@ -103,7 +105,9 @@ class Reminders:
             return False
         sessions = [one.life.session for one in self._callers]
         others = sum(session.count_reminded() for session in sessions if session is not None) - 1
-        run_callback_in_thread(lambda: _log(reminder, found[0], hold_off, others))
+        # In a healthy program, all candidates of an election wait, except for one.
+        severity = logging.INFO if query.fsm == ELECTIONS and not hold_off else logging.WARNING
+        run_callback_in_thread(lambda: _log(severity, reminder, found[0], hold_off, others))
         return True
 
 
@@ -127,7 +131,7 @@ async def _ask_for_hold_off(caller: CallerCore, reply: Reply) -> str:
     return str(status.get("hold_off", "")) if status.get("applied_index", 0) >= seen_index else ""
 
 
-def _log(reminder: Reminder, answer: Any, hold_off: str, others: int) -> None:
+def _log(severity: int, reminder: Reminder, answer: Any, hold_off: str, others: int) -> None:
     """Log one reminder. This runs in a separate thread, because ``reminder.tell`` is a plugin's code and may block."""
     said = f"still waiting for {reminder.what}: {hold_off}" if hold_off else reminder.tell(answer)
     if isinstance(said, str):
@@ -136,7 +140,7 @@ def _log(reminder: Reminder, answer: Any, hold_off: str, others: int) -> None:
             if others < 1
             else f"; {others:,} more caller{'s' if others > 1 else ''} of this process wait{'' if others > 1 else 's'}"
         )
-        logger.warning("%s%s", said, more)
+        logger.log(severity, "%s%s", said, more)
 
 
 def reminders_of(engine: Engine) -> Reminders:

@@ -70,9 +70,10 @@ def test_callers_that_wait_for_the_same_resource_share_one_reminder(
             wait_until(lambda: bool(caplog.records), "it is in the log", timeout_s=5)
             await end(tasks)
 
-    with caplog.at_level(logging.WARNING, "tauraft.locks"):
+    with caplog.at_level(logging.INFO, "tauraft.locks"):
         asyncio.run(story())
-    (line,) = [record.getMessage() for record in caplog.records]
+    ((_, severity, line),) = caplog.record_tuples
+    assert severity == (logging.INFO if kind == "election" else logging.WARNING), "a standby candidate is healthy"
     assert "still waiting for" in line
     assert line.endswith(f"; {WAITERS - 1} more callers of this process wait")
     assert len(asked) == 1
