@@ -2,6 +2,8 @@
 #
 #   docker build -f examples/deploy/Dockerfile -t tauraft .
 #
+# With `docker run`, pass `--stop-timeout 30`, because a stop can take longer than Docker's default of 10 s.
+#
 # An application that embeds tauraft does not need this image, because the application is itself a node.
 
 FROM python:3.13-slim AS build

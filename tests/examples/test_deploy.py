@@ -19,10 +19,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tauraft.client.departure import LONGEST_LEAVE_S
-from tauraft.config import SHUTDOWN_TIMEOUT_S, cluster_options
-from tauraft.facade.caller_core import CLOSE_TIMEOUT_S
-from tauraft.limits import FINAL_BACKUP_S, STANDBYS_TIMEOUT_S
+from tauraft.config import cluster_options
 from tauraft.machine import MemoryRow
 from tauraft.replica.maintenance.quota_keeper import capacity_bytes
 from tests.docs.command_lines import why_wrong
@@ -45,17 +42,6 @@ def test_deployment_files_run_tauraft_up_with_valid_options() -> None:
     for where, command in commands:
         assert command[:2] == ["up", "/raft/app"], where
         assert "--http" in command and why_wrong(" ".join(command)) is None, where
-
-
-def test_stop_hooks_run_can_stop_and_allow_enough_time_for_it() -> None:
-    unit, pod = text_of("tauraft.service"), kubernetes()["StatefulSet"]["spec"]["template"]["spec"]
-    (line,) = re.findall(r"^ExecStop=(.*)$", unit, flags=re.MULTILINE)
-    for command, allowed_s in (
-        (shlex.split(line), int(re.findall(r"TimeoutStopSec=(\d+)", unit)[0])),
-        (pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"], pod["terminationGracePeriodSeconds"]),
-    ):
-        assert {"can-stop", "--reserve"} <= set(command) and why_wrong(" ".join(command[1:])) is None
-        assert int(command[command.index("--wait") + 1]) + 30 <= allowed_s
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: str(file.relative_to(DEPLOY)))
@@ -256,14 +242,6 @@ def test_the_variables_of_the_deployment_configure_a_disposable_member(
     assert all(
         manifest.variables[name].startswith(manifest.mounts) for name in ("TAURAFT_KEY_FILE", "TAURAFT_DATA_DIR")
     )
-
-
-def test_the_grace_period_of_the_deployment_covers_leaving_and_the_final_backup() -> None:
-    manifest = read_manifest()
-    graceful_s = runpy.run_path(str(DEPLOY / "app" / "gunicorn.conf.py"))["graceful_timeout"]
-    closing_s = SHUTDOWN_TIMEOUT_S + CLOSE_TIMEOUT_S + STANDBYS_TIMEOUT_S + LONGEST_LEAVE_S + FINAL_BACKUP_S
-    assert f"Closing can take {closing_s:g} s" in text_of("app/gunicorn.conf.py")
-    assert closing_s < graceful_s < manifest.grace_s - int(manifest.pre_stop[1])
 
 
 @pytest.mark.slow

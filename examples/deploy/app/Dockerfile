@@ -1,6 +1,8 @@
 # Builds the image of the application in this folder. Run this in the root of the repository:
 #
 #   docker build -f examples/deploy/app/Dockerfile -t app .
+#
+# With `docker run`, pass `--stop-timeout 90`, which covers gunicorn's graceful_timeout.
 
 FROM python:3.13-slim AS build
 # tauraft comes from this repository. Only its dependencies, gunicorn and s3fs come from the package index.

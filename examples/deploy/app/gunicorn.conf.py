@@ -8,8 +8,8 @@ bind = "0.0.0.0:8000"
 workers = 2
 preload_app = True  # import the application once; each worker still starts the cluster itself
 threads = 8  # requests that wait for the cluster must leave a thread for the probes
-# After SIGTERM, a worker has this long to finish its requests and to close the cluster. Closing can take 58 s: 10 s to
-# end the session's work, 33 s to leave, and 15 s for the final backup.
+# After SIGTERM, a worker has this long to finish its requests and to close the cluster. A stop takes at most 69 s,
+# most of it for leaving the cluster and for the final backup (docs/deployment.md).
 graceful_timeout = 80
 
 
