@@ -8,6 +8,7 @@ from pathlib import Path
 
 from tauraft import hookspecs
 from tauraft.http.answers import exposition
+from tauraft.http.metric_help import HELP
 from tauraft.testing import MemoryCluster
 
 DOCS = Path(__file__).parent.parent.parent / "docs"
@@ -59,3 +60,4 @@ def test_every_metric_is_documented_with_its_type() -> None:
     rows = re.findall(r"^\| ((?:`tauraft_\w+`(?:, )?)+) \| (\w+) \|", page, flags=re.MULTILINE)
     documented = {(name, kind) for names, kind in rows for name in re.findall(r"\w+", names)}
     assert documented == measured | ELSEWHERE
+    assert {name for name, _ in documented} == HELP.keys()
