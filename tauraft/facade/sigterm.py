@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 from tauraft import errors
 from tauraft.engine import bridge
 from tauraft.engine.background import AsyncTasks, asyncio_loop_here
+from tauraft.engine.block_scope import BlockScope
 from tauraft.facade.drain import DRAIN_POLL_S, Drain
 from tauraft.system import SAME_SIGTERM_S
 
@@ -100,16 +101,13 @@ class _Handler:
 
 
 class AsyncSigtermGuard(_Handler):
-    """Cancels an async block on SIGTERM. Create it where the block begins, and call ``ended`` in the same task."""
+    """Cancels an async block on SIGTERM. Create it where the block begins, and call ``ended`` where it ends."""
 
     def __init__(self, on_stop: OnStop) -> None:
-        import anyio
-
-        self._scope: Any = anyio.CancelScope()
         self._tasks = AsyncTasks()
         self._leave_soon: Callable[[], object] = bridge.mailbox_here().caller_of(lambda: self._tasks.start(self._leave))
         super().__init__(on_stop)
-        self._scope.__enter__()
+        self._scope = BlockScope()
         self._timer: Any = None
         if (loop := asyncio_loop_here()) is not None:
             self._keep_waking(loop)
@@ -152,8 +150,8 @@ class AsyncSigtermGuard(_Handler):
             self._drain.end()
         if self._timer is not None:
             self._timer.cancel()
-        swallowed = self._scope.__exit__(None if error is None else type(error), error, None)
-        return self.has_come and (error is None or bool(swallowed))
+        swallowed = self._scope.end(error)
+        return self.has_come and (error is None or swallowed)
 
 
 class SigtermGuard(_Handler):

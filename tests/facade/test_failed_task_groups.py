@@ -1,0 +1,158 @@
+"""Tests whose cancellation ends a block in which a child of an ``asyncio.TaskGroup`` has failed."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from contextlib import asynccontextmanager, suppress
+
+import anyio
+import pytest
+
+from tauraft import errors
+from tauraft.engine.block_scope import BlockScope
+from tauraft.facade.caller import AsyncCaller
+from tauraft.facade.primitives import AsyncPrimitives
+from tauraft_plugins.fencing.fsm import HOLDERS
+from tests.facade.facades import NAMESPACE, awaited, end_session
+from tests.service.machine_replica import MachineHost
+
+pytestmark = [pytest.mark.backend("asyncio"), pytest.mark.dependency_internals]
+
+
+@pytest.fixture
+def host():
+    return MachineHost(HOLDERS)
+
+
+async def fail_a_child():
+    async def fail():
+        raise ConnectionError
+
+    with pytest.raises(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(fail())
+
+
+async def wait_long():
+    await asyncio.sleep(30)
+
+
+@asynccontextmanager
+async def partition(cluster):
+    async with cluster.partitioner("p", 1) as worker, await worker.next():
+        yield
+
+
+@asynccontextmanager
+async def nested(cluster):
+    async with cluster.leadership("e"), cluster.lock("x"), cluster.lock("y"):
+        yield
+
+
+BLOCKS = {
+    "lock": (lambda cluster: cluster.lock("x"), errors.LockLost),
+    "lock_all": (lambda cluster: cluster.lock_all(["x", "y"]), errors.LockLost),
+    "semaphore": (lambda cluster: cluster.semaphore("s", 1), errors.LockLost),
+    "leadership": (lambda cluster: cluster.leadership("e"), errors.LeadershipLost),
+    "partition": (partition, errors.LockLost),
+    "nested": (nested, errors.LockLost),
+}
+
+
+@pytest.mark.parametrize(("block", "expected"), BLOCKS.values(), ids=BLOCKS)
+async def test_a_lost_block_raises_its_own_error(host, block, expected):
+    async with awaited(host) as cluster:
+        for _ in range(2):
+            with pytest.raises(expected):
+                async with block(cluster):
+                    await fail_a_child()
+                    end_session(host, cluster)
+                    await wait_long()
+
+
+async def test_sigterm_exits_the_program(host):
+    cluster = AsyncPrimitives(NAMESPACE, AsyncCaller(host.open, timeout=5, session_ttl=10, label="test"), signals=True)
+    with pytest.raises(SystemExit):
+        async with cluster, cluster.lock("x"):
+            await fail_a_child()
+            signal.raise_signal(signal.SIGTERM)
+            await wait_long()
+
+
+async def is_swallowed(body, depth=1):
+    """Run ``body(cancel)`` in a task, in nested scopes that ``cancel`` cancels from the inside out."""
+    scopes = []
+
+    async def enter():
+        scopes.append(scope := BlockScope())
+        try:
+            if len(scopes) < depth:
+                await enter()
+            else:
+                await fail_a_child()
+                await body(lambda: [one.cancel() for one in reversed(scopes)])
+        except BaseException as error:
+            if not scope.end(error):
+                raise
+        else:
+            scope.end(None)
+
+    task = asyncio.create_task(enter())
+    await asyncio.wait([task])
+    return not task.cancelled() and task.result() is None and scopes[0].was_cut
+
+
+def soon(*calls):
+    for call in calls:
+        asyncio.get_running_loop().call_soon(call)
+
+
+@pytest.mark.parametrize("depth", [1, 3])
+async def test_a_cancellation_during_the_handling_of_a_timeout_is_the_blocks_own(depth):
+    async def body(cancel):
+        try:
+            async with asyncio.timeout(0):
+                await wait_long()
+        except TimeoutError:
+            soon(cancel)
+            await wait_long()
+
+    assert await is_swallowed(body, depth)
+
+
+@pytest.mark.parametrize("depth", [1, 3])
+@pytest.mark.parametrize("order", [1, -1])
+async def test_a_cancellation_of_the_task_at_the_same_moment_gets_through(order, depth):
+    async def body(cancel):
+        soon(*[cancel, asyncio.current_task().cancel][::order])
+        await wait_long()
+
+    assert not await is_swallowed(body, depth)
+
+
+async def test_a_cancellation_whose_cleanup_is_interrupted_gets_through():
+    async def body(cancel):
+        try:
+            soon(asyncio.current_task().cancel)
+            await wait_long()
+        finally:
+            soon(cancel)
+            await wait_long()
+
+    assert not await is_swallowed(body)
+
+
+async def test_a_cancellation_of_an_enclosing_scope_gets_through():
+    with anyio.CancelScope() as outer:
+        scope = BlockScope()
+        await fail_a_child()
+        outer.cancel()
+        scope.cancel()
+        with suppress(asyncio.CancelledError):
+            try:
+                await wait_long()
+            except asyncio.CancelledError as error:
+                assert not scope.end(error)
+                raise
+    assert scope.was_cancelled and not scope.was_cut
