@@ -15,6 +15,7 @@ from tauraft import errors
 from tauraft.engine import engine, switch_interval
 from tauraft.engine.bridge import Reply, SignalState, run_callback_in_thread
 from tauraft.engine.engine import Engine
+from tauraft.engine.refusals import Refusals
 
 P = TypeVar("P", bound=Reply)
 
@@ -37,6 +38,7 @@ class Lifecycle:
         self.own_engine: Engine | None = None
         self.failure: BaseException | None = None
         self.has_stopped = SignalState(None)  # set after a close, or after ``failure`` has stopped the object
+        self.refusals = Refusals()
         self._user = user
         self._phase = _NEW
         self._is_released = False
@@ -82,21 +84,29 @@ class Lifecycle:
     def must_be_own(self) -> None:
         """Raise ``ForkedProcess`` if this is a child process that was forked after the start."""
         if self.engine is not None and self.engine.is_poisoned:
-            self.engine.must_be_usable()
+            try:
+                self.engine.must_be_usable()
+            except errors.Shutdown as error:
+                self.refusals.counted(error)
+                raise
 
     def must_be_open(self) -> Engine:
         """Return the engine. Raise ``Shutdown`` or a subclass if the object cannot be used."""
-        if self._phase == _CLOSED:
-            if self.failure is not None:
-                raise errors.Shutdown(
-                    f"this Cluster or Client has stopped: {self.failure}; nothing was sent"
-                ) from self.failure
-            raise errors.AlreadyClosed(
-                "this object was closed, so nothing was sent; call start() again, or create a new object"
-            )
-        if self._phase == _NEW or self.engine is None:
-            raise errors.Shutdown("this object is not started yet: use `with`, or call start(); nothing was sent")
-        self.engine.must_be_usable()
+        try:
+            if self._phase == _CLOSED:
+                if self.failure is not None:
+                    raise errors.Shutdown(
+                        f"this Cluster or Client has stopped: {self.failure}; nothing was sent"
+                    ) from self.failure
+                raise errors.AlreadyClosed(
+                    "this object was closed, so nothing was sent; call start() again, or create a new object"
+                )
+            if self._phase == _NEW or self.engine is None:
+                raise errors.Shutdown("this object is not started yet: use `with`, or call start(); nothing was sent")
+            self.engine.must_be_usable()
+        except errors.Shutdown as error:
+            self.refusals.counted(error)
+            raise
         return self.engine
 
     def post_if_open(self, call: Callable[[Any], object], argument: Any) -> None:

@@ -10,6 +10,7 @@ from typing import Any, Final, Generic, Protocol, Self, TypeVar
 
 from tauraft import errors
 from tauraft.client.watch import Subscription, WatchRequest, decode_arrived
+from tauraft.engine.refusals import Refusals, paced
 from tauraft.handle.arguments import check_patience
 from tauraft.handle.blocks import AsyncWith, With
 
@@ -52,6 +53,7 @@ class _Watch(Generic[R]):
         self._translate = translate
         self._subscription: Subscription | None = None
         self._is_entered = False
+        self._refusals = Refusals()
         self._events: deque[R] = deque()  # the undelivered events of the last frame
 
     @property
@@ -84,7 +86,11 @@ class _Watch(Generic[R]):
             try:
                 return events.popleft()
             except IndexError:
-                arrived = subscription.feed.take()
+                try:
+                    arrived = subscription.feed.take()
+                except errors.Shutdown as error:
+                    self._refusals.counted(error)
+                    raise
             if arrived is None:
                 if self._request.requires_leader and subscription.is_cut_off:
                     raise errors.NoLeader(
@@ -133,6 +139,7 @@ class AsyncWatch(AsyncWith, _Watch[R]):
         """
         return AsyncWatch(self._caller, replace(self._request, requires_leader=True), self._translate)
 
+    @paced
     async def __aenter__(self) -> Self:
         self._enter()
         self._subscription = await self._caller.open_watch(self._request)
@@ -141,6 +148,7 @@ class AsyncWatch(AsyncWith, _Watch[R]):
     async def __aexit__(self, *exc: object) -> None:
         self._leave()
 
+    @paced
     async def next(self, timeout: float | timedelta | None = None) -> R:
         """Return the next event. If none arrives in time, raise ``WaitTimeout``; the watch remains usable."""
         import anyio.lowlevel
@@ -195,6 +203,7 @@ class Watch(With, _Watch[R]):
         """
         return Watch(self._caller, replace(self._request, requires_leader=True), self._translate)
 
+    @paced
     def __enter__(self) -> Self:
         self._enter()
         self._subscription = self._caller.open_watch(self._request)
@@ -203,6 +212,7 @@ class Watch(With, _Watch[R]):
     def __exit__(self, *exc: object) -> None:
         self._leave()
 
+    @paced
     def next(self, timeout: float | timedelta | None = None) -> R:
         """Return the next event. If none arrives in time, raise ``WaitTimeout``; the watch remains usable."""
         wait_timeout = check_patience(timeout)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 
 import anyio
 import pytest
@@ -149,10 +149,7 @@ async def test_a_cancellation_of_an_enclosing_scope_gets_through():
         await fail_a_child()
         outer.cancel()
         scope.cancel()
-        with suppress(asyncio.CancelledError):
-            try:
-                await wait_long()
-            except asyncio.CancelledError as error:
-                assert not scope.end(error)
-                raise
+        with pytest.raises(asyncio.CancelledError) as cancelled:
+            await wait_long()
+        assert not scope.end(cancelled.value)
     assert scope.was_cancelled and not scope.was_cut

@@ -84,6 +84,7 @@ class Gate:
         """Return whether the gate is open."""
         return (self.info()).is_open
 
+    @Here._paced
     def wait(self, timeout: float | timedelta | None = None) -> None:
         """Wait until the gate is open.
 
@@ -117,6 +118,7 @@ class Latch:
         """
         return self._holder.submit(CountDown(self.name, self._count, n))
 
+    @Here._paced
     def wait(self, timeout: float | timedelta | None = None) -> None:
         """Wait until the count reaches zero.
 
@@ -177,6 +179,7 @@ class DoubleBarrier:
         """
         self._enter(check_patience(timeout), lambda place: None)
 
+    @Here._paced
     def _enter(self, wait_timeout: float | None, note: Callable[[int], object]) -> None:
         attempt = next_attempt()
         here = Here.scope()
@@ -304,6 +307,7 @@ class CyclicBarrier:
         self._on_loss = check_on_loss(on_loss, "on_loss")
         self._holder = holder
 
+    @Here._paced
     def wait(self, timeout: float | timedelta | None = None) -> int:
         """Wait until all parties have arrived, and return this party's arrival index, starting at 0.
 

@@ -83,6 +83,7 @@ class AsyncGate:
         """Return whether the gate is open."""
         return (await self.info()).is_open
 
+    @AsyncHere._paced
     async def wait(self, timeout: float | timedelta | None = None) -> None:
         """Wait until the gate is open.
 
@@ -116,6 +117,7 @@ class AsyncLatch:
         """
         return await self._holder.submit(CountDown(self.name, self._count, n))
 
+    @AsyncHere._paced
     async def wait(self, timeout: float | timedelta | None = None) -> None:
         """Wait until the count reaches zero.
 
@@ -176,6 +178,7 @@ class AsyncDoubleBarrier:
         """
         await self._enter(check_patience(timeout), lambda place: None)
 
+    @AsyncHere._paced
     async def _enter(self, wait_timeout: float | None, note: Callable[[int], object]) -> None:
         attempt = next_attempt()
         here = AsyncHere.scope()
@@ -303,6 +306,7 @@ class AsyncCyclicBarrier:
         self._on_loss = check_on_loss(on_loss, "on_loss")
         self._holder = holder
 
+    @AsyncHere._paced
     async def wait(self, timeout: float | timedelta | None = None) -> int:
         """Wait until all parties have arrived, and return this party's arrival index, starting at 0.
 

@@ -20,6 +20,7 @@ from tauraft import errors
 from tauraft.fsm.checks import check_value
 from tauraft.handle import (
     MAX_TIMEOUT_S,
+    Here,
     Holder,
     Open,
     Opening,
@@ -172,6 +173,7 @@ class Group:
         low, high = members_of(self.name)
         return self._holder.watch(MEMBERS, low=low, high=high, with_state=True).map(_Present().told)
 
+    @Here._paced
     def _join(self, data: bytes, id_: str | None, wait_timeout: float | None = None) -> Membership:
         give_up = None if wait_timeout is None else self._holder.now() + wait_timeout
         while True:

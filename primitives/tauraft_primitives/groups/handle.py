@@ -19,6 +19,7 @@ from tauraft import errors
 from tauraft.fsm.checks import check_value
 from tauraft.handle import (
     MAX_TIMEOUT_S,
+    AsyncHere,
     AsyncHolder,
     AsyncOpen,
     AsyncOpening,
@@ -171,6 +172,7 @@ class AsyncGroup:
         low, high = members_of(self.name)
         return self._holder.watch(MEMBERS, low=low, high=high, with_state=True).map(_Present().told)
 
+    @AsyncHere._paced
     async def _join(self, data: bytes, id_: str | None, wait_timeout: float | None = None) -> AsyncMembership:
         give_up = None if wait_timeout is None else self._holder.now() + wait_timeout
         while True:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from fractions import Fraction
 from random import Random
 from typing import Final
 
 import trio
 
+from tauraft import errors
 from tauraft.facade.cluster import AsyncClient
 from tauraft.holds import AsyncAcquirable, AsyncHold
 from tauraft_primitives.fencing.handle import AsyncFenced
@@ -16,6 +18,7 @@ from tauraft_primitives.locks.messages import RenewAll
 from tauraft_primitives.rwlocks.handle import AsyncRwHold, AsyncRwLock, AsyncRwMode
 from tauraft_primitives.semaphores.handle import AsyncSemaphore
 from tests.simulator.chaos.dense.holds import HoldSubject, draw_timeout, linger, passes
+from tests.simulator.chaos.dense.scene import Actor
 
 # Only the locks of the pair are broken or acquired together. They can therefore be free but reserved for a waiter.
 PAIR: Final = ("left", "right")
@@ -62,6 +65,26 @@ class Locks(HoldSubject):
             await other.cluster.submit(RenewAll(names[:1], tokens[:1]))
             await trio.sleep(1.2)
             self.require(not await other.cluster.lock("left out").locked(), "a lock has outlasted its TTL")
+            await self._retry_after_a_loss(slow, other)
+
+    async def _retry_after_a_loss(self, slow: Actor, other: Actor) -> None:
+        """Lose locks that the cluster keeps for longer, because only the answers to their renewals are late (SAFETY 105)."""
+        for name, delay_s in (("retried", 0), ("retried after a delay", 1)):
+            lock = slow.cluster.lock(name, ttl=3, lock_delay=delay_s, reentrant="task", on_loss="signal")
+            with suppress(errors.LockLost):
+                async with lock as lost:
+                    with suppress(errors.LockLost), self.scene.slow_answers(slow.name, 2.1):
+                        async with lock:
+                            await lost.lost.wait(10)
+                    await trio.sleep(0.3)
+                    info = await other.cluster.lock(name).info()
+                    self.require(info.token == lost.token, "a lost lock was released before its outermost block ended")
+            began_s = trio.current_time()
+            try:
+                self.rely_on(name, await lock.acquire(timeout=10 if delay_s else None))
+            except errors.Deadlock:
+                self.require(False, "the retry after the loss of a lock was taken for a deadlock")
+            self.require(trio.current_time() - began_s >= delay_s, "the release of a lost lock has skipped its delay")
 
     async def step(self, cluster: AsyncClient, random: Random) -> None:
         name, ttl, timeout = random.choice((SINGLE, *PAIR)), random.choice((None, 1, 2)), draw_timeout(random)
