@@ -108,6 +108,7 @@ def test_the_command_for_a_node_in_its_own_process_forms_one_cluster(hosts: Host
     distribute_key(hosts, RUNNING)
     command = documented_command(RUNNING, "tauraft up /raft/app --data-dir")
     members = [host.start(["-m", *shlex.split(on(host, command))]) for host in hosts.hosts]
+    assert all(member.line().startswith("/raft/app is up") for member in members)
 
     for host in hosts.hosts:
         host.environment["TAURAFT_DATA_DIR"] = on(host, "/var/lib/app/tauraft")
