@@ -5,6 +5,7 @@ See docs/internals/forming.md.
 
 from __future__ import annotations
 
+import json
 import time
 from functools import partial
 from typing import Any
@@ -77,6 +78,9 @@ def test_a_split_brain_is_reported_once_and_heal_keeps_the_chosen_cluster(proces
         one.ask("cluster.heal('ffff0000ffff')")
     token = other.ask("kept.update(hold=cluster.lock('nightly').acquire()) or kept['hold'].token")
     issued = other.ask("cluster.ids('orders').reserve(500)[-1]")
+    doctor = processes.tauraft("d0", "doctor")
+    urgent = [finding["text"] for finding in json.loads(doctor.stdout)["findings"] if finding["is_urgent"]]
+    assert doctor.returncode == 1 and any("SplitBrain" in text for text in urgent)
 
     told = tauraft(processes, "heal", "--keep", keep[:8], "--import-missing-keys", directory="d1")
     assert told == {"kept": keep, "dissolved": [gone], "imported": 1}

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from tauraft.doctor.findings import examination
+from tauraft.replica.rival_clusters import Rivals
 
 S = 1_000_000_000
 
@@ -27,6 +28,15 @@ def silent(name: str) -> dict[str, Any]:
         "peer_id": name, "name": name, "is_voter": True, "addresses": [], "asked_ns": 0, "answered_ns": 0,
         "error": "no answer within 5 s",
     }  # fmt: skip
+
+
+def test_a_split_brain_is_urgent_even_if_only_one_member_has_seen_it() -> None:
+    warning = Rivals(b"own", lambda: 0).note(b"other", ())
+    found = examination([member("a"), member("b", warnings=["something else", warning]), member("c")])
+    assert [(one.is_urgent, one.text) for one in found.findings] == [
+        (True, f"b: {warning}"),
+        (False, "b: something else"),
+    ]
 
 
 def test_a_healthy_cluster_has_no_findings() -> None:
