@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -77,15 +77,20 @@ class LazyGroup(click.Group):
     """A click group with the commands in ``built_in``, plus the plugin commands whose names start with ``prefix``.
 
     Running a built-in command loads no plugin. For any other name, plugins are loaded one by one until the command is
-    found.
+    found. ``sections`` has the titles in --help, each with the names of its commands. All others are listed last.
     """
 
     def __init__(
-        self, *arguments: Any, built_in: Mapping[str, tuple[str, str]], prefix: str = "", **options: Any
+        self,
+        *arguments: Any,
+        built_in: Mapping[str, tuple[str, str]],
+        prefix: str = "",
+        sections: Mapping[str, Sequence[str]] | None = None,
+        **options: Any,
     ) -> None:
         super().__init__(*arguments, **options)
         self._built_in = {name: LazyCommand(*entry) for name, entry in built_in.items()}
-        self._prefix = prefix
+        self._prefix, self._sections = prefix, sections or {}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return [*self._built_in, *sorted(name for name, _ in self._plugin_commands([]))]
@@ -104,11 +109,12 @@ class LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         problems: list[TauraftError] = []
-        of_plugins = dict(sorted(self._plugin_commands(problems)))
-        for title, commands in (("Commands", self._built_in), ("Commands of plugins", of_plugins)):
-            if commands:
+        left = {name: command.summary for name, command in self._built_in.items()}
+        left |= {name: command.summary for name, command in sorted(self._plugin_commands(problems))}
+        for title, names in (*self._sections.items(), ("Commands of plugins", tuple(left))):
+            if rows := [(name, left.pop(name)) for name in names if name in left]:
                 with formatter.section(title):
-                    formatter.write_dl([(name, command.summary) for name, command in commands.items()])
+                    formatter.write_dl(rows)
         for problem in problems:
             formatter.write_paragraph()
             formatter.write_text(f"Some commands are missing: {problem}")

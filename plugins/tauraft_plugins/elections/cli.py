@@ -52,6 +52,8 @@ def run(
 ) -> int:
     """Campaign in the election NAME, and run COMMAND once elected.
 
+    Put `--` before COMMAND, so that its options are not taken for those of tauraft.
+
     As with `lock run`, the command gets the fencing token in TAURAFT_TOKEN, and its exit code is passed on. If
     leadership is lost, all of the command's processes are terminated, and the exit code is 125. --timeout limits the
     wait to be elected; the exit code is 124 if it expires.

@@ -46,6 +46,8 @@ def group() -> None:
 def join(target: Target, name: str, command: tuple[str, ...], id_: str | None, metadata: str, grace: float) -> int:
     """Be a member of the group NAME while COMMAND runs.
 
+    Put `--` before COMMAND, so that its options are not taken for those of tauraft.
+
     As with `lock run`, the command gets the fencing token in TAURAFT_TOKEN, and its exit code is passed on. If the
     membership is lost, all of the command's processes are terminated, and the exit code is 125. If another member has
     the same --id, this command waits up to --timeout seconds for that member to leave.

@@ -50,6 +50,8 @@ def lock() -> None:
 def run(target: Target, name: str, command: tuple[str, ...], reason: str | None, grace: float) -> int:
     """Run COMMAND while holding the lock NAME, and exit with the command's exit code.
 
+    Put `--` before COMMAND, so that its options are not taken for those of tauraft.
+
     The command gets the fencing token in TAURAFT_TOKEN, and signals are forwarded to it. If the lock is lost, the
     command's process group gets SIGTERM, then SIGKILL after --grace, and the exit code is 125. --timeout limits the
     wait for the lock; the exit code is 124 if it expires. With --timeout 0, the command runs only if the lock is free.
