@@ -313,6 +313,33 @@ def test_a_standby_of_a_disposable_member_takes_over_during_an_outage(nodes: Nod
     away.rename(url)
 
 
+@pytest.mark.parametrize("on_close", ["stay", "leave"])
+def test_a_rolling_restart_or_replacement_moves_the_backups_to_an_empty_folder(
+    nodes: Nodes, url: Path, on_close: str
+) -> None:
+    """These are the first steps of "Moving to another bucket" in docs/backups.md."""
+    options: dict[str, Any] = {"backup_interval": 1, "on_close": on_close, "disposable": on_close == "leave"}
+    members = nodes.voters("a", "b", "c", backup_url=url, expect=3, **options)[::-1]  # the leader moves last
+    members[0].kv.put("key", b"kept")
+    (new := url.with_name("new")).mkdir()
+    for place, member in enumerate(members):
+        member.close()
+        name = f"{member.options.label}{'-new' * (on_close == 'leave')}"
+        (moved,) = nodes.start(name, backup_url=new, expect=3, **options)
+        members[place] = moved
+        wait_until(lambda moved=moved: moved.status().failures_tolerated == 1, "the member votes")
+
+    def is_backed_up(member: tauraft.Cluster) -> bool:
+        status = member.status()
+        return status.backup_age_s is not None and not any(str(new) in warning for warning in status.warnings)
+
+    wait_until(lambda: all(map(is_backed_up, members)), "each member shows a backup, and no warning about it")
+    assert all(value(member) == b"kept" for member in members)
+    assert run_on(nodes, "restored", "restore", str(max(new.glob("*/*.tar")))).exit_code == 0
+    close_at_once(members)
+    assert value(nodes.make("restored", discovery=[]).start(timeout=25)) == b"kept"
+
+
 def claim_marks_a_move(nodes: Nodes, url: Path, *words: str) -> bool:
     target = ["-n", NAMESPACE, "--data-dir", str(nodes.directory / "old")]
     result = CliRunner().invoke(root, [*target, "claim-backups", str(url), "--yes", *words])

@@ -90,7 +90,9 @@ def test_new_nodes_restore_from_the_new_bucket_after_a_move(production: tauraft.
 
 def test_new_nodes_restore_the_earlier_backup_after_going_back(production: tauraft.Cluster) -> None:
     production.close()
-    for step in steps_of("Going back to an earlier backup"):
-        run(step, TAURAFT_BACKUP_URL="old")
-    with node("old") as restored:
-        assert keys_of(restored) == ["monday"]
+    for _ in range(2):  # the first time must leave nothing in the way
+        for step in steps_of("Going back to an earlier backup"):
+            run(step, TAURAFT_BACKUP_URL="old")
+        with node("old") as restored:
+            assert keys_of(restored) == ["monday"]
+            restored.kv.put("another mistake", b"")
