@@ -35,7 +35,7 @@ from tauraft.node.failures import command_line
 from tauraft.node.formation_records import open_log
 from tauraft.node.replay_audit import ReplayAudit
 from tauraft.protocol.system import Activate, Resume, Retire
-from tauraft.replica import SnapshotMover, entries_after
+from tauraft.replica import AVOID_REPLAYS, REPEAT_EDIT, SnapshotMover, entries_after
 from tauraft.storage.data_dir import NamespacePaths
 from tauraft.storage.file_system import FileSystem, read_whole, remove_tree, write_atomically
 from tauraft.storage.log_store import LogStore, StorageFailed, StorageFull
@@ -51,9 +51,12 @@ MAX_LAST_STATE_BYTES: Final = 32 << 20  # a larger state would delay closing, an
 LAST_STATE_S: Final = 5.0
 MAX_READ_BYTES: Final = 4 << 20
 EDITING: Final = (
-    "A cluster that has and expects only one member accepts edits that can read its data, but only after a clean close "
-    "of a run that reported no edited handler. If the last run ended otherwise, undo the edit, start and close the node "
-    "once, and repeat the edit. If that start reports an edited handler, first restore it or accept its rows"
+    "If the last run was killed while the plugin was busy, or if it reported an edited handler:\n"
+    "  1. Undo the edit.\n"
+    f"  2. {REPEAT_EDIT} If that start reports an edited handler, first restore it or accept its rows.\n"
+    f"{AVOID_REPLAYS}\n"
+    "Only a cluster that has and expects only one member accepts such an edit, and only if it can still read its data. "
+    "Otherwise make a new version."
 )
 _log: Final = get_logger("tauraft.plugins")
 
@@ -74,7 +77,7 @@ def with_advice(missing: PluginMissing, registry: Registry, namespace: str, data
     name = next((word for word in re.findall(r"\w+(?:\.\w+)+", str(missing)) if word in installed), None)
     if name is None:
         return missing
-    return PluginMissing(f"{missing}. {EDITING}. {advice(namespace, data_dir, name)}", package=missing.package)
+    return PluginMissing(f"{missing}.\n{EDITING}\n{advice(namespace, data_dir, name)}", package=missing.package)
 
 
 class PluginReset:

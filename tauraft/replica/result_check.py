@@ -27,6 +27,9 @@ from tauraft.replica.stored_log import entries_after
 from tauraft.storage.log_store import LogStore
 
 DIFFERED_AGAIN: Final = "its effects on other data differed between members again, soon after they had been repaired"
+# The advice for a cluster of one member, which all messages about an edited plugin share.
+REPEAT_EDIT: Final = "Start and close the node once, and then repeat the edit."
+AVOID_REPLAYS: Final = "Next time, close the node before an edit, or kill it only while the plugin is idle. With signals=True, SIGTERM closes it."
 
 
 class ResultCheck:
@@ -132,20 +135,21 @@ class ResultCheck:
 
     def refusal(self, difference: Difference) -> PluginMissing:
         """Return the error for a replica that has found ``difference``, and cannot fetch another member's state."""
-        undo = (
-            "start and close the node once, and then repeat the edit. If that start reports an edited handler, first "
-            "accept its rows as the report says"
-            if len(self._raft.membership.all_members()) == 1
-            else "and make the change in a new version"
-        )
-        return PluginMissing(
+        is_alone = len(self._raft.membership.all_members()) == 1
+        redo = f"{REPEAT_EDIT} If that start reports an edited handler, first accept its rows as the report says."
+        lines = [
             f"{self.describe(difference)}. No other member has supplied the right state, so this node does not serve; "
-            f"its data is unchanged. To keep all data, restore the code with which this node last served, {undo}. "
-            "If that code is lost, wrong or not deterministic, stop all members and accept the installed code's "
-            f"results with `{self.recover_command} --plugin MODULE:CLASS`, or delete the plugin's "
-            f"data by passing `--without {self._suspects(difference)[0]}` instead. Either can lose what the plugin "
-            "wrote to other plugins, and later writes that depend on it; the command lists them before it asks"
-        )
+            "its data is unchanged.",
+            "To keep all data:",
+            "  1. Restore the code with which this node last served.",
+            f"  2. {redo if is_alone else 'Make the change in a new version.'}",
+            "If that code is lost, wrong or not deterministic, stop all members and do one of these:",
+            f"  - Accept the installed code's results with `{self.recover_command} --plugin MODULE:CLASS`.",
+            f"  - Delete the plugin's data by passing `--without {self._suspects(difference)[0]}` instead.",
+            "Either can lose what the plugin wrote to other plugins, and later writes that depend on it. The command "
+            "lists them before it asks.",
+        ]
+        return PluginMissing("\n".join([*lines, AVOID_REPLAYS] if is_alone else lines))
 
     def _suspects(self, difference: Difference) -> list[str]:
         return sorted(difference.suspects or [fsm.fsm_name for fsm in self._receipts.third_party]) or ["NAME"]

@@ -1,12 +1,21 @@
-"""Lets a node in this process leave its log to be replayed, as a killed one does."""
+"""Lets a node in this process leave its log to be replayed, as one does that is killed while its plugin is busy."""
 
 from contextlib import contextmanager
 from unittest.mock import AsyncMock, patch
 
+from tauraft.node.quiet_snapshots import QuietSnapshots
 from tauraft.node.shutdown import ShutdownSequence
 
 
 @contextmanager
 def without_closing_snapshots():
-    with patch.object(ShutdownSequence, "take_closing_snapshot", AsyncMock()):
+    with without_quiet_snapshots(), killed_at_the_close():
         yield
+
+
+def killed_at_the_close():
+    return patch.object(ShutdownSequence, "take_closing_snapshot", AsyncMock())
+
+
+def without_quiet_snapshots():
+    return patch.object(QuietSnapshots, "run", AsyncMock())

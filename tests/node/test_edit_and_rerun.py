@@ -2,8 +2,6 @@
 
 import re
 import shlex
-import sys
-from types import ModuleType
 
 import pytest
 from click.testing import CliRunner
@@ -13,80 +11,10 @@ from tauraft.cli.main import root
 from tauraft.node import evidence_file, recent_changes
 from tauraft.node.replay_check import ReplayCheck
 from tauraft.node.shutdown import ShutdownSequence
+from tests.node.authors import EXPIRY_PUTS, LOG, NEW_PRICE, NEW_TABLE, ONE_MORE_REVISION, REWORDED, SOURCE, Author
 from tests.node.crashes import without_closing_snapshots
 
 pytestmark = pytest.mark.slow
-SOURCE = """
-from dataclasses import dataclass
-from datetime import timedelta
-from tauraft.commands import Put
-from tauraft.fsm import FSM, Context, Index, Table, answers, applies
-
-@dataclass(frozen=True)
-class Seat:
-    price: int
-    row: int = 1
-
-class Seats(FSM, name="acme.seats"):
-    seats: Table[str, Seat]
-    by_row: Index[int, str, Seat] = Index("seats", lambda seat: seat.row)
-    log: Table[int, str]
-
-    @applies
-    def reserve(self, context: Context, name: str) -> int:
-        self.seats[name] = Seat(10)
-        self.log[context.new_revision()] = name
-        context.schedule(name, timedelta(hours=1), Seats.expire(name, 7))
-        context.run(Put(name, b"reserved"))
-        return 0
-
-    @applies
-    def expire(self, context: Context, seat: str, fee: int = 0) -> None:
-        del self.seats[seat]
-
-    @answers
-    def prices(self) -> tuple[int, ...]:
-        return tuple(seat.price for seat in self.seats.values())
-"""
-LOG = "    log: Table[int, str]\n"
-NEW_PRICE, NEW_TABLE = ("Seat(10)", "Seat(20)"), (LOG, LOG + "    notes: Table[str, str]\n")
-ONE_MORE_REVISION = "return 0", "return context.new_revision()"
-REWORDED = 'b"reserved"', 'b"taken"'
-EXPIRY_PUTS = "del self.seats[seat]", 'context.run(Put(seat, b"%d" % self.seats.pop(seat).price))'
-
-
-class Author:
-    def __init__(self, directory, monkeypatch):
-        self.directory, self._monkeypatch = directory, monkeypatch
-        self.source = SOURCE
-
-    def start(self, old="", new="", *, folder="node", **options):
-        """Return a cluster object whose plugin has ``new`` in place of ``old``."""
-        assert old in self.source
-        module = ModuleType("acme_seats")
-        self._monkeypatch.setitem(sys.modules, "acme_seats", module)
-        exec(self.source.replace(old, new), vars(module))
-        self.seats = module.Seats
-        options = {"preset": "local", "expect": 1, "discovery": [], **options}
-        return tauraft.Cluster("/raft/seats", data_dir=self.directory / folder, plugins=[self.seats], **options)
-
-    def reserve(self, name, *edit, **options):
-        """Reserve a seat in a run of its own, and return the prices of all seats."""
-        with self.start(*edit, **options) as cluster:
-            cluster.submit(self.seats.reserve(name))
-            return cluster.query(self.seats.prices())
-
-    def refusal(self, *edit, **options):
-        with pytest.raises(tauraft.PluginMissing) as refused, self.start(*edit, **options):
-            pass
-        return str(refused.value)
-
-    def file(self, name):
-        (path,) = self.directory.rglob(name)
-        return path
-
-    def stored(self):
-        return {path: path.read_bytes() for path in self.file("raft-seats").rglob("*") if path.is_file()}
 
 
 @pytest.fixture
@@ -172,12 +100,13 @@ def test_the_advice_for_edited_declarations_works_after_an_edited_handler_was_re
     assert author.reserve("c", *NEW_TABLE) == (20, 20, 10)
 
 
-def test_edited_declarations_need_a_clean_close_and_no_expected_member(author):
+def test_edited_declarations_need_a_snapshot_of_the_plugin_and_no_expected_member(author):
     author.reserve("a")
     assert "expects only one member" in author.refusal(*NEW_TABLE, expect=3)
     with without_closing_snapshots():
         author.reserve("b")
-    assert "only after a clean close" in author.refusal(*NEW_TABLE)
+    refusal = author.refusal(*NEW_TABLE)
+    assert "killed while the plugin was busy" in refusal and "signals=True" in refusal
     assert author.reserve("c") == (10, 10, 10)
 
 

@@ -8,13 +8,15 @@ import trio
 from tauraft.node.replay_check import SAVE_EVERY_S
 from tauraft.simulator.world import run_world
 from tauraft_primitives.counters.messages import Add, Count
+from tests.node.crashes import without_quiet_snapshots
 from tests.simulator.chaos.batches import quickly
-from tests.simulator.edits.bookings import EDITS
+from tests.simulator.edits.bookings import EDITS, SOLE_EDITS
 from tests.simulator.edits.cases import ENDINGS, SCOPES, play, start_members
 from tests.simulator.edits.customers import Customers
 from tests.simulator.edits.members import assembling_members
 
 pytestmark = pytest.mark.untimed
+SNAPSHOT_STEPS = 36  # more than the number of times that an early snapshot changes the disk
 IN_CI = {
     ("more_puts", "close", "sole", 0),
     ("fewer_timers", "kill", "sole", 0),
@@ -42,6 +44,28 @@ CASES = [
 def test_other_data_is_intact_or_not_served(edit, ending, scope, seed):
     with quickly():
         play(edit, ending, scope, seed)
+
+
+def tier(is_in_ci):
+    return pytest.mark.slow if is_in_ci else pytest.mark.soak
+
+
+@pytest.mark.parametrize("ending", ["kill", "power_cut"])
+@pytest.mark.parametrize(
+    "edit", [pytest.param(one, marks=tier(one in ("more_puts", "new_table"))) for one in SOLE_EDITS]
+)
+def test_a_sole_member_with_an_idle_plugin_serves_any_edit(edit, ending):
+    with quickly():
+        assert play(edit, ending, "sole", 0, when="idle")
+
+
+@pytest.mark.parametrize("ending", ["kill", "power_cut"])
+@pytest.mark.parametrize("step", [pytest.param(one, marks=tier(one % 12 == 11)) for one in range(SNAPSHOT_STEPS)])
+def test_a_stop_during_the_early_snapshot_loses_nothing(step, ending):
+    with quickly():
+        has_served = play("more_puts", ending, "sole", step, when=step)
+    assert has_served or step < SNAPSHOT_STEPS - 1
+    assert not has_served or step > 0
 
 
 @pytest.mark.soak
@@ -74,5 +98,5 @@ def test_a_majority_skips_a_passed_difference_while_calls_wait(count):
         assert await client.query(Count("later")) == 1
         assert await customers.check(members[0])
 
-    with quickly(), assembling_members():
+    with quickly(), assembling_members(), without_quiet_snapshots():
         run_world(0, story, replicas=0)

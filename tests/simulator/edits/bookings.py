@@ -1,4 +1,4 @@
-"""Provides a plugin whose handlers can be edited without changing its declarations, and a list of such edits."""
+"""Provides a plugin whose handlers and tables can be edited, and a list of such edits."""
 
 from __future__ import annotations
 
@@ -45,6 +45,7 @@ class Code:
     lapse_s: float = 0.2
     puts_on_lapse: bool = False
     is_random: bool = False  # whether the keys and times of timers, and the values of puts, are random
+    has_notes: bool = False  # whether the plugin declares a second table
 
 
 def bookings(code: Code, seed: int = 0) -> type[FSM]:
@@ -53,6 +54,8 @@ def bookings(code: Code, seed: int = 0) -> type[FSM]:
 
     class Bookings(FSM, name=NAME):
         seats: Table[str, int]
+        if code.has_notes:
+            notes: Table[str, str]
 
         @applies(Book)
         def book(self, command: Book, context: Context) -> None:
@@ -123,3 +126,5 @@ EDITS: Final = {
     "reworded_and_one_left": Edit(Code(puts=1), Code(puts=1, wording="new"), unconsumed=1),
     "random_and_consumed": Edit(Code(puts=1, is_random=True), Code(puts=1, is_random=True), unconsumed=0),
 }
+# Only a sole member accepts edited declarations.
+SOLE_EDITS: Final = EDITS | {"new_table": Edit(Code(puts=1, timers=1), Code(puts=2, timers=1, has_notes=True))}
