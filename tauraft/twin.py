@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import io
+import pkgutil
 import re
 import sys
 import tokenize
@@ -111,10 +112,15 @@ def _edited(source: str, edits: Sequence[tuple[tuple[int, int], tuple[int, int],
 
 
 def exported() -> str:
-    """Return the text of the stub file that shows type checkers the lazily imported names of ``tauraft``."""
+    """Return the text of the stub file that shows type checkers the lazily imported names of ``tauraft``.
+
+    The stub also lists the submodules, because each becomes an attribute as soon as any code has imported it.
+    """
+    modules = sorted(one.name for one in pkgutil.iter_modules(tauraft.__path__) if not one.name.startswith("_"))
     names = [
         f"from {package} import {name} as {name}\n" for package, names in tauraft._EXPORTS.items() for name in names
     ]
+    names += [f"from . import {module} as {module}\n" for module in modules]
     return "".join(
         ["# Generated from tauraft/__init__.py by `python -m tauraft.twin`; change that file, not this one.\n", *names]
     )

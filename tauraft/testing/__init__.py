@@ -53,8 +53,12 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> Any:
+def _export(name: str) -> Any:
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{home}"), name)
+
+
+if not TYPE_CHECKING:  # type checkers accept any name in a module that has ``__getattr__``
+    __getattr__ = _export

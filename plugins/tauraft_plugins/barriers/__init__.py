@@ -10,14 +10,18 @@ if TYPE_CHECKING:
     from tauraft.cli import CommandGroup
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
-
-__getattr__ = lazy_attributes(
-    __name__,
-    Gates="tauraft_plugins.barriers.gates",
-    Latches="tauraft_plugins.barriers.latches",
-    DoubleBarriers="tauraft_plugins.barriers.doubles",
-    CyclicBarriers="tauraft_plugins.barriers.cyclics",
-)
+    from tauraft_plugins.barriers.cyclics import CyclicBarriers as CyclicBarriers
+    from tauraft_plugins.barriers.doubles import DoubleBarriers as DoubleBarriers
+    from tauraft_plugins.barriers.gates import Gates as Gates
+    from tauraft_plugins.barriers.latches import Latches as Latches
+else:
+    __getattr__ = lazy_attributes(
+        __name__,
+        Gates="tauraft_plugins.barriers.gates",
+        Latches="tauraft_plugins.barriers.latches",
+        DoubleBarriers="tauraft_plugins.barriers.doubles",
+        CyclicBarriers="tauraft_plugins.barriers.cyclics",
+    )
 
 
 @hookimpl

@@ -9,8 +9,9 @@ from tauraft.hookspecs import hookimpl, lazy_attributes
 if TYPE_CHECKING:
     from tauraft.cli import CommandGroup
     from tauraft.fsm import FSM
-
-__getattr__ = lazy_attributes(__name__, Console="tauraft_plugins.console.fsm")
+    from tauraft_plugins.console.fsm import Console as Console
+else:
+    __getattr__ = lazy_attributes(__name__, Console="tauraft_plugins.console.fsm")
 
 
 @hookimpl

@@ -10,8 +10,9 @@ if TYPE_CHECKING:
     from tauraft.cli import CommandGroup
     from tauraft.fsm import FSM
     from tauraft.http import Route
-
-__getattr__ = lazy_attributes(__name__, Counters="tauraft_plugins.counters.fsm", Ids="tauraft_plugins.counters.fsm")
+    from tauraft_plugins.counters.fsm import Counters as Counters, Ids as Ids
+else:
+    __getattr__ = lazy_attributes(__name__, Counters="tauraft_plugins.counters.fsm", Ids="tauraft_plugins.counters.fsm")
 
 
 @hookimpl

@@ -14,8 +14,9 @@ if TYPE_CHECKING:
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
     from tauraft.http import Route
-
-__getattr__ = lazy_attributes(__name__, Cron="tauraft_plugins.cron.fsm")
+    from tauraft_plugins.cron.fsm import Cron as Cron
+else:
+    __getattr__ = lazy_attributes(__name__, Cron="tauraft_plugins.cron.fsm")
 
 
 @hookimpl

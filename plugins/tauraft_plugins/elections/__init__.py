@@ -11,8 +11,9 @@ if TYPE_CHECKING:
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
     from tauraft.http import Route
-
-__getattr__ = lazy_attributes(__name__, Elections="tauraft_plugins.elections.fsm")
+    from tauraft_plugins.elections.fsm import Elections as Elections
+else:
+    __getattr__ = lazy_attributes(__name__, Elections="tauraft_plugins.elections.fsm")
 
 
 @hookimpl

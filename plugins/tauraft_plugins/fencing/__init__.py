@@ -8,8 +8,9 @@ from tauraft.hookspecs import hookimpl, lazy_attributes
 
 if TYPE_CHECKING:
     from tauraft.fsm import FSM
-
-__getattr__ = lazy_attributes(__name__, Fencing="tauraft_plugins.fencing.fsm")
+    from tauraft_plugins.fencing.fsm import Fencing as Fencing
+else:
+    __getattr__ = lazy_attributes(__name__, Fencing="tauraft_plugins.fencing.fsm")
 
 
 @hookimpl

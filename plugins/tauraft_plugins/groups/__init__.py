@@ -10,10 +10,12 @@ if TYPE_CHECKING:
     from tauraft.cli import CommandGroup
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
-
-__getattr__ = lazy_attributes(
-    __name__, Groups="tauraft_plugins.groups.fsm", Partitions="tauraft_plugins.partitions.fsm"
-)
+    from tauraft_plugins.groups.fsm import Groups as Groups
+    from tauraft_plugins.partitions.fsm import Partitions as Partitions
+else:
+    __getattr__ = lazy_attributes(
+        __name__, Groups="tauraft_plugins.groups.fsm", Partitions="tauraft_plugins.partitions.fsm"
+    )
 
 
 @hookimpl

@@ -11,8 +11,9 @@ if TYPE_CHECKING:
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
     from tauraft.http import Route
-
-__getattr__ = lazy_attributes(__name__, KeyValue="tauraft_plugins.kv.fsm")
+    from tauraft_plugins.kv.fsm import KeyValue as KeyValue
+else:
+    __getattr__ = lazy_attributes(__name__, KeyValue="tauraft_plugins.kv.fsm")
 
 
 @hookimpl

@@ -14,8 +14,9 @@ if TYPE_CHECKING:
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
     from tauraft.http import Route
-
-__getattr__ = lazy_attributes(__name__, Locks="tauraft_plugins.locks.fsm")
+    from tauraft_plugins.locks.fsm import Locks as Locks
+else:
+    __getattr__ = lazy_attributes(__name__, Locks="tauraft_plugins.locks.fsm")
 
 
 @hookimpl

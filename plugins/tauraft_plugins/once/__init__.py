@@ -8,8 +8,9 @@ from tauraft.hookspecs import hookimpl, lazy_attributes
 
 if TYPE_CHECKING:
     from tauraft.fsm import FSM
-
-__getattr__ = lazy_attributes(__name__, Once="tauraft_plugins.once.fsm")
+    from tauraft_plugins.once.fsm import Once as Once
+else:
+    __getattr__ = lazy_attributes(__name__, Once="tauraft_plugins.once.fsm")
 
 
 @hookimpl

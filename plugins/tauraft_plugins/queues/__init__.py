@@ -11,8 +11,9 @@ if TYPE_CHECKING:
     from tauraft.console import ConsolePage
     from tauraft.fsm import FSM
     from tauraft.http import Route
-
-__getattr__ = lazy_attributes(__name__, Queues="tauraft_plugins.queues.fsm")
+    from tauraft_plugins.queues.fsm import Queues as Queues
+else:
+    __getattr__ = lazy_attributes(__name__, Queues="tauraft_plugins.queues.fsm")
 
 
 @hookimpl

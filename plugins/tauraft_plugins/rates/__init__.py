@@ -8,8 +8,9 @@ from tauraft.hookspecs import hookimpl, lazy_attributes
 
 if TYPE_CHECKING:
     from tauraft.fsm import FSM
-
-__getattr__ = lazy_attributes(__name__, Rates="tauraft_plugins.rates.fsm")
+    from tauraft_plugins.rates.fsm import Rates as Rates
+else:
+    __getattr__ = lazy_attributes(__name__, Rates="tauraft_plugins.rates.fsm")
 
 
 @hookimpl
