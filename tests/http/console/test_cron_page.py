@@ -60,6 +60,26 @@ def test_the_page_of_a_job_shows_the_limits_of_its_function(address: str) -> Non
 
 
 @pytest.mark.slow
+def test_terminal_codes_are_removed_from_the_error_and_the_output_of_a_run() -> None:
+    output = (
+        "\x1b[1;32mdone\x1b[0m\x1b(B\n\x1b]8;;https://example.org\x1b\\report\x1b]8;;\x07 \x1b[31mfailed\x1b[K\n\x1b[0m"
+    )
+    with (
+        tauraft.Cluster("/raft/colours", storage="memory", timeout=60, session_ttl=600) as cluster,
+        tauraft.http.serve(cluster, "127.0.0.1:0") as server,
+    ):
+        cluster.submit(Register(("job",)))
+        cluster.schedules.put("job", YEARLY)
+        for error in ("\x1b[35mValueError\x1b[0m", None):
+            cluster.schedules.trigger("job")
+            cluster.submit(Begin(token := cluster.submit(Serve()).token))
+            cluster.submit(Finish(token, error, Output(1, output)))
+        page = Visitor(server.address, cluster).see("cron", name="job")
+    assert "\x1b" not in page
+    assert "<pre>done\nreport failed\n</pre>" in page and "<dd>ValueError</dd>" in page and ">report failed</a>" in page
+
+
+@pytest.mark.slow
 def test_the_first_page_shows_every_kind_of_problem(address: str) -> None:
     rows = rows_of(Visitor(address).see("cron"))
     assert "remind/59 a run failed none" in rows
