@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any, Final
@@ -56,9 +56,17 @@ class Console:
     """Serves the console of one cluster as the Starlette app ``application``.
 
     The caller records metric samples in ``numbers``. ``clock`` returns the Unix time in seconds.
+    ``session_names`` describes the processes that own the sessions with the given ids.
     """
 
-    def __init__(self, cluster: Any, numbers: Numbers, clock: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        cluster: Any,
+        numbers: Numbers,
+        clock: Callable[[], float],
+        session_names: Callable[[Reach, Iterable[int]], Awaitable[Mapping[int, str]]] | None = None,
+    ) -> None:
+        self._session_names = session_names
         self._reach, self._numbers, self._clock = Reach(cluster), numbers, clock
         self._door = Reach(cluster, MOST_AT_THE_DOOR)
         self._namespace: str = cluster.namespace
@@ -120,6 +128,9 @@ class Console:
                 if page is OVERVIEW and at is None and not view.part:
                     blocks[:0] = await self._summaries(view, writer, visitor)
             body = writer.blocks(blocks)
+            if writer.session_names and self._session_names is not None:
+                writer.session_names |= await self._session_names(self._reach, writer.session_names)
+                body = writer.blocks(blocks)
         except TauraftError as error:
             body, code = writer.blocks([Note(public_text(error), "bad")]), 503
         except (Exception, SystemExit) as error:  # a bug in the plugin's page

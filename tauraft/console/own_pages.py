@@ -9,7 +9,9 @@ from typing import Final
 from tauraft.console.blocks import (
     Badge,
     Block,
+    Cell,
     Facts,
+    FoldedGrid,
     Form,
     Grid,
     Heading,
@@ -26,6 +28,16 @@ from tauraft.errors import TauraftError
 from tauraft.types import Examination, Member, Status
 
 MOST_SQL_ROWS: Final = 500
+# What the home page counts for the application: the label, the page with the details, and the tables with one row each.
+_COUNTED: Final = (
+    ("locks held", "locks", ("tauraft_locks_holds",)),
+    ("queues", "queues", ("tauraft_queues_queues",)),
+    ("cron jobs", "cron", ("tauraft_cron_jobs", "tauraft_cron_schedules")),
+    ("elections", "elections", ("tauraft_elections_terms",)),
+    ("group members", "groups", ("tauraft_groups_members",)),
+    ("keys", "kv", ("tauraft_kv_kv",)),
+)
+_STATE_MACHINE_COLUMNS: Final = ("state machine", "version")
 
 
 # ---- the cluster ----
@@ -38,8 +50,17 @@ async def show_cluster(view: View) -> Sequence[Block]:
     values = {sample.name: sample.value for sample in await view.reach("metrics")}
     tolerated = int(values.get("tauraft_failures_tolerated", 0))
     leader, voters = status.leader, sum(member.role == "voter" for member in status.members)
+    own_names = status.plugins_of_others.keys()
+    machines = [(Link(name, "tables", {"name": name}), version) for name, version in sorted(status.plugins.items())]
+    own = [row for row in machines if row[0].text in own_names]
+    bundled = [row for row in machines if row[0].text not in own_names]
+    counts = await _counts(view)
     return [
         *_warnings(status, view.has_signed_in),
+        *([Heading("Your application")] if counts or own else []),
+        *([Facts(counts)] if counts else []),
+        *([Grid(_STATE_MACHINE_COLUMNS, own)] if own else []),
+        Heading("Members"),
         Facts(
             [
                 ("leader", Badge("none", "bad") if leader is None else name_of(leader)),
@@ -51,7 +72,6 @@ async def show_cluster(view: View) -> Sequence[Block]:
                 ("cluster", status.cluster_id[:12]),
             ]
         ),
-        Heading("Members"),
         Grid(
             ("host", "member", "role", "health", "lag, bytes", "lag, s", "addresses", ""),
             [
@@ -71,16 +91,19 @@ async def show_cluster(view: View) -> Sequence[Block]:
         ),
         Plot("Changes per second", view.numbers.rate("tauraft_revision", "revisions")),
         *([Later("Health", "health")] if view.has_signed_in else []),
-        *([] if status.used_bytes is None else quota_blocks(await view.reach("quota"))),
-        Heading("State machines"),
-        Grid(
-            ("state machine", "version"),
-            [
-                (Link(name, "tables", {"name": name}), version)
-                for name, version in (status.plugins_of_others | dict(sorted(status.plugins.items()))).items()
-            ],
-        ),
+        *([] if status.used_bytes is None else quota_blocks(await view.reach("quota"), own_names)),
+        FoldedGrid(_STATE_MACHINE_COLUMNS, bundled, title=f"Bundled state machines ({len(bundled)})"),
     ]
+
+
+async def _counts(view: View) -> list[tuple[str, Cell]]:
+    """Count the application's locks, queues and so on, and leave out the kinds that it does not use."""
+    try:
+        rows = {table.name: table.rows for table in await view.tables()}
+    except TauraftError:  # the rest of the page must work while the node is suspended or is loading a snapshot
+        return []
+    counts = [(label, page, sum(rows.get(name, 0) for name in tables)) for label, page, tables in _COUNTED]
+    return [(label, Link(f"{count:,}", page)) for label, page, count in counts if count]
 
 
 def _warnings(status: Status, has_signed_in: bool) -> list[Note]:

@@ -27,7 +27,9 @@ document.addEventListener("submit", event => {
 const isBusy = () => page.contains(document.activeElement) && document.activeElement.matches("input, textarea") || !getSelection().isCollapsed;
 
 function place(fresh) {
-  const at = [...page.querySelectorAll("a, button")].indexOf(document.activeElement);
+  const at = [...page.querySelectorAll("a, button, summary")].indexOf(document.activeElement);
+  const folds = page.querySelectorAll("details");
+  fresh.querySelectorAll("details").forEach((fold, index) => { fold.open = folds[index]?.open ?? false; });
   // Slow sections keep their content for now, and `refillOutdated` fetches them again at a lower rate.
   for (const kept of page.querySelectorAll(".later")) {
     fresh.querySelector(`[data-later="${CSS.escape(kept.dataset.later)}"]`)?.replaceWith(kept);
@@ -35,7 +37,7 @@ function place(fresh) {
   }
   for (const added of fresh.querySelectorAll(".later")) outdated.add(added);
   page.replaceChildren(...fresh.childNodes);
-  if (at >= 0) page.querySelectorAll("a, button")[at]?.focus({ preventScroll: true });
+  if (at >= 0) page.querySelectorAll("a, button, summary")[at]?.focus({ preventScroll: true });
   count();
 }
 

@@ -261,6 +261,22 @@ def test_the_home_page_leads_to_a_dead_letter_that_is_retried_alone(
     page.context.close()
 
 
+def test_an_unfolded_table_stays_open_when_the_home_page_updates(
+    browser: Browser, address: str, cluster: tauraft.Cluster
+) -> None:
+    page = opened(browser, address, cluster)
+    go(page, address, "cluster")
+    bundled = page.locator("details").last.get_by_text("tauraft.latches")
+    assert not bundled.is_visible()
+    page.locator("summary").last.click()
+    page.evaluate("window.before = document.activeElement")
+    cluster.kv.put("update", b"")
+    page.wait_for_function("() => !window.before.isConnected")
+    assert bundled.is_visible()
+    assert page.evaluate("document.activeElement.textContent").startswith("Bundled state machines")
+    page.context.close()
+
+
 def test_the_console_works_without_javascript(browser: Browser, address: str, cluster: tauraft.Cluster) -> None:
     page = opened(browser, address, cluster, java_script_enabled=False)
     go(page, address, "queues?name=mail")
