@@ -38,7 +38,7 @@ from tauraft.fsm.payloads import decode_answer
 from tauraft.keys import Rank
 from tauraft.machine import levels
 from tauraft.machine.apply import Machine
-from tauraft.machine.batch import Item, decode_batch, encode_batch
+from tauraft.machine.batch import Batch, Item, decode_batch, pack_item
 from tauraft.machine.registry import load_plugins
 from tauraft.machine.sessions import Outcome, SessionEvent
 from tauraft.names import SYSTEM
@@ -48,7 +48,7 @@ from tauraft.protocol.system import Activate, Close, KeepAlive, Open, Retire, Se
 from tauraft_primitives.kv.messages import Delete, Put
 from tauraft_primitives.locks.messages import Acquire
 from tauraft_primitives.queues import messages as queues
-from tests.released import acme_orders, acme_seats, acme_stock, level_4_scenes, level_5_scenes
+from tests.released import acme_orders, acme_seats, acme_stock, level_4_scenes, level_5_scenes, level_6_scenes
 
 SECOND_NS = 1_000_000_000
 DIGEST_BYTES = 6
@@ -57,7 +57,8 @@ NAMES = ("a", "b", "c/1", "c/2", "")
 # No command begins the hold-off of a restored cluster. In these logs, an entry with this proposer stands for that step.
 RESTORER = "restorer"
 NEW_LEADER = "new leader"  # These logs have no terms, so an entry with this proposer begins the next term.
-SCENES = {4: level_4_scenes.SCENES, 5: level_5_scenes.SCENES}
+SCENES = {4: level_4_scenes.SCENES, 5: level_5_scenes.SCENES, 6: level_6_scenes.SCENES}
+PREPARATIONS = {6: level_6_scenes.PREPARATIONS}  # These scenes run just before the cluster reaches the level.
 SCRIPTED = (acme_stock.STOCK, acme_seats.SEATS)  # Only the scenes activate these plugins and send their commands.
 
 
@@ -129,6 +130,8 @@ class Story:
         """Commit about ``count`` entries at each level."""
         self.propose(*(Activate(*one) for one in self.registry.supported() if one[0] not in SCRIPTED))
         for level in range(levels.OLDEST, levels.NEWEST + 1):
+            for scene in PREPARATIONS.get(level, ()):
+                scene(self)
             self.commit([self.system(Activate(SYSTEM, level, levels.DIGEST))])
             self.run_random(count // 2)
             self.end_a_busy_session()
@@ -144,6 +147,7 @@ class Story:
             self.run_random(count // 2)
         self.commit([self.system(Retire(acme_orders.ORDERS))])
         self.run_random(50)
+        level_6_scenes.retire_the_last_plugin(self)
         self.overflow_the_ledger()
 
     # Scripted scenes.
@@ -406,11 +410,17 @@ class Story:
             return random.choice(known.get(name, NAMES))
         raise TypeError(f"nothing is known to give for {hint}")
 
-    def commit(self, items: list[Item], proposer: str = "leader") -> Sequence[Outcome]:
-        data = encode_batch(self.now_ns, self.wall_ns, proposer, items)
+    def commit(self, items: list[Item], proposer: str = "leader", *, skips_timers: bool = False) -> Sequence[Outcome]:
+        """Apply an entry. Like a leader's, it carries the pending receipts, and says whether any timer is due."""
+        machine = self.machine
+        skips_timers |= not machine.timers.is_any_due(
+            max(self.now_ns, machine.now_ns), max(self.wall_ns, machine.wall_ns)
+        )
+        packed, receipts = list(map(pack_item, items)), machine.receipts.to_log(0)
+        data = Batch(self.now_ns, self.wall_ns, proposer, packed, receipts, skips_timers).encode()
         self.entries.append(data)
-        outcomes, events = apply(self.machine, data)
-        self.digests.append(digests_of(self.machine, outcomes))
+        outcomes, events = apply(machine, data)
+        self.digests.append(digests_of(machine, outcomes))
         for event in events:
             if event.kind == "opened" and len(event.nonce) < 64:  # only a detached session has such a long nonce
                 self.sequences[event.session] = 0
