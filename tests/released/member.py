@@ -18,7 +18,15 @@ import tauraft.storage.data_dir
 from tauraft.machine.levels import NEWEST
 from tauraft.replica.maintenance import migrator
 from tests.polling import wait_until
-from tests.released import acme_orders, acme_seats, acme_stock, content, level_4_content, level_5_content
+from tests.released import (
+    acme_orders,
+    acme_seats,
+    acme_stock,
+    content,
+    level_4_content,
+    level_5_content,
+    level_6_content,
+)
 
 
 def main(directory: str, stock_version: str, on_close: str) -> None:
@@ -51,6 +59,7 @@ def follow_instructions(options: dict[str, Any]) -> None:
                     wait_until(lambda: kept.status().level == NEWEST, "the cluster reaches its level")
                     content.before_the_snapshot(kept)
                     level_5_content.write(kept, "snapshot")
+                    level_6_content.write(kept, "snapshot")
                     other.kv.put("other", b"1")
                 case "jobs":
                     level_4_content.write(kept)
@@ -60,6 +69,8 @@ def follow_instructions(options: dict[str, Any]) -> None:
                     content.after_the_snapshot(kept)
                     level_5_content.write(kept, "log")
                     level_5_content.check(kept)
+                    level_6_content.write(kept, "log")
+                    level_6_content.check(kept)
                 case "migrating":
                     wait_until(lambda: is_migrating(kept), "the stock is being migrated")
                 case "last":

@@ -8,16 +8,16 @@ import pytest
 
 from tauraft import errors
 from tauraft.machine.activation import DIFFERS
-from tauraft.machine.batch import decode_batch
+from tauraft.machine.batch import Receipt, decode_batch
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.order import TOO_EARLY
 from tests.released.entries import new_machine, play, read
-from tests.released.releases import LEVELS
+from tests.released.releases import DATA_IN_SOAK, LEVELS
 
 pytestmark = pytest.mark.untimed
 
 RELEASES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/entries.gz"))
-# The commands and error codes that a level added. The log of the release with that level must contain them.
+# The commands, error codes and parts of entries that a level added. The log of the release with that level has them.
 ADDED = {
     3: {
         "Rest", "EndRest", "RunFor", "OpenFor", "KeepAliveFor", "CloseFor", "SetQuota", "AdaptQuota", "ReportMemory",
@@ -32,12 +32,18 @@ ADDED = {
         "BeginMigration", "ContinueMigration", "AbandonUpgrade", "RenewAll", "Connect", "CloseSession", "Update", "Defer",
         "Report", "zookeeper-session-expired", "zookeeper-session-moved", "too early",
     },
+    6: {"EndDeadSession", "MoveDeadline", "receipts"},
 }  # fmt: skip
 
 
 @pytest.mark.slow
-@pytest.mark.dependency_internals
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize(
+    "release",
+    [
+        pytest.param(one, marks=pytest.mark.soak if one in DATA_IN_SOAK else pytest.mark.dependency_internals)
+        for one in RELEASES
+    ],
+)
 def test_each_entry_produces_the_same_state_as_in_the_released_version(release: str) -> None:
     """If this fails, members that run the release would compute a different state from the entry.
 
@@ -46,13 +52,19 @@ def test_each_entry_produces_the_same_state_as_in_the_released_version(release: 
     entries, digests = read(str(Path(__file__).parent / release / "entries.gz"))
     machine = new_machine()
     reached: set[str] = set()
+    made: dict[int, Receipt] = {}
+    machine.receipts.on_made = lambda receipt: made.update({receipt[0]: receipt})
     for data, (found, outcomes), expected in zip(entries, play(machine, entries), digests, strict=True):
-        commands = [machine.registry.decode(payload) for _, _, _, _, payload, *_ in decode_batch(data).items]
+        batch = decode_batch(data)
+        commands = [machine.registry.decode(payload) for _, _, _, _, payload, *_ in batch.items]
         where = f"entry {machine.applied_index} of {release}"
         assert found.state == expected.state, f"{where} produces another state: {commands}"
         if expected.results:
             assert found.results == expected.results, f"{where} produces other answers or checkpoints: {commands}"
         assert machine.conversion.objection != DIFFERS, f"{where} expects other converted rows: {commands}"
+        for receipt in batch.receipts:
+            assert made.pop(receipt[0], None) == receipt, f"entry {receipt[0]} of {release} produces another receipt"
+            reached.add("receipts")
         reached |= {command.tag for command in commands}
         failures = [outcome.data for outcome in outcomes if outcome.kind is AnswerKind.ERROR]
         reached |= {one.decode() if one == TOO_EARLY else errors.decode(one).code for one in failures}

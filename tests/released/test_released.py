@@ -27,7 +27,7 @@ from tauraft.node.first_release import ARCHIVE
 from tests.cluster.harness import ROOT, Processes, Worker, WorkerError
 from tests.polling import wait_until
 from tests.released.level_4_content import ARTICLES, CRONTAB, JOBS, RUNS
-from tests.released.releases import LEVELS, RELEASES
+from tests.released.releases import DATA_IN_SOAK, LEVELS, RELEASES
 from tools.quick_python import run
 
 HERE = Path(__file__).parent
@@ -38,8 +38,15 @@ WRONG_ORDERS = "__import__('tests.released.content', fromlist=['']).wrong_orders
 WHAT_IS_MISSING_AT_LEVEL_4 = WHAT_IS_MISSING.replace("(cluster)", f"(cluster, {list(JOBS)})")
 LEVEL_4 = "__import__('tests.released.level_4_content', fromlist=[''])"
 LEVEL_5 = LEVEL_4.replace("level_4", "level_5")
-from_level_4 = pytest.mark.parametrize("release", [release for release in RELEASES if LEVELS[release] >= 4])
+LEVEL_6 = LEVEL_4.replace("level_4", "level_6")
 Opened = Callable[[str], tuple[Processes, list[Worker]]]
+
+
+def in_its_tier(release: str, *marks: pytest.MarkDecorator) -> Any:
+    return pytest.param(release, marks=pytest.mark.soak if release in DATA_IN_SOAK else marks)
+
+
+from_level_4 = pytest.mark.parametrize("release", [in_its_tier(one) for one in RELEASES if LEVELS[one] >= 4])
 
 
 @pytest.fixture
@@ -112,9 +119,7 @@ def install_plugins(processes: Processes, release: str) -> None:
 
 
 @pytest.mark.alone
-@pytest.mark.parametrize(
-    "release", [*(pytest.param(one, marks=pytest.mark.slow) for one in RELEASES[1:-1]), RELEASES[-1]]
-)
+@pytest.mark.parametrize("release", [*(in_its_tier(one, pytest.mark.slow) for one in RELEASES[1:-1]), RELEASES[-1]])
 def test_three_members_start_from_a_releases_data_directories_with_all_data(opened: Opened, release: str) -> None:
     _, members = opened(release)
     has_orders = release != "26de0d3"
@@ -123,6 +128,9 @@ def test_three_members_start_from_a_releases_data_directories_with_all_data(open
         assert member.ask("len(cluster.members())") == 3
         if LEVELS[release] >= 5:
             member.ask(f"{LEVEL_5}.check(cluster)")
+        if LEVELS[release] >= 6:
+            member.ask(f"{LEVEL_6}.check(cluster)")
+            assert member.ask(f"{LEVEL_6}.processes_with_deadlines(cluster)") == ["snapshot", "log"]
     wait_until(lambda: members[0].ask("cluster.status().level") == NEWEST, "the cluster reaches the newest level")
     if has_orders:
         for member in members:
@@ -200,6 +208,9 @@ def test_a_new_node_restores_all_data_from_a_releases_automatic_backups(processe
     assert node.ask("cluster.kv.get('goes')") is None  # its session has ended
     if LEVELS[release] >= 5:
         node.ask(f"{LEVEL_5}.check(cluster)")
+    if LEVELS[release] >= 6:
+        node.ask(f"{LEVEL_6}.check(cluster)")
+        assert node.ask(f"{LEVEL_6}.processes_with_deadlines(cluster)") == []
 
 
 @pytest.mark.slow
