@@ -23,7 +23,7 @@ from tauraft.storage.snapshot_store import SnapshotCorrupt
 QUIET_S: Final = 0.25
 BUDGET_BYTES: Final = 64_000_000
 REFILL_BYTES_A_SECOND: Final = 8_000
-OVERHEAD_BYTES: Final = 64_000  # a snapshot also syncs several small files and folders, each in whole blocks
+OVERHEAD_BYTES: Final = 250_000  # what the syncs of a snapshot's small files and folders write to a disk with ext4
 RETRY_S: Final = 60.0
 _log: Final = get_logger("tauraft.node")
 
