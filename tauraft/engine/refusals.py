@@ -3,8 +3,9 @@
 Such a call raises ``Shutdown`` without waiting for anything. A loop that catches every error would therefore never
 yield to its event loop, and would log as fast as it can.
 
-The first refusals are immediate, so that a program which ends on ``Shutdown`` notices nothing. Calls that never wait are
-not slowed down either, because a program may fall back to something else for each of thousands of them.
+The first refusals are immediate, so that a program which ends on ``Shutdown`` notices nothing. Calls that cannot wait, such
+as ``kv.get``, never pause, because a program may fall back to something else for each of thousands of them. A waiting call
+pauses even with ``timeout=0``, because loops poll that way.
 """
 
 from __future__ import annotations

@@ -109,16 +109,28 @@ def soon(*calls):
 
 
 @pytest.mark.parametrize("depth", [1, 3])
-async def test_a_cancellation_during_the_handling_of_a_timeout_is_the_blocks_own(depth):
+async def test_a_cancellation_during_a_backoff_is_the_blocks_own(depth):
     async def body(cancel):
         try:
-            async with asyncio.timeout(0):
-                await wait_long()
-        except TimeoutError:
+            raise ExceptionGroup("feeds", [ConnectionError()])
+        except* ConnectionError:
             soon(cancel)
-            await wait_long()
+            await asyncio.sleep(30)
 
     assert await is_swallowed(body, depth)
+
+
+async def test_a_cancellation_whose_cleanup_cancels_a_helper_is_the_blocks_own():
+    async def body(cancel):
+        helper = asyncio.create_task(wait_long())
+        try:
+            soon(cancel)
+            await wait_long()
+        finally:
+            helper.cancel()
+            await asyncio.gather(helper, return_exceptions=True)
+
+    assert await is_swallowed(body)
 
 
 @pytest.mark.parametrize("depth", [1, 3])
@@ -131,16 +143,29 @@ async def test_a_cancellation_of_the_task_at_the_same_moment_gets_through(order,
     assert not await is_swallowed(body, depth)
 
 
-async def test_a_cancellation_whose_cleanup_is_interrupted_gets_through():
-    async def body(cancel):
+@pytest.mark.parametrize("handled", [None, ConnectionError(), ExceptionGroup("feeds", [ConnectionError()])], ids=repr)
+@pytest.mark.parametrize("retries", [False, True])
+async def test_a_cancellation_whose_cleanup_is_interrupted_gets_through(handled, retries):
+    async def work(cancel):
         try:
             soon(asyncio.current_task().cancel)
             await wait_long()
         finally:
             soon(cancel)
-            await wait_long()
+            try:
+                if retries:
+                    raise OSError
+                await asyncio.sleep(30)
+            except OSError:
+                await asyncio.sleep(30)
 
-    assert not await is_swallowed(body)
+    async def fall_back(cancel):
+        try:
+            raise handled
+        except Exception:
+            await work(cancel)
+
+    assert not await is_swallowed(work if handled is None else fall_back)
 
 
 async def test_a_cancellation_of_an_enclosing_scope_gets_through():

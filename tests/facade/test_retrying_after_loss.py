@@ -10,6 +10,7 @@ import pytest
 from tauraft import errors
 from tauraft.handle import despite_lost_holds
 from tauraft_plugins.fencing.fsm import HOLDERS
+from tauraft_primitives.locks.messages import Release
 from tests.async_tests import on_both_backends
 from tests.facade.facades import awaited, blocking
 from tests.service.machine_replica import MachineHost
@@ -68,27 +69,39 @@ def test_a_retry_gets_the_lock_after_a_failed_release(cluster):
     assert lock.acquire().token > lost.token
 
 
+def test_a_lost_lock_is_left_to_expire_if_nobody_retries(cluster):
+    with pytest.raises(errors.LockLost), cluster.lock("x", ttl=600) as hold:
+        expire(hold)  # a thread that the block has started may still be running
+    assert cluster.lock("x").try_acquire() is None and cluster.lock("x").info().token == hold.token
+
+
+def assert_is_kept(cluster, hold):
+    with despite_lost_holds():
+        with pytest.raises(errors.Deadlock):
+            cluster.lock("x").acquire()
+        assert cluster.lock("x").info().token == hold.token
+
+
 @pytest.mark.parametrize("on_loss", ["cancel", "signal"])
-def test_only_the_outermost_block_releases_a_lost_lock(cluster, on_loss):
+def test_a_lost_lock_is_released_only_after_its_outermost_block(cluster, on_loss):
     lock = cluster.lock("x", ttl=600, reentrant="thread", on_loss=on_loss)
     with suppress(errors.LockLost), lock:
         with suppress(errors.LockLost), lock:
             with suppress(errors.LockLost), lock as hold:
                 expire(hold)
-            assert is_locked(cluster)
-        assert is_locked(cluster)
-    assert not is_locked(cluster)
+            assert_is_kept(cluster, hold)
+        assert_is_kept(cluster, hold)
+    assert lock.acquire().token > hold.token
 
 
-def test_an_acquire_outside_the_block_keeps_a_lost_lock_until_its_release(cluster):
+def test_a_retry_gets_a_reentrant_lock_that_was_acquired_twice(cluster):
     lock = cluster.lock("x", ttl=600, reentrant="thread")
-    hold = lock.acquire()
-    with pytest.raises(errors.LockLost), lock:
-        expire(hold)
-    assert is_locked(cluster)
-    with pytest.raises(errors.NotHolder):
-        hold.release()
-    assert not is_locked(cluster)
+    lock.acquire()
+    expire(lost := lock.acquire())
+    for _ in range(2):
+        with pytest.raises(errors.NotHolder):
+            lock.release()
+    assert lock.acquire().token > lost.token
 
 
 def test_a_failed_release_does_not_free_the_lock_of_a_running_block(cluster):
@@ -96,15 +109,22 @@ def test_a_failed_release_does_not_free_the_lock_of_a_running_block(cluster):
         expire(hold)
         with pytest.raises(errors.NotHolder):
             hold.release()
-        assert is_locked(cluster)
-    assert not is_locked(cluster)
+        assert_is_kept(cluster, hold)
+    assert cluster.lock("x").acquire().token > hold.token
 
 
-@pytest.mark.parametrize("options", [{"lock_delay": 1}, {"renew": False}])
-def test_a_lock_with_a_delay_or_without_renewals_is_left_to_expire(cluster, options):
-    with pytest.raises(errors.LockLost), cluster.lock("x", ttl=600, **options) as hold:
+def test_a_real_deadlock_is_still_reported_after_a_loss(cluster):
+    with pytest.raises(errors.LockLost), cluster.lock("x", ttl=600) as lost:
+        expire(lost)
+    cluster.submit(Release("x", lost.token))  # stands for its expiry
+    with cluster.lock("x") as hold:
+        assert_is_kept(cluster, hold)
+
+
+def test_a_lock_with_a_delay_is_left_to_expire(cluster):
+    with pytest.raises(errors.LockLost), cluster.lock("x", ttl=600, lock_delay=1) as hold:
         expire(hold)
-    assert cluster.lock("x").info().token == hold.token
+    assert_is_kept(cluster, hold)
 
 
 @pytest.mark.slow

@@ -76,7 +76,8 @@ class Locks(HoldSubject):
                     with suppress(errors.LockLost), self.scene.slow_answers(slow.name, 2.1):
                         async with lock:
                             await lost.lost.wait(10)
-                    await trio.sleep(0.3)
+                    with suppress(errors.Deadlock):
+                        await slow.cluster.lock(name).acquire()
                     info = await other.cluster.lock(name).info()
                     self.require(info.token == lost.token, "a lost lock was released before its outermost block ended")
             began_s = trio.current_time()
