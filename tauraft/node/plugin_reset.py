@@ -55,8 +55,7 @@ EDITING: Final = (
     "  1. Undo the edit.\n"
     f"  2. {REPEAT_EDIT} If that start reports an edited handler, first restore it or accept its rows.\n"
     f"{AVOID_REPLAYS}\n"
-    "Only a cluster that has and expects only one member accepts such an edit, and only if it can still read its data. "
-    "Otherwise make a new version."
+    "Only a cluster that has and expects only one member accepts such an edit, and only if it can still read its data."
 )
 _log: Final = get_logger("tauraft.plugins")
 
@@ -77,7 +76,10 @@ def with_advice(missing: PluginMissing, registry: Registry, namespace: str, data
     name = next((word for word in re.findall(r"\w+(?:\.\w+)+", str(missing)) if word in installed), None)
     if name is None:
         return missing
-    return PluginMissing(f"{missing}.\n{EDITING}\n{advice(namespace, data_dir, name)}", package=missing.package)
+    # The advice for any cluster follows the steps for the likeliest case.
+    problem, *remedy = re.split(r"\. Make (?=the change in a new version)", str(missing), maxsplit=1)
+    editing = " ".join([EDITING, *(f"Otherwise, make {one}." for one in remedy)])
+    return PluginMissing(f"{problem}.\n{editing}\n{advice(namespace, data_dir, name)}", package=missing.package)
 
 
 class PluginReset:

@@ -29,7 +29,10 @@ from tauraft.storage.log_store import LogStore
 DIFFERED_AGAIN: Final = "its effects on other data differed between members again, soon after they had been repaired"
 # The advice for a cluster of one member, which all messages about an edited plugin share.
 REPEAT_EDIT: Final = "Start and close the node once, and then repeat the edit."
-AVOID_REPLAYS: Final = "Next time, close the node before an edit, or kill it only while the plugin is idle. With signals=True, SIGTERM closes it."
+AVOID_REPLAYS: Final = (
+    "Next time, close the node before an edit. With signals=True, SIGTERM closes it. A kill is as good only while the "
+    "plugin is idle, and until the node has used up its budget for early snapshots."
+)
 
 
 class ResultCheck:
