@@ -69,8 +69,10 @@ class Rivals:
     def _text(self, other: bytes) -> str:
         return (
             f"SplitBrain: two clusters of this name have data, this one ({self._own_id.hex()}) and {other.hex()}, and "
-            "both keep running. Run `tauraft heal --keep ID` to keep one of them and archive the other, whose "
-            "writes are not merged. `heal` needs a leader in both clusters. If the cluster to discard has lost its "
-            "majority for good, as after `tauraft recover`, stop its nodes and run `tauraft set-aside` on each instead. "
-            "Fencing tokens may then repeat, unless the cluster that you keep was recovered after the other stopped"
+            "both keep running.\n"
+            "  - Run `tauraft heal --keep ID` to keep one of them and archive the other, whose writes are not merged. "
+            "`heal` needs a leader in both clusters.\n"
+            "  - If the cluster to discard has lost its majority for good, as after `tauraft recover`, stop its nodes and "
+            "run `tauraft set-aside` on each instead. Fencing tokens may then repeat, unless the cluster that you keep "
+            "was recovered after the other stopped"
         )
