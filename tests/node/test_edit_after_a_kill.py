@@ -61,7 +61,7 @@ def test_an_edit_keeps_the_rows_the_watches_and_the_history(author, taken, edit,
         assert cluster.query(author.seats.prices()) == (10,) and cluster.kv.get("a").value == b"reserved"
         assert [watch.next(10).key for _ in range(2)] == ["a", "tail"]
         assert cluster.kv.get("a", at_revision=first) is None
-        assert list(cluster.as_of(revision=first).sql("SELECT key FROM kv", timeout=100)) == [("first",)]
+        assert list(cluster.as_of(revision=first).sql("SELECT key FROM kv", timeout=60)) == [("first",)]
     assert "edited without a new version" not in caplog.text
 
 
