@@ -40,7 +40,10 @@ class WriteBudget:
 
 
 class QuietSnapshots:
-    """Watches one replica. Create it before the replica applies any entry, and then start ``run`` as a task."""
+    """Watches one replica. Create it before the replica applies any entry, and call ``note`` for each receipt.
+
+    Its task begins in ``nursery`` when a snapshot is first needed, which on most nodes is never.
+    """
 
     def __init__(
         self,
@@ -48,15 +51,24 @@ class QuietSnapshots:
         check: ReplayCheck,
         changes: RecentChanges,
         run_in_thread: Callable[[Callable[[], int]], Awaitable[int]],
+        nursery: trio.Nursery,
     ) -> None:
         self._replica, self._check, self._changes, self._run_in_thread = replica, check, changes, run_in_thread
+        self._nursery: trio.Nursery | None = nursery
         self._budget = WriteBudget()
         self._has_run, self._quiet_at_s = trio.Event(), 0.0
         # The entry that activates the first plugin has no receipt, and neither has any entry below level 6.
         self._lacks_receipts = not replica.machine.receipts.third_party or replica.machine.level < levels.LOGS_RECEIPTS
-        check.on_receipt = self._note_receipt
 
-    async def run(self) -> None:
+    def note(self, has_plugin_run: bool) -> None:
+        if has_plugin_run or self._lacks_receipts:
+            self._lacks_receipts = False
+            self._note_run()
+            if self._nursery is not None and self._is_alone:
+                self._nursery.start_soon(self._run)
+                self._nursery = None
+
+    async def _run(self) -> None:
         while True:
             await self._has_run.wait()
             while (due_s := max(self._quiet_at_s, self._budget.ready_at_s)) > trio.current_time():
@@ -75,22 +87,17 @@ class QuietSnapshots:
                 await trio.sleep(RETRY_S)
                 self._note_run()
 
-    def _note_receipt(self, has_plugin_run: bool) -> None:
-        if has_plugin_run or self._lacks_receipts:
-            self._lacks_receipts = False
-            self._note_run()
-
     def _note_run(self) -> None:
         self._quiet_at_s = trio.current_time() + QUIET_S
         self._has_run.set()
 
+    @property
+    def _is_alone(self) -> bool:
+        return self._replica.machine.membership.all_members() == {self._replica.me}
+
     def _is_wanted(self) -> bool:
-        machine = self._replica.machine
-        return (
-            machine.membership.all_members() == {self._replica.me}
-            and not self._check.has_differed
-            and machine.tables.size_bytes() <= MAX_LAST_STATE_BYTES
-        )
+        is_small = self._replica.machine.tables.size_bytes() <= MAX_LAST_STATE_BYTES
+        return self._is_alone and is_small and not self._check.has_differed
 
     async def _take(self) -> int:
         """Take the snapshot, save the recent changes that lead up to it, and return the size of both."""

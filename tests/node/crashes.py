@@ -18,4 +18,4 @@ def killed_at_the_close():
 
 
 def without_quiet_snapshots():
-    return patch.object(QuietSnapshots, "run", AsyncMock())
+    return patch.object(QuietSnapshots, "note", lambda self, has_plugin_run: None)
