@@ -17,7 +17,7 @@ from tauraft.errors import DataDirectoryError, PluginSuspended, Refused, Suspend
 from tauraft.machine.divergence import (
     ROWS_BETWEEN,
     Checkpoints,
-    Jury,
+    DigestVote,
     Parts,
     digest_of,
     pack_parts,
@@ -70,7 +70,7 @@ def test_old_checkpoints_are_evicted_and_requests_for_them_get_the_newest() -> N
     assert found.answer(1) == found.answer(0) == (999, digest_of(pack_parts(parts(b"999"))))
 
 
-# ---- the jury, which decides whose state is correct ----
+# ---- the vote, which decides whose state is correct ----
 
 
 def parts(system: bytes = b"s", **plugins: bytes) -> dict[str, bytes]:
@@ -85,26 +85,26 @@ def own(**taken: dict[str, bytes]) -> Checkpoints:
 
 
 class Court:
-    """Feeds members' reports to the ``Jury`` of leader A, whose own digests at index 7 are ``mine``.
+    """Feeds members' reports to the ``DigestVote`` of leader A, whose own digests at index 7 are ``mine``.
 
-    A member reports one combined digest until the jury asks about the index. It then reports the digest of each part.
+    A member reports one combined digest until the vote asks about the index. It then reports the digest of each part.
     """
 
     def __init__(self, mine: dict[str, bytes], voters: str = "ABC") -> None:
-        self.jury, self.own = Jury(A), own(i7=mine)
+        self.vote, self.own = DigestVote(A), own(i7=mine)
         self.voters = {Member(name, 1) for name in voters}
         self.suspended: set[str] = set()
         self.now_ns = 0
 
     def hears(self, name: str, said: dict[str, bytes], index: int = 7) -> None:
         packed = pack_parts(said)
-        digest = packed if self.jury.asked == index else digest_of(packed)
-        self.jury.heard(Member(name, 1), index, digest, self.own, self.voters, lambda: self.suspended, self.now_ns)
+        digest = packed if self.vote.asked == index else digest_of(packed)
+        self.vote.heard(Member(name, 1), index, digest, self.own, self.voters, lambda: self.suspended, self.now_ns)
 
     @property
     def counts(self) -> Parts | None:
         """Return the accepted digests: None without a verdict, or an empty dict if no system state has a majority."""
-        verdict = self.jury.verdict
+        verdict = self.vote.verdict
         return None if verdict is None else unpack_parts(verdict.parts) if verdict.parts else {}
 
 
@@ -118,19 +118,19 @@ def test_a_matching_or_unknown_checkpoint_starts_no_divergence_check() -> None:
     court = Court(parts())
     court.hears("B", parts())
     court.hears("C", parts(b"another"), index=8)
-    assert court.jury.asked == 0 and court.counts is None
+    assert court.vote.asked == 0 and court.counts is None
 
 
 def test_a_mismatch_is_checked_at_the_same_index_until_a_majority_agrees() -> None:
     court = Court(parts(b"x"))
     court.hears("B", parts(b"other"))
-    assert court.jury.asked == 7
+    assert court.vote.asked == 7
     court.hears("B", parts(b"other"))
     assert court.counts == {}, "two voters, two states: nobody is believed yet"
     court.hears("C", parts(b"x"), index=9)
-    assert court.jury.asked == 7, "another index says nothing of this one"
+    assert court.vote.asked == 7, "another index says nothing of this one"
     court.hears("C", parts(b"x"))
-    assert court.counts == parts(b"x") and court.jury.asked == 0
+    assert court.counts == parts(b"x") and court.vote.asked == 0
 
 
 def test_the_majoritys_digest_wins_over_the_leaders() -> None:
@@ -159,10 +159,10 @@ def test_an_even_split_of_voters_yields_no_majority_digest() -> None:
 def test_a_divergence_check_is_dropped_when_its_checkpoint_is_evicted() -> None:
     court = Court(parts())
     court.hears("B", parts(b"y"))
-    assert court.jury.asked == 7
+    assert court.vote.asked == 7
     court.own = own(i9=parts())
     court.hears("B", parts(), index=9)
-    assert court.jury.asked == 0
+    assert court.vote.asked == 0
 
 
 def test_a_plugin_becomes_a_suspect_only_if_it_diverges_twice_in_an_hour() -> None:
@@ -173,7 +173,7 @@ def test_a_plugin_becomes_a_suspect_only_if_it_diverges_twice_in_an_hour() -> No
         for name in "BBC":
             court.hears(name, parts(k=b"y" if name == "B" else b"x", other=b"o"), index=index)
         assert court.counts == parts(k=b"x", other=b"o")
-        assert set(court.jury.suspects) == suspects
+        assert set(court.vote.suspects) == suspects
 
 
 def test_a_divergence_is_counted_once_despite_late_duplicate_replies() -> None:
@@ -182,19 +182,19 @@ def test_a_divergence_is_counted_once_despite_late_duplicate_replies() -> None:
         court.own.add(index, parts(k=b"x"))
         court.hears("B", parts(k=b"y"), index=index)
         court.hears("C", parts(k=b"x"), index=index)
-        assert court.jury.asked == 0
+        assert court.vote.asked == 0
         for _ in range(2):
-            court.jury.heard(B, index, pack_parts(parts(k=b"y")), court.own, court.voters)
-        assert set(court.jury.suspects) == suspects
+            court.vote.heard(B, index, pack_parts(parts(k=b"y")), court.own, court.voters)
+        assert set(court.vote.suspects) == suspects
 
 
 def test_a_plugin_without_a_majority_is_suspected_and_uses_the_leaders_rows_once_suspended() -> None:
     court = Court(parts(k=b"1", other=b"o"))
     for name, state in (("B", b"2"), ("B", b"2")):
         court.hears(name, parts(b"also another", k=state, other=b"o"))
-    assert not court.jury.suspects, "C may agree with one of them"
+    assert not court.vote.suspects, "C may agree with one of them"
     court.hears("C", parts(k=b"3", other=b"o"))
-    assert set(court.jury.suspects) == {"k"} and court.counts is None, "the cluster serves on"
+    assert set(court.vote.suspects) == {"k"} and court.counts is None, "the cluster serves on"
     court.suspended = {"k"}
     court.hears("C", parts(k=b"3", other=b"o"))
     assert court.counts == parts(k=b"1", other=b"o")
@@ -205,7 +205,7 @@ def test_a_divergence_check_times_out_if_the_deciding_voter_is_silent() -> None:
     court.hears("B", parts(k=b"2"))
     court.now_ns = 10 * SECOND_NS
     court.hears("B", parts(k=b"2"))
-    assert set(court.jury.suspects) == {"k"}
+    assert set(court.vote.suspects) == {"k"}
 
 
 # ---- what a checkpoint covers ----
@@ -398,7 +398,7 @@ async def test_resyncing_followers_elect_a_leader_when_the_leader_dies(world: Wo
         for node in world.nodes:
             if node is not leader:
                 assert node.replica is not None
-                node.replica.applying.renew("test.biased")
+                node.replica.applying.resync("test.biased")
         await leader.kill()
         await client.submit(Put("k", b"w"), timeout_s=30)
         leader.start()
@@ -430,9 +430,9 @@ async def test_a_waiter_gets_its_lock_even_if_a_resync_skips_the_granting_entry(
             nursery.start_soon(wait)
             await trio.sleep(4)  # after the first keepalives, and before the next
             before = replica.applied_index
-            replica.applying.renew("tauraft.locks")
+            replica.applying.resync("tauraft.locks")
             await holder.submit(Release("x", held.token))
-            await world.wait_until(lambda: not replica.applying.is_renewing)
+            await world.wait_until(lambda: not replica.applying.is_resyncing)
             assert replica.applied_index == before + 1
             await trio.sleep(1)
             assert granted and granted[0].token > held.token

@@ -42,7 +42,7 @@ def test_followers_with_a_wrong_state_wait_for_the_lost_leader_and_keep_its_lock
         holder = cluster.client(leader)  # the followers give this session another id
         holder.kv.put("invoice", b"paid")
         holder.lock("books").acquire()
-        assert all(cluster.world.nodes[number].replica.applying.is_renewing for number in followers)
+        assert all(cluster.world.nodes[number].replica.applying.is_resyncing for number in followers)
         cluster.kill(leader)
         cluster.advance(15)
         assert cluster.leader is None

@@ -117,7 +117,7 @@ def test_a_resyncing_replica_applies_no_entry_twice() -> None:
     """The replica gets the leader's snapshot before it learns that the snapshot's last entries are committed."""
     cluster = Cluster("abc").start()
     leader, late = cluster.elect("a"), cluster["c"]
-    late.applying.renew("tauraft.kv")
+    late.applying.resync("tauraft.kv")
     cluster.tick(2)
 
     def tells_what_is_committed(sender: str, to: str, frame: bytes) -> bool:
@@ -134,7 +134,7 @@ def test_a_resyncing_replica_applies_no_entry_twice() -> None:
     cluster.pump()
     cluster.drops = lambda sender, to, frame: False
     cluster.tick(40)
-    assert not late.applying.is_renewing
+    assert not late.applying.is_resyncing
     assert (late.machine.applied_index, late.machine.revision) == (leader.applied_index, leader.machine.revision)
 
 
@@ -145,13 +145,13 @@ def test_a_resynced_replica_offers_the_leaders_snapshot_and_not_its_own() -> Non
     leader, renewed = cluster.elect("a"), cluster["c"]
     cluster.tick(2)
     take_snapshot(renewed)
-    renewed.applying.renew("tauraft.kv")
+    renewed.applying.resync("tauraft.kv")
     leader.propose_system(leader.upkeep.announcement())
     cluster.tick(2)
     take_snapshot(leader)
     renewed.compaction.ask_leader(above=renewed.applied_index - 1, is_urgent=True)
     cluster.tick(2)
-    assert not renewed.applying.is_renewing
+    assert not renewed.applying.is_resyncing
     assert renewed.raft.log.snapshot_meta() == leader.raft.log.snapshot_meta()
 
 

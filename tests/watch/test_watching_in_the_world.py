@@ -253,8 +253,8 @@ async def test_repairing_a_diverged_replica_resyncs_its_watches(world: World) ->
         tables[TABLE]["a"] = Note("wrong", 0, 0)
         tables.commit()
         watched = await roamer.watch(request(with_state=True))
-        applying.renew("acme.board")
-        await world.wait_until(lambda: not applying.is_renewing)
+        applying.resync("acme.board")
+        await world.wait_until(lambda: not applying.is_resyncing)
         await trio.sleep(1)
         watched.read()
         texts = [[note.text for _, note in state.rows] for state in watched.seen if isinstance(state, State)]
