@@ -15,7 +15,6 @@ from tauraft.logs import get_logger
 from tauraft.machine import levels, read_header
 from tauraft.node.plugin_reset import MAX_LAST_STATE_BYTES
 from tauraft.node.recent_changes import RecentChanges
-from tauraft.node.replay_check import ReplayCheck
 from tauraft.replica import Replica
 from tauraft.storage.log_store import StorageFailed, StorageFull
 from tauraft.storage.snapshot_store import SnapshotCorrupt
@@ -48,12 +47,11 @@ class QuietSnapshots:
     def __init__(
         self,
         replica: Replica,
-        check: ReplayCheck,
         changes: RecentChanges,
         run_in_thread: Callable[[Callable[[], int]], Awaitable[int]],
         nursery: trio.Nursery,
     ) -> None:
-        self._replica, self._check, self._changes, self._run_in_thread = replica, check, changes, run_in_thread
+        self._replica, self._changes, self._run_in_thread = replica, changes, run_in_thread
         self._nursery: trio.Nursery | None = nursery
         self._budget = WriteBudget()
         self._has_run, self._quiet_at_s = trio.Event(), 0.0
@@ -76,7 +74,7 @@ class QuietSnapshots:
             self._has_run = trio.Event()
             if not self._is_wanted():
                 continue
-            if self._replica.results.replay_end or self._replica.applying.is_in_doubt:
+            if not self._replica.condition.is_checked:
                 self._note_run()  # the rest of the replay may still show that this state is wrong (SAFETY 99)
                 continue
             try:
@@ -97,7 +95,7 @@ class QuietSnapshots:
 
     def _is_wanted(self) -> bool:
         is_small = self._replica.machine.tables.size_bytes() <= MAX_LAST_STATE_BYTES
-        return self._is_alone and is_small and not self._check.has_differed
+        return self._is_alone and is_small and not self._replica.condition.has_differed
 
     async def _take(self) -> int:
         """Take the snapshot, save the recent changes that lead up to it, and return the size of both."""

@@ -23,6 +23,7 @@ from tauraft.machine import (
 )
 from tauraft.names import is_bundled
 from tauraft.protocol.system import Suspend
+from tauraft.replica.condition import Trouble
 from tauraft.replica.stored_log import entries_after
 from tauraft.storage.log_store import LogStore
 
@@ -62,9 +63,13 @@ class ResultCheck:
             self._receipts.expect(receipts_in(entries_after(store, start)), start)
 
     @property
-    def is_replaying(self) -> bool:
-        """Whether committed entries of the replay are left, which may still show that the state is wrong."""
-        return self._machine.applied_index < min(self.replay_end, self._raft.commit)
+    def troubles(self) -> Trouble:
+        return (
+            Trouble.REPLAYING.when(self._machine.applied_index < min(self.replay_end, self._raft.commit))
+            | Trouble.TAIL_UNAPPLIED.when(not self.may_propose)
+            | Trouble.CHECK_UNFINISHED.when(self.replay_end)
+            | Trouble.OWN_ROWS_DIFFER.when(self.has_own_rows_differed)
+        )
 
     @property
     def may_propose(self) -> bool:

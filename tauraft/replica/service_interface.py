@@ -16,6 +16,7 @@ from tauraft.fsm import Message, Query
 from tauraft.machine import ChangeLog, Item, Outcome, SessionEvent, StoredState
 from tauraft.protocol.calls import VersionStanding
 from tauraft.records import dataclass
+from tauraft.replica.condition import Trouble
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,19 +37,6 @@ class Suspension:
     serves_stale: bool
     is_brief: bool = False
 
-    @classmethod
-    def of_full_disk(cls, path: str, *, serves_stale: bool) -> Suspension:
-        reason = f"the disk of this replica is full; it accepts no new commands until there is space in {path}"
-        return cls(reason, serves_stale)
-
-    @classmethod
-    def of_split_state(cls) -> Suspension:
-        return cls(
-            "the replicas hold different states and no majority of them agrees, so no requests are served; start the "
-            "members that are down to restore a majority",
-            False,
-        )
-
     def error(self) -> Suspended:
         return Suspended(f"{self.reason}; the request was not accepted", retry_after=1.0)
 
@@ -64,7 +52,7 @@ class ServedReplica(Protocol):
     namespace: str
     cluster_id: bytes
     read_lag_ns: int  # see ``Timing``
-    on_distrusted: Callable[[], object]  # called when the replica finds that its results differ (SAFETY 99)
+    on_trouble: Callable[[Trouble], object]  # called when the replica stops writing or applying its log
 
     @property
     def applied_index(self) -> int: ...

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from functools import partial
 from hashlib import blake2b
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 import trio
 
@@ -290,9 +290,11 @@ class BackupWriter:
 
     @property
     def _is_state_sound(self) -> bool:
-        replica, machine = self._replica, self._replica.machine
+        if hasattr(type(self._replica), "condition"):
+            return self._replica.condition.may_back_up
+        old: Any = self._replica  # a standby of 0.7.0 imports this module if it takes over after an install
         return not (
-            replica.applying.is_in_doubt or replica.missing_plugin or machine.may_be_within_entry or machine.ending
+            old.applying.is_in_doubt or old.missing_plugin or old.machine.may_be_within_entry or old.machine.ending
         )
 
     def _is_due(self, listing: Listing) -> bool:

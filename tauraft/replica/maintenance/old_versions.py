@@ -121,13 +121,7 @@ class OldVersions:
         self._snapshots.clear()
 
     def _has_reliable_rows(self) -> bool:
-        """Return whether a snapshot may make the current rows permanent.
-
-        It must not if a replay with an edited handler has changed them, or before that is known (``node.replay_check``).
-        """
-        results, applying = self._replica.results, self._replica.applying
-        is_checked = results.may_propose and not results.has_own_rows_differed
-        return is_checked and not applying.is_in_doubt and applying.missing_plugin is None
+        return self._replica.condition.may_drop_old_versions
 
     async def _step(self, needed_through: Index) -> None:
         replica, newest = self._replica, self._log.snapshot.index

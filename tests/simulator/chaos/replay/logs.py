@@ -156,7 +156,7 @@ def recording() -> Iterator[list[Log]]:
         machine: Machine = applying._machine
         cluster = applying._listener.namespace, applying._listener.cluster_id
         committed.setdefault(cluster, {}).update((entry.index, entry) for entry in entries)
-        if not entries or applying.is_in_doubt or applying.missing_plugin is not None:
+        if not entries or applying._listener.condition.is_in_doubt or applying.missing_plugin is not None:
             apply(applying, entries)
             return
         release = Release.of(machine.registry)
