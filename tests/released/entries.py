@@ -36,11 +36,10 @@ from tauraft.core.messages import Entry, EntryKind
 from tauraft.fsm import Command
 from tauraft.fsm.payloads import decode_answer
 from tauraft.keys import Rank
-from tauraft.machine import levels
+from tauraft.machine import Outcome, SessionEvent, levels
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Batch, Item, decode_batch, pack_item
 from tauraft.machine.registry import load_plugins
-from tauraft.machine.sessions import Outcome, SessionEvent
 from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind, system
 from tauraft.protocol.delegation import CloseFor, KeepAliveFor, OpenFor, RunFor

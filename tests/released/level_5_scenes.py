@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from tauraft.limits import MAX_OUTSTANDING
-from tauraft.machine.activation import ABANDONED, NOT_MIGRATED
+from tauraft.machine import ABANDONED
 from tauraft.machine.batch import Item
 from tauraft.protocol import AnswerKind, system
 from tauraft.protocol.order import BACKGROUND_NS, FOLLOWS, TOO_EARLY
@@ -21,6 +21,7 @@ from tests.released.acme_seats import SEATS, Seats1
 if TYPE_CHECKING:
     from tests.released.entries import Story
 
+NOT_MIGRATED = "a row could not be migrated"  # this text is stored in the log
 DAILY = cron.Schedule("@every 24h", every_us=86_400 * cron.SECOND_US)
 
 

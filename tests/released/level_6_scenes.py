@@ -13,7 +13,6 @@ from tauraft import errors
 from tauraft.limits import SECOND_NS
 from tauraft.machine.batch import Item, decode_batch
 from tauraft.machine.divergence import SHARED
-from tauraft.machine.receipts import MAX_ITEMS_LISTED
 from tauraft.protocol import system
 from tauraft_integrations import znodes
 from tauraft_primitives.cron import messages as cron
@@ -26,6 +25,7 @@ from tests.released.level_5_scenes import DAILY
 if TYPE_CHECKING:
     from tests.released.entries import Story
 
+MAX_ITEMS_LISTED = 1_024  # A receipt of level 6 lists at most this many queue items.
 EXHAUSTED = 250  # A sweep of this many items needs its timer twice.
 
 
