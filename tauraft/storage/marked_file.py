@@ -6,7 +6,7 @@ once, over zeros, and each sector ends in a non-zero byte (the *mark*). A torn w
 in zero. Later corruption usually leaves the mark intact, and is detected by a checksum. NTFS and SQL Server detect torn
 pages in a similar way.
 
-The marks are hidden from callers, except through the method ``marks``. A file offset counts only the 511 data bytes of
+The marks are hidden from callers, except through the method ``read_used``. A file offset counts only the 511 data bytes of
 each sector.
 
 Callers must follow two rules:
@@ -21,6 +21,7 @@ from tauraft.storage.file_system import SECTOR_BYTES, File
 
 MARK = b"\x9f"  # differs from zero in six bits
 DATA_BYTES = SECTOR_BYTES - 1  # the data bytes in each sector
+SCAN_BYTES = 128 * SECTOR_BYTES
 
 
 def room_in(file_bytes: int) -> int:
@@ -72,9 +73,21 @@ class MarkedFile:
             data = MARK.join([data[:until_mark], *pieces])
         self._file.write(start, data)
 
-    def marks(self) -> bytes:
-        """Return the last byte of each sector. A zero means that the sector was not written, or only partly."""
-        return self._file.read(0, self._file.size())[DATA_BYTES::SECTOR_BYTES]
+    def read_used(self) -> tuple[bytes, bytes]:
+        """Read the whole file, and return its data and the last byte of each sector, without most trailing zeros.
+
+        ``SCAN_BYTES`` of those zeros remain, so a header that begins in the used part is never cut short. A mark of zero
+        means that the sector was not written, or only partly.
+        """
+        zeros, used = bytes(SCAN_BYTES), bytearray()
+        size = self._file.size()
+        for start in range(0, size, SCAN_BYTES):
+            if (piece := self._file.read(start, SCAN_BYTES)) != zeros:
+                used += bytes(start - len(used)) + piece
+        used += zeros[: size - len(used)]
+        marks = bytes(used[DATA_BYTES::SECTOR_BYTES])
+        del used[DATA_BYTES::SECTOR_BYTES]
+        return bytes(used), marks
 
     def close(self) -> None:
         self._file.close()
