@@ -35,6 +35,13 @@ def rehearse(replica, term):
     return machine.conversion.objection
 
 
+def test_staged_rows_count_less_than_written_rows_towards_the_next_snapshot():
+    replica = started(Picky, rows=2_000)
+    written = replica.machine.changed_rows
+    converted(replica)
+    assert written / 5 < replica.machine.changed_rows - written < written * 0.6
+
+
 def test_a_rehearsal_sees_the_term_of_the_switch():
     assert rehearse(converted()[0], term=2)
 
