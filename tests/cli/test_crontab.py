@@ -17,8 +17,8 @@ import pytest
 
 from tauraft import Client
 from tauraft.cli.main import main
-from tauraft_plugins.cron.crontab import parse
-from tauraft_plugins.cron.crontab_names import job_names
+from tauraft_plugins.cron.crontab.names import job_names
+from tauraft_plugins.cron.crontab.parser import parse
 from tauraft_primitives.cron.messages import TickRow
 from tests.cli.shell import NAMESPACE, Shell, shell as shell
 from tests.polling import wait_until

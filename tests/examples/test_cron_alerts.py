@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from tauraft_plugins.cron import reports
 from tauraft_plugins.cron.fsm import Cron
+from tauraft_plugins.cron.machine import reports
 from tauraft_primitives.cron.messages import Assigned, Plan, Policy, Put, Trigger
 from tauraft_primitives.cron.specs import read_spec
 from tests.examples.conftest import EXAMPLES

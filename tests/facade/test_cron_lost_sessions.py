@@ -10,8 +10,8 @@ import anyio
 import pytest
 
 import tauraft
-from tauraft_plugins.cron import runs
 from tauraft_plugins.cron.fsm import Cron
+from tauraft_plugins.cron.machine import runs
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.cron import _blocking_runner, runner
 from tauraft_primitives.cron.messages import Delete

@@ -10,9 +10,9 @@ import pytest
 from tauraft import errors
 from tauraft.machine import levels
 from tauraft.types import JobInfo, Owner
-from tauraft_plugins.cron import due as cron_due, firing as cron_firing, outcomes as cron_outcomes
 from tauraft_plugins.cron.fsm import Cron
-from tauraft_plugins.cron.tables import MAX_LOSSES
+from tauraft_plugins.cron.machine import due as cron_due, firing as cron_firing, outcomes as cron_outcomes
+from tauraft_plugins.cron.machine.tables import MAX_LOSSES
 from tauraft_plugins.fencing.fsm import HOLDERS, Fencing
 from tauraft_primitives.cron.messages import (
     MAX_JOBS,

@@ -15,7 +15,7 @@ import pytest
 from cronsim import CronSim
 
 from tauraft.errors import InvalidSpec
-from tauraft_plugins.cron.calendar import latest_tick, micros, moment, next_tick, zone_of
+from tauraft_plugins.cron.machine.calendar import latest_tick, micros, moment, next_tick, zone_of
 from tauraft_primitives.cron.messages import Schedule
 from tauraft_primitives.cron.specs import read_spec
 

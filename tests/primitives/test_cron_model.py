@@ -17,8 +17,8 @@ from tauraft import errors
 from tauraft.machine import levels
 from tauraft.protocol.system import Tick
 from tauraft.testing import check_fsm
-from tauraft_plugins.cron.calendar import moment
 from tauraft_plugins.cron.fsm import Cron
+from tauraft_plugins.cron.machine.calendar import moment
 from tauraft_primitives.cron.messages import (
     Assigned,
     Declare,

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tauraft.protocol.system import EvictHistory
-from tauraft_plugins.cron import notices
 from tauraft_plugins.cron.fsm import Cron
-from tauraft_plugins.cron.tables import MAX_LOSSES
+from tauraft_plugins.cron.machine import notices
+from tauraft_plugins.cron.machine.tables import MAX_LOSSES
 from tauraft_primitives.cron.messages import Cancel, Delete, Finish, History, Output, Pause, Reported, Stopped
 from tests.primitives.cron_jobs import Runner, declare, done, rows
 from tests.primitives.cron_stories import Listener, begin, found, put

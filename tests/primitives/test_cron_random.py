@@ -20,9 +20,9 @@ from tauraft import errors
 from tauraft.fsm import Command
 from tauraft.machine.batch import Item
 from tauraft.types import Owner
-from tauraft_plugins.cron import crews, endings, notices, outcomes
 from tauraft_plugins.cron.fsm import Cron
-from tauraft_plugins.cron.tables import Tables
+from tauraft_plugins.cron.machine import crews, endings, notices, outcomes
+from tauraft_plugins.cron.machine.tables import Tables
 from tauraft_primitives.cron import messages as m
 from tauraft_primitives.cron.specs import read_spec
 from tests.primitives.cron_jobs import START

@@ -9,8 +9,8 @@ from datetime import timedelta
 import pytest
 
 from tauraft import errors
-from tauraft_plugins.cron import crews
 from tauraft_plugins.cron.fsm import Cron
+from tauraft_plugins.cron.machine import crews
 from tauraft_primitives.cron.messages import (
     Begin,
     Declare,

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from tauraft_plugins.cron import outcomes
 from tauraft_plugins.cron.fsm import Cron
+from tauraft_plugins.cron.machine import outcomes
 from tauraft_primitives.cron.messages import Delete, GetFailureArgs, Pause
 from tests.primitives.cron_jobs import START, Runner, done, states
 from tests.primitives.cron_stories import Listener, begin, found, put

@@ -12,7 +12,7 @@ from hypothesis import given, strategies as st
 
 from tauraft.errors import InvalidCommand
 from tauraft_plugins.cron import Cron
-from tauraft_plugins.cron.zones import HEADER, MAX_TRANSITIONS, TYPE, Zone
+from tauraft_plugins.cron.machine.zones import HEADER, MAX_TRANSITIONS, TYPE, Zone
 from tauraft_primitives.cron.messages import Declare, Schedule
 from tauraft_primitives.cron.specs import read_spec, read_zone
 from tests.primitives.harness import Harness

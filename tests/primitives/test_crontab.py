@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tauraft_plugins.cron.crontab import Entry, parse
-from tauraft_plugins.cron.crontab_commands import outcome_of_command
-from tauraft_plugins.cron.crontab_names import job_names
+from tauraft_plugins.cron.crontab.commands import outcome_of_command
+from tauraft_plugins.cron.crontab.names import job_names
+from tauraft_plugins.cron.crontab.parser import Entry, parse
 
 SAMPLE = """\
 # Nightly work

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from tauraft.testing import MemoryCluster
-from tauraft_plugins.cron.crontab import Entry, parse
-from tauraft_plugins.cron.crontab_commands import RunningCommands
-from tauraft_plugins.cron.crontab_jobs import CrontabJobs
-from tauraft_plugins.cron.crontab_matching import Match, match_jobs
-from tauraft_plugins.cron.crontab_names import job_names
+from tauraft_plugins.cron.crontab.commands import RunningCommands
+from tauraft_plugins.cron.crontab.jobs import CrontabJobs
+from tauraft_plugins.cron.crontab.matching import Match, match_jobs
+from tauraft_plugins.cron.crontab.names import job_names
+from tauraft_plugins.cron.crontab.parser import Entry, parse
 from tauraft_primitives.cron.messages import JobInfo, Policy
 
 A, B, HOURLY, WEEKLY = "DB=a\n@daily x", "DB=b\n@daily x", "DB=a\n@hourly x", "DB=a\n@weekly x"

@@ -13,7 +13,7 @@ import trio
 from tauraft.errors import Refused, SessionLost, TauraftError
 from tauraft.simulator.world import SimulatedClient, World, run_world
 from tauraft.types import Owner
-from tauraft_plugins.cron import outcomes as cron_outcomes
+from tauraft_plugins.cron.machine import outcomes as cron_outcomes
 from tauraft_primitives.cron.messages import Assigned, Declare, Finish, Pause, Policy, Register, Serve, Start
 from tauraft_primitives.cron.specs import read_spec
 from tests.simulator.chaos.checkers.exclusion import Exclusion

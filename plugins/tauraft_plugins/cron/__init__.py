@@ -1,4 +1,8 @@
-"""Scheduled jobs, and a record of their runs."""
+"""Scheduled jobs, and a record of their runs.
+
+The state machine is in ``fsm.py`` and ``machine/``, and ``crontab/`` runs crontab files. The other modules are the
+command line, the console page, the HTTP routes, the check of ``doctor``, and the helpers that these use.
+"""
 
 from __future__ import annotations
 

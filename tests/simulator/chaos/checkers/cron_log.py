@@ -22,8 +22,8 @@ from typing import Any, Final
 
 from tauraft.fsm.tables import ABSENT
 from tauraft.machine import Machine, RevisionChanges
-from tauraft_plugins.cron import notices
-from tauraft_plugins.cron.tables import Tables
+from tauraft_plugins.cron.machine import notices
+from tauraft_plugins.cron.machine.tables import Tables
 from tauraft_primitives.cron.messages import CRON, Tick, moment
 from tests.simulator.chaos.checkers.cron_tables import FINAL, check_tables, limit_of, require
 

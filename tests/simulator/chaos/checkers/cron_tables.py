@@ -11,7 +11,7 @@ from math import inf
 from typing import Any
 
 from tauraft.machine import Machine
-from tauraft_plugins.cron import crews, notices
+from tauraft_plugins.cron.machine import crews, notices
 from tauraft_primitives.cron.messages import CRON
 
 FINAL = ("OK", "FAILED", "LOST", "SKIPPED")

@@ -15,10 +15,10 @@ from itertools import chain
 from typing import Any
 
 from tauraft.fsm import Context, Ticket
-from tauraft_plugins.cron.outcomes import Outcomes
-from tauraft_plugins.cron.rows import JobRow, Owed, Run, Runner
-from tauraft_plugins.cron.shared_names import among, first_parts_of, keys_of, shared_names
-from tauraft_plugins.cron.tables import (
+from tauraft_plugins.cron.machine.outcomes import Outcomes
+from tauraft_plugins.cron.machine.rows import JobRow, Owed, Run, Runner
+from tauraft_plugins.cron.machine.shared_names import among, first_parts_of, keys_of, shared_names
+from tauraft_plugins.cron.machine.tables import (
     END,
     LIMITS_FUNCTIONS,
     NAMES_FUNCTIONS,

@@ -4,7 +4,7 @@ Hosts agree on a job only through its name, so the same entry must get the same 
 change to this module would make old and new hosts both run each line.
 
 A name has the program, for people, and a hash of the user and the command. It has no arguments, because they may be
-secret. The schedule and the variables count only where they tell equal commands apart. ``crontab_matching`` decides
+secret. The schedule and the variables count only where they tell equal commands apart. ``matching.py`` decides
 whether an entry needs a new job at all.
 """
 
@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from tauraft_plugins.cron.crontab import Entry, Remark
+from tauraft_plugins.cron.crontab.parser import Entry, Remark
 
 _KEYWORDS: Final = frozenset({"if", "then", "elif", "else", "fi", "do", "done", "{", "!", "exec"})
 _PREPARATIONS: Final = frozenset({"[", "[[", ".", "test", "cd", "command", "export", "set", "sleep", "source", "umask"})

@@ -14,16 +14,16 @@ from typing import Any, Final, NamedTuple
 
 from tauraft.fsm import QueryContext, Table, answers
 from tauraft.types import Sample
-from tauraft_plugins.cron.assignment import Assignment
-from tauraft_plugins.cron.due import next_undecided
-from tauraft_plugins.cron.outcomes import OVERLAPS
-from tauraft_plugins.cron.places import NO_PROCESS
-from tauraft_plugins.cron.rows import FunctionRow, Health, JobRow, Stand
-from tauraft_plugins.cron.tables import (
+from tauraft_plugins.cron.machine.assignment import Assignment
+from tauraft_plugins.cron.machine.due import next_undecided
+from tauraft_plugins.cron.machine.outcomes import OVERLAPS
+from tauraft_plugins.cron.machine.rows import FunctionRow, Health, JobRow, Stand
+from tauraft_plugins.cron.machine.tables import (
     END,
     function_of,
     has_rows,
 )
+from tauraft_plugins.cron.places import NO_PROCESS
 from tauraft_plugins.cron.trouble import summarise
 from tauraft_primitives.cron.messages import (
     FIRST_MOMENT,

@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from tauraft.handle import Supervisor, Tasks
-from tauraft_plugins.cron.crontab import Entry, Remark
+from tauraft_plugins.cron.crontab.parser import Entry, Remark
 from tauraft_primitives.cron.child import STOP_S, Child, InChild, Outcome, SupervisedChild, outcome_of_exit
 from tauraft_primitives.cron.messages import MAX_OUTPUT_BYTES
 

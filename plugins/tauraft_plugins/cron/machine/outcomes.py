@@ -14,10 +14,9 @@ from itertools import islice
 from typing import Final
 
 from tauraft.fsm import Context
-from tauraft_plugins.cron.notices import Notices
-from tauraft_plugins.cron.places import label_of
-from tauraft_plugins.cron.rows import Health, JobRow, Notice
-from tauraft_plugins.cron.tables import (
+from tauraft_plugins.cron.machine.notices import Notices
+from tauraft_plugins.cron.machine.rows import Health, JobRow, Notice
+from tauraft_plugins.cron.machine.tables import (
     END,
     TRACKS_OUTCOMES,
     Key,
@@ -25,6 +24,7 @@ from tauraft_plugins.cron.tables import (
     function_of,
     wall_of,
 )
+from tauraft_plugins.cron.places import label_of
 from tauraft_primitives.cron.messages import (
     Tick,
 )

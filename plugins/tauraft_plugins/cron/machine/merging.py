@@ -6,7 +6,7 @@ from dataclasses import fields, replace
 from typing import TypeVar
 
 from tauraft.errors import InvalidArgument
-from tauraft_plugins.cron.rows import JobRow, ZoneRow
+from tauraft_plugins.cron.machine.rows import JobRow, ZoneRow
 from tauraft_primitives.cron.messages import Plan, Policy, Put, Schedule, Update
 
 Options = TypeVar("Options", Policy, Plan)

@@ -15,7 +15,7 @@ import click
 from tauraft.cli import Seconds, Target, http_options, long_running, pass_target, print_notice
 
 if TYPE_CHECKING:
-    from tauraft_plugins.cron.crontab import Entry
+    from tauraft_plugins.cron.crontab.parser import Entry
 
 MAX_FILE_BYTES: Final = 1 << 20
 MAX_NAME_BYTES: Final = 255
@@ -41,7 +41,7 @@ def _file_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @pass_target
 def check(target: Target, file: Path, name: str | None, system: bool | None, keep_env: bool) -> None:
     """Check the crontab FILE and print its jobs, without a cluster and without running anything."""
-    from tauraft_plugins.cron.crontab_matching import match_jobs
+    from tauraft_plugins.cron.crontab.matching import match_jobs
 
     name = _name_of(file, name)
     entries = _load(file, system, keep_env, will_run=False)
@@ -78,9 +78,9 @@ def run(target: Target, /, file: Path, name: str | None, system: bool | None, ke
     client. SIGHUP reloads the file. SIGTERM or SIGINT shuts it down gracefully.
     """
     from tauraft.handle import Tasks
-    from tauraft_plugins.cron.crontab_commands import RunningCommands, own_environment
-    from tauraft_plugins.cron.crontab_jobs import CrontabJobs
-    from tauraft_plugins.cron.crontab_names import prefix_of
+    from tauraft_plugins.cron.crontab.commands import RunningCommands, own_environment
+    from tauraft_plugins.cron.crontab.jobs import CrontabJobs
+    from tauraft_plugins.cron.crontab.names import prefix_of
     from tauraft_primitives.cron.messages import Policy
 
     name = _name_of(file, name)
@@ -116,9 +116,9 @@ def _load(file: Path, system: bool | None, keep_env: bool, *, will_run: bool) ->
     """
     from tauraft.errors import InvalidArgument
     from tauraft.handle import Supervisor
-    from tauraft_plugins.cron.crontab import Remark, parse
-    from tauraft_plugins.cron.crontab_commands import host_problems, own_environment, possible_users
-    from tauraft_plugins.cron.crontab_names import similar_names
+    from tauraft_plugins.cron.crontab.commands import host_problems, own_environment, possible_users
+    from tauraft_plugins.cron.crontab.names import similar_names
+    from tauraft_plugins.cron.crontab.parser import Remark, parse
 
     Supervisor.check_platform("running or checking a crontab")
     with file.open("rb") as opened:

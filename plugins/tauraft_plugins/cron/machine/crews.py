@@ -8,14 +8,14 @@ from typing import Final
 
 from tauraft.fsm import Context, Ticket
 from tauraft.types import Owner
-from tauraft_plugins.cron.places import place_of
-from tauraft_plugins.cron.rows import JobRow, Run, Runner
-from tauraft_plugins.cron.tables import (
+from tauraft_plugins.cron.machine.rows import JobRow, Run, Runner
+from tauraft_plugins.cron.machine.tables import (
     END,
     KNOWS_WHO_DECLARED,
     Tables,
     function_of,
 )
+from tauraft_plugins.cron.places import place_of
 from tauraft_primitives.cron.messages import (
     MAX_RUNS_OF_FUNCTION,
     Assigned,

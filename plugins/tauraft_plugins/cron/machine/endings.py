@@ -7,11 +7,11 @@ from dataclasses import replace
 from typing import Any, Final, Literal
 
 from tauraft.fsm import Context
-from tauraft_plugins.cron.assignment import Assignment
-from tauraft_plugins.cron.due import grace_us, jitter_us
-from tauraft_plugins.cron.outcomes import CANCELLED, how_it_failed
-from tauraft_plugins.cron.rows import JobRow, Owed, Run
-from tauraft_plugins.cron.tables import (
+from tauraft_plugins.cron.machine.assignment import Assignment
+from tauraft_plugins.cron.machine.due import grace_us, jitter_us
+from tauraft_plugins.cron.machine.outcomes import CANCELLED, how_it_failed
+from tauraft_plugins.cron.machine.rows import JobRow, Owed, Run
+from tauraft_plugins.cron.machine.tables import (
     MAX_LOSSES,
     STOPS_RETRIES,
     TRACKS_OUTCOMES,

@@ -21,7 +21,7 @@ from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from functools import lru_cache
 from typing import Final
 
-from tauraft_plugins.cron.zones import Zone
+from tauraft_plugins.cron.machine.zones import Zone
 from tauraft_primitives.cron.messages import (
     LAST,
     LAST_MOMENT_US,

@@ -1,0 +1,18 @@
+"""The parts of cron's state machine. Every replica runs this code, so it must be deterministic and do no I/O.
+
+``fsm.Cron`` is assembled from these mixins. Each uses only those that are listed before it:
+
+    tables       the tables
+    crews        the registered processes
+    notices      outcomes on their way to a callback
+    outcomes     the history, each job's health, and the log
+    assignment   which process gets a pending tick
+    endings      what follows the end of a run
+    runs         the commands of a run, and cancelling
+    firing       which ticks are due or skipped
+    jobs         the commands that manage jobs
+    serving      the commands that register a process
+    reports      queries and metrics
+
+The other modules have pure functions. ``zones``, ``calendar`` and ``due`` compute when a job is due.
+"""
