@@ -19,7 +19,7 @@ ELSEWHERE = {
     ("tauraft_backup_problems", "gauge"),  # tests/simulator/test_automatic_backups.py checks these three
     ("tauraft_backup_failures_total", "counter"),
     ("tauraft_backup_age_seconds", "gauge"),
-    ("tauraft_cron_failures_total", "counter"),  # tests/primitives/test_cron_outcomes.py checks these four
+    ("tauraft_cron_failures_total", "counter"),  # tests/primitives/cron/machine/test_outcomes.py checks these four
     ("tauraft_cron_failing_jobs", "gauge"),
     ("tauraft_cron_waiting_jobs", "gauge"),
     ("tauraft_cron_running_since_timestamp_seconds", "gauge"),

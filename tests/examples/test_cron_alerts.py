@@ -20,8 +20,8 @@ from tauraft_plugins.cron.machine import reports
 from tauraft_primitives.cron.messages import Assigned, Plan, Policy, Put, Trigger
 from tauraft_primitives.cron.specs import read_spec
 from tests.examples.conftest import EXAMPLES
-from tests.primitives.cron_jobs import START, Runner, declare
-from tests.primitives.cron_stories import begin
+from tests.primitives.cron.jobs import START, Runner, declare
+from tests.primitives.cron.stories import begin
 from tests.primitives.harness import Harness
 
 STEP_S = 300

@@ -11,7 +11,7 @@ from tauraft_plugins.queues.fsm import MAX_SWEPT, Queues
 from tauraft_primitives.counters.messages import Add
 from tauraft_primitives.once.messages import AskOnce, Begin, Finish, ForgetOnce
 from tauraft_primitives.queues.messages import Bury, Declare, Pause, Purge
-from tests.primitives.cron_jobs import Runner, declare
+from tests.primitives.cron.jobs import Runner, declare
 from tests.primitives.harness import Harness
 from tests.primitives.queue_commands import claim, claim_bodies, put, wait_for_claim
 

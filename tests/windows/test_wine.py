@@ -20,7 +20,7 @@ TIMEOUT_S = 1_800
 pytestmark = [pytest.mark.soak, pytest.mark.alone, pytest.mark.timeout(TIMEOUT_S + 60)]
 
 NEED_POSIX = (
-    "--ignore=tests/primitives/test_cron_child.py",  # Windows refuses child processes
+    "--ignore=tests/primitives/cron/test_child.py",  # Windows refuses child processes
     # These call ``os.kill`` with SIGINT, which ends the process on Windows. tour.py interrupts a wait in another way.
     "--deselect=tests/facade/test_barrier_facade.py::test_a_wait_cancelled_by_either_loop_or_interrupted_is_withdrawn",
     "--deselect=tests/facade/test_facade.py::test_ctrl_c_during_acquire_withdraws_the_waiter",

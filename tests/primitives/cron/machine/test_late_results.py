@@ -19,8 +19,8 @@ from tauraft_primitives.cron.messages import (
     Supervise,
     Take,
 )
-from tests.primitives.cron_jobs import Runner, done, rows
-from tests.primitives.cron_stories import Listener, begin, found, put
+from tests.primitives.cron.jobs import Runner, done, rows
+from tests.primitives.cron.stories import Listener, begin, found, put
 from tests.primitives.harness import Harness
 
 

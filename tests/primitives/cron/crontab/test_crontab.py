@@ -196,7 +196,7 @@ def test_a_duplicate_line_is_a_second_job() -> None:
 
 
 def test_the_crontab_of_the_manual_has_no_error_or_warning() -> None:
-    page = (Path(__file__).parents[2] / "docs/primitives/crontab.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[4] / "docs/primitives/crontab.md").read_text(encoding="utf-8")
     crontab = parse(page.split("```ini\n")[1].split("```")[0].encode(), has_users=False)
     assert (len(crontab.entries), crontab.errors, crontab.warnings) == (2, [], [])
 

@@ -9,8 +9,8 @@ from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.cron.machine import notices
 from tauraft_plugins.cron.machine.tables import MAX_LOSSES
 from tauraft_primitives.cron.messages import Cancel, Delete, Finish, History, Output, Pause, Reported, Stopped
-from tests.primitives.cron_jobs import Runner, declare, done, rows
-from tests.primitives.cron_stories import Listener, begin, found, put
+from tests.primitives.cron.jobs import Runner, declare, done, rows
+from tests.primitives.cron.stories import Listener, begin, found, put
 from tests.primitives.harness import Harness
 
 

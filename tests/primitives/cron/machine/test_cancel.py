@@ -17,8 +17,8 @@ from tauraft_primitives.cron.messages import (
     Trigger,
     micros,
 )
-from tests.primitives.cron_jobs import Runner, declare, done, states
-from tests.primitives.cron_stories import begin
+from tests.primitives.cron.jobs import Runner, declare, done, states
+from tests.primitives.cron.stories import begin
 from tests.primitives.harness import Harness
 
 

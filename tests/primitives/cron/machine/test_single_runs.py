@@ -10,8 +10,8 @@ import pytest
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_plugins.cron.machine import outcomes
 from tauraft_primitives.cron.messages import Delete, GetFailureArgs, Pause
-from tests.primitives.cron_jobs import START, Runner, done, states
-from tests.primitives.cron_stories import Listener, begin, found, put
+from tests.primitives.cron.jobs import START, Runner, done, states
+from tests.primitives.cron.stories import Listener, begin, found, put
 from tests.primitives.harness import Harness
 from tests.simulator.chaos.checkers.cron_log import CronLog
 

@@ -14,7 +14,7 @@ from tauraft_primitives.cron.messages import (
     micros,
 )
 from tauraft_primitives.cron.specs import read_spec
-from tests.primitives.cron_jobs import done
+from tests.primitives.cron.jobs import done
 
 
 def put(replica, job, spec="@every 10s", *, function="f", args="", timezone="UTC", start=None, end=None, **policy):

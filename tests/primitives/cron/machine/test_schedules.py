@@ -26,8 +26,8 @@ from tauraft_primitives.cron.messages import (
 )
 from tauraft_primitives.cron.specs import read_spec
 from tests.counting import Counter, budget
-from tests.primitives.cron_jobs import START, Runner, declare, done, offsets, states
-from tests.primitives.cron_stories import begin, found, put
+from tests.primitives.cron.jobs import START, Runner, declare, done, offsets, states
+from tests.primitives.cron.stories import begin, found, put
 from tests.primitives.harness import Harness
 
 

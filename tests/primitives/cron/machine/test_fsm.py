@@ -36,7 +36,7 @@ from tauraft_primitives.cron.messages import (
 )
 from tauraft_primitives.cron.specs import read_spec
 from tauraft_primitives.fencing.messages import CheckHold
-from tests.primitives.cron_jobs import LEADER, START, Runner, declare, done, offsets, rows, states
+from tests.primitives.cron.jobs import LEADER, START, Runner, declare, done, offsets, rows, states
 from tests.primitives.harness import SECOND_NS, Harness
 
 pytestmark = pytest.mark.untimed

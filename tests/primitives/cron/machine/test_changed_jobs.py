@@ -6,8 +6,8 @@ import pytest
 
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron.messages import AwaitCancel, Begin, Cancel, Delete, Pause, Stopped, Trigger
-from tests.primitives.cron_jobs import Runner, declare, done, states
-from tests.primitives.cron_stories import Listener, begin, found, put
+from tests.primitives.cron.jobs import Runner, declare, done, states
+from tests.primitives.cron.stories import Listener, begin, found, put
 from tests.primitives.harness import Harness
 
 

@@ -12,8 +12,8 @@ from tauraft_primitives.cron.messages import (
     Take,
     Trigger,
 )
-from tests.primitives.cron_jobs import Runner, declare, done, rows, states
-from tests.primitives.cron_stories import begin, put
+from tests.primitives.cron.jobs import Runner, declare, done, rows, states
+from tests.primitives.cron.stories import begin, put
 from tests.primitives.harness import Harness
 
 

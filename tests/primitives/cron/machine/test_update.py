@@ -10,8 +10,8 @@ import pytest
 from tauraft_plugins.cron.fsm import Cron
 from tauraft_primitives.cron.messages import FindJobs
 from tauraft_primitives.cron.options import changed, update_command
-from tests.primitives.cron_jobs import START
-from tests.primitives.cron_stories import put
+from tests.primitives.cron.jobs import START
+from tests.primitives.cron.stories import put
 from tests.primitives.harness import Harness
 
 LATER = START + timedelta(days=9)

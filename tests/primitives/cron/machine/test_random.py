@@ -25,7 +25,7 @@ from tauraft_plugins.cron.machine import crews, endings, notices, outcomes
 from tauraft_plugins.cron.machine.tables import Tables
 from tauraft_primitives.cron import messages as m
 from tauraft_primitives.cron.specs import read_spec
-from tests.primitives.cron_jobs import START
+from tests.primitives.cron.jobs import START
 from tests.primitives.harness import Harness, Reply, SessionOf
 from tests.simulator.chaos.checkers.cron_log import CronLog
 
