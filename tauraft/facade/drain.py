@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from tauraft.engine.bridge import InFlightWork, has_ended
+from tauraft.engine.bridge import has_ended
+from tauraft.engine.in_flight_work import InFlightWork
 
 DRAIN_POLL_S: Final = 0.02
 
