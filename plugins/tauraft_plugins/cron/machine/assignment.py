@@ -16,19 +16,20 @@ from typing import Any
 
 from tauraft.fsm import Context, Ticket
 from tauraft_plugins.cron.machine.outcomes import Outcomes
-from tauraft_plugins.cron.machine.rows import JobRow, Owed, Run, Runner
 from tauraft_plugins.cron.machine.shared_names import among, first_parts_of, keys_of, shared_names
 from tauraft_plugins.cron.machine.tables import (
     END,
     LIMITS_FUNCTIONS,
     NAMES_FUNCTIONS,
+    JobRow,
     Key,
+    Owed,
+    Run,
+    Runner,
     function_of,
     has_rows,
 )
-from tauraft_primitives.cron.messages import (
-    Assigned,
-)
+from tauraft_primitives.cron.messages import Assigned
 
 
 class Assignment(Outcomes):

@@ -8,19 +8,9 @@ from typing import Final
 
 from tauraft.fsm import Context, Ticket
 from tauraft.types import Owner
-from tauraft_plugins.cron.machine.rows import JobRow, Run, Runner
-from tauraft_plugins.cron.machine.tables import (
-    END,
-    KNOWS_WHO_DECLARED,
-    Tables,
-    function_of,
-)
+from tauraft_plugins.cron.machine.tables import END, KNOWS_WHO_DECLARED, JobRow, Run, Runner, Tables, function_of
 from tauraft_plugins.cron.places import place_of
-from tauraft_primitives.cron.messages import (
-    MAX_RUNS_OF_FUNCTION,
-    Assigned,
-    Limits,
-)
+from tauraft_primitives.cron.messages import MAX_RUNS_OF_FUNCTION, Assigned, Limits
 
 ANYWHERE: Final = ""
 

@@ -10,23 +10,20 @@ from tauraft.fsm import Context
 from tauraft_plugins.cron.machine.assignment import Assignment
 from tauraft_plugins.cron.machine.due import grace_us, jitter_us
 from tauraft_plugins.cron.machine.outcomes import CANCELLED, how_it_failed
-from tauraft_plugins.cron.machine.rows import JobRow, Owed, Run
 from tauraft_plugins.cron.machine.tables import (
     MAX_LOSSES,
     STOPS_RETRIES,
     TRACKS_OUTCOMES,
+    JobRow,
     Key,
+    Owed,
+    Run,
     function_of,
     has_rows,
     nanoseconds,
     wall_of,
 )
-from tauraft_primitives.cron.messages import (
-    Again,
-    GraceEnds,
-    Tick,
-    micros,
-)
+from tauraft_primitives.cron.messages import Again, GraceEnds, Tick, micros
 
 LONGEST_BACKOFF_S: Final = 3_600.0
 RECHECK_GRACE_S: Final = 60.0  # how often a late tick that waits for its turn checks that it still has a process

@@ -14,13 +14,8 @@ from typing import Final
 from tauraft.errors import InvalidCommand
 from tauraft.fsm import Context, Ticket, answers, applies, withdraws
 from tauraft_plugins.cron.machine.crews import Crews
-from tauraft_plugins.cron.machine.rows import Notice
 from tauraft_plugins.cron.machine.shared_names import first_parts_of, shared_names
-from tauraft_plugins.cron.machine.tables import (
-    MAX_LOSSES,
-    has_rows,
-    session_of,
-)
+from tauraft_plugins.cron.machine.tables import MAX_LOSSES, Notice, has_rows, session_of
 from tauraft_primitives.cron.messages import (
     MAX_JOBS,
     AwaitFailure,

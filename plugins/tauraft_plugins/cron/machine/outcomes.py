@@ -15,19 +15,19 @@ from typing import Final
 
 from tauraft.fsm import Context
 from tauraft_plugins.cron.machine.notices import Notices
-from tauraft_plugins.cron.machine.rows import Health, JobRow, Notice
 from tauraft_plugins.cron.machine.tables import (
     END,
     TRACKS_OUTCOMES,
+    Health,
+    JobRow,
     Key,
+    Notice,
     args_to_keep,
     function_of,
     wall_of,
 )
 from tauraft_plugins.cron.places import label_of
-from tauraft_primitives.cron.messages import (
-    Tick,
-)
+from tauraft_primitives.cron.messages import Tick
 
 MAX_JOB_LEDGER: Final = 1_000  # finished ticks kept per job
 MAX_LEDGER: Final = 50_000  # finished ticks kept in total

@@ -17,12 +17,7 @@ from tauraft.types import Sample
 from tauraft_plugins.cron.machine.assignment import Assignment
 from tauraft_plugins.cron.machine.due import next_undecided
 from tauraft_plugins.cron.machine.outcomes import OVERLAPS
-from tauraft_plugins.cron.machine.rows import FunctionRow, Health, JobRow, Stand
-from tauraft_plugins.cron.machine.tables import (
-    END,
-    function_of,
-    has_rows,
-)
+from tauraft_plugins.cron.machine.tables import END, FunctionRow, Health, JobRow, Stand, function_of, has_rows
 from tauraft_plugins.cron.places import NO_PROCESS
 from tauraft_plugins.cron.trouble import summarise
 from tauraft_primitives.cron.messages import (
