@@ -1,7 +1,7 @@
 """Assigns pending ticks to idle processes.
 
 A pending tick is assigned as soon as a suitable process is idle, because every command that adds a tick or frees a
-process also assigns the pending ticks (``_settle``). A job whose tick finds no process is *blocked*, and is listed in
+process also assigns the pending ticks (``_dispatch``). A job whose tick finds no process is *blocked*, and is listed in
 ``stuck`` or ``backlog``. The backlog is grouped by function and ``run_on``, and both tables are searched by the names of
 a process's functions, so that it finds its next tick without looking at the ticks that it cannot run (SAFETY 79).
 """
@@ -33,7 +33,7 @@ from tauraft_primitives.cron.messages import Assigned
 
 
 class Assignment(Outcomes):
-    def _settle(self, job: str, context: Context) -> None:
+    def _dispatch(self, job: str, context: Context) -> None:
         """Assign the job's pending ticks to idle processes that may run them."""
         row = self._row(job)
         while row is not None:
@@ -42,13 +42,13 @@ class Assignment(Outcomes):
                 break
             order, at = first
             if row.policy.run_on == "all":
-                if not self._give_to_all(job, order, at, context):
+                if not self._broadcast(job, order, at, context):
                     self.stuck[job] = None
                     return
                 continue
             # All replicas must choose the same process. For ``run_on="leader"`` they therefore use the leader that
             # created this log entry, and not the current leader (SAFETY 22).
-            session = self._choose(job, row, context.proposer)
+            session = self._select_runner(job, row, context.proposer)
             if session is None:
                 self._block(job, row, order)
                 return
@@ -89,19 +89,19 @@ class Assignment(Outcomes):
                 low = (*found[-1], END)
         return found
 
-    def _settle_queue(self, queue: tuple[str, str], context: Context) -> None:
+    def _dispatch_queue(self, queue: tuple[str, str], context: Context) -> None:
         """Assign the oldest ticks of a (function, run_on) pair, until one of them finds no process."""
         while first := next(self.backlog.under(*queue), None):
-            self._settle(first[1], context)
+            self._dispatch(first[1], context)
             if first[0] in self.backlog:
                 return
 
-    def _settle_stuck(self, functions: tuple[str, ...], context: Context) -> None:
+    def _dispatch_blocked(self, functions: tuple[str, ...], context: Context) -> None:
         """Try again to assign the pending ticks of ``functions`` for which no runner was available earlier."""
         for job in [job for job in functions if job in self.stuck] if self.stuck else ():
-            self._settle(job, context)
+            self._dispatch(job, context)
         for queue in self._queues(functions):
-            self._settle_queue(queue, context)
+            self._dispatch_queue(queue, context)
 
     def _first_blocked(self, functions: Sequence[str]) -> Iterator[str]:
         """Yield the blocked jobs of ``functions`` that are not behind another job in a backlog."""
@@ -110,16 +110,16 @@ class Assignment(Outcomes):
         for queue in self._queues(functions):
             yield next(self.backlog.under(*queue))[1]
 
-    def _settle_oldest(self, function: str, context: Context) -> None:
+    def _dispatch_oldest(self, function: str, context: Context) -> None:
         """Offer a place that has come free under the limit of ``function`` to its oldest waiting tick."""
 
         def age(job: str) -> int:
             return next((order for (_, order), _ in self.pending.under(job)), END)
 
         for job in sorted(self._first_blocked((function,)), key=age) if self.waiting else ():
-            self._settle(job, context)
+            self._dispatch(job, context)
 
-    def _settle_one(self, session: int, runner: Runner, context: Context) -> None:
+    def _dispatch_to_runner(self, session: int, runner: Runner, context: Context) -> None:
         """Find work for a process that has just become idle, among the due jobs that no process has taken yet.
 
         The search starts at a different job each time, so that no job starves.
@@ -129,16 +129,16 @@ class Assignment(Outcomes):
         if self.stuck:
             first, stuck, own = jobs[context.revision % len(jobs)], keys_of(self.stuck), among(sorted(jobs))
             for job in chain(shared_names(stuck, own, first), shared_names(stuck, own, "", first)):
-                self._settle(job, context)
+                self._dispatch(job, context)
                 if session not in self.waiting:
                     break
         if len(queues) > 1:
             context.random.shuffle(queues)
         for queue in queues:
             if session in self.waiting:
-                self._settle_queue(queue, context)
+                self._dispatch_queue(queue, context)
 
-    def _give_to_all(self, job: str, order: int, at: datetime, context: Context) -> bool:
+    def _broadcast(self, job: str, order: int, at: datetime, context: Context) -> bool:
         """Queue the run scheduled for ``at`` on every process registered for the job.
 
         Return False if there is no such process, or if one of them can take no further run of the job.
@@ -149,15 +149,15 @@ class Assignment(Outcomes):
         del self.pending[job, order]
         self.silences.pop(order, None)  # the job had another ``run_on``, and one late result cannot stand for all
         self.live[job, order] = at
-        self._has_found_process(self.ticks[job, at])
+        self._withdraw_no_process_notice(self.ticks[job, at])
         self.ticks[job, at] = replace(self.ticks[job, at], open_runs=len(sessions))
         for session in sessions:
             self.owed[session, order] = Owed(job, at)
         for session in sessions:
-            self._pay(session, context)
+            self._dispatch_queued_run(session, context)
         return True
 
-    def _may_be_owing(self, key: Key) -> list[int]:
+    def _sessions_with_queued_run(self, key: Key) -> list[int]:
         """Return a sorted list that includes every session with a row in ``owed`` for a live tick.
 
         Each of the tick's ``open_runs`` has been assigned, is owed, or waits for a retry. All of ``owed`` is searched
@@ -173,7 +173,7 @@ class Assignment(Outcomes):
             sessions.update(session for session, order in self.owed if order == tick.order)
         return sorted(sessions)
 
-    def _pay(self, session: int, context: Context) -> None:
+    def _dispatch_queued_run(self, session: int, context: Context) -> None:
         """Give the process with this ``session`` its next entry from ``owed``, if the process is idle.
 
         A job with ``run_on="all"`` runs in every process. ``owed`` lists the runs that each process has yet to start.
@@ -185,7 +185,7 @@ class Assignment(Outcomes):
             self._assign(session, owed.job, owed.at, owed.failures, True, context)
 
     def _assign(self, session: int, job: str, at: datetime, failures: int, is_for_all: bool, context: Context) -> None:
-        ticket = self._no_longer_idle(session)
+        ticket = self._mark_busy(session)
         context.answer(ticket, self._new_run(ticket, job, at, failures, is_for_all, context))
 
     def _new_run(
@@ -199,7 +199,7 @@ class Assignment(Outcomes):
         if not is_for_all:
             del self.pending[job, tick.order]
             self.live[job, tick.order] = at
-            self._has_found_process(tick)
+            self._withdraw_no_process_notice(tick)
             tick = replace(tick, open_runs=1)
         self.ticks[job, at] = tick
         policy = None if row is None else row.policy

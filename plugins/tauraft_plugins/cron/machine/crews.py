@@ -33,24 +33,24 @@ class Crews(Tables):
                 self.crews_of[job, crew] = None
         return crew
 
-    def _enlist(self, session: int, runner: Runner) -> None:
+    def _register_runner(self, session: int, runner: Runner) -> None:
         self.runners[session] = runner
         for crew, place, _ in _places(runner):
             self.members[crew, place, session] = None
 
-    def _leave_places(self, session: int, runner: Runner) -> None:
+    def _unindex_runner(self, session: int, runner: Runner) -> None:
         for crew, place, _ in _places(runner):
             del self.members[crew, place, session]
 
-    def _unregister(self, session: int, runner: Runner, kept: Collection[int] = ()) -> Ticket[Assigned] | None:
+    def _unregister_runner(self, session: int, runner: Runner, kept: Collection[int] = ()) -> Ticket[Assigned] | None:
         """Remove a process's registration to run jobs.
 
         Its job lists are deleted too, except those that another process uses and those whose id is in ``kept``.
 
         If the process was waiting for work, return the ticket of that unanswered request.
         """
-        ticket = self._no_longer_idle(session) if session in self.waiting else None
-        self._leave_places(session, runner)
+        ticket = self._mark_busy(session) if session in self.waiting else None
+        self._unindex_runner(session, runner)
         del self.runners[session]
         for crew in runner.crews:
             if crew not in kept and not self._any_member(crew, ANYWHERE):
@@ -71,26 +71,26 @@ class Crews(Tables):
         crews = [crew for (_, crew), _ in self.crews_of.under(function)]
         return [session for crew in crews for (_, _, session), _ in self.members.under(crew, ANYWHERE)]
 
-    def _be_idle(self, session: int, ticket: Ticket[Assigned]) -> None:
+    def _mark_idle(self, session: int, ticket: Ticket[Assigned]) -> None:
         runner = self.runners[session]
         self.waiting[session] = ticket
         for crew, place, rank in _places(runner):
             self.idle[crew, place, rank, ticket.revision] = session
 
-    def _no_longer_idle(self, session: int) -> Ticket[Assigned]:
+    def _mark_busy(self, session: int) -> Ticket[Assigned]:
         runner = self.runners[session]
         ticket = self.waiting.pop(session)
         for crew, place, rank in _places(runner):
             del self.idle[crew, place, rank, ticket.revision]
         return ticket
 
-    def _choose(self, job: str, row: JobRow, leader: str) -> int | None:
+    def _select_runner(self, job: str, row: JobRow, leader: str) -> int | None:
         """Return the session of the longest-idle process that may run ``job``, or None if there is none."""
         function, is_stored = function_of(job, row), bool(row.plan.function)
         if not self.waiting or self._is_at_limit(function):
             return None
         crews = [crew for (_, crew), _ in self.crews_of.under(function)]
-        place = self._place_for(job, row, leader)
+        place = self._placement_for(job, row, leader)
 
         def may_run(session: int) -> bool:
             return not self._is_full(session, function) and not (is_stored and self.runners[session].is_old)
@@ -99,7 +99,7 @@ class Crews(Tables):
         found = min((((rank, since), session) for (_, _, rank, since), session in filter(None, firsts)), default=None)
         return None if found is None else found[1]
 
-    def _place_for(self, job: str, row: JobRow, leader: str) -> str:
+    def _placement_for(self, job: str, row: JobRow, leader: str) -> str:
         """Return the place of the processes that may run ``job`` while ``leader`` leads."""
         # If a process on the leader's node is registered but busy, the tick waits for it.
         for (_, crew), _ in self.crews_of.under(function_of(job, row)) if row.policy.run_on == "leader" else ():
@@ -107,11 +107,11 @@ class Crews(Tables):
                 return f"peer/{leader}"
         return place_of(row.policy.run_on)
 
-    def _is_in_place(self, runner: Runner, job: str, row: JobRow, leader: str) -> bool:
-        wanted = self._place_for(job, row, leader)
+    def _matches_placement(self, runner: Runner, job: str, row: JobRow, leader: str) -> bool:
+        wanted = self._placement_for(job, row, leader)
         return any(place == wanted for _, place, _ in _places(runner))
 
-    def _is_there(self, job: str, row: JobRow) -> bool:
+    def _has_eligible_runner(self, job: str, row: JobRow) -> bool:
         """Return whether any registered process is eligible to run ``job``. Busy processes count too."""
         return self._has_process(function_of(job, row), row.policy.run_on, bool(row.plan.function))
 

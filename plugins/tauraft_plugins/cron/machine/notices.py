@@ -38,7 +38,7 @@ class Notices(Crews):
             self.subscriptions.setdefault((session, function), 0)
         if self.subscriptions.count((session, ""), (session + 1, "")) > MAX_JOBS:
             raise InvalidCommand(f"a session can have callbacks for at most {MAX_JOBS:,} functions; nothing changed")
-        self._feed(session, context)
+        self._deliver_notice(session, context)
 
     @applies(AwaitFailure, uses_reserve=True)
     def await_failure(self, command: AwaitFailure, context: Context) -> Ticket[Failure]:
@@ -46,7 +46,7 @@ class Notices(Crews):
         if not has_rows(self.subscriptions, session) or session in self.failure_listeners:
             raise InvalidCommand("a session must send Subscribe first, and can wait for only one failure at a time")
         ticket = self.failure_listeners[session] = context.wait(AwaitFailure)
-        self._feed(session, context)
+        self._deliver_notice(session, context)
         return ticket
 
     @withdraws(AwaitFailure)
@@ -54,9 +54,9 @@ class Notices(Crews):
         if self.failure_listeners.get(ticket.session) == ticket:
             del self.failure_listeners[ticket.session]
         elif context.session is not None:  # the caller never saw its answer
-            for number, notice in self._taken_by(ticket.session):
+            for number, notice in self._notices_assigned_to(ticket.session):
                 if notice.sequence == ticket.sequence:
-                    self._put_back(number, notice, context)
+                    self._requeue_notice(number, notice, context)
 
     @answers(GetFailureArgs)
     def get_failure_args(self, query: GetFailureArgs) -> str:
@@ -68,7 +68,7 @@ class Notices(Crews):
         notice = self.notices.get(command.id)
         if notice is not None and notice.session == session_of(context):
             self._drop_notice(command.id)
-            self._feed(notice.session, context)
+            self._deliver_notice(notice.session, context)
 
     def _add_notice(self, number: int, notice: Notice, context: Context) -> None:
         self.notices[number] = notice
@@ -76,7 +76,7 @@ class Notices(Crews):
         if len(self.notices) > MAX_NOTICES:
             oldest = next((old for old, one in self.notices.range() if not one.session), number)
             self._drop_notice(oldest)
-        self._offer(notice.function, context)
+        self._dispatch_notices(notice.function, context)
 
     def _drop_notice(self, number: int) -> None:
         notice = self.notices.pop(number)
@@ -88,9 +88,9 @@ class Notices(Crews):
     def _unsubscribe(self, session: int, context: Context) -> None:
         """Forget a session's callbacks, and offer the notices that it was reporting to other processes."""
         self.failure_listeners.pop(session, None)
-        for number, notice in self._taken_by(session):
+        for number, notice in self._notices_assigned_to(session):
             if notice.losses + 1 < MAX_LOSSES:
-                self._put_back(number, replace(notice, losses=notice.losses + 1), context)
+                self._requeue_notice(number, replace(notice, losses=notice.losses + 1), context)
                 continue
             self._drop_notice(number)
             context.log(
@@ -107,18 +107,18 @@ class Notices(Crews):
         if function in self.watched and not has_rows(self.subscribers, function):
             del self.watched[function]
 
-    def _taken_by(self, session: int) -> list[tuple[int, Notice]]:
+    def _notices_assigned_to(self, session: int) -> list[tuple[int, Notice]]:
         return [(number, self.notices[number]) for _, number in self.subscriptions.under(session) if number]
 
-    def _put_back(self, number: int, notice: Notice, context: Context) -> None:
+    def _requeue_notice(self, number: int, notice: Notice, context: Context) -> None:
         self._drop_notice(number)
         self._add_notice(number, replace(notice, session=0, sequence=0), context)
 
-    def _offer(self, function: str, context: Context) -> None:
+    def _dispatch_notices(self, function: str, context: Context) -> None:
         for (_, session), _ in self.subscribers.under(function):
             if not has_rows(self.unreported, function):
                 return
-            self._feed(session, context)
+            self._deliver_notice(session, context)
 
     def _first_notice(self, function: str) -> int:
         """Return the id of the oldest notice of ``function`` that no process has taken, or 0 if there is none.
@@ -129,12 +129,12 @@ class Notices(Crews):
             number = first[0][1]
             notice = self.notices[number]
             row = self._row(notice.job) if notice.tick.state == "FIRED" else None
-            if row is None or not self._is_there(notice.job, row):
+            if row is None or not self._has_eligible_runner(notice.job, row):
                 return number
             self._drop_notice(number)
         return 0
 
-    def _feed(self, session: int, context: Context) -> None:
+    def _deliver_notice(self, session: int, context: Context) -> None:
         """Give ``session`` the oldest notice that it can take, if it is waiting for one."""
         if not self.unreported or session not in self.failure_listeners:
             return

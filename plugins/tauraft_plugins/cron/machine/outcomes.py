@@ -49,13 +49,13 @@ class Outcomes(Notices):
     def _record(self, key: Key, tick: Tick, context: Context, *, logs: bool = True) -> None:
         """Store a tick that has just ended, and report its outcome. With ``logs=False``, the caller logs it."""
         self.ticks[key] = tick
-        self._has_found_process(tick)
+        self._withdraw_no_process_notice(tick)
         if tick.state == "OK":
             self._note_success(key[0], tick, context)
         elif problem := _problem_of(tick):
             self._note_problem(key, tick, problem, context, logs=logs)
         self.origins.pop(tick.order, None)
-        self._to_ledger(key, tick)
+        self._add_to_history(key, tick)
 
     def _row_of(self, job: str, tick: Tick) -> JobRow | None:
         """Return the job that fired ``tick``, or None if it was deleted, even if another job has taken its name."""
@@ -102,7 +102,7 @@ class Outcomes(Notices):
             notice = Notice(function, *key, replace(tick, reason="no process"), args=args_to_keep(row, context))
             self._add_notice(tick.order, notice, context)
 
-    def _has_found_process(self, tick: Tick) -> None:
+    def _withdraw_no_process_notice(self, tick: Tick) -> None:
         """Withdraw the notice of ``_note_no_process``, which would otherwise reach its callback when it is untrue."""
         notice = self.notices.get(tick.order)
         if notice is not None and not notice.session:
@@ -126,12 +126,12 @@ class Outcomes(Notices):
         return Health(succeeded, len(problems), problems[0] if problems else "", len(problems))
 
     def _set_health(self, job: str, row: JobRow, health: Health) -> None:
-        self._take_health(job, row)
+        self._pop_health(job, row)
         self.health[job] = health
         if health.problem:
             self.failing[row.plan.function, health.failures, job] = None
 
-    def _take_health(self, job: str, row: JobRow) -> Health | None:
+    def _pop_health(self, job: str, row: JobRow) -> Health | None:
         health = self.health.pop(job, None)
         if health is not None and health.problem:
             del self.failing[row.plan.function, health.failures, job]
@@ -139,19 +139,19 @@ class Outcomes(Notices):
 
     # ---- history ----
 
-    def _to_ledger(self, key: Key, tick: Tick) -> None:
+    def _add_to_history(self, key: Key, tick: Tick) -> None:
         job, at = key
         self.ended[job, tick.order] = at
         self.ledger[tick.order] = key
         if self.ended.count((job, 0), (job, END)) > MAX_JOB_LEDGER:
             (_, order), oldest = next(self.ended.under(job))
-            self._forget((job, oldest), order)
+            self._delete_from_history((job, oldest), order)
         if len(self.ledger) > MAX_LEDGER:
             first = self.ledger.first()
             assert first is not None
-            self._forget(first[1], first[0])
+            self._delete_from_history(first[1], first[0])
 
-    def _forget(self, key: Key, order: int) -> None:
+    def _delete_from_history(self, key: Key, order: int) -> None:
         del self.ticks[key]
         del self.ended[key[0], order]
         del self.ledger[order]

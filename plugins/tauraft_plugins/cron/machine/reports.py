@@ -72,7 +72,9 @@ class Reports(Assignment):
 
     def _described(self, job: str, row: JobRow) -> Described:
         health = self._health_of(job, row)
-        problem = (self._why_deferred(job) or health.problem or None) if self._is_there(job, row) else NO_PROCESS
+        problem = (
+            (self._why_deferred(job) or health.problem or None) if self._has_eligible_runner(job, row) else NO_PROCESS
+        )
         info = replace(
             self._info(job, row, self.stands.get(job) or Stand(0, 0, is_paused=True)),
             options=row.policy,
@@ -128,7 +130,7 @@ class Reports(Assignment):
 
     @answers(NextTicks)
     def next_ticks(self, query: NextTicks, context: QueryContext) -> tuple[datetime, ...]:
-        row, stand = self._known(query.job)
+        row, stand = self._require_job(query.job)
         row = self._with_zone(row)
         found: list[datetime] = []
         at_us: int | None = max(stand.mark_us, context.wall_ns // 1_000) if stand.is_paused else stand.mark_us
@@ -201,7 +203,7 @@ class Reports(Assignment):
         """Count the jobs of ``function`` with a due run, except those that wait only because of its ``concurrency``."""
         is_limited, count = self._is_at_limit(function), 0
         if own is not None and function in self.stuck and has_rows(self.pending, function):
-            count += not (is_limited and self._is_there(function, own))
+            count += not (is_limited and self._has_eligible_runner(function, own))
         for queue in self._queues([function]):
             if not (is_limited and self._has_process(*queue, True)):
                 count += self.backlog.count((*queue, 0), (*queue, END))

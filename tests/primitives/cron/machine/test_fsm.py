@@ -423,13 +423,13 @@ def test_the_cost_of_assigning_a_tick_does_not_grow_with_the_waiting_jobs(monkey
     for job in jobs:
         done(replica.open().run(Trigger(job)))
     settled: list[str] = []
-    settle = Cron._settle
+    settle = Cron._dispatch
 
     def count(fsm: Cron, job: str, context: Any) -> None:
         settled.append(job)
         settle(fsm, job, context)
 
-    monkeypatch.setattr(Cron, "_settle", count)
+    monkeypatch.setattr(Cron, "_dispatch", count)
     for _ in jobs:
         runner.wait()
         done(runner.session.run(Start(runner.served.value.token)))

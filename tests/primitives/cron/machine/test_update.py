@@ -29,7 +29,7 @@ def test_one_update_has_the_effect_of_reading_and_replacing_the_job():
     for changes in CHANGES:
         assert merging.open().run(update_command("job", changes)).value.is_done
         assert replacing.open().run(changed(replacing.query(FindJobs())[0], changes)).value
-        assert merging.fsm(Cron)._known("job") == replacing.fsm(Cron)._known("job"), changes
+        assert merging.fsm(Cron)._require_job("job") == replacing.fsm(Cron)._require_job("job"), changes
 
 
 @pytest.mark.parametrize(
