@@ -11,7 +11,9 @@ from types import ModuleType
 
 ROOT = Path(__file__).parent.parent.parent
 DOCS = ROOT / "docs"
-PAGES = sorted([*ROOT.glob("*.md"), *(page for page in DOCS.rglob("*.md") if "_build" not in page.parts)])
+PAGES = sorted(
+    [*ROOT.glob("*.md"), *ROOT.glob("tests/*.md"), *(page for page in DOCS.rglob("*.md") if "_build" not in page.parts)]
+)
 
 _FENCE = re.compile(
     r"(?:^ *<!-- (?P<mark>[a-z]+)(?:: (?P<note>[^>]*))? -->\n)?"
