@@ -36,7 +36,7 @@ REPLAYED_SEED = next(
 )
 SEEDS = [
     pytest.param(seed, marks=() if seed == QUICK_SEED else SLOW if seed in BUSY_SEEDS else SOAK)
-    for seed in range(200)
+    for seed in range(55)  # .ci/run plays five of these, and the soak plays 50
     if seed != REPLAYED_SEED
 ]
 
