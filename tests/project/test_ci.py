@@ -24,9 +24,13 @@ ROOT = Path(__file__).parent.parent.parent
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the script needs util-linux")
 
 # The stub logs its command line, and fails if that contains $FAILING. As uv, it creates environments of stubs.
+# As pytest, it writes a report, which lists the reports that it has found in $PASSED_TESTS.
 STUB = r"""#!/bin/sh
 line=$(echo "$0 $*" | sed "s#$TMPDIR/[^/]*#WORK#g")
 echo "$line" >>"$LOG"
+for option in "$@" $PYTEST_ADDOPTS; do
+    case $option in --junitxml=*) { [ -z "$PASSED_TESTS" ] || ls "$PASSED_TESTS/"; } >"${option#*=}" ;; esac
+done
 case $line in *"$FAILING"*) exit 3 ;; esac
 if [ "$1" = venv ] || [ "$2" = venv ]; then
     for folder; do :; done
@@ -118,6 +122,28 @@ def test_a_suite_that_fails_once_fails_the_script(tree: Path) -> None:
     assert code == 1
     assert sum("tools.suites celery" in command for command in commands) == 1
     assert any("and guard" in command for command in commands), "the later steps still run"
+
+
+@pytest.mark.parametrize(
+    ("script", "failing"), [(".ci/run", "no command"), (".ci/run", "quick.xml"), ("make soak", "alone.xml")]
+)
+def test_each_run_of_pytest_leaves_its_own_report_even_after_a_failure(tree: Path, script: str, failing: str) -> None:
+    code, commands = run(tree, *script.split(), failing=failing)
+    assert (code == 0) == (failing == "no command")
+    runs = [command for command in commands if re.search("bin/pytest |tools.suites ", command)]
+    assert len(list(tree.glob("build/test-reports/**/*.xml"))) == len(runs) > 0
+
+
+def test_the_guards_trust_only_the_reports_of_their_own_run_and_environment(tree: Path) -> None:
+    def trusted(*command: str) -> set[str]:
+        assert run(tree, *command)[0] == 0
+        [report] = tree.glob("build/test-reports/*/other/guards.xml")
+        names = re.findall(r"(\S+)\.xml", report.read_text(encoding="utf-8"))
+        report.unlink()
+        return set(names)
+
+    assert trusted(".ci/run") == {"quick", "untimed", "alone", "timed"}
+    assert trusted(".ci/run", "guards") == set()
 
 
 def test_a_named_step_runs_without_the_others(tree: Path) -> None:
