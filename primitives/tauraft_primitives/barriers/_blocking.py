@@ -29,6 +29,7 @@ from tauraft.handle import (
     must_have_run,
 )
 from tauraft.holds.blocking import next_attempt, wait_for
+from tauraft_primitives._pacing import paced
 from tauraft_primitives.barriers.messages import (
     MAX_COUNT,
     MAX_PARTIES,
@@ -84,7 +85,7 @@ class Gate:
         """Return whether the gate is open."""
         return (self.info()).is_open
 
-    @Here._paced
+    @paced
     def wait(self, timeout: float | timedelta | None = None) -> None:
         """Wait until the gate is open.
 
@@ -118,7 +119,7 @@ class Latch:
         """
         return self._holder.submit(CountDown(self.name, self._count, n))
 
-    @Here._paced
+    @paced
     def wait(self, timeout: float | timedelta | None = None) -> None:
         """Wait until the count reaches zero.
 
@@ -179,7 +180,7 @@ class DoubleBarrier:
         """
         self._enter(check_patience(timeout), lambda place: None)
 
-    @Here._paced
+    @paced
     def _enter(self, wait_timeout: float | None, note: Callable[[int], object]) -> None:
         attempt = next_attempt()
         here = Here.scope()
@@ -307,7 +308,7 @@ class CyclicBarrier:
         self._on_loss = check_on_loss(on_loss, "on_loss")
         self._holder = holder
 
-    @Here._paced
+    @paced
     def wait(self, timeout: float | timedelta | None = None) -> int:
         """Wait until all parties have arrived, and return this party's arrival index, starting at 0.
 

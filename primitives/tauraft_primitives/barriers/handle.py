@@ -28,6 +28,7 @@ from tauraft.handle import (
     must_have_run,
 )
 from tauraft.holds import next_attempt, wait_for
+from tauraft_primitives._pacing import paced
 from tauraft_primitives.barriers.messages import (
     MAX_COUNT,
     MAX_PARTIES,
@@ -83,7 +84,7 @@ class AsyncGate:
         """Return whether the gate is open."""
         return (await self.info()).is_open
 
-    @AsyncHere._paced
+    @paced
     async def wait(self, timeout: float | timedelta | None = None) -> None:
         """Wait until the gate is open.
 
@@ -117,7 +118,7 @@ class AsyncLatch:
         """
         return await self._holder.submit(CountDown(self.name, self._count, n))
 
-    @AsyncHere._paced
+    @paced
     async def wait(self, timeout: float | timedelta | None = None) -> None:
         """Wait until the count reaches zero.
 
@@ -178,7 +179,7 @@ class AsyncDoubleBarrier:
         """
         await self._enter(check_patience(timeout), lambda place: None)
 
-    @AsyncHere._paced
+    @paced
     async def _enter(self, wait_timeout: float | None, note: Callable[[int], object]) -> None:
         attempt = next_attempt()
         here = AsyncHere.scope()
@@ -306,7 +307,7 @@ class AsyncCyclicBarrier:
         self._on_loss = check_on_loss(on_loss, "on_loss")
         self._holder = holder
 
-    @AsyncHere._paced
+    @paced
     async def wait(self, timeout: float | timedelta | None = None) -> int:
         """Wait until all parties have arrived, and return this party's arrival index, starting at 0.
 

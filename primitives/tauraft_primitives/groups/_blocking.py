@@ -20,7 +20,6 @@ from tauraft import errors
 from tauraft.fsm.checks import check_value
 from tauraft.handle import (
     MAX_TIMEOUT_S,
-    Here,
     Holder,
     Open,
     Opening,
@@ -34,6 +33,7 @@ from tauraft.handle import (
 )
 from tauraft.holds.blocking import ELECTION_S, REMIND_AFTER_S, Hold, next_attempt, wait_for
 from tauraft.types import Bytes
+from tauraft_primitives._pacing import paced
 from tauraft_primitives.groups.messages import (
     MAX_METADATA_BYTES,
     MEMBERS,
@@ -173,7 +173,7 @@ class Group:
         low, high = members_of(self.name)
         return self._holder.watch(MEMBERS, low=low, high=high, with_state=True).map(_Present().told)
 
-    @Here._paced
+    @paced
     def _join(self, data: bytes, id_: str | None, wait_timeout: float | None = None) -> Membership:
         give_up = None if wait_timeout is None else self._holder.now() + wait_timeout
         while True:

@@ -19,7 +19,6 @@ from tauraft import errors
 from tauraft.fsm.checks import check_value
 from tauraft.handle import (
     MAX_TIMEOUT_S,
-    AsyncHere,
     AsyncHolder,
     AsyncOpen,
     AsyncOpening,
@@ -33,6 +32,7 @@ from tauraft.handle import (
 )
 from tauraft.holds import ELECTION_S, REMIND_AFTER_S, AsyncHold, next_attempt, wait_for
 from tauraft.types import Bytes
+from tauraft_primitives._pacing import paced
 from tauraft_primitives.groups.messages import (
     MAX_METADATA_BYTES,
     MEMBERS,
@@ -172,7 +172,7 @@ class AsyncGroup:
         low, high = members_of(self.name)
         return self._holder.watch(MEMBERS, low=low, high=high, with_state=True).map(_Present().told)
 
-    @AsyncHere._paced
+    @paced
     async def _join(self, data: bytes, id_: str | None, wait_timeout: float | None = None) -> AsyncMembership:
         give_up = None if wait_timeout is None else self._holder.now() + wait_timeout
         while True:

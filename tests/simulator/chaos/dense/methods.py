@@ -51,7 +51,8 @@ NOT_CALLED: Final[dict[str, tuple[str, ...]]] = {
 
 def all_handles() -> list[type]:
     """Return the public classes of each primitive's ``handle`` module, and the shared classes that they hand out."""
-    names = [f"tauraft_primitives.{one.name}.handle" for one in pkgutil.iter_modules(tauraft_primitives.__path__)]
+    modules = pkgutil.iter_modules(tauraft_primitives.__path__)
+    names = [f"tauraft_primitives.{one.name}.handle" for one in modules if one.ispkg]
     found: list[type] = [AsyncWatch, AsyncTick]
     for module in filter(find_spec, ("tauraft.holds", *names)):
         public = [one for name, one in vars(import_module(module)).items() if not name.startswith("_")]
