@@ -11,7 +11,6 @@ from tauraft.console.blocks import (
     Block,
     Cell,
     Facts,
-    FoldedGrid,
     Form,
     Grid,
     Heading,
@@ -22,6 +21,7 @@ from tauraft.console.blocks import (
     Search,
     Tone,
 )
+from tauraft.console.html import FoldedGrid
 from tauraft.console.page import Change, ConsolePage, View
 from tauraft.console.quota_blocks import quota_blocks
 from tauraft.errors import TauraftError

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from tauraft.console.blocks import Block, Cell, Facts, FoldedGrid, Grid, Heading, Link
+from tauraft.console.blocks import Block, Cell, Facts, Grid, Heading, Link
+from tauraft.console.html import FoldedGrid
 from tauraft.types import Quota, TableUsage
 
 MOST_TABLES: Final = 10
