@@ -13,13 +13,13 @@ from typing import Final
 
 import trio
 
-from tauraft.core import EntryKind, InvalidChange, Membership, apply_change, decode_change
+from tauraft.core import Membership
 from tauraft.errors import PluginMissing
 from tauraft.logs import get_logger
 from tauraft.machine import Machine, Registry
 from tauraft.node.evidence_file import Evidence, whole_digest
-from tauraft.node.replay_audit import ReplayAudit
-from tauraft.replica import SnapshotMover, entries_after
+from tauraft.node.stopped_log import StoppedLog
+from tauraft.replica import SnapshotMover
 from tauraft.storage.log_store import LogStore
 from tauraft.storage.member_record import MemberRecord
 
@@ -34,21 +34,24 @@ async def skip_passing_difference(
     async def rebuild() -> Machine | None:
         machine = Machine(registry)
         machine.membership = Membership(voters=frozenset(record.founders))
-        await mover.read_ahead(machine, is_logged=False)
-        mover.restore_newest(machine, log.first_index - 1)
-        if mover.missing is not None or not log.first_index - 1 <= machine.applied_index < saved.of_all.entry:
+        stopped = StoppedLog(machine, log, saved)
+        await stopped.load(mover, is_logged=False)
+        if not log.first_index - 1 <= machine.applied_index < saved.of_all.entry:
             return None
-        await _replay(machine, log, saved, saved.of_all.entry)
+        for _ in islice(stopped.replay(), saved.of_all.entry - machine.applied_index):
+            await trio.lowlevel.checkpoint()
         return machine if whole_digest(machine) == saved.of_all.whole else None
 
     with suppress(PluginMissing):  # the replica reports the earlier difference
         machine = await rebuild()
         if machine is not None and machine.applied_index < log.last_index:
             # A start that is refused for a later entry must change nothing, so try those entries first.
-            audit = await _replay(machine, log, saved, log.last_index)
-            if audit.changed or audit.differing:
+            rest = StoppedLog(machine, log, saved)
+            for _ in rest.replay():
+                await trio.lowlevel.checkpoint()
+            if rest.changed or rest.differing:
                 return
-            del machine, audit  # two states may not fit into memory
+            del machine, rest  # two states may not fit into memory
             machine = await rebuild()
         if machine is not None:
             await mover.take(machine, lambda: True)
@@ -60,17 +63,3 @@ async def skip_passing_difference(
                 " or ".join(fsm.fsm_name for fsm in machine.receipts.third_party),
                 machine.revision,
             )
-
-
-async def _replay(machine: Machine, log: LogStore, saved: Evidence, through: int) -> ReplayAudit:
-    """Apply the entries up to the index ``through``, and return what they have shown."""
-    start = machine.applied_index
-    audit = ReplayAudit(machine, saved, (), entries_after(log, start))
-    for entry in islice(entries_after(log, start), through - start):
-        audit.apply(entry)
-        audit.check(has_other_code=False)
-        if entry.kind is EntryKind.CONFIG:
-            with suppress(InvalidChange):  # the entry had no effect on any replica
-                machine.membership = apply_change(machine.membership, decode_change(entry.data))
-        await trio.lowlevel.checkpoint()
-    return audit

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from tauraft.config import ClusterOptions
-from tauraft.core import Entry, EntryKind, InvalidChange, Membership, SnapshotMeta, apply_change, decode_change
+from tauraft.core import Entry, EntryKind, Membership
 from tauraft.errors import DataDirectoryError, InvalidArgument, PluginMissing
 from tauraft.fsm.codec import names_of
 from tauraft.fsm.packing import unpack_bytes
@@ -30,10 +30,10 @@ from tauraft.fsm.payloads import encode_message
 from tauraft.logs import get_logger
 from tauraft.machine import Item, LenientRegistry, Machine, Registry, decode_batch, encode_batch, read_header
 from tauraft.names import SYSTEM, is_bundled
-from tauraft.node.evidence_file import EvidenceFile
+from tauraft.node.evidence_file import Evidence, EvidenceFile
 from tauraft.node.failures import command_line
 from tauraft.node.formation_records import open_log
-from tauraft.node.replay_audit import ReplayAudit
+from tauraft.node.stopped_log import StoppedLog, continues_from, membership_after
 from tauraft.protocol.system import Activate, Resume, Retire
 from tauraft.replica import AVOID_REPLAYS, REPEAT_EDIT, SnapshotMover, entries_after
 from tauraft.storage.data_dir import NamespacePaths
@@ -153,15 +153,12 @@ class PluginReset:
             if last is None or directory != self._last_state or last.meta.index != log.last_index:
                 return
             _, newest = self._newest(log, [self._snapshots])
-            machine = await self._load(registry, self._snapshots, newest)
-            audit = ReplayAudit(machine, saved, (), ())
-            for entry in _entries_after(log, newest):
-                audit.apply(entry)
-                audit.check(has_other_code=False)
+            stopped = await self._load(registry, log, saved, self._snapshots, newest)
+            for _ in stopped.replay(uses_logged_receipts=False):
                 await trio.lowlevel.checkpoint()
-            if audit.differing or machine.revision != read_header(last.extra).revision:
-                machine = await self._load(registry, directory, last)
-                await self._mover_of(self._store_in(self._snapshots)).take(machine, lambda: True)
+            if stopped.differing or stopped.machine.revision != read_header(last.extra).revision:
+                stopped = await self._load(registry, log, saved, directory, last)
+                await self._mover_of(self._store_in(self._snapshots)).take(stopped.machine, lambda: True)
 
     async def carry_out(self) -> None:
         """Reset the requested plugins, if there are any. Call this before the replica is opened.
@@ -206,20 +203,21 @@ class PluginReset:
     async def _rebuild(self, log: LogStore, names: Collection[str]) -> tuple[Machine, bool]:
         """Return the state at the end of the log, and whether the other plugins' rows are known to be right."""
         directory, newest = self._newest(log, [self._snapshots, self._last_state])
-        membership = self._must_be_alone(log, newest)
+        self._must_be_alone(log, newest)
         saved = EvidenceFile(self._files, self._folder, self._record.cluster_id).load(log)
 
         async def replay(lenient: LenientRegistry) -> tuple[Machine, bool]:
-            machine = await self._load(lenient, directory, newest)
+            stopped = await self._load(lenient, log, saved, directory, newest)
+            machine, stopped.dropped = stopped.machine, names
             machine.entries_after = partial(_read_after, log)  # to name an edit of another plugin
             if machine.successor is None and machine.paused in names:
                 machine.activation.abandon_migration(machine.paused)  # a stand-in cannot continue it
-            audit = ReplayAudit(machine, saved, names, _entries_after(log, newest))
-            is_checked = await _replay(audit, lenient, _entries_after(log, newest))
+            for _ in stopped.replay(has_other_code=lambda: lenient.decoded > 0):
+                _must_be_exact(stopped, lenient)
+                await trio.lowlevel.checkpoint()
             if machine.conversion.lacks_rows:
                 machine.activation.abandon_migration(machine.paused)
-            machine.membership = membership
-            return machine, is_checked
+            return machine, not stopped.unchecked_from
 
         try:
             return await replay(LenientRegistry(self._node.registry, names, runs_edited=True))
@@ -232,18 +230,16 @@ class PluginReset:
         except _Inexact as inexact:
             raise _Inexact(f"with the installed code {with_edit}. Leaving out {', '.join(names)} {inexact}") from None
 
-    async def _load(self, registry: Registry, directory: str, newest: Manifest | None) -> Machine:
-        """Return a machine with the snapshot that ``_newest`` has found."""
-        machine = Machine(registry)
-        if newest is not None:
-            mover = self._mover_of(self._store_in(directory))
-            await mover.read_ahead(machine)
-            meta = mover.restore_newest(machine, newest.meta.index)
-            if mover.missing is not None:
-                raise mover.missing
-            if meta is None:
-                raise SnapshotCorrupt(f"the newest snapshot in {directory} has changed while it was read")
-        return machine
+    async def _load(
+        self, registry: Registry, log: LogStore, saved: Evidence, directory: str, newest: Manifest | None
+    ) -> StoppedLog:
+        """Load the snapshot that ``_newest`` has found into a new machine."""
+        stopped = StoppedLog(Machine(registry), log, saved)
+        if newest is None:
+            stopped.machine.membership = Membership(voters=frozenset(self._record.founders))
+        elif await stopped.load(self._mover_of(self._store_in(directory)), at_least=newest.meta.index) is None:
+            raise SnapshotCorrupt(f"the newest snapshot in {directory} has changed while it was read")
+        return stopped
 
     def _newest(self, log: LogStore, directories: list[str]) -> tuple[str, Manifest | None]:
         """Return the newest intact snapshot from which ``log`` continues, with its directory."""
@@ -252,7 +248,7 @@ class PluginReset:
             reader = self._store_in(directory).newest(log.first_index - 1)
             if reader is not None:
                 with closing(reader):
-                    if directory == self._snapshots or _is_in(log, reader.meta):
+                    if directory == self._snapshots or continues_from(log, reader.meta.index, reader.meta.term):
                         found.append((directory, reader.manifest))
         if not found and log.first_index > 1:
             raise DataDirectoryError(
@@ -261,23 +257,19 @@ class PluginReset:
             )
         return max(found, key=lambda one: one[1].meta.index, default=("", None))
 
-    def _must_be_alone(self, log: LogStore, newest: Manifest | None) -> Membership:
-        """Return the membership at the end of the log. Raise ``DataDirectoryError`` unless it is this member alone."""
+    def _must_be_alone(self, log: LogStore, newest: Manifest | None) -> None:
+        """Raise ``DataDirectoryError`` unless this member is the only one at the end of the log."""
         membership = Membership(voters=frozenset(self._record.founders)) if newest is None else newest.meta.membership
         # The last change may be uncommitted, so the membership before it counts too, unless other entries follow.
         before = membership
         for entry in _entries_after(log, newest):
-            before = membership
-            if entry.kind is EntryKind.CONFIG:
-                with suppress(InvalidChange):  # the entry had no effect on any replica
-                    membership = apply_change(membership, decode_change(entry.data))
+            before, membership = membership, membership_after(membership, entry)
         if (members := before.all_members() | membership.all_members()) != {self._record.me}:
             raise DataDirectoryError(
                 f"a plugin can be reset only on a cluster of one member, and this cluster has {len(members)}; nothing "
                 "was done. Make the change in a new version of the plugin, or use `tauraft retire-plugin`",
                 path=self._folder,
             )
-        return membership
 
     def _store_in(self, directory: str) -> SnapshotStore:
         return SnapshotStore(directory, files=self._files, secret=self._node.snapshot_secret)
@@ -293,31 +285,20 @@ class PluginReset:
         self._files.sync_directory(self._folder)  # otherwise a power cut could bring it back, and delete new rows
 
 
-async def _replay(audit: ReplayAudit, lenient: LenientRegistry, entries: Iterator[Entry]) -> bool:
-    """Apply ``entries``, or raise ``_Inexact``. Return whether the evidence vouches for all that may have changed."""
-    for entry in entries:
-        audit.apply(entry)
-        audit.check(has_other_code=lenient.decoded > 0)
-        if audit.lost:
-            raise _Inexact("would lose the writes of a later session")
-        if lenient.runs_edited and lenient.unreadable:
-            raise _Inexact("meets a command that the edited code cannot read")
-        if audit.changed:
-            raise _Inexact(f"would change {audit.changed}")
-        if audit.differing:
-            raise _Inexact(f"would change the rows of {', '.join(audit.differing)}")
-        await trio.lowlevel.checkpoint()
-    return not audit.unchecked_from
-
-
-def _is_in(log: LogStore, meta: SnapshotMeta) -> bool:
-    return meta.index <= log.last_index and log.term(meta.index) == meta.term
+def _must_be_exact(stopped: StoppedLog, lenient: LenientRegistry) -> None:
+    if stopped.lost:
+        raise _Inexact("would lose the writes of a later session")
+    if lenient.runs_edited and lenient.unreadable:
+        raise _Inexact("meets a command that the edited code cannot read")
+    if stopped.changed:
+        raise _Inexact(f"would change {stopped.changed}")
+    if stopped.differing:
+        raise _Inexact(f"would change the rows of {', '.join(stopped.differing)}")
 
 
 def _entries_after(log: LogStore, snapshot: Manifest | None) -> Iterator[Entry]:
-    if snapshot is not None and not _is_in(log, snapshot.meta):
-        return  # the snapshot has replaced the log
-    yield from entries_after(log, 0 if snapshot is None else snapshot.meta.index)
+    if snapshot is None or continues_from(log, snapshot.meta.index, snapshot.meta.term):
+        yield from entries_after(log, 0 if snapshot is None else snapshot.meta.index)
 
 
 def _read_after(log: LogStore, index: int) -> Sequence[Entry]:

@@ -1,4 +1,4 @@
-"""Finds out what was lost when a log is replayed with other code than the code that wrote it.
+"""Replays a log that no replica is running, and finds out what is lost if other code wrote that log.
 
 The log has commands but no answers, so the evidence is that of an ordinary start (docs/internals/replays.md): receipts,
 saved digests, and the ids of the sessions that sent the commands. ``tauraft recover`` reports what this module finds, and
@@ -7,16 +7,19 @@ saved digests, and the ids of the sessions that sent the commands. ``tauraft rec
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from typing import Final
 
-from tauraft.core import Entry, EntryKind
+from tauraft.core import Entry, EntryKind, InvalidChange, Membership, SnapshotMeta, apply_change, decode_change
 from tauraft.fsm.codec import names_of
 from tauraft.fsm.packing import unpack_bytes
 from tauraft.machine import Machine, UnopenedSessions, receipts_in
 from tauraft.names import SYSTEM
 from tauraft.node.evidence_file import Evidence, SavedDigests
 from tauraft.protocol import AnswerKind
+from tauraft.replica import SnapshotMover, entries_after
+from tauraft.storage.log_store import LogStore
 
 MAX_LISTED: Final = 20  # kinds of commands in one warning
 
@@ -43,66 +46,84 @@ class Tally:
         return ", ".join(listed[:MAX_LISTED]) + more
 
 
-class ReplayAudit:
-    """Applies log entries to ``machine``, which has loaded its snapshot, and notes where the results may be wrong.
+class StoppedLog:
+    """Brings ``machine`` up to date with the open ``log``, and notes where the results may be wrong."""
 
-    ``entries`` are read ahead for their receipts. The plugins in ``dropped`` are about to be deleted, so their rows and
-    failures do not matter.
-    """
-
-    def __init__(self, machine: Machine, saved: Evidence, dropped: Collection[str], entries: Iterable[Entry]) -> None:
-        self._machine, self._saved, self._dropped = machine, saved.of_all, dropped
-        self._of_third_party = saved.of_third_party
-        self._unopened = UnopenedSessions(machine.revision)
-        machine.receipts.expect([*receipts_in(entries), *saved.receipts], machine.applied_index)
+    def __init__(self, machine: Machine, log: LogStore, saved: Evidence) -> None:
+        self.machine, self._log, self._saved = machine, log, saved
+        self.dropped: Collection[str] = ()  # the caller lists the plugins whose rows and failures do not matter
         self.changed = Tally()  # what the entries have changed in another way than their receipts say
         self._matched_at = 0  # an entry after all of those, at which every saved digest matched
-        self._has_receipt = False  # whether the last entry had one
         self._has_other_code = False
         self.lost = Tally()  # the commands of sessions that the replay has not opened
         self.differing: list[str] = []  # the plugins whose rows or timers differ from the saved digests
         self.unchecked_from = 0  # the first entry whose commands may have other results that no digest would show
         self._failed = Tally()  # the commands that failed, and that no digest vouches for
-        self._commands_before = self._differed_at = 0
+        self._differed_at = 0
 
-    def apply(self, entry: Entry) -> None:
-        """Apply one entry, except for a change of the membership. Call ``check`` after each entry."""
-        machine = self._machine
-        self._commands_before = machine.user_commands
-        if entry.kind is not EntryKind.BATCH:
-            machine.skip(entry.index, entry.term)
+    async def load(self, mover: SnapshotMover, *, at_least: int = 0, is_logged: bool = True) -> SnapshotMeta | None:
+        """Load the newest snapshot, if it reaches the log and the index ``at_least``. Raises ``PluginMissing``."""
+        await mover.read_ahead(self.machine, is_logged=is_logged)
+        meta = mover.restore_newest(self.machine, max(at_least, self._log.first_index - 1))
+        if mover.missing is not None:
+            raise mover.missing
+        return meta
+
+    def replay(
+        self, *, has_other_code: Callable[[], bool] = lambda: False, uses_logged_receipts: bool = True
+    ) -> Iterator[Entry]:
+        """Apply, check and yield each remaining entry, committed or not. The caller decides when to stop.
+
+        ``has_other_code`` returns whether any of the original code is known to have been missing so far.
+        """
+        machine, start = self.machine, self.machine.applied_index
+        if not continues_from(self._log, start, machine.applied_term):
             return
-        self._has_receipt = entry.index in machine.receipts.expected
+        logged = receipts_in(entries_after(self._log, start) if uses_logged_receipts else ())
+        machine.receipts.expect([*logged, *self._saved.receipts], start)
+        sessions = UnopenedSessions(machine.revision)
+        for entry in entries_after(self._log, start):
+            commands_before, has_receipt = machine.user_commands, entry.index in machine.receipts.expected
+            if entry.kind is EntryKind.BATCH:
+                self._apply(entry, sessions)
+            else:
+                machine.skip(entry.index, entry.term)
+                machine.membership = membership_after(machine.membership, entry)
+            self._has_other_code |= has_other_code() or bool(self.changed)
+            self._check(lacks_receipt=not has_receipt and machine.user_commands != commands_before)
+            yield entry
+
+    def _apply(self, entry: Entry, sessions: UnopenedSessions) -> None:
+        machine = self.machine
         outcomes, events = machine.apply(entry)
         if (difference := machine.receipts.difference) is not None:
             self.changed.add(difference.what, difference.index)
             machine.receipts.difference, self._matched_at = None, 0
-        unopened = self._unopened.find(outcomes, events)
+        unopened = sessions.find(outcomes, events)
         failed = {outcome[:2] for outcome in outcomes if outcome.kind is AnswerKind.ERROR}
         for session, sequence, _, _, payload, *_ in machine.batch_of(entry).items if failed else ():
             if (session, sequence) in failed:
                 for plugin, tag in commands_in(payload):
                     if session in unopened:
                         self.lost.add(f"{plugin}/{tag}", entry.index)
-                    elif plugin not in self._dropped:
+                    elif plugin not in self.dropped:
                         self._failed.add(f"{plugin}/{tag}", entry.index)
 
-    def check(self, *, has_other_code: bool) -> None:
-        """Check the entry that was applied last. Pass whether any of the original code is known to have been missing."""
-        machine = self._machine
-        self._has_other_code |= has_other_code or bool(self.changed)
-        if machine.applied_index == self._of_third_party.entry:
-            self._compare(self._of_third_party, SavedDigests.of_third_party(machine))
-        if machine.applied_index == self._saved.entry:
-            self._compare(self._saved, SavedDigests.of_all(machine))
+    def _check(self, *, lacks_receipt: bool) -> None:
+        """Check the entry that was applied last. Pass whether it ran commands for which there is no receipt."""
+        machine, saved = self.machine, self._saved
+        if machine.applied_index == saved.of_third_party.entry:
+            self._compare(saved.of_third_party, SavedDigests.of_third_party(machine))
+        if machine.applied_index == saved.of_all.entry:
+            self._compare(saved.of_all, SavedDigests.of_all(machine))
             self.unchecked_from = 0
             if not self.differing:
                 self._failed, self._matched_at = Tally(), machine.applied_index
-        elif self._has_other_code and not self._has_receipt and machine.user_commands != self._commands_before:
+        elif self._has_other_code and lacks_receipt:
             self.unchecked_from = self.unchecked_from or machine.applied_index
 
     def _compare(self, saved: SavedDigests, now: SavedDigests) -> None:
-        if found := [name for name in saved.differing(now) if name not in (*self._dropped, *self.differing)]:
+        if found := [name for name in saved.differing(now) if name not in (*self.dropped, *self.differing)]:
             self.differing += found
             self._differed_at, self._has_other_code = saved.entry, True
 
@@ -135,6 +156,18 @@ class ReplayAudit:
         if self._failed and (self._has_other_code or self.lost):
             found.append(f"these commands failed in the replay, and may have succeeded originally: {self._failed}.")
         return found
+
+
+def continues_from(log: LogStore, index: int, term: int) -> bool:
+    """Return whether ``log`` continues from this position. A snapshot that disagrees with the log has replaced it."""
+    return log.first_index - 1 <= index <= log.last_index and log.term(index) == term
+
+
+def membership_after(membership: Membership, entry: Entry) -> Membership:
+    if entry.kind is EntryKind.CONFIG:
+        with suppress(InvalidChange):  # the entry had no effect on any replica
+            return apply_change(membership, decode_change(entry.data))
+    return membership
 
 
 def commands_in(payload: bytes) -> Iterator[tuple[str, str]]:
