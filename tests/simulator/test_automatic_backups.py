@@ -25,9 +25,10 @@ from tauraft.limits import FINAL_BACKUP_S, SECOND_NS
 from tauraft.machine import Machine, load_plugins
 from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import SIGN_FILE, Sign, StoredBackup
-from tauraft.node.backups.claims import Claim, FolderView, Standing, bids
+from tauraft.node.backups.claims import Claim, FolderView, bids
 from tauraft.node.backups.comparison import Comparison, compare_with_backups
 from tauraft.node.backups.folder import SILENCE_S, BackupFolder, Outbid
+from tauraft.node.backups.ownership import Standing
 from tauraft.node.backups.restorer import Restorer
 from tauraft.node.backups.storage import StorageProblem
 from tauraft.replica import run_at_once

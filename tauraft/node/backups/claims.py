@@ -1,4 +1,4 @@
-"""Decides which cluster a backup folder names as the current one, and what follows for a member (SAFETY 84).
+"""Decides which cluster a backup folder names as the current one, and which clusters that one has replaced (SAFETY 84).
 
 These are pure functions of the folder's listing and its sign of life. ``folder`` reads and writes those.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection
-from enum import Enum, auto
 from typing import Final
 
 from tauraft.node.backups.catalog import Listing, Sign, StoredBackup, all_backups, complete_backups, generation_at
@@ -16,16 +15,6 @@ from tauraft.records import dataclass
 _CLAIM: Final = re.compile(r"claim-(\d{20})-([0-9a-f]+)((?:-[0-9a-f]{8})*)((?:-after-[0-9a-f]+)*)")
 _CUTOFF: Final = re.compile(r"replaced-(\d{20})-([0-9a-f]+)-(\d{1,20})(-restored)?")
 _BID: Final = re.compile(r"bid-([0-9a-f]+)-[0-9a-f]{16}")
-
-
-class Standing(Enum):
-    """What the folder means for a member."""
-
-    CURRENT = auto()  # the folder names the member's cluster, or that cluster may claim it
-    STOPPED = auto()  # another member was the last voter, and has saved all that this member knows
-    SUPERSEDED = auto()  # the current cluster's claim descends from the member's cluster
-    FOREIGN = auto()  # the folder names another cluster, which is not known to be a successor
-    EXCLUDED = auto()  # the folder names another cluster, and the member keeps its data but may write nothing there
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -224,35 +213,6 @@ class FolderView:
         unclaimed = set(predecessors).difference(self._predecessors_of(own.cluster_id))
         is_later = own.cluster_id not in self.lineage and own.revision > self.generation
         return not unclaimed.isdisjoint(self.lineage if is_later else [self.current])
-
-    def standing(
-        self, own: Sign, predecessors: Collection[str] = (), *, saved_revision: int = 0, has_moved: bool = False
-    ) -> Standing:
-        """Judge the member that would write ``own``, and whose disk records ``predecessors``.
-
-        ``saved_revision`` is that of its cluster's newest backup when the cluster was last current, and ``has_moved``
-        says that this was at another URL.
-        """
-        is_unnamed = self.current not in ("", own.cluster_id) and not self.may_succeed(own, predecessors)
-        is_replaced = is_unnamed and self.has_superseded(own.cluster_id, own.key_names)
-        if is_replaced and not self.is_unseen(own.cluster_id, saved_revision):
-            # Another URL may lead to a complete copy or to the same folder, and only an operator can tell which.
-            return Standing.EXCLUDED if has_moved else Standing.SUPERSEDED
-        if is_replaced and not has_moved and own.cluster_id not in self._continued:
-            return Standing.EXCLUDED  # this may be its own folder, from which an operator has removed its last backup
-        if self.excludes(own):
-            return Standing.EXCLUDED
-        if is_unnamed:
-            # A cluster that has formed by accident must not keep the folder from the one that has the data.
-            return Standing.CURRENT if own.has_data and self.has_had_no_data else Standing.FOREIGN
-        mark = self.sign
-        is_covered = mark.revision >= own.revision and (mark.term, mark.index) >= (own.term, own.index)
-        is_saved = mark.is_stopped and mark.cluster_id == own.cluster_id and is_covered
-        return Standing.STOPPED if is_saved and mark.peer_id not in ("", own.peer_id) else Standing.CURRENT
-
-    def ends_cluster(self, standing: Standing) -> bool:
-        """Return whether a disposable member with this standing becomes a new node."""
-        return standing is Standing.SUPERSEDED or (standing is Standing.STOPPED and not self.sign.may_return)
 
     def names(self, cluster_id: str) -> bool:
         """Return whether ``cluster_id`` is the current cluster, and has the highest claim."""

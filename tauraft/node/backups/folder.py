@@ -25,9 +25,10 @@ from tauraft.node.backups.catalog import (
     generation_at,
     place_of,
 )
-from tauraft.node.backups.claims import Claim, Cutoff, FolderView, Standing, bids
+from tauraft.node.backups.claims import Claim, Cutoff, FolderView, bids
 from tauraft.node.backups.comparison import is_within
 from tauraft.node.backups.gaps import Gaps
+from tauraft.node.backups.ownership import Standing, standing_in
 from tauraft.node.backups.storage import BackupStorage, StorageProblem, read_sign
 from tauraft.node.formation_records import FolderRecord
 
@@ -93,25 +94,10 @@ class BackupFolder:
 
     async def _excuse_late_upload(self, view: FolderView) -> None:
         """Write a cutoff for an upload that a claim has overtaken, so that new nodes do not take the folder for a copy."""
-        if (late := self.upload) and self._standing_in(view, Sign(late.cluster_id)) is Standing.SUPERSEDED:
+        if (late := self.upload) and standing_in(self, Sign(late.cluster_id), view) is Standing.SUPERSEDED:
             cutoff = view.cutoff_for(late.cluster_id, late.revision)
             if late.revision > self.record.saved_revision and cutoff not in view.cutoffs:
                 await self.write_cutoffs([cutoff])
-
-    def standing(self, own: Sign) -> Standing:
-        """Return what the last read means for the member that would write ``own``."""
-        return self._standing_in(self.view, own)
-
-    def _standing_in(self, view: FolderView, own: Sign) -> Standing:
-        record = self.record
-        if record.restored_from and view.current not in ("", own.cluster_id):
-            return Standing.EXCLUDED  # until ``resuming`` has seen that the current cluster has ended
-        return view.standing(
-            replace(own, key_names=self.key_names()),
-            self.predecessors,
-            saved_revision=record.saved_revision,
-            has_moved=record.url not in ("", self.storage.location),
-        )
 
     def why_not_restored(self, cluster_id: str) -> str:
         """Explain why, by the last read, new nodes would not restore this cluster."""
@@ -150,10 +136,10 @@ class BackupFolder:
     async def enter(self, own: Sign) -> Standing:
         """Sign for a member that wants to serve, if its cluster is the current one or may become it."""
         await self.read()
-        if (standing := self.standing(own)) is not Standing.CURRENT:
+        if (standing := standing_in(self, own)) is not Standing.CURRENT:
             return standing
         async with self.turn(own.cluster_id):
-            if (standing := self.standing(own)) is not Standing.CURRENT:
+            if (standing := standing_in(self, own)) is not Standing.CURRENT:
                 return standing
             replaced = (self.view.current,) if self.may_succeed(own) else ()
             cutoffs = await self.claim(own, self._next_generation(own), replaced)

@@ -26,9 +26,10 @@ from tauraft.logs import get_logger
 from tauraft.machine import read_header
 from tauraft.node.backups import catalog
 from tauraft.node.backups.catalog import Listing, Sign, StoredBackup
-from tauraft.node.backups.claims import FolderView, Standing
+from tauraft.node.backups.claims import FolderView
 from tauraft.node.backups.folder import POLL_S, SILENCE_S, BackupFolder, Silence
 from tauraft.node.backups.gaps import is_ahead
+from tauraft.node.backups.ownership import Standing, standing_in
 from tauraft.node.backups.storage import StorageProblem
 from tauraft.protocol.system import Tick
 from tauraft.replica import BackupReport, Replica, confirm_read
@@ -45,7 +46,8 @@ RENEW_AFTER_S: Final = 12 * 3_600.0  # half of the lowest age at which lifecycle
 RIVAL_S: Final = 60.0  # how long another cluster counts as running after its last sign of life
 LOG_AGAIN_S: Final = 30.0  # limits the log when the text of a problem changes with each attempt
 _FAILURES: Final = (StorageProblem, StorageError, OSError)
-_UNNAMED: Final = (Standing.FOREIGN, Standing.EXCLUDED)
+_READ_ONLY: Final = (Standing.IN_DOUBT, Standing.WRONG_KEY, Standing.RESTORE_PENDING)
+_UNNAMED: Final = (Standing.FOREIGN, *_READ_ONLY)
 _log = get_logger("tauraft.node")
 
 
@@ -118,7 +120,7 @@ class BackupWriter:
                 is_saved, problem = False, self._folder.why_not_restored(self._cluster_id)
             raft = replica.raft
             is_alone = raft.membership.voters | raft.membership.outgoing == {replica.me}
-            is_named = self._folder.view.current in ("", self._cluster_id) and self._standing is not Standing.EXCLUDED
+            is_named = self._folder.view.current in ("", self._cluster_id) and self._standing not in _READ_ONLY
             may_sign = is_named and not self._has_rival
             newest, gaps = self._newest_own(self._folder.view.listing), self._folder.gaps
             has_all_writes = is_alone and replica.applied_index == raft.last_index
@@ -227,18 +229,16 @@ class BackupWriter:
     @property
     def _standing(self) -> Standing:
         """What the last read of the folder means for this member. A cluster that has a leader has not stopped."""
-        standing = self._folder.standing(self._own_sign())
-        if standing is Standing.SUPERSEDED and self._may_have_joined_with_a_copy:
-            return Standing.EXCLUDED
+        standing = standing_in(self._folder, self._own_sign(), suspects_copy=self._suspects_copy)
         return Standing.CURRENT if standing is Standing.STOPPED and self._replica.raft.leader is not None else standing
 
     @property
-    def _may_have_joined_with_a_copy(self) -> bool:
-        """Whether this member has never seen its cluster as current, and that cluster serves while the successor is silent."""
+    def _suspects_copy(self) -> bool:
+        """Whether this member's cluster serves while the folder's cluster is silent."""
         view = self._folder.view
         is_led = self._replica.raft.leader is not None or trio.current_time() - self._led_at_s < SILENCE_S
         is_silent = view.activity == self._first_activity or view.sign.cluster_id == self._cluster_id
-        return not self._folder.record.url and is_led and is_silent
+        return is_led and is_silent
 
     @property
     def _has_rival(self) -> bool:
@@ -300,7 +300,7 @@ class BackupWriter:
     def _is_due(self, listing: Listing) -> bool:
         """Return whether this member has a change that the storage lacks, or its backup is so old that it may expire."""
         machine, newest = self._replica.machine, self._newest_own(listing)
-        if self._standing in (Standing.SUPERSEDED, Standing.EXCLUDED):
+        if self._standing in (Standing.SUPERSEDED, *_READ_ONLY):
             return False
         if self._standing is Standing.FOREIGN and self._replica.is_removed:
             return False  # it may have outlived its cluster, whose folder has been emptied for another one
@@ -336,7 +336,7 @@ class BackupWriter:
         if self._lacks_folder and standing is Standing.CURRENT:
             self._folder_regained.set()
         self._lacks_folder = standing is not Standing.CURRENT
-        if view.ends_cluster(standing):
+        if standing.ends_cluster(view):
             self.cluster_ended.set()
         if standing is Standing.SUPERSEDED or ((standing in _UNNAMED or view.rival) and self._is_current):
             self._warn("outranked", self._folder.why_not_restored(self._cluster_id))

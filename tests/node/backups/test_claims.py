@@ -1,12 +1,15 @@
 """What the files of a backup folder mean for a member. Covers: SAFETY 84."""
 
+from collections.abc import Collection
 from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
 
 from tauraft.node.backups.catalog import Sign, StoredBackup, obsolete_backups
-from tauraft.node.backups.claims import Claim, FolderView, Standing
+from tauraft.node.backups.claims import Claim, FolderView
+from tauraft.node.backups.ownership import Standing, decide_standing
+from tauraft.node.formation_records import FolderRecord
 
 OWN, OTHER, KEY, FLOOR = "a" * 32, "b" * 32, "0123abcd", 1 << 50
 
@@ -15,8 +18,14 @@ def backup(revision: int, cluster_id: str) -> StoredBackup:
     return StoredBackup(revision, 1, datetime(2020, 1, 1, tzinfo=UTC), cluster_id, "0" * 16, 1, "0" * 16)
 
 
-def view(sign: Sign, *files: Claim | StoredBackup) -> FolderView:
-    return FolderView(sign.encode(), {file.name: 1 for file in files})
+class View(FolderView):
+    def standing(self, own: Sign, predecessors: Collection[str] = ()) -> Standing:
+        """Judge a member that has neither a record of the folder nor evidence of a copy."""
+        return decide_standing(self, own, predecessors, FolderRecord(), "memory://backups", suspects_copy=False)
+
+
+def view(sign: Sign, *files: Claim | StoredBackup) -> View:
+    return View(sign.encode(), {file.name: 1 for file in files})
 
 
 @pytest.mark.parametrize(
@@ -76,7 +85,7 @@ def test_a_manual_restore_needs_the_lineage_and_the_key_and_goes_back_only_with_
 ) -> None:
     found = view(Sign(OTHER, key_names=(KEY,)), Claim(2 * FLOOR, OTHER, (KEY,), ("cc",)))
     standing = found.standing(Sign(OWN, revision=revision, has_data=True, key_names=(key,)), [source])
-    assert standing is (Standing.CURRENT if succeeds else Standing.FOREIGN if key == KEY else Standing.EXCLUDED)
+    assert standing is (Standing.CURRENT if succeeds else Standing.FOREIGN if key == KEY else Standing.WRONG_KEY)
 
 
 def test_a_manual_restore_is_preferred_to_the_higher_revisions_of_a_fast_clock() -> None:

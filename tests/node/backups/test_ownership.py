@@ -12,17 +12,21 @@ from tests.node.backups.generated_folders import Situation
 RECORDED = {
     ("CURRENT", "signs, backs up", "becomes new"): 2,
     ("CURRENT", "signs, backs up", "resumes"): 118,
-    ("EXCLUDED", "", "becomes new"): 11,
-    ("EXCLUDED", "", "is refused"): 23,
-    ("EXCLUDED", "", "resumes"): 57,
-    ("EXCLUDED", "", "waits"): 23,
     ("FOREIGN", "backs up", "becomes new"): 11,
     ("FOREIGN", "backs up", "resumes"): 33,
+    ("IN_DOUBT", "", "becomes new"): 4,
+    ("IN_DOUBT", "", "is refused"): 12,
+    ("IN_DOUBT", "", "resumes"): 2,
+    ("IN_DOUBT", "", "waits"): 23,
+    ("RESTORE_PENDING", "", "is refused"): 11,
+    ("RESTORE_PENDING", "", "resumes"): 3,
     ("STOPPED", "backs up", "resumes"): 2,
     ("STOPPED", "backs up, ends", "becomes new"): 1,
     ("SUPERSEDED", "ends", "becomes new"): 15,
     ("SUPERSEDED", "ends", "is refused"): 3,
     ("SUPERSEDED", "ends", "waits"): 1,
+    ("WRONG_KEY", "", "becomes new"): 7,
+    ("WRONG_KEY", "", "resumes"): 52,
 }
 
 
