@@ -32,6 +32,7 @@ class Situation:
         random, flags = Random(seed), (False, True)
         pick = random.choice
         self.storage = MemoryBackupStorage()
+        self.storage.delay_s = lambda: 0
         names = [Claim(1, OWN).name] * pick(flags)
         for generation in range(2, pick((2, 3, 3, 4))):
             predecessor = pick((OWN, OWN, OTHER, THIRD))
