@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import UTC, timedelta
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, overload
 
@@ -19,7 +19,7 @@ from tauraft.fsm.misuse import missing_call
 from tauraft.fsm.payloads import decode_answer, encode_message
 from tauraft.fsm.wording import worded
 from tauraft.machine import levels
-from tauraft.machine.times import deadline_of, wall_time_of
+from tauraft.machine.timers import END
 from tauraft.names import SYSTEM, is_bundled
 
 if TYPE_CHECKING:
@@ -32,6 +32,7 @@ R = TypeVar("R")
 K = TypeVar("K")
 V = TypeVar("V")
 F = TypeVar("F", bound=FSM)
+EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class CommandContext:
@@ -269,3 +270,37 @@ class AnswerContext:
         if self._machine.tables.in_scope:
             raise InvalidCommand(worded("a query inside a transaction cannot read an earlier revision"))
         return self._machine.change_log.at(table, revision)
+
+
+def wall_time_of(wall_ns: int) -> datetime:
+    """Return a time of the wall clock as a ``datetime`` in UTC, rounded down to microseconds."""
+    return EPOCH + timedelta(microseconds=wall_ns // 1000)
+
+
+def deadline_of(when: timedelta | datetime, clock: str | None, now_ns: int) -> tuple[int, Literal["cluster", "wall"]]:
+    """Return a timer's deadline in nanoseconds, and its clock. ``clock`` is what the handler has passed, if anything."""
+    implied: Literal["cluster", "wall"]
+    if isinstance(when, timedelta):
+        kind, implied, limit = "timedelta", "cluster", "ends within 292 years of the cluster's start"
+        at_ns = now_ns + _nanoseconds(when)
+    elif when.utcoffset() is None:
+        raise ValueError(
+            "context.schedule expects a datetime with a time zone, got a naive one; pass tzinfo=UTC, or compute the "
+            "time from context.wall_time"
+        )
+    else:
+        kind, implied, limit = "datetime", "wall", "is between 1677-09-22 and 2262-04-11"
+        at_ns = _nanoseconds(when - EPOCH)
+    if clock not in (None, implied):
+        raise ValueError(
+            f"context.schedule puts a {kind} on the {implied} clock, got clock={clock!r}; leave out clock=, and pass a "
+            "timedelta for the cluster clock or a datetime for the wall clock"
+        )
+    if abs(at_ns) > END:
+        raise ValueError(f"context.schedule expects a {kind} that {limit}, got {when}")
+    return at_ns, implied
+
+
+def _nanoseconds(duration: timedelta) -> int:
+    # The result is replicated, so all arithmetic is on integers. A float cannot hold today's time in nanoseconds.
+    return ((duration.days * 86_400 + duration.seconds) * 1_000_000 + duration.microseconds) * 1000

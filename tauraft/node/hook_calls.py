@@ -11,7 +11,7 @@ All other hooks are called in the engine's thread.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
@@ -21,11 +21,11 @@ import trio
 from tauraft.engine.background import check_callback, close_connections, must_have_run
 from tauraft.engine.worker_threads import run_in_debuggable_thread
 from tauraft.errors import InvalidOption, Refused, TauraftError
+from tauraft.fsm.touches import Prefix, Touched
 from tauraft.hookspecs import DiscoveryConfig, LogStoreConfig, NodeInfo, Sample, TransportConfig
 from tauraft.keys import Rank
 from tauraft.logs import get_logger
 from tauraft.names import is_plugin_name
-from tauraft.node.hook_names import NO_NAME, Names, names_for_hook
 from tauraft.node.plugin_guards import (
     GuardedDiscoverer,
     GuardedLogStore,
@@ -45,6 +45,12 @@ _Call: TypeAlias = tuple[str, str, Callable[[], list[Any]]]  # the plugin, the h
 METRICS_INTERVAL_S: Final = 10.0
 STOPPING_TIMEOUT_S: Final = 5.0
 _log = get_logger("tauraft.plugins")
+Names: TypeAlias = Callable[[], Iterable[Touched]]
+Asked: TypeAlias = tuple[tuple[str | None, bool], ...]
+
+NO_NAME: Final[Asked] = ((None, False),)
+ANY_NAME: Final[Asked] = (("", True),)
+_READ_ALL_DATA: Final = ("call:sql", "call:browse", "call:begin_backup", "call:read_backup")
 
 
 class HookCalls:
@@ -296,3 +302,19 @@ def samples(host: NamespaceHost, only: str | None = None) -> list[Sample]:
         if namespace.replica is not None and only in (None, name):
             found += measurements(namespace.replica)
     return found
+
+
+def names_for_hook(action: str, names: Names | None) -> Asked:
+    """Return one pair of arguments for each call of the hook. A name that is not known counts as every name."""
+    if names is None:
+        return ANY_NAME if action in _READ_ALL_DATA else NO_NAME
+    try:
+        return tuple(dict.fromkeys(map(_arguments, names()))) or NO_NAME
+    except Exception:  # a plugin's declaration or a client's key is faulty, which must not stop the engine
+        return ANY_NAME
+
+
+def _arguments(touched: Touched) -> tuple[str, bool]:
+    if isinstance(touched, str):
+        return touched, False
+    return touched.text if isinstance(touched, Prefix) else "", True

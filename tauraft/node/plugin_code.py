@@ -1,4 +1,4 @@
-"""Warns a standby if the process that runs its node has other code for a plugin.
+"""Warns if the process that runs the node has other code for a plugin than a standby or a later cluster object.
 
 Handlers run only in that process, so an edited script that starts beside it would silently use the old code. That
 process therefore greets its standbys with a *fingerprint* of each plugin version. A fingerprint covers the loaded
@@ -11,7 +11,8 @@ from __future__ import annotations
 import dis
 import os
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from enum import Enum
 from hashlib import blake2b
 from types import CodeType, FunctionType, ModuleType
@@ -28,6 +29,7 @@ HASH_BYTES: Final = 6
 MAX_PLUGINS: Final = 200  # a greeting must stay small
 MAX_ITEMS: Final = 1_000  # a larger constant is compared only by its length
 _log: Final = get_logger("tauraft.plugins")
+_OPEN: Final[list[tuple[tuple[int, str], Registry]]] = []  # each open node's process id, data directory and plugins
 
 
 class PluginCode:
@@ -49,7 +51,7 @@ class PluginCode:
     def compare(self, encoded: bytes, pid: int, data_dir: str) -> None:
         """Warn once for each plugin for which the process ``pid`` has another fingerprint."""
         if pid == os.getpid():
-            return  # ``redefined_plugins`` has warned
+            return  # ``noting_plugins`` has warned
         hashes = [encoded[at : at + HASH_BYTES] for at in range(0, len(encoded), HASH_BYTES)]
         for key, code in zip(hashes[::2], hashes[1::2], strict=False):
             if key in self._unreported and self._unreported[key][1] != code:
@@ -128,3 +130,30 @@ class _Describer:
                 value = value, named
             found += one.opname, self._code(value, names) if type(value) is CodeType else self.describe(value)
         return found
+
+
+@contextmanager
+def noting_plugins(data_dir: str, registry: Registry) -> Iterator[None]:
+    """Record this node's plugins while it is open, and warn if an earlier node has other classes for them.
+
+    This happens when a notebook's cells run again while the earlier cluster object is still open.
+    """
+    place = os.getpid(), data_dir  # a forked child inherits the list, but not the nodes
+    earlier = next((known for where, known in _OPEN.copy() if where == place), registry)
+    for name, version, _ in registry.supported():
+        if name in registry.catalog or not earlier.has(name, version):
+            continue
+        if earlier.class_of(name, version) is not registry.class_of(name, version):
+            _log.warning(
+                "%s was defined again, but this process still has %s open with the earlier class, which may go on "
+                "handling its commands; close the earlier cluster object first. If no variable refers to it any more, as "
+                "after rerunning a notebook's cell, restart the kernel or the process. To avoid this, use "
+                "`with Cluster(...)`, or call close() before you rerun the cell",
+                name,
+                data_dir,
+            )
+    _OPEN.append((place, registry))
+    try:
+        yield
+    finally:
+        _OPEN.remove((place, registry))
