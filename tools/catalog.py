@@ -9,8 +9,8 @@ from importlib import import_module
 from pathlib import Path
 
 from tauraft.machine.catalog import CatalogEntry
-from tauraft.machine.plugin_schemas import schema_bytes
 from tauraft.machine.registry import Registry
+from tauraft.machine.upgrades.plugin_schemas import schema_bytes
 from tauraft.plugin_finder import OWN_PLUGINS, find_plugins
 
 PATH = Path(__file__).parent.parent / "tauraft" / "machine" / "_catalog.py"

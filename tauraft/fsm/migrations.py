@@ -1,4 +1,4 @@
-"""The decorator with which a plugin declares how its rows reach its next version. ``machine.successor`` runs them."""
+"""The decorator with which a plugin declares how its rows reach its next version. ``machine.upgrades.successor`` runs them."""
 
 from __future__ import annotations
 

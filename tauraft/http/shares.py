@@ -2,7 +2,7 @@
 
 A name gets more of a resource only while it has less than three times what is still free. One busy name therefore stops
 at three quarters, and a second one at three quarters of the rest. Nothing is reserved in advance. The replicated limits
-are divided in ``machine.request_ledger`` and ``machine.delegation_runner`` (SAFETY 73).
+are divided in ``machine.sessions.request_ledger`` and ``machine.sessions.delegation_runner`` (SAFETY 73).
 """
 
 from __future__ import annotations

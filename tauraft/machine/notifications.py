@@ -15,9 +15,9 @@ import msgpack
 from tauraft.fsm import FSM, Ticket
 from tauraft.fsm.options import FsmOptions
 from tauraft.machine import levels
-from tauraft.machine.answers import Answers
 from tauraft.machine.postponed import PostponedWork
 from tauraft.machine.runner import Raised, Runner
+from tauraft.machine.sessions.answers import Answers
 from tauraft.machine.tables import MissedCall, PostponedCall
 from tauraft.names import SYSTEM
 

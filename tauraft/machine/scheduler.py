@@ -12,14 +12,14 @@ from typing import Any
 
 from tauraft import errors
 from tauraft.fsm import Message
-from tauraft.machine.answers import Answers
 from tauraft.machine.hold_off import HOLD_OFF, HoldOff
 from tauraft.machine.notifications import Notifications
 from tauraft.machine.postponed import PostponedWork
 from tauraft.machine.runner import POSTPONED, Result, Runner
-from tauraft.machine.sessions import OpenTicket, Outcome
+from tauraft.machine.sessions.answers import Answers
+from tauraft.machine.sessions.store import OpenTicket, Outcome
+from tauraft.machine.sessions.withdrawals import Withdrawals
 from tauraft.machine.tables import PostponedCommand, TimerRow
-from tauraft.machine.withdrawals import Withdrawals
 from tauraft.names import SYSTEM
 from tauraft.protocol import TRY_NS, AnswerKind
 from tauraft.protocol.system import Deferred, RunDeferred

@@ -21,7 +21,7 @@ from tauraft.engine.bridge import mailbox_here
 from tauraft.engine.engine import Engine
 from tauraft.facade._blocking.caller import Caller
 from tauraft.facade._blocking.primitives import Primitives
-from tauraft.machine.sessions import SessionEvent
+from tauraft.machine.sessions.store import SessionEvent
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_plugins.semaphores.fsm import Semaphores
 from tests.service.machine_replica import MachineHost

@@ -220,7 +220,7 @@ def test_a_snapshot_loads_with_a_warning_that_names_an_edited_index(replica, fun
 
 
 def test_loading_checks_a_bounded_sample_from_all_parts_of_a_large_table(replica, monkeypatch):
-    monkeypatch.setattr("tauraft.machine.edited_indexes.MAX_CHECKED_ROWS", 10)
+    monkeypatch.setattr("tauraft.machine.replay.edited_indexes.MAX_CHECKED_ROWS", 10)
     act(replica, lambda fsm: fsm.jobs.update({key: Job("many", key, str(key)) for key in range(200)}))
     seen = []
     reload_with(replica, lambda job: seen.append(job.rank) or job.alias)

@@ -16,8 +16,8 @@ from tauraft.fsm.checks import Checked, Name, Seconds
 from tauraft.fsm.packing import unpack_bytes
 from tauraft.fsm.payloads import encode_message
 from tauraft.machine import Registry
-from tauraft.machine.plugin_schemas import schema_bytes
 from tauraft.machine.tables import StoredSchema
+from tauraft.machine.upgrades.plugin_schemas import schema_bytes
 from tauraft.testing import AsyncMemoryCluster, FSMViolation, SimulatedCluster, check_fsm
 from tests.primitives.harness import Harness
 

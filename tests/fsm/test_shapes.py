@@ -12,7 +12,7 @@ from tauraft.fsm import FSM, Table
 from tauraft.fsm.codec import compile_codec
 from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.shapes import shape as shape_of_schema
-from tauraft.machine.upgrades import why_not_after
+from tauraft.machine.upgrades.rows import why_not_after
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,8 +18,8 @@ from tauraft.machine import apply, levels
 from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Item, encode_batch
 from tauraft.machine.registry import Registry
-from tauraft.machine.session_runner import MAX_WAITS_ENDED
-from tauraft.machine.sessions import Outcome
+from tauraft.machine.sessions.session_runner import MAX_WAITS_ENDED
+from tauraft.machine.sessions.store import Outcome
 from tauraft.machine.tables import MAX_WALL_STEPS
 from tauraft.machine.timers import MAX_FIRED_PER_ENTRY
 from tauraft.machine.tokens import TOKENS_KEPT_S

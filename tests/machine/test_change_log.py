@@ -10,7 +10,7 @@ from tauraft.errors import Compacted
 from tauraft.protocol.system import Retire
 from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.kv.messages import KV, Get, PutIf
-from tests.machine.desks import activate
+from tests.machine.upgrades.desks import activate
 from tests.primitives.harness import Harness
 from tests.watch.board import Board, Clear, Note, Pin, PinMany
 

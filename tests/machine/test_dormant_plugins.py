@@ -21,7 +21,7 @@ from tauraft_plugins.kv.fsm import KeyValue
 from tauraft_primitives.counters.messages import Add
 from tauraft_primitives.kv.messages import Get, Put
 from tauraft_primitives.locks.messages import Acquire
-from tests.machine.desks import activate
+from tests.machine.upgrades.desks import activate
 from tests.primitives.harness import Harness
 from tests.simulator.chaos.replay.logs import Snapshot
 from tools import catalog

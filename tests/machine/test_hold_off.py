@@ -17,7 +17,7 @@ from tauraft.fsm.payloads import encode_message
 from tauraft.http.session_routes import open_session
 from tauraft.machine import Item
 from tauraft.machine.hold_off import MIN_DEFAULT_NS
-from tauraft.machine.session_runner import MAX_WAITS_ENDED
+from tauraft.machine.sessions.session_runner import MAX_WAITS_ENDED
 from tauraft.protocol.delegation import WAIT_TIMED_OUT
 from tauraft.protocol.system import Deferred, EvictHistory, Retire, RunDeferred, SetQuota, Transaction
 from tauraft.replica.proposing.admission import Admission
@@ -46,7 +46,7 @@ from tauraft_primitives.partitions.messages import JoinWorkers
 from tauraft_primitives.queues.messages import Enqueue, TakeItems
 from tauraft_primitives.rwlocks.messages import AcquireRw
 from tauraft_primitives.semaphores.messages import AcquirePermits
-from tests.machine.delegated_callers import Caller, code_of
+from tests.machine.sessions.delegated_callers import Caller, code_of
 from tests.primitives.harness import SECOND_NS, Harness
 
 pytestmark = pytest.mark.untimed

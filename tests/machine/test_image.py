@@ -8,11 +8,11 @@ import pytest
 
 from tauraft.core import SnapshotMeta
 from tauraft.errors import Suspended
-from tauraft.machine.session_runner import MAX_WAITS_ENDED
+from tauraft.machine.sessions.session_runner import MAX_WAITS_ENDED
 from tauraft.protocol.operators import ListSessions, RevokeSession
 from tauraft.protocol.system import EndRest, KeepAlive, Open, Rest, Retire
-from tests.machine.delegated_callers import Caller
 from tests.machine.desk_plugin import DESK, Desk, Leave, Lines, Note, Take
+from tests.machine.sessions.delegated_callers import Caller
 from tests.primitives.harness import SECOND_NS, Harness, SessionOf
 
 

@@ -10,7 +10,7 @@ from tauraft.fsm.holds import PORTION
 from tauraft.protocol.system import Resume, Retire, Suspend
 from tauraft_plugins.locks.fsm import Locks
 from tauraft_primitives.locks.messages import LOCKS, Acquire, AcquireAll, ListLocks
-from tests.machine.desks import activate
+from tests.machine.upgrades.desks import activate
 from tests.primitives.harness import Harness
 
 ENDS = "test.ends"

@@ -75,7 +75,7 @@ def test_an_edit_that_would_misread_data_is_refused(author):
 
 
 def test_an_edited_index_is_rebuilt_even_if_a_sample_would_miss_the_edit(author, monkeypatch):
-    monkeypatch.setattr("tauraft.machine.edited_indexes.MAX_CHECKED_ROWS", 1)
+    monkeypatch.setattr("tauraft.machine.replay.edited_indexes.MAX_CHECKED_ROWS", 1)
     author.reserve("a")
     author.reserve("b", *NEW_PRICE)
     with author.start("seat.row)", "seat.price // 10)") as cluster:

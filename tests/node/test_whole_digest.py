@@ -1,8 +1,8 @@
 """Tests that the digest of the whole state covers the answers that a retry would get (SAFETY 99)."""
 
 from tauraft.machine import Machine, Registry, levels
-from tauraft.machine.request_ledger import Request
-from tauraft.machine.sessions import Session, StoredAnswer
+from tauraft.machine.sessions.request_ledger import Request
+from tauraft.machine.sessions.store import Session, StoredAnswer
 from tauraft.node.evidence_file import whole_digest
 from tauraft.protocol import AnswerKind
 

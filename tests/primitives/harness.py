@@ -22,7 +22,7 @@ from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Item, encode_batch
 from tauraft.machine.catalog import CatalogEntry
 from tauraft.machine.registry import Registry
-from tauraft.machine.sessions import Outcome
+from tauraft.machine.sessions.store import Outcome
 from tauraft.names import SYSTEM
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.system import Activate, Close, Open, SetWall, Tick, Withdraw

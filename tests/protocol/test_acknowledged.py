@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import given, strategies as st
 
-from tauraft.machine.sessions import Session, StoredAnswer
+from tauraft.machine.sessions.store import Session, StoredAnswer
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.acknowledged import Acknowledged
 

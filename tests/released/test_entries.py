@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tauraft import errors
-from tauraft.machine.activation import DIFFERS
 from tauraft.machine.batch import Receipt, decode_batch
+from tauraft.machine.upgrades.activation import DIFFERS
 from tauraft.protocol import AnswerKind
 from tauraft.protocol.order import TOO_EARLY
 from tests.released.entries import new_machine, play, read

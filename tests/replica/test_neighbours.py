@@ -14,7 +14,7 @@ from tauraft.fsm import Command, Message
 from tauraft.fsm.payloads import encode_message
 from tauraft.limits import BYTE_NS, MIB
 from tauraft.machine.batch import Item
-from tauraft.machine.sessions import Outcome, SessionEvent
+from tauraft.machine.sessions.store import Outcome, SessionEvent
 from tauraft.protocol.system import Open
 from tauraft_primitives.kv.messages import Put
 from tests.replica.cluster import Cluster

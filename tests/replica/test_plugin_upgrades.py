@@ -8,7 +8,7 @@ import trio.testing
 
 from tauraft.core import Member
 from tauraft.fsm import FSM, Table
-from tauraft.machine.trials import Trials
+from tauraft.machine.upgrades.trials import Trials
 from tauraft.names import SYSTEM
 from tauraft.protocol.system import Activate, TryVersion, VersionTried
 from tests.primitives.harness import Harness

@@ -19,7 +19,7 @@ from tauraft.machine.apply import Machine
 from tauraft.machine.batch import Item, encode_batch
 from tauraft.machine.change_log import ChangeLog
 from tauraft.machine.registry import Registry
-from tauraft.machine.sessions import Outcome, StoredState
+from tauraft.machine.sessions.store import Outcome, StoredState
 from tauraft.protocol.calls import VersionStanding
 from tauraft.protocol.system import Activate, Tick
 from tauraft.replica.service_interface import LeaderInfo, ReplicaListener, Suspension

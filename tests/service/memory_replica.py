@@ -21,7 +21,7 @@ from tauraft.fsm.tables import TableSet
 from tauraft.keys import Rank
 from tauraft.machine.batch import Item
 from tauraft.machine.change_log import ChangeLog
-from tauraft.machine.sessions import Outcome, SessionEvent, StoredState
+from tauraft.machine.sessions.store import Outcome, SessionEvent, StoredState
 from tauraft.protocol import AnswerKind, LeaderIs, Link, LinkUser, ToClient, ToReplica, system as system
 from tauraft.protocol.acknowledged import Acknowledged
 from tauraft.protocol.calls import VersionStanding

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from tauraft.fsm.payloads import encode_message
-from tauraft.machine.sessions import SessionEvent
+from tauraft.machine.sessions.store import SessionEvent
 from tauraft.protocol import Ask, Attach, Open, Submit, ToClient, ToReplica
 from tauraft.service.command_service import CommandService
 from tests.counting import lines_of

@@ -15,8 +15,8 @@ from tauraft import errors
 from tauraft.fsm.payloads import encode_message
 from tauraft.keys import Rank
 from tauraft.limits import MAX_SQL_QUERIES, MESSAGES_A_SLICE
-from tauraft.machine import session_runner
-from tauraft.machine.sessions import Outcome, StoredState
+from tauraft.machine.sessions import session_runner
+from tauraft.machine.sessions.store import Outcome, StoredState
 from tauraft.protocol import (
     Ask,
     Attach,

@@ -16,7 +16,7 @@ from tauraft.client.session import Session
 from tauraft.errors import SessionLost
 from tauraft.fsm.payloads import encode_message
 from tauraft.machine.batch import Item
-from tauraft.machine.sessions import SessionEvent
+from tauraft.machine.sessions.store import SessionEvent
 from tauraft.protocol import Hello
 from tauraft.protocol.system import Close
 from tauraft.service.command_service import CommandService

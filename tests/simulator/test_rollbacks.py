@@ -79,8 +79,8 @@ class FailsAtARow(First, version=2):
 
 @pytest.fixture(autouse=True)
 def _long_migrations(monkeypatch):
-    monkeypatch.setattr("tauraft.machine.successor.PORTION_ROWS", 1)
-    monkeypatch.setattr("tauraft.machine.activation.BETWEEN_PORTIONS_NS", 500_000_000)
+    monkeypatch.setattr("tauraft.machine.upgrades.successor.PORTION_ROWS", 1)
+    monkeypatch.setattr("tauraft.machine.upgrades.activation.BETWEEN_PORTIONS_NS", 500_000_000)
     monkeypatch.setattr(OldVersions, "_has_reliable_rows", lambda self: False)  # Restarts must replay the log.
 
 
@@ -317,7 +317,7 @@ def test_a_member_that_is_rolled_back_too_late_recovers_with_the_new_package():
 def test_a_member_that_loads_a_large_snapshot_does_not_end_the_migration(monkeypatch):
     monkeypatch.setattr("tauraft.replica.snapshots.rows.LARGE_BYTES", 0)
     monkeypatch.setattr("tauraft.core.log._CACHED_ENTRIES", 1)
-    monkeypatch.setattr("tauraft.machine.activation.BETWEEN_PORTIONS_NS", 1_500_000_000)
+    monkeypatch.setattr("tauraft.machine.upgrades.activation.BETWEEN_PORTIONS_NS", 1_500_000_000)
     with filled(3) as cluster:
         for number in range(3):
             install(cluster, First, Second, number=number)

@@ -12,7 +12,7 @@ from tauraft.fsm.tables import FrozenView
 from tauraft.fsm.turns import GivenInTurn
 from tauraft.machine import Machine
 from tauraft.machine.notifications import Notifications
-from tauraft.machine.sessions import Sessions
+from tauraft.machine.sessions.store import Sessions
 from tauraft.replica import Replica, opening
 from tauraft.simulator.world import SeedFailed, run_world
 from tauraft.storage.file_system import read_whole

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeVar
 
 from tauraft.fsm import Command, Message, Query
-from tauraft.machine.handler_monitor import Handler
+from tauraft.machine.handlers.monitor import Handler
 from tauraft.plugin_finder import find_plugins
 from tauraft.protocol.system import Close, Tick, Withdraw
 from tests.counting import lines_of

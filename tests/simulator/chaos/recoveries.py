@@ -17,7 +17,7 @@ import trio
 from tauraft.core import Member, Membership
 from tauraft.errors import Refused, TauraftError
 from tauraft.machine import choose_floor
-from tauraft.machine.recovery import RecoveryMachine
+from tauraft.machine.replay.recovery import RecoveryMachine
 from tauraft.node import new_cluster
 from tauraft.replica import Progress, SnapshotMover, run_at_once
 from tauraft.simulator.world import SimulatedClient, SimulatedNode, World

@@ -10,7 +10,7 @@ from typing import Final
 from weakref import WeakSet
 
 from tauraft.fsm import FSM
-from tauraft.machine.receipts import Receipts
+from tauraft.machine.replay.receipts import Receipts
 from tauraft.replica.result_check import ResultCheck
 from tests.simulator.chaos.reach import Call, Mechanism, counting
 

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 from tauraft.fsm import FSM, Context, QueryContext, Table, Ticket, migrates
 from tauraft.machine import TrialState
-from tauraft.machine.activation import NO_SPACE, NOT_MIGRATED
+from tauraft.machine.upgrades.activation import NO_SPACE, NOT_MIGRATED
 from tauraft.replica.maintenance.upgrades import Upgrades
 from tests.simulator.chaos.faults import _calling
 from tests.simulator.chaos.forced.rollbacks import trial_is

@@ -1,0 +1,1 @@
+"""What surrounds a plugin's handler while it runs: its context, a uniform interpreter state, and diagnostics."""

@@ -1,0 +1,1 @@
+"""Client sessions, detached sessions, and the stored answers that make each command take effect exactly once."""
