@@ -1,6 +1,6 @@
 """Builds one replica's metrics for ``tauraft_metrics``, ``cluster.metrics()`` and ``/metrics``.
 
-The replica itself only increments counters, and the samples are built on request. ``tauraft/node/hook_calls.py`` adds
+The replica itself only increments counters, and the samples are built on request. ``tauraft/node/plugins/hook_calls.py`` adds
 the metrics of the whole node. docs/monitoring.md explains each metric.
 """
 

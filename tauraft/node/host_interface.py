@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from tauraft.mesh.taubyte.server import Server as TaubyteServer
     from tauraft.mesh.transport import MeshTransport
     from tauraft.node.copies import CopyCheck
-    from tauraft.node.hook_calls import HookCalls
     from tauraft.node.namespace import Namespace
-    from tauraft.node.plugin_code import PluginCode
+    from tauraft.node.plugins.hook_calls import HookCalls
+    from tauraft.node.plugins.plugin_code import PluginCode
     from tauraft.replica import Clock, Coalescer
     from tauraft.storage.data_dir import NamespacePaths
     from tauraft.storage.file_system import FileSystem

@@ -9,7 +9,7 @@ that the change added (Raft thesis 4.1). So when the replica drops a frame from 
 members that it knows for the current member list.
 
 A joining node starts with the member list that it received when it was admitted. A node may find that all members on
-its list have left the cluster. ``node.cluster_detector`` then searches for the current members.
+its list have left the cluster. ``node.joining.cluster_detector`` then searches for the current members.
 
 This module does no I/O, and checks only peer ids. ``disk_trust`` detects a member that kept its peer id but lost its
 data.

@@ -41,7 +41,7 @@ class ResultCheck:
 
     def __init__(self, raft: Raft, machine: Machine, store: LogStore) -> None:
         self.replay_end: Index = 0  # the log's last index at the start, or 0 if there is no replay to check any more
-        self.has_own_rows_differed = False  # set by ``node.replay_check``, like the next four attributes
+        self.has_own_rows_differed = False  # set by ``node.replay.replay_check``, like the next four attributes
         self.check_saved: Callable[[], object] = lambda: None  # called after each replayed entry
         self.forget_saved: Callable[[], object] = lambda: None
         self.saved_at: Index = 0

@@ -1,6 +1,6 @@
 """Remembers other clusters that have data under the same namespace (a split brain), to show them in the status.
 
-A rival cluster is forgotten if it is not seen for ``KEPT_S``. ``node.cluster_detector`` finds rivals, and
+A rival cluster is forgotten if it is not seen for ``KEPT_S``. ``node.joining.cluster_detector`` finds rivals, and
 ``Administration`` (`tauraft heal`) resolves the split.
 """
 

@@ -21,7 +21,7 @@ from tauraft.formation import NotLeader
 from tauraft.node import participant
 from tauraft.node.backups import restorer, resuming, writer
 from tauraft.node.backups.catalog import MOVE_MARK_PREFIX, SIGN_FILE, Sign
-from tauraft.node.joins import Joins
+from tauraft.node.joining.joins import Joins
 from tauraft.storage.segment_log import SegmentLog
 from tests.cluster.nodes import NAMESPACE, Nodes
 from tests.polling import wait_until

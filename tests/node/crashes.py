@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 from unittest.mock import AsyncMock, patch
 
-from tauraft.node.quiet_snapshots import QuietSnapshots
+from tauraft.node.replay.quiet_snapshots import QuietSnapshots
 from tauraft.node.shutdown import ShutdownSequence
 
 

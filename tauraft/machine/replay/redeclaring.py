@@ -1,6 +1,6 @@
 """Decides whether a plugin's edited declarations can read its stored state, and records them in it (SAFETY 100).
 
-No replica runs this code. ``node.redeclaration`` calls it on the state at the end of the log of a sole member.
+No replica runs this code. ``node.replay.redeclaration`` calls it on the state at the end of the log of a sole member.
 """
 
 from __future__ import annotations

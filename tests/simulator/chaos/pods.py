@@ -30,9 +30,9 @@ from tauraft.node.assembly import Assembly, assemble
 from tauraft.node.backups.restorer import Restorer
 from tauraft.node.backups.storage import BackupStorage
 from tauraft.node.copies import CopyCheck
-from tauraft.node.hook_calls import HookCalls
 from tauraft.node.namespace import Namespace
-from tauraft.node.plugin_code import PluginCode
+from tauraft.node.plugins.hook_calls import HookCalls
+from tauraft.node.plugins.plugin_code import PluginCode
 from tauraft.protocol import Hello
 from tauraft.replica import Clock, Coalescer, ReplicaConfig
 from tauraft.simulator.engine import SimulatedEngine

@@ -8,7 +8,7 @@ from typing import Final, Literal
 
 import trio
 
-from tauraft.node.replay_check import SAVE_EVERY_S
+from tauraft.node.replay.replay_check import SAVE_EVERY_S
 from tauraft.simulator.world import SimulatedClient, World, run_world
 from tauraft_primitives.counters.messages import Add
 from tests.node.crashes import without_quiet_snapshots

@@ -14,7 +14,7 @@ from tauraft.config import ClusterOptions
 from tauraft.discovery.discovery import Discoverer
 from tauraft.discovery.static import StaticDiscoverer
 from tauraft.node import participant as product
-from tauraft.node.quiet_snapshots import QuietSnapshots
+from tauraft.node.replay.quiet_snapshots import QuietSnapshots
 from tauraft.simulator.world import World
 from tauraft.storage.memory_file_system import MemoryFileSystem
 from tests.simulator.chaos import pods

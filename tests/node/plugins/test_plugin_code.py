@@ -9,7 +9,7 @@ import pytest
 
 import tauraft
 from tauraft.machine import Registry
-from tauraft.node.plugin_code import PluginCode
+from tauraft.node.plugins.plugin_code import PluginCode
 
 SCRIPT = """
 from dataclasses import dataclass

@@ -10,8 +10,8 @@ import tauraft
 from tauraft.cli.main import main
 from tauraft.commands import Add, Put
 from tauraft.fsm import FSM, Command, Query, Table, answers, applies, migrates
-from tauraft.node import plugin_reset
 from tauraft.node.evidence_file import FILE as DIGESTS
+from tauraft.node.replay import plugin_reset
 from tauraft.replica import SnapshotMover
 from tauraft.replica.maintenance.migrator import Migrator
 from tests.fsm.plugins_of import NAME, message, record

@@ -22,8 +22,8 @@ from tauraft.logs import get_logger
 from tauraft.machine import EditedRegistry, Machine, decode_batch, has_unnoticed_edits, levels, receipts_in, redeclare
 from tauraft.names import is_bundled
 from tauraft.node.evidence_file import Evidence, EvidenceFile
-from tauraft.node.recent_changes import RecentChanges
-from tauraft.node.stopped_log import StoppedLog, commands_in, continues_from
+from tauraft.node.replay.recent_changes import RecentChanges
+from tauraft.node.replay.stopped_log import StoppedLog, commands_in, continues_from
 from tauraft.replica import ReplicaConfig, SnapshotMover, entries_after, make_recorder
 from tauraft.storage.file_system import FileSystem
 from tauraft.storage.log_store import LogStore

@@ -8,11 +8,21 @@ from click.testing import CliRunner
 
 import tauraft
 from tauraft.cli.main import root
-from tauraft.node import evidence_file, recent_changes
-from tauraft.node.replay_check import ReplayCheck
+from tauraft.node import evidence_file
+from tauraft.node.replay import recent_changes
+from tauraft.node.replay.replay_check import ReplayCheck
 from tauraft.node.shutdown import ShutdownSequence
-from tests.node.authors import EXPIRY_PUTS, LOG, NEW_PRICE, NEW_TABLE, ONE_MORE_REVISION, REWORDED, SOURCE, Author
 from tests.node.crashes import without_closing_snapshots
+from tests.node.replay.authors import (
+    EXPIRY_PUTS,
+    LOG,
+    NEW_PRICE,
+    NEW_TABLE,
+    ONE_MORE_REVISION,
+    REWORDED,
+    SOURCE,
+    Author,
+)
 
 pytestmark = pytest.mark.slow
 

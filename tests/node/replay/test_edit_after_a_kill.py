@@ -5,10 +5,11 @@ import time
 import pytest
 
 import tauraft
-from tauraft.node import evidence_file, quiet_snapshots, recent_changes
-from tauraft.node.quiet_snapshots import BUDGET_BYTES, REFILL_BYTES_A_SECOND, QuietSnapshots, WriteBudget
-from tests.node.authors import NEW_PRICE, NEW_TABLE, REWORDED, SOURCE, Author
+from tauraft.node import evidence_file
+from tauraft.node.replay import quiet_snapshots, recent_changes
+from tauraft.node.replay.quiet_snapshots import BUDGET_BYTES, REFILL_BYTES_A_SECOND, QuietSnapshots, WriteBudget
 from tests.node.crashes import killed_at_the_close, without_closing_snapshots
+from tests.node.replay.authors import NEW_PRICE, NEW_TABLE, REWORDED, SOURCE, Author
 from tests.polling import wait_until
 
 QUIET_S = 0.02

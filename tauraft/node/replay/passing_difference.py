@@ -18,7 +18,7 @@ from tauraft.errors import PluginMissing
 from tauraft.logs import get_logger
 from tauraft.machine import Machine, Registry
 from tauraft.node.evidence_file import Evidence, whole_digest
-from tauraft.node.stopped_log import StoppedLog
+from tauraft.node.replay.stopped_log import StoppedLog
 from tauraft.replica import SnapshotMover
 from tauraft.storage.log_store import LogStore
 from tauraft.storage.member_record import MemberRecord

@@ -13,8 +13,8 @@ import trio
 
 from tauraft.logs import get_logger
 from tauraft.machine import levels, read_header
-from tauraft.node.plugin_reset import MAX_LAST_STATE_BYTES
-from tauraft.node.recent_changes import RecentChanges
+from tauraft.node.replay.plugin_reset import MAX_LAST_STATE_BYTES
+from tauraft.node.replay.recent_changes import RecentChanges
 from tauraft.replica import Replica
 from tauraft.storage.log_store import StorageFailed, StorageFull
 from tauraft.storage.snapshot_store import SnapshotCorrupt

@@ -33,7 +33,7 @@ from tauraft.names import SYSTEM, is_bundled
 from tauraft.node.evidence_file import Evidence, EvidenceFile
 from tauraft.node.failures import command_line
 from tauraft.node.formation_records import open_log
-from tauraft.node.stopped_log import StoppedLog, continues_from, membership_after
+from tauraft.node.replay.stopped_log import StoppedLog, continues_from, membership_after
 from tauraft.protocol.system import Activate, Resume, Retire
 from tauraft.replica import AVOID_REPLAYS, REPEAT_EDIT, SnapshotMover, entries_after
 from tauraft.storage.data_dir import NamespacePaths

@@ -10,7 +10,7 @@ import trio
 from tauraft.administration.administration import Administration
 from tauraft.discovery.discovery import Discoverer
 from tauraft.formation import Formation, KnownPeer
-from tauraft.node.cluster_detector import ClusterDetector
+from tauraft.node.joining.cluster_detector import ClusterDetector
 from tauraft.node.shutdown import ShutdownSequence
 from tauraft.replica import Replica, confirm_read
 

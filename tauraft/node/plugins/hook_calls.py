@@ -26,7 +26,7 @@ from tauraft.hookspecs import DiscoveryConfig, LogStoreConfig, NodeInfo, Sample,
 from tauraft.keys import Rank
 from tauraft.logs import get_logger
 from tauraft.names import is_plugin_name
-from tauraft.node.plugin_guards import (
+from tauraft.node.plugins.plugin_guards import (
     GuardedDiscoverer,
     GuardedLogStore,
     PluginFailures,

@@ -1,0 +1,1 @@
+"""What a node saves, checks and repairs, because a restart may replay edited code (docs/internals/replays.md)."""
