@@ -7,11 +7,11 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
+from tauraft.fsm.checking.mutations import MutationWatch
 from tauraft.fsm.hints import BUNDLED_MODULES
 from tauraft.fsm.indexes import DeclaredIndex, IndexWriter, TableIndexes
 from tauraft.fsm.legacy import BELOW_LEVEL_3
 from tauraft.fsm.migrations import DeclaredMigration
-from tauraft.fsm.mutations import MutationWatch
 from tauraft.fsm.tables import Table
 from tauraft.logs import get_logger
 

@@ -1,7 +1,7 @@
 """Compares the types with which a caller encodes and decodes a plugin's data with those that a member uses.
 
 Records are stored by position and enum members by value, so bytes that decode without an error can still be misread.
-The two sides therefore exchange *layouts*: descriptions (``tauraft.fsm.compatibility``) in encoded form. This module
+The two sides therefore exchange *layouts*: descriptions (``tauraft.fsm.checking.compatibility``) in encoded form. This module
 makes layouts and names their differences. ``client.type_checks``, ``service.type_checks`` and the watches exchange them.
 The rule is in docs/internals/releases.md.
 
@@ -16,8 +16,8 @@ from functools import lru_cache
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
 from tauraft.fsm import answer_schema
+from tauraft.fsm.checking.compatibility import Incompatible, Node, check_readable, describe, describe_message, merge
 from tauraft.fsm.codec import message_schema
-from tauraft.fsm.compatibility import Incompatible, Node, check_readable, describe, describe_message, merge
 from tauraft.fsm.packing import limit_elements, pack_bytes, unpack_bytes
 from tauraft.fsm.schema import HAS_ENUM, OneOf, Schema, Untyped, walk
 from tauraft.names import is_bundled

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
+from tauraft.fsm.codecs.scalars import Function, wrong_type
+from tauraft.fsm.codecs.value_codec import ValueCodec
 from tauraft.fsm.legacy import BELOW_LEVEL_3
 from tauraft.fsm.packing import CodecError
-from tauraft.fsm.scalars import Function, wrong_type
 from tauraft.fsm.schema import NONE, SINCE_LEVEL_3, Repeated, Scalar, Schema, Union, Untyped
 from tauraft.fsm.unions import forms_before_level_3, own_classes, related_classes, stored_forms
-from tauraft.fsm.value_codec import ValueCodec
 
 T = TypeVar("T")
 _NEEDS_LEVEL: Final = "this value needs cluster level 3; upgrade tauraft on all members"

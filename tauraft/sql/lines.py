@@ -12,7 +12,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from tauraft.fsm.shapes import view_name
+from tauraft.fsm.checking.shapes import view_name
 from tauraft.fsm.tables import ABSENT, Change
 from tauraft.limits import MIB
 from tauraft.machine import RevisionChanges

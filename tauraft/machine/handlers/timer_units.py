@@ -58,7 +58,7 @@ class TimerUnits:
 
     def _may_read_clock(self, fsm: type[FSM]) -> bool:
         if fsm not in self._reads_clock:
-            from tauraft.fsm.function_bodies import is_mentioned
+            from tauraft.fsm.checking.function_bodies import is_mentioned
 
             self._reads_clock[fsm] = is_mentioned("now_ns", fsm)
         return self._reads_clock[fsm]

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import chain, combinations, islice, permutations
 from typing import Any, Final
 
-from tauraft.fsm.compatibility import Incompatible, merge
+from tauraft.fsm.checking.compatibility import Incompatible, merge
 from tauraft.fsm.packing import unpack_bytes
 
 MAX_GUESSES: Final = 2_000  # each guess costs one hash of all declarations

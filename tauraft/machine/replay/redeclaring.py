@@ -12,8 +12,8 @@ from typing import Any
 from tauraft.errors import InvalidCommand
 from tauraft.fsm import FSM
 from tauraft.fsm.attributes import own_indexes
+from tauraft.fsm.checking.compatibility import Incompatible, check_readable, merge
 from tauraft.fsm.codec import names_of
-from tauraft.fsm.compatibility import Incompatible, check_readable, merge
 from tauraft.fsm.packing import pack_bytes, unpack_bytes
 from tauraft.fsm.tables import ABSENT
 from tauraft.machine.apply import Machine

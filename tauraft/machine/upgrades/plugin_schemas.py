@@ -13,7 +13,7 @@ tauraft version created has no stored schemas until it reaches level 3. It then 
 they are installed on its leader.
 
 A stored schema is a msgpack map from "table NAME", "key of table NAME", "index NAME" and "command TAG" to the
-descriptions that ``tauraft.fsm.compatibility`` defines. From level 5 on, it also has "query TAG HASH" for each form that a
+descriptions that ``tauraft.fsm.checking.compatibility`` defines. From level 5 on, it also has "query TAG HASH" for each form that a
 query has had. Those never contradict each other, and only serve ``beyond_schema``.
 """
 
@@ -26,8 +26,8 @@ from typing import Any, Final
 
 from tauraft.fsm import FSM, Command, Message
 from tauraft.fsm.attributes import declared_indexes
+from tauraft.fsm.checking.compatibility import Incompatible, describe, describe_message, merge, why_unreadable
 from tauraft.fsm.codec import message_schema
-from tauraft.fsm.compatibility import Incompatible, describe, describe_message, merge, why_unreadable
 from tauraft.fsm.packing import pack_bytes, unpack_bytes
 from tauraft.fsm.schema import Enumeration, walk
 from tauraft.machine.tables import StoredSchema

@@ -9,9 +9,9 @@ from typing import Any, Final, TypeAlias
 
 from tauraft.fsm import FSM, Table
 from tauraft.fsm.attributes import declared_indexes, declared_migrations, own_tables, use_table
-from tauraft.fsm.compatibility import Incompatible, check_readable, describe
+from tauraft.fsm.checking.compatibility import Incompatible, check_readable, describe
+from tauraft.fsm.checking.mistakes import NEVER_RUNS, forgotten_returns
 from tauraft.fsm.migrations import DeclaredMigration
-from tauraft.fsm.mistakes import NEVER_RUNS, forgotten_returns
 from tauraft.fsm.schema import SINCE_LEVEL_3, Enumeration, Field, FixedTuple, OneOf, Record, Repeated, Schema, Union
 from tauraft.fsm.tables import TableSet
 from tauraft.machine import levels
@@ -55,7 +55,7 @@ class UpgradeWork:
             self.has_set_timers = any(table.owner != new.fsm_name for table in journal)
 
     def mistakes(self, new: type[FSM], old: type[FSM]) -> list[str]:
-        """Return the mistakes (``tauraft.fsm.mistakes``) that have shown only when the upgrade ran."""
+        """Return the mistakes (``tauraft.fsm.checking.mistakes``) that have shown only when the upgrade ran."""
         return [NEVER_RUNS] if self.is_lazy else list(forgotten_returns(new, old, self.discarded))
 
     @property

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from tauraft.fsm import FSM
 from tauraft.fsm.attributes import declared_migrations
-from tauraft.fsm.mistakes import NEVER_RUNS, mistakes_of
+from tauraft.fsm.checking.mistakes import NEVER_RUNS, mistakes_of
 from tauraft.machine.registry import Registry
 from tauraft.machine.upgrades.pending_work import lacking_handlers
 from tauraft.machine.upgrades.rows import UpgradeWork, migrations_from, why_not_after

@@ -26,9 +26,9 @@ import trio
 from tauraft.core import Member
 from tauraft.fsm import FSM, Table
 from tauraft.fsm.attributes import own_tables
+from tauraft.fsm.checking.mistakes import mistakes_of
 from tauraft.fsm.codec import names_of, pack_bytes
 from tauraft.fsm.legacy import at_level
-from tauraft.fsm.mistakes import mistakes_of
 from tauraft.fsm.tables import FrozenView, take_apart
 from tauraft.logs import get_logger
 from tauraft.machine import levels

@@ -17,7 +17,7 @@ import trio
 from tauraft.config import ClusterOptions
 from tauraft.core import EntryKind, SnapshotMeta
 from tauraft.errors import PluginMissing
-from tauraft.fsm.compatibility import Incompatible
+from tauraft.fsm.checking.compatibility import Incompatible
 from tauraft.logs import get_logger
 from tauraft.machine import EditedRegistry, Machine, decode_batch, has_unnoticed_edits, levels, receipts_in, redeclare
 from tauraft.names import is_bundled

@@ -10,8 +10,8 @@ from typing import Literal
 import pytest
 
 from tauraft.fsm import Command
+from tauraft.fsm.checking.compatibility import describe_message
 from tauraft.fsm.codec import message_schema, pack_bytes
-from tauraft.fsm.compatibility import describe_message
 from tauraft.fsm.payloads import encode_message
 from tauraft.machine import beyond_schema
 from tauraft.machine.tables import StoredSchema

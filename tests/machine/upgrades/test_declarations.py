@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 from tauraft.fsm import FSM, Command, Context, Index, Table, applies, migrates
-from tauraft.fsm.mistakes import mistakes_of
+from tauraft.fsm.checking.mistakes import mistakes_of
 from tauraft.records import dataclass
 from tauraft.testing import FSMViolation, MemoryCluster, check_fsm, fsm_check
 from tests.machine.upgrades.desks import activate, finish, trial_error

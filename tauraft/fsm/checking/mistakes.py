@@ -2,7 +2,7 @@
 
 Each mistake is a sentence with its remedy. The trial of an upgrade and ``check_fsm`` refuse a version that has one. The
 class itself must stay usable, because released tauraft versions have activated such classes. Unlike a flaw
-(``tauraft.fsm.flaws``), a mistake does not stop a new cluster either, which has no rows to lose.
+(``tauraft.fsm.checking.flaws``), a mistake does not stop a new cluster either, which has no rows to lose.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Final
 
 from tauraft.fsm import FSM, Index
 from tauraft.fsm.attributes import declared_indexes, declared_migrations
-from tauraft.fsm.collisions import is_handler
-from tauraft.fsm.function_bodies import has_no_output, has_same_body, is_empty, is_mentioned
+from tauraft.fsm.checking.collisions import is_handler
+from tauraft.fsm.checking.function_bodies import has_no_output, has_same_body, is_empty, is_mentioned
 from tauraft.fsm.hints import method_hint, parameters_of, signature_of
 from tauraft.fsm.migrations import DeclaredMigration, marks_of, own_classes, written_migrations
 

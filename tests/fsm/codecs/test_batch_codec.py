@@ -8,12 +8,12 @@ from typing import Any
 import msgpack
 import pytest
 
-from tauraft.fsm.batch_codec import batch_decoder
+from tauraft.fsm.checking.flaws import flaws_of
 from tauraft.fsm.codec import CodecError, codec_of
-from tauraft.fsm.flaws import flaws_of
+from tauraft.fsm.codecs.batch_codec import batch_decoder
 from tauraft.fsm.resolve import schema_of
 from tauraft.fsm.tables import row_hash, rows_hash
-from tests.fsm.generated_types import Case, Generator, canonical
+from tests.fsm.codecs.generated_types import Case, Generator, canonical
 
 pytestmark = pytest.mark.untimed
 

@@ -27,8 +27,8 @@ from operator import or_
 from typing import Any, TypeAlias
 
 from tauraft.fsm.codec import codec_of
+from tauraft.fsm.codecs.record_codec import REQUIRED, packed_default
 from tauraft.fsm.packing import pack_bytes, unpack_bytes
-from tauraft.fsm.record_codec import REQUIRED, packed_default
 from tauraft.fsm.schema import (
     Custom,
     Enumeration,

@@ -5,9 +5,9 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import Any
 
+from tauraft.fsm.codecs.scalars import Function
 from tauraft.fsm.legacy import BELOW_LEVEL_4
 from tauraft.fsm.packing import pack_bytes, unpack_bytes
-from tauraft.fsm.scalars import Function
 from tauraft.fsm.schema import Schema
 from tauraft.records import dataclass
 

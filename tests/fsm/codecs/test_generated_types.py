@@ -15,11 +15,11 @@ import trio
 import tauraft
 from tauraft.config import cluster_options
 from tauraft.fsm import TableName
-from tauraft.fsm.flaws import flaws_of
+from tauraft.fsm.checking.flaws import flaws_of
 from tauraft.node import new_cluster
 from tauraft.storage.backup_file import BackupFile
 from tauraft.testing import check_fsm, fsm_check
-from tests.fsm.generated_types import Case, Generator, canonical, shows
+from tests.fsm.codecs.generated_types import Case, Generator, canonical, shows
 
 NAMESPACE = "/raft/generated"
 CASES_PER_SEED = 80

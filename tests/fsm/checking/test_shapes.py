@@ -9,9 +9,9 @@ from typing import Any, Literal
 import pytest
 
 from tauraft.fsm import FSM, Table
+from tauraft.fsm.checking.shapes import shape as shape_of_schema
 from tauraft.fsm.codec import compile_codec
 from tauraft.fsm.resolve import schema_of
-from tauraft.fsm.shapes import shape as shape_of_schema
 from tauraft.machine.upgrades.rows import why_not_after
 
 
