@@ -12,7 +12,7 @@ from tauraft.fsm.payloads import encode_message
 from tauraft.limits import MIB, SECOND_NS
 from tauraft.machine import has_spare_stack
 from tauraft.machine.batch import Item
-from tauraft.machine.handlers.whole_stack import run_with_whole_stack
+from tauraft.machine.handlers.interpreter import run_with_whole_stack
 from tauraft.protocol.system import Open
 from tauraft.replica import applying, long_apply
 from tauraft_plugins.kv.fsm import KeyValue

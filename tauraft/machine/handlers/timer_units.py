@@ -11,6 +11,7 @@ from typing import Final
 
 from tauraft.fsm import FSM
 from tauraft.fsm.attributes import is_first_report
+from tauraft.fsm.checking.mistakes import is_mentioned
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 
@@ -58,8 +59,6 @@ class TimerUnits:
 
     def _may_read_clock(self, fsm: type[FSM]) -> bool:
         if fsm not in self._reads_clock:
-            from tauraft.fsm.checking.function_bodies import is_mentioned
-
             self._reads_clock[fsm] = is_mentioned("now_ns", fsm)
         return self._reads_clock[fsm]
 

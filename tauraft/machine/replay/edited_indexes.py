@@ -14,7 +14,7 @@ from tauraft.fsm import FSM
 from tauraft.fsm.attributes import own_indexes
 from tauraft.fsm.indexes import IndexWriter
 from tauraft.fsm.tables import LoadedRows
-from tauraft.machine.handlers.decimals import standard_decimals
+from tauraft.machine.handlers.interpreter import standard_decimals
 
 MAX_CHECKED_ROWS: Final = 10_000  # larger tables are sampled, so that the check does not delay a start
 

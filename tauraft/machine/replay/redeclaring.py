@@ -17,7 +17,7 @@ from tauraft.fsm.codec import names_of
 from tauraft.fsm.packing import pack_bytes, unpack_bytes
 from tauraft.fsm.tables import ABSENT
 from tauraft.machine.apply import Machine
-from tauraft.machine.handlers.decimals import standard_decimals
+from tauraft.machine.handlers.interpreter import standard_decimals
 from tauraft.machine.image import PreparedState
 from tauraft.machine.registry import Registry
 from tauraft.machine.tables import StoredSchema

@@ -9,7 +9,7 @@ from tauraft.fsm import FSM, Table, Ticket
 from tauraft.machine import ABANDONED, Trials
 from tauraft.machine.upgrades.pending_work import lacking_handlers
 from tauraft.machine.upgrades.rows import UpgradeWork
-from tauraft.machine.upgrades.skipped_versions import Skipped, why_not_skip
+from tauraft.machine.upgrades.trials import Skipped, why_not_skip
 from tauraft.protocol.system import AbandonUpgrade, TryVersion
 from tests.machine.upgrades.desks import NAME, First, Forget, Second, started, trial_error
 

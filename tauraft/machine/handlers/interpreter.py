@@ -1,16 +1,21 @@
-"""Gives plugin code the same available stack depth in every process.
+"""Gives plugin code the same available stack depth and ``decimal`` context in every process (SAFETY 53).
 
 How deeply Python code can recurse depends on how deep its caller already is, which differs between the engine's loop, a
 test and an application thread. A deeply recursive handler could therefore fail on one replica and succeed on another.
 Code that raises ``RecursionError`` is rolled back and run again in a new thread, which starts with an empty stack. The
 outcome of that second run is used. It is the same in all processes that have the same Python version and recursion
 limit, unless the code ignores the error, or has changed a list or dict in its command during the first run.
+
+A thread's ``decimal`` context comes from the application's settings, and keeps the changes of earlier handlers until
+the process restarts. ``decimal`` is imported on first use, because many nodes never need it.
 """
 
 from __future__ import annotations
 
 import threading  # noqa: TID251 - a stack of its own is all that is wanted of it, and it is over when this returns
 from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import cache, partial
 from typing import Final, TypeVar
 
 from tauraft.debuggers import hide_from_debuggers
@@ -72,3 +77,26 @@ def has_spare_stack() -> bool:
 def _descend(frames: int) -> None:
     if frames:
         _descend(frames - 1)
+
+
+def standard_decimals() -> AbstractContextManager[object]:
+    """Return a context manager whose block runs with a fresh copy of Python's default ``decimal`` settings."""
+    return _factory()()
+
+
+@cache
+def _factory() -> Callable[[], AbstractContextManager[object]]:
+    import decimal
+
+    # Pass every setting, because the others would come from ``decimal.DefaultContext``, which applications may change.
+    standard = decimal.Context(
+        prec=28,
+        rounding=decimal.ROUND_HALF_EVEN,
+        Emin=-999_999,
+        Emax=999_999,
+        capitals=1,
+        clamp=0,
+        flags=[],
+        traps=[decimal.InvalidOperation, decimal.DivisionByZero, decimal.Overflow],
+    )
+    return partial(decimal.localcontext, standard)
