@@ -90,6 +90,8 @@ def old(tmp_path: Path) -> Iterator[OldProcesses]:
         crontab = start("cron", "cron", "run", "crontab", "-n", NAMESPACE, "--expect", "1", "--http", "127.0.0.1:0")
         standby, client = start("app", "member"), start("app", "client")
         started = OldProcesses(tmp_path, member, ready(standby), ready(client), ready(crontab))
+        with started.connect("cron") as cron:  # its own start may outlast that of its node
+            wait_until(lambda: cron.schedules.list() and cron.query(WhereServed()), "cron runs", timeout_s=TIMEOUT_S)
         install(ROOT, site)
         for metadata in site.glob("*.dist-info"):
             shutil.rmtree(metadata)  # the entry points now come from this version's own installation
@@ -116,7 +118,7 @@ def test_old_processes_use_each_feature_for_the_first_time_after_the_install(old
     check_final_backup(old.standby, old.directory)
 
     with old.connect("cron") as client:
-        [job] = wait_until(client.schedules.list, "the crontab is registered", timeout_s=TIMEOUT_S)
+        [job] = client.schedules.list()
         client.schedules.trigger(job.name)
         check_run(client, job.name, old.directory / "line")
         check_http(client)
