@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count, pairwise
 
 import pytest
 import trio
 
 from tauraft.administration import report
+from tauraft.core.membership import MembershipChange, Step, StepKind
 from tauraft.errors import InvalidCommand, PluginMissing, Refused, TauraftError
 from tauraft.fsm import FSM, Command, Context, Table
 from tauraft.replica import name_of
@@ -119,6 +120,37 @@ async def test_a_replica_without_the_plugin_version_stops_applying_but_stores_en
         await world.wait_until(lambda: laggard.replica is not None and version_of(laggard) == 2)
         await is_serving(world, laggard)
     world.observe()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_snapshot", [False, True])
+@pytest.mark.simulation(seed=0)
+async def test_a_founder_without_its_plugin_still_counts_although_it_was_once_alone(
+    world: World, monkeypatch: pytest.MonkeyPatch, has_snapshot: bool
+) -> None:
+    """A sole member takes early snapshots, so its newest one may be older than all the other members."""
+    founder, *others = world.nodes
+    record = world.founding_record
+    alone = (record(founder, world.namespace).me,)
+    monkeypatch.setattr(world, "founding_record", lambda *arguments: replace(record(*arguments), founders=alone))
+    world.plugins = (TallyV1,)
+    world.start_all()
+    await world.wait_until(lambda: founder.replica is not None and version_of(founder) == 1)
+    if has_snapshot:
+        await founder.replica.compaction.take()
+    for node in others:
+        founder.replica.propose_change(MembershipChange((Step(StepKind.ADD_VOTER, node.replica.me),)))
+        await trio.sleep(3)
+    world.plugins = ()
+    await restart_with(founder, ())
+    await trio.sleep(5)
+    assert founder.is_running and founder.replica.missing_plugin and not founder.replica.is_leader
+    leader = await world.wait_for_leader()
+    founder.replica.introduce(node.peer_id for node in others)  # as its node does after asking a member
+    await next(node for node in others if node is not leader).kill()
+    async with world.client(home=leader) as client:
+        await client.opened()
+        assert await client.submit(Add("a"), timeout_s=30) == 1
 
 
 @pytest.mark.simulation(seed=0)
