@@ -33,10 +33,12 @@ from tauraft.protocol import (
     system as system,
 )
 from tauraft.service import pending_commands
+from tauraft.service.sql_limits import SqlLimits
 from tauraft.transport.transport import StreamClosed
 from tests.async_tests import run_on_virtual_clock
 from tests.primitives.harness import SECOND_NS, Harness
 from tests.service.connected_session import attached, world
+from tests.service.leaks import count_objects
 from tests.service.memory_replica import Add, Count, Give, Take
 from tests.service.recording_client import Heard
 
@@ -321,3 +323,28 @@ async def test_unanswered_commands_are_swept_in_bounded_batches(monkeypatch: pyt
         monkeypatch.setattr(here.replica, "stored", counted)
         assert sorted([await result.value() for result in results]) == list(range(1, 56))
         assert max(looked.values()) == 10
+
+
+@pytest.mark.virtual_clock
+async def test_a_client_with_too_many_attaches_waiting_for_a_lagging_replica_is_disconnected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """No reply can refuse an ``Attach``, so the client would otherwise wait for an answer until its session expired."""
+    monkeypatch.setattr("tauraft.service.requests.MAX_PENDING", 4)  # one client gets half
+    async with world() as here:
+        here.replica.committed = 100
+        heard = Heard()
+        link = here.service.connect_local(heard)
+        for _ in range(3):
+            assert not heard.closed
+            link.send(Attach(7, b"secret", 100))
+            await trio.testing.wait_all_tasks_blocked()
+        assert "too many" in heard.closed
+
+
+async def test_finished_sql_queries_take_no_memory_while_their_client_stays_connected() -> None:
+    limits, counts = SqlLimits(), []
+    for _ in range(3):
+        await limits.run("client", {}, trio.lowlevel.checkpoint)
+        counts.append(count_objects(limits))
+    assert counts[-1] == counts[0]

@@ -1,0 +1,68 @@
+"""Tests step by step how a session starts its watches, and continues them on another link or in the next session."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from tauraft import errors
+from tauraft.client.leader_contact import CUT_OFF_AFTER_NS, PROBE_EVERY_NS
+from tauraft.protocol import Events, Watch, Watching, WatchStart, encode_records
+from tauraft.protocol.probe import PROBE_ANSWER
+from tests.client.manual_session import TTL_NS, ManualSession
+from tests.watch.roamer import Watched
+from tests.watch.simulated_watches import request
+
+
+def start_watch(client: ManualSession, **options: Any) -> Watched:
+    """Start a watch, which the replica registers at revision 10."""
+    watched = Watched(replace(request(), **options))
+    client.session.watch(watched.subscription, lambda error: None)
+    client.session.received(Watching(watched.subscription.number, 10, 1, b"c"))
+    return watched
+
+
+def test_a_closing_session_refuses_a_new_watch() -> None:
+    client = ManualSession().open()
+    client.session.close(lambda: None)
+    with pytest.raises(errors.AlreadyClosed):
+        start_watch(client)
+    assert not client.sent(Watch)
+
+
+def test_a_session_past_its_deadline_refuses_a_new_watch_before_its_timer_fires() -> None:
+    client = ManualSession().open()
+    client.now_ns += TTL_NS
+    with pytest.raises(errors.SessionLost):
+        start_watch(client)
+    assert not client.sent(Watch)
+
+
+def test_an_idle_watch_resumes_at_its_last_bookmark() -> None:
+    """An older revision may have left the change log, and the watch would then have to load the whole state."""
+    client = ManualSession().open()
+    watched = start_watch(client)
+    client.session.received(Events(watched.subscription.number, 500, 2, encode_records([])))
+    client.session.link_down()
+    client.session.link_up(client)
+    _, resumed = client.sent(Watch)
+    assert (resumed.start, resumed.cluster_id, resumed.since) == (WatchStart.CURSOR, b"c", 500)
+
+
+def test_a_watch_stays_cut_off_until_the_next_session_reaches_a_leader() -> None:
+    client: ManualSession = ManualSession(on_lost=lambda: client.begin_next_session()).open()
+    watched = start_watch(client)
+    client.advance(TTL_NS)
+    client.open(session_id=8)
+    assert watched.subscription.is_cut_off
+    client.session.received(PROBE_ANSWER)
+    assert not watched.subscription.is_cut_off
+
+
+def test_a_watch_that_starts_during_a_known_outage_is_cut_off_at_once() -> None:
+    client = ManualSession().open()
+    start_watch(client)
+    client.advance(PROBE_EVERY_NS + CUT_OFF_AFTER_NS)
+    assert start_watch(client).subscription.is_cut_off
