@@ -9,9 +9,13 @@ import pytest
 
 from tauraft import errors
 from tauraft.client.leader_contact import CUT_OFF_AFTER_NS, PROBE_EVERY_NS
-from tauraft.protocol import Events, Watch, Watching, WatchStart, encode_records
-from tauraft.protocol.probe import PROBE_ANSWER
+from tauraft.fsm.caller_types import layout_of
+from tauraft.fsm.codec import compile_codec
+from tauraft.fsm.packing import pack_bytes
+from tauraft.protocol import Events, Response, Watch, Watching, WatchStart, encode_records
+from tauraft.protocol.probe import PROBE, PROBE_ANSWER
 from tests.client.manual_session import TTL_NS, ManualSession
+from tests.watch.board import BOARD, Note
 from tests.watch.roamer import Watched
 from tests.watch.simulated_watches import request
 
@@ -66,3 +70,25 @@ def test_a_watch_that_starts_during_a_known_outage_is_cut_off_at_once() -> None:
     start_watch(client)
     client.advance(PROBE_EVERY_NS + CUT_OFF_AFTER_NS)
     assert start_watch(client).subscription.is_cut_off
+
+
+def test_a_bookmark_between_the_parts_of_a_frame_neither_reports_progress_nor_drops_rows() -> None:
+    client = ManualSession().open()
+    watched = start_watch(client, with_progress=True)
+    first = (False, False, 11, None, 0, [[pack_bytes("a"), None, None]])
+    last = (False, True, 11, None, 0, [[pack_bytes("b"), None, None]])
+    for revision, records in [(10, [first]), (10, []), (11, [last])]:
+        client.session.received(Events(watched.subscription.number, revision, 2, encode_records(records)))
+    watched.read()
+    assert [[change.key for change in frame.changes] for frame in watched.seen] == [["a", "b"]]
+
+
+def test_probing_stops_when_the_only_watch_ends_because_of_its_key_type() -> None:
+    client = ManualSession().open()
+    watched = start_watch(client, low=pack_bytes("a"))
+    layouts = [layout_of(compile_codec(kind, BOARD).schema) for kind in (int, Note)]
+    client.session.received(Response(watched.subscription.number, 1, pack_bytes(layouts)))
+    with pytest.raises(errors.InvalidCommand):
+        watched.read()
+    client.advance(PROBE_EVERY_NS)
+    assert PROBE not in client.sent(object)

@@ -9,9 +9,10 @@ import pytest
 import trio
 import trio.testing
 
+from tauraft.client.attempt import Attempt
 from tauraft.client.connector import CONFIRM_S, Connector, LinkFailed
 from tauraft.client.session import Session, State
-from tauraft.client.spare import SPREAD_S
+from tauraft.client.spare import FIRST_MOVE_S, LONGEST_SPREAD_S, SPREAD_S, Spare
 from tauraft.protocol import (
     Alive,
     Attach,
@@ -343,3 +344,54 @@ async def test_a_session_that_is_about_to_expire_stops_waiting_behind_other_clie
     cluster.frozen.add("a")
     await trio.sleep_until(session.deadline_ns / S - 2)
     assert not cluster.could_wait
+
+
+@pytest.mark.virtual_clock
+async def test_a_leader_whose_link_has_closed_is_not_dialled_as_quickly_as_at_the_start(nursery):
+    """All of its clients have lost their links at the same moment."""
+    cluster = FakeCluster()
+    start(nursery, cluster)
+    await trio.sleep(2)
+    cluster.dialled.clear()
+    cluster.disconnect("a")
+    await trio.sleep(FIRST_MOVE_S)
+    assert not cluster.dialled
+
+
+@pytest.mark.virtual_clock
+async def test_a_session_that_is_about_to_expire_dials_nobody_if_it_has_a_link_to_the_leader(nursery):
+    cluster = FakeCluster()
+    session = start(nursery, cluster)
+    await trio.sleep(2)
+    cluster.dialled.clear()
+    cluster.frozen.add("a")
+    await trio.sleep_until(session.deadline_ns / S - 0.01)
+    assert not cluster.dialled
+
+
+@pytest.mark.virtual_clock
+async def test_every_member_is_tried_for_the_spare_link_before_any_is_tried_again(nursery):
+    cluster = FakeCluster("abcdefg")
+    cluster.unreachable.update("bcdefg")
+    start(nursery, cluster)
+    await trio.sleep(6 * LONGEST_SPREAD_S)
+    assert sorted(member for _, member in cluster.dialled[1:7]) == list("bcdefg")
+
+
+@pytest.mark.virtual_clock
+async def test_a_spare_link_whose_handshake_ends_just_after_the_session_has_moved_is_closed():
+    cluster = FakeCluster()
+
+    async def connect(member):
+        attempt = Attempt(lambda message: None)
+        attempt.link = await cluster.dial(attempt, member, None)
+        attempt.link.send(Hello(1, "test", "host", 1))
+        return attempt
+
+    async def connect_too_late(member):
+        assert spare.take() is None
+        return await connect(member)
+
+    spare = Spare(await connect(None), None, connect_too_late, Random(1), is_starting=True, slack_s=lambda: 10)
+    await spare.keep()
+    assert [link.is_closed for link in cluster.links] == [False, True]
