@@ -348,3 +348,31 @@ async def test_finished_sql_queries_take_no_memory_while_their_client_stays_conn
         await limits.run("client", {}, trio.lowlevel.checkpoint)
         counts.append(count_objects(limits))
     assert counts[-1] == counts[0]
+
+
+@pytest.mark.virtual_clock
+async def test_a_client_that_opens_too_many_sessions_at_once_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tauraft.service.session_changes.MAX_OPENING", 4)  # one client gets half
+    async with world(only_reads=True) as here:
+        here.replica.lose_leader()
+        heard = Heard()
+        link = here.service.connect_local(heard)
+        for nonce in (b"1", b"2", b"3"):
+            assert not heard.closed
+            link.send(Open(nonce, b"hash", 10 * SECOND_NS))
+            await trio.testing.wait_all_tasks_blocked()
+        assert "too many sessions" in heard.closed
+
+
+@pytest.mark.virtual_clock
+async def test_a_query_is_refused_if_too_many_wait_for_their_client_to_read(
+    monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery
+) -> None:
+    monkeypatch.setattr("tauraft.service.connections.MAX_HELD_BYTES", 200)  # enough for one query
+    async with world() as here:
+        client, frames = Patient([encode(Ask(number, "stale", encode_message(Count("a")), 0)) for number in (1, 2)]), []
+        client.has_room, client.send = False, frames.append
+        nursery.start_soon(here.service.serve_stream, client)
+        await trio.testing.wait_all_tasks_blocked()
+        [failed] = map(decode_to_client, frames)
+        assert failed.request == 2 and isinstance(errors.decode(failed.error), errors.Overloaded)

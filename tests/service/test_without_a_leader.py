@@ -175,3 +175,12 @@ def test_a_client_of_a_forming_node_gets_the_reason_and_is_disconnected() -> Non
     (said,) = map(decode_to_client, sent)
     assert isinstance(said, Failed) and not said.session
     assert "1 of 3 expected nodes are running" in msgpack.unpackb(said.error)[1]
+
+
+@pytest.mark.virtual_clock
+async def test_a_new_leader_is_not_logged_if_no_outage_was(caplog: pytest.LogCaptureFixture) -> None:
+    async with world() as here:
+        await attached(here)
+        here.replica.lose_leader()
+        here.replica.find_leader()
+    assert "has a leader again" not in caplog.text
