@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from random import Random
@@ -13,7 +14,7 @@ import pytest
 import trio
 import trio.testing
 
-from tauraft.fsm import FSM, Command, Table
+from tauraft.fsm import FSM, Command, Context, Table, applies
 from tauraft.fsm.codec import compile_codec
 from tauraft.machine.batch import Item
 from tauraft.protocol import Credit, Events, ToClient, Unwatch, Watch, WatchStart, decode_records, system
@@ -32,8 +33,8 @@ class Served:
 
     is_closed = False
 
-    def __init__(self) -> None:
-        self.replica = MachineReplica([Board])
+    def __init__(self, *other_plugins: type[FSM]) -> None:
+        self.replica = MachineReplica([Board, *other_plugins])
         self.service = WatchService(self.replica)
         self.events: dict[int, list[tuple[int, str]]] = defaultdict(list)
         self.received: dict[int, int] = defaultdict(int)
@@ -51,9 +52,11 @@ class Served:
             for _, _, revision, _, _, rows in decode_records(message.data):
                 self.events[message.watch] += [(revision, KEYS.decode(row[0])) for row in rows]
 
-    def watch(self, low: str | None, high: str | None, credit: int = UNLIMITED) -> int:
+    def watch(
+        self, low: str | None, high: str | None, credit: int = UNLIMITED, start: WatchStart = WatchStart.NOW
+    ) -> int:
         number, bounds = next(self._numbers), [b"" if one is None else KEYS.encode(one) for one in (low, high)]
-        self.service.watch(self, Watch(number, NOTES.full, bounds[0], bounds[1], WatchStart.NOW, b"", 0, credit))
+        self.service.watch(self, Watch(number, NOTES.full, bounds[0], bounds[1], start, b"", 0, credit))
         self.service.confirm()
         return number
 
@@ -260,3 +263,78 @@ def test_keys_of_a_replaced_table_are_not_compared_with_those_of_its_old_type() 
         assert sorted(watcher.number for watcher in served.service._watchers_of(NOTES.full, [2])) == [everything, 99]
 
     run(story)
+
+
+@pytest.mark.virtual_clock
+async def test_a_full_connection_gets_more_events_once_its_client_reports_what_it_has_received(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(watch_service, "IN_FLIGHT_BYTES", 1_000)
+    served = Served()
+    number = served.watch(None, None)
+    for key in "ab":
+        served.write(Pin(key, "x" * 1_000))
+        served.catch_up()
+    assert [key for _, key in served.events[number]] == ["a"]
+    served.service.credit(served, Credit(number, UNLIMITED, served.received[number]))
+    served.catch_up()
+    assert [key for _, key in served.events[number]] == ["a", "b"]
+
+
+@pytest.mark.virtual_clock
+async def test_the_watches_of_a_closed_connection_end() -> None:
+    served = Served()
+    served.watch(None, None)
+    served.catch_up()
+    served.service.forget(served)
+    served.write(Pin("a", ""))
+    assert not served.messages and not served.service.is_any_open
+
+
+@pytest.mark.virtual_clock
+async def test_a_state_that_is_too_large_for_one_message_arrives_in_several(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch_service, "MESSAGE_BYTES", 500)
+    monkeypatch.setattr(watch_service, "MAX_EVENTS_BYTES", 1_000)
+    served = Served()
+    served.write(PinMany("", 20, "x" * 100))
+    number = served.watch(None, None, start=WatchStart.STATE)
+    served.catch_up()
+    assert [int(key) for _, key in served.events[number]] == list(range(20))
+
+
+@pytest.mark.virtual_clock
+async def test_a_watcher_whose_table_was_missing_while_a_snapshot_loaded_gets_its_state_afterwards() -> None:
+    served = Served()
+    log = served.replica.change_log
+    served.write(Pin("a", ""))
+    number = served.watch(None, None, start=WatchStart.STATE)
+    with pytest.MonkeyPatch.context() as loading:
+        loading.setattr(type(log), "table", lambda self, name: None)
+        served.catch_up()
+    assert not served.events[number]
+    log.restart(log.revision, log.now_ns)
+    served.service.applied()
+    served.catch_up()
+    assert [key for _, key in served.events[number]] == ["a"]
+
+
+@dataclass(frozen=True, slots=True)
+class Draft(Command[None], fsm="acme.drafts"):
+    name: str
+
+
+class Drafts(FSM, name="acme.drafts", version=1):
+    texts: Table[str, str]
+
+    @applies(Draft)
+    def draft(self, command: Draft, context: Context) -> None:
+        self.texts[command.name] = ""
+
+
+@pytest.mark.virtual_clock
+async def test_a_watcher_that_catches_up_gets_no_changes_of_other_tables() -> None:
+    served = Served(Drafts)
+    number = served.watch(None, None)
+    served.write(Draft("a"), Pin("b", ""))
+    served.catch_up()
+    assert [key for _, key in served.events[number]] == ["b"]

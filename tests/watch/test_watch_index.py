@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from tauraft.service.watch_index import KeyRange, WatchIndex
+from tests.service.leaks import count_objects
 
 KEY_TYPES: dict[str, Callable[[Random], Any]] = {
     "int": lambda random: random.randrange(-30, 30),
@@ -100,3 +101,12 @@ def test_adding_finding_and_removing_cost_little_more_beside_ten_times_as_many_r
         return Key.comparisons - before
 
     assert comparisons(1_000) < 2 * comparisons(100)
+
+
+def test_a_range_takes_no_memory_after_its_last_watcher_is_removed() -> None:
+    index, counts = WatchIndex[str](), []
+    for low in range(3):
+        index.add("watcher", KeyRange(low, low + 10, is_exact=False))
+        index.remove("watcher")
+        counts.append(count_objects(index))
+    assert counts[-1] == counts[0]
