@@ -34,7 +34,7 @@ def long_running(
     can tell the work to stop and wait for its cleanup.
     """
     from tauraft.cli.signals import ended_by_signals
-    from tauraft.cli.systemd import supervised
+    from tauraft.cli.supervisor import supervised
     from tauraft.cli.up import closed_at_end
 
     system.require_posix(f"`{label}`", "run it in WSL or in a container")
