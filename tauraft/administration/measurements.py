@@ -1,7 +1,7 @@
 """Builds one replica's metrics for ``tauraft_metrics``, ``cluster.metrics()`` and ``/metrics``.
 
-The replica itself only increments counters, and the samples are built on request. ``tauraft/node/plugins/hook_calls.py`` adds
-the metrics of the whole node. docs/monitoring.md explains each metric.
+The replica itself only increments counters, and the samples are built on request.
+``tauraft/node/plugins/hook_calls.py`` adds the metrics of the whole node. docs/monitoring.md explains each metric.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
     labels = (("namespace", replica.namespace),)
     raft, machine, proposer = replica.raft, replica.machine, replica.proposer
     membership = raft.membership
-    accepts = replica.condition.accepts_commands
+    accepts = replica.suspension is None and replica.missing_plugin is None  # a running 0.7.0 has no ``condition``
     newest = max(raft.commit, replica.trust.last_of_leader(raft.term))
     own = replica.health.own()
     for name, value in {

@@ -1,4 +1,4 @@
-"""A process of a release, for ``test_installed_over.py``: python installed_over.py member|client|COMMAND...
+"""A process of a release, for ``test_installed_over.py``: python installed_over.py member|client|preloaded|COMMAND...
 
 It prints a line when it has started and finished its imports. It then evaluates the expressions that ``Worker.ask``
 sends, unless it runs a command of the command line. Import as little as possible here, because each import hides a case.
@@ -124,12 +124,31 @@ def start_member() -> Any:
     return cluster
 
 
+def preload() -> Any:
+    """Create a cluster object without starting it, as the master of a forking server does."""
+    import_module("tauraft.cli")
+    return tauraft.Cluster(NAMESPACE, expect=1, plugins=[import_module("acme_seats").Seats1])
+
+
+def start_twice(cluster: Any) -> None:
+    with cluster:
+        use_plugin(cluster)
+    with cluster:  # this loads the snapshot of the first close
+        assert cluster.query(import_module("acme_seats").Seats1.guests()) == {0: "alice"}
+    import_module("tauraft.cli.supervisor")  # as the first call of ``long_running`` does
+
+
+def start_client() -> Any:
+    return exits.enter_context(tauraft.Client(NAMESPACE))
+
+
 def main(kind: str) -> None:
-    if kind not in ("member", "client"):
+    starts = {"member": start_member, "client": start_client, "preloaded": preload}
+    if kind not in starts:
         after_imports(lambda: print("ready", flush=True))
         sys.exit(import_module("tauraft.cli.main").main())
     with exits:
-        cluster = start_member() if kind == "member" else exits.enter_context(tauraft.Client(NAMESPACE))
+        cluster = starts[kind]()
         print("ready", flush=True)
         for line in sys.stdin:
             try:

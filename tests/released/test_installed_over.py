@@ -38,6 +38,7 @@ class OldProcesses:
     member: Worker
     standby: Worker
     client: Worker
+    preloaded: Worker
     crontab: Worker  # has a cluster of its own, and has served HTTP since before the install
 
     def connect(self, data_dir: str) -> tauraft.Client:
@@ -89,7 +90,8 @@ def old(tmp_path: Path) -> Iterator[OldProcesses]:
         member = ready(start("app", "member"))
         crontab = start("cron", "cron", "run", "crontab", "-n", NAMESPACE, "--expect", "1", "--http", "127.0.0.1:0")
         standby, client = start("app", "member"), start("app", "client")
-        started = OldProcesses(tmp_path, member, ready(standby), ready(client), ready(crontab))
+        preloaded = ready(start("preloaded", "preloaded"))
+        started = OldProcesses(tmp_path, member, ready(standby), ready(client), preloaded, ready(crontab))
         with started.connect("cron") as cron:  # its own start may outlast that of its node
             wait_until(lambda: cron.schedules.list() and cron.query(WhereServed()), "cron runs", timeout_s=TIMEOUT_S)
         install(ROOT, site)
@@ -105,6 +107,9 @@ def test_old_processes_use_each_feature_for_the_first_time_after_the_install(old
     """This is one test because the start takes long, and each close depends on the steps before it."""
     old.client.ask("use_handles(cluster)", TIMEOUT_S)
     check_exit(old.client)
+
+    old.preloaded.ask("start_twice(cluster)", TIMEOUT_S)
+    check_exit(old.preloaded)
 
     old.member.ask("use_handles(cluster), spawn_job(cluster), serve(cluster)", TIMEOUT_S)
     check_node(old.member)
@@ -128,8 +133,8 @@ def test_old_processes_use_each_feature_for_the_first_time_after_the_install(old
 
 
 def check_node(node: Worker) -> None:
-    """Check a third-party plugin, SQL and doctor."""
-    node.ask("cluster.barrier(30), use_plugin(cluster)", TIMEOUT_S)
+    """Check a third-party plugin, metrics, SQL and doctor."""
+    node.ask("cluster.barrier(30), use_plugin(cluster), len(cluster.metrics())", TIMEOUT_S)
     assert node.ask("list(cluster.sql('SELECT guest FROM acme_seats_seats', timeout=60))", TIMEOUT_S) == [["alice"]]
     assert "checks did not run" not in node.ask("doctor(cluster)", TIMEOUT_S)
 
