@@ -1,9 +1,9 @@
 """Compares the types with which a caller encodes and decodes a plugin's data with those that a member uses.
 
 Records are stored by position and enum members by value, so bytes that decode without an error can still be misread.
-The two sides therefore exchange *layouts*: descriptions (``tauraft.fsm.checking.compatibility``) in encoded form. This module
-makes layouts and names their differences. ``client.type_checks``, ``service.type_checks`` and the watches exchange them.
-The rule is in docs/internals/releases.md.
+The two sides therefore exchange *layouts*: descriptions (``tauraft.fsm.checking.compatibility``) in encoded form. This
+module makes layouts and names their differences. ``client.type_checks``, ``service.type_checks`` and the watches
+exchange them. The rule is in docs/internals/releases.md.
 
 The bundled plugins have no layouts. They only ever change in ways that every earlier client reads correctly or rejects.
 """

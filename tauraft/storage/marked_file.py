@@ -6,8 +6,8 @@ once, over zeros, and each sector ends in a non-zero byte (the *mark*). A torn w
 in zero. Later corruption usually leaves the mark intact, and is detected by a checksum. NTFS and SQL Server detect torn
 pages in a similar way.
 
-The marks are hidden from callers, except through the method ``read_used``. A file offset counts only the 511 data bytes of
-each sector.
+The marks are hidden from callers, except through the method ``read_used``. A file offset counts only the 511 data bytes
+of each sector.
 
 Callers must follow two rules:
 

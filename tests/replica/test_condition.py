@@ -59,6 +59,7 @@ def test_a_second_trouble_never_lifts_a_restriction():
 
 
 CAUSES = {
+    Trouble.DISK_FULL: lambda replica: setattr(replica, "_full", "/data"),
     Trouble.SPLIT: lambda replica: replica.applying.compare_with_majority(Verdict(1, b"")),
     Trouble.PLUGIN_MISSING: lambda replica: replica.applying.stop(PluginMissing("it is not installed")),
     Trouble.RESYNCING: lambda replica: replica.applying.resync("tauraft.kv"),
@@ -66,7 +67,7 @@ CAUSES = {
 }
 
 
-@pytest.mark.parametrize("trouble", CAUSES)
+@pytest.mark.parametrize("trouble", [one for one in Trouble if one in CAUSES or not condition_of(one).accepts_commands])
 def test_a_leader_serves_and_leads_as_its_condition_says(trouble):
     replica = Cluster("abc").start().elect("a")
     CAUSES[trouble](replica)

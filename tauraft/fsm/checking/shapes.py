@@ -4,8 +4,8 @@ The *digest* is a hash of the plugin's declarations. Members compare digests, an
 ``shape`` returns for a type can never change.
 
 The digest does not cover class names, enum members, or fields that have a default. A plugin's author can therefore move
-a class, or add a field with a default, without a new state machine version. ``tauraft.fsm.checking.compatibility`` checks the
-details that the digest does not cover.
+a class, or add a field with a default, without a new state machine version. ``tauraft.fsm.checking.compatibility``
+checks the details that the digest does not cover.
 """
 
 from __future__ import annotations

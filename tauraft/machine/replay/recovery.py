@@ -1,7 +1,8 @@
 """Replays a log for ``tauraft recover``, which may have to do without some of the code that wrote it.
 
 Clients name revisions in later commands, as session ids, tokens and conditions. This replay therefore tries to give out
-the original revisions. It cannot always succeed, so ``node.replay.stopped_log`` checks the result. No replica runs this code.
+the original revisions. It cannot always succeed, so ``node.replay.stopped_log`` checks the result. No replica runs this
+code.
 """
 
 from __future__ import annotations

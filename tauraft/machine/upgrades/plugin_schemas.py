@@ -13,8 +13,8 @@ tauraft version created has no stored schemas until it reaches level 3. It then 
 they are installed on its leader.
 
 A stored schema is a msgpack map from "table NAME", "key of table NAME", "index NAME" and "command TAG" to the
-descriptions that ``tauraft.fsm.checking.compatibility`` defines. From level 5 on, it also has "query TAG HASH" for each form that a
-query has had. Those never contradict each other, and only serve ``beyond_schema``.
+descriptions that ``tauraft.fsm.checking.compatibility`` defines. From level 5 on, it also has "query TAG HASH" for each
+form that a query has had. Those never contradict each other, and only serve ``beyond_schema``.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 A flawed plugin version is refused, unless the cluster already runs it. In that case, only a warning is logged. To tell
 the two cases apart, the check first waits until the replica has caught up.
 
-A mistake (``tauraft.fsm.checking.mistakes``) is refused by the trial. A version can be active without having had that check, so
-mistakes get a warning here.
+A mistake (``tauraft.fsm.checking.mistakes``) is refused by the trial. A version can be active without having had that
+check, so mistakes get a warning here.
 """
 
 from __future__ import annotations

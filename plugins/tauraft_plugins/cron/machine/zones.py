@@ -125,7 +125,7 @@ class _Yearly:
         standard, summer, begin, begin_time, end, end_time = footer.groups()
         self._standard_s = self._summer_s = -_clock_s(standard)  # POSIX offsets are positive west of UTC
         self._begin, self._begin_s = begin, _clock_s(begin_time) if begin_time else TWO_O_CLOCK_S
-        self._end_tick, self._end_s = end, _clock_s(end_time) if end_time else TWO_O_CLOCK_S
+        self._end, self._end_s = end, _clock_s(end_time) if end_time else TWO_O_CLOCK_S
         if begin:
             self._summer_s = -_clock_s(summer) if summer else self._standard_s + HOUR_S
         if max(abs(self._standard_s), abs(self._summer_s)) >= DAY_S:
@@ -149,7 +149,7 @@ class _Yearly:
         if self._begin is None:
             return self._standard_s
         begin_s = _day_s(self._begin, year) + self._begin_s - self._standard_s + offset_s
-        end_s = _day_s(self._end_tick, year) + self._end_s - self._summer_s + offset_s
+        end_s = _day_s(self._end, year) + self._end_s - self._summer_s + offset_s
         is_summer = begin_s <= moment_s < end_s if begin_s < end_s else not end_s <= moment_s < begin_s
         return self._summer_s if is_summer else self._standard_s
 
