@@ -21,9 +21,8 @@ from tauraft.console.blocks import (
     Search,
     Tone,
 )
-from tauraft.console.html import FoldedGrid
 from tauraft.console.page import Change, ConsolePage, View
-from tauraft.console.quota_blocks import quota_blocks
+from tauraft.console.quota_blocks import FoldedGrid, quota_blocks
 from tauraft.errors import TauraftError
 from tauraft.types import Examination, Member, Status
 
