@@ -3,9 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
-from tauraft.core import Compacted, Entry, EntryKind, SnapshotMeta
+from tauraft.core import (
+    Compacted,
+    Entry,
+    EntryKind,
+    InvalidChange,
+    Membership,
+    SnapshotMeta,
+    apply_change,
+    decode_change,
+)
 from tauraft.logs import get_logger
 from tauraft.storage.log_store import Compacted as StoreCompacted, LogStore, StorageFull
 
@@ -25,6 +35,16 @@ def entries_after(store: LogStore, index: int) -> Iterator[Entry]:
 def has_membership_change(store: LogStore, after: int) -> bool:
     """Return whether a stored entry after that index changes the membership, in which case other voters may exist."""
     return any(entry.kind is EntryKind.CONFIG for entry in entries_after(store, after))
+
+
+def last_membership(store: LogStore, snapshot: SnapshotMeta) -> Membership:
+    """Return the membership at the end of the log, whether or not its changes are committed."""
+    membership = snapshot.membership
+    for entry in entries_after(store, snapshot.index):
+        if entry.kind is EntryKind.CONFIG:
+            with suppress(InvalidChange):  # the entry had no effect on any replica
+                membership = apply_change(membership, decode_change(entry.data))
+    return membership
 
 
 class StoredLog:
