@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -65,6 +66,17 @@ def test_an_unknown_write_that_is_read_and_then_vanishes_is_not_linearizable() -
     unknown = operation("put", 7, None, 0, 1, Known.UNKNOWN)
     with pytest.raises(NotLinearizable):
         check_linearizable(history(unknown, operation("get", None, 7, 2, 3), operation("get", None, None, 4, 5)))
+
+
+@pytest.mark.parametrize(("restored", "is_possible"), [(1, True), (11, True), (None, False), (21, False), (101, False)])
+def test_a_restore_may_run_a_pending_command_once_although_the_old_cluster_dropped_it(restored, is_possible) -> None:
+    old = history(
+        operation("add", 1, 1, 0, 1),
+        operation("add", 10, None, 2, 5, Known.NOT_APPLIED),
+        operation("add", 100, 101, 6, 7),
+    )
+    with nullcontext() if is_possible else pytest.raises(NotLinearizable):
+        check_linearizable(old.branch(operation("get", None, restored, 3, 4)))
 
 
 def test_a_failed_compare_that_should_have_succeeded_is_found() -> None:

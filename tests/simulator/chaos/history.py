@@ -7,6 +7,7 @@ Such an operation may take effect at any time after its call.
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from enum import Enum
 from typing import Any
 
@@ -49,6 +50,18 @@ class History:
 
     def of_key(self, key: str) -> list[Operation]:
         return [operation for operation in self.operations if operation.key == key]
+
+    def branch(self, read: Operation) -> History:
+        """Return the history of one key as a copy of the cluster continues it, if the copy was taken during ``read``.
+
+        The copy decides for itself about the operations that were still pending, and never receives the later ones.
+        """
+        branch = History()
+        for one in self.of_key(read.key):
+            if one.called <= read.returned:
+                branch.add(one if one.returned < read.called else replace(one, known=Known.UNKNOWN))
+        branch.add(read)
+        return branch
 
     def named_keys(self) -> list[str]:
         return sorted({operation.key for operation in self.operations})

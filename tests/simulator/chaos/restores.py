@@ -1,6 +1,7 @@
 """Takes a backup during the faults, and later restores a cluster from it after every disk was lost.
 
 The restored state must be what a linearizable read of all keys could have returned while the backup was being taken.
+It may also show the commands that were waiting for a migration then.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ class Backup:
         self._session_age_s = session_age_s
         self.data = b""
         self.began_s = self.ended_s = 0.0
+        self.postponed: list[bytes] = []  # the commands in the backup that wait for a migration
 
     async def take(self, workload: Workload, random: Random) -> None:
         """Wait for a while, and then try until a backup is complete."""
@@ -71,6 +73,9 @@ class Backup:
             file.write(self.data)
             file.flush()
             new_cluster.load_backup(BackupFile(file.name), SnapshotStore("/snapshots", files=scratch), machine)
+        for command in machine.system.postponed_commands.values():
+            if (session := machine.sessions.get(command.session)) and (ticket := session.tickets.get(command.sequence)):
+                self.postponed.append(ticket.payload)
         folder = node.make_folder(world.namespace)
         ttl_s, began_s = max([0, *(one.ttl_ns for one in machine.sessions)]) / SECOND_NS, trio.current_time()
         left_s = await new_cluster.write_first_state(

@@ -191,8 +191,9 @@ async def _story(
         if isinstance(backup, AutomaticBackups | LostMajority):
             await backup.check_restored(world)
         restored = _workloads(world, plan)
+        postponed = backup.postponed if isinstance(backup, Backup) else ()  # the others follow the end of the workload
         async with world.client() as client:
-            await restored[0].continue_from(workloads[0], client, backup.began_s, backup.ended_s)
+            await restored[0].continue_from(workloads[0], client, backup.began_s, backup.ended_s, postponed)
         check_linearizable(workloads[0].history)
         faults = partial(stage.run, forced.after_restore) if forced else partial(_torment_restored, nemesis, rollouts)
         await _work(world, plan, nemesis, restored, faults, rollouts)

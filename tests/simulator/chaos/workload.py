@@ -10,7 +10,7 @@ error reports. If a client is killed, its pending operation is recorded with an 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from functools import partial
@@ -26,6 +26,7 @@ from tauraft_primitives.kv.messages import CompareAndSet, Get, Put
 from tauraft_primitives.kv.transaction import Transaction
 from tauraft_primitives.locks.messages import Acquire, Release
 from tests.simulator.chaos.checkers.exclusion import Exclusion, OneChecks
+from tests.simulator.chaos.checkers.linearizability import check_linearizable
 from tests.simulator.chaos.history import History, Known, Operation
 from tests.simulator.chaos.migrations.ledger import Balance
 from tests.simulator.chaos.plans import IdleSpell
@@ -180,17 +181,25 @@ class Workload:
         finally:
             self.history.add(Operation(client, kind, key, argument, result, called, trio.current_time(), known))
 
-    async def continue_from(self, before: Workload, client: SimulatedClient, began_s: float, ended_s: float) -> None:
+    async def continue_from(
+        self, before: Workload, client: SimulatedClient, began_s: float, ended_s: float, postponed: Sequence[bytes]
+    ) -> None:
         """Start from the state of a restored backup, which was taken between the two times during ``before``.
 
         The state is added to the earlier history as a read of each key, so that its checker judges the backup too.
+        ``postponed`` has the commands that were waiting for a migration in the backup. The restore may run one that the
+        old cluster later dropped, so their keys are judged only by what came before.
         """
         self.exclusion, self.checks = before.exclusion, before.checks  # tokens must increase across a restore
         entry = await client.query(Get("count"))
         self.counted = 0 if entry is None else int(entry.value)
         for key in before.history.named_keys():
             kind, value = await _read(client, key)
-            before.history.add(Operation("backup", kind, key, 0, value, began_s, ended_s, Known.OK))
+            read = Operation("backup", kind, key, 0, value, began_s, ended_s, Known.OK)
+            if any(key.encode() in command for command in postponed):
+                check_linearizable(before.history.branch(read))
+            else:
+                before.history.add(read)
             self.history.add(Operation("restore", "put", key, value, None, began_s, ended_s, Known.OK))
 
     def write_large(self) -> None:
