@@ -456,7 +456,7 @@ class Nemesis:
     async def _downgrade(self) -> None:
         """Run the oldest version on one machine for a while. It may lack the cluster's level or plugin version.
 
-        If the node is the only voter in its snapshot, as it is after a restore, it then refuses to start.
+        If the node is the only voter in its snapshot and its log, it then refuses to start.
         """
         node, may_stop = self._random.choice(self.world.nodes), self.world.may_stop
         for release in (0, node.release) if self._releases else ():

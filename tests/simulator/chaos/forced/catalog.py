@@ -202,6 +202,12 @@ _PLANS: Final = (
         after_restore=(state.wait_out_the_hold_off,),
         also_forces=("backup served", "cluster restored from a backup", "hold-off computed from aged sessions"),
     ),
+    ForcedPlan(
+        "founder-without-plugins",
+        replace(_PLAIN, restores=True, snapshot_commands=100_000),  # the snapshot of the restore stays the newest
+        (),
+        after_restore=(members.restart_the_founder_without_plugins,),
+    ),
     ForcedPlan("scaling", _PODS, (deployments.scale_to_both_extremes,)),
     ForcedPlan("rollouts", _PODS, (deployments.fail_frequent_backups, deployments.roll_out_and_kill_a_voter)),
     ForcedPlan("final-backups", _PODS, (deployments.terminate_a_removed_pod, deployments.stop_all)),

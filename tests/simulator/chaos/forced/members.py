@@ -47,6 +47,27 @@ async def lose_two_of_five(stage: Stage) -> None:
     await stage.nemesis._bring_back(dead)
 
 
+@forces("replica stopped for lack of a plugin or level")
+async def restart_the_founder_without_plugins(stage: Stage) -> None:
+    """Check that a founder still counts towards the quorum, although it is alone in its snapshot (SAFETY 27)."""
+    founder, spare, survivor = stage.world.nodes
+    assert founder.replica is not None
+    assert founder.replica._log.snapshot.membership.voters == {founder.replica.me}
+    await founder.kill()
+    usual, founder.plugins = founder.plugins, ()
+    founder.start()
+    await stage.reached()
+    founder.replica.introduce([spare.peer_id, survivor.peer_id])  # as its node does after asking a member
+    await stage.elect(survivor)
+    await spare.kill()
+    async with stage.client(host=survivor) as client:
+        await client.submit(Put("stored by the founder", b""))
+    await founder.kill()
+    founder.plugins = usual
+    founder.start()
+    spare.start()
+
+
 @forces("vote handed over by a leaving member")
 async def leave_beside_a_learner(stage: Stage) -> None:
     leaving, learner = stage.followers
