@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import anyio
 import pytest
@@ -166,6 +166,25 @@ async def test_a_cancellation_whose_cleanup_is_interrupted_gets_through(handled,
             await work(cancel)
 
     assert not await is_swallowed(work if handled is None else fall_back)
+
+
+async def test_a_cancellation_that_was_caught_before_an_interrupted_cleanup_gets_through():
+    async def body(cancel):
+        with suppress(asyncio.CancelledError):
+            soon(asyncio.current_task().cancel)
+            await wait_long()
+        soon(cancel)
+        await wait_long()
+
+    assert not await is_swallowed(body)
+
+
+async def test_a_cancellation_inside_a_function_of_asyncio_is_the_blocks_own():
+    async def body(cancel):
+        soon(cancel)
+        await asyncio.Semaphore(0).acquire()
+
+    assert await is_swallowed(body)
 
 
 async def test_a_cancellation_of_an_enclosing_scope_gets_through():
