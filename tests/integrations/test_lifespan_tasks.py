@@ -146,3 +146,13 @@ def test_a_fixture_of_pytest_asyncio_can_run_a_lifespan(tmp_path):
         cwd=tmp_path, env=os.environ | {"PYTHONPATH": path}, capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 0 and "2 passed" in done.stdout, done.stdout + done.stderr
+
+
+@pytest.mark.backend("asyncio")
+async def test_a_lifespan_outlasts_the_loss_of_a_lock_that_only_signals():
+    cluster, running = application(steps := [], lambda cluster: cluster.lock("server", on_loss="signal"))
+    with pytest.raises(tauraft.LockLost):
+        async with running:
+            await cluster.lock("server").break_("a test")
+            assert await cluster.counter("requests").add(1) == 1
+    assert steps == ["shutdown"]
