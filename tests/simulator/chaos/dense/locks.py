@@ -5,16 +5,17 @@ from __future__ import annotations
 from contextlib import suppress
 from fractions import Fraction
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 import trio
 
 from tauraft import errors
 from tauraft.facade.cluster import AsyncClient
 from tauraft.holds import AsyncAcquirable, AsyncHold
+from tauraft.limits import SECOND_NS
 from tauraft_primitives.fencing.handle import AsyncFenced
 from tauraft_primitives.locks.handle import AsyncLock, AsyncLockAll
-from tauraft_primitives.locks.messages import RenewAll
+from tauraft_primitives.locks.messages import LOCKS, RenewAll
 from tauraft_primitives.rwlocks.handle import AsyncRwHold, AsyncRwLock, AsyncRwMode
 from tauraft_primitives.semaphores.handle import AsyncSemaphore
 from tests.simulator.chaos.dense.holds import HoldSubject, draw_timeout, linger, passes
@@ -79,13 +80,18 @@ class Locks(HoldSubject):
                     with suppress(errors.Deadlock):
                         await slow.cluster.lock(name).acquire()
                     info = await other.cluster.lock(name).info()
-                    self.require(info.token == lost.token, "a lost lock was released before its outermost block ended")
-            began_s = trio.current_time()
+                    self.require(info.token == lost.token, "a lost lock was taken again inside its outermost block")
+            expires_ns = (await self._table_of_holds())[name].expires_ns
             try:
-                self.rely_on(name, await lock.acquire(timeout=10 if delay_s else None))
+                self.rely_on(name, await lock.acquire())
             except errors.Deadlock:
                 self.require(False, "the retry after the loss of a lock was taken for a deadlock")
-            self.require(trio.current_time() - began_s >= delay_s, "the release of a lost lock has skipped its delay")
+            granted_ns = (await self._table_of_holds())[name].expires_ns - 3 * SECOND_NS
+            self.require(granted_ns >= expires_ns + delay_s * SECOND_NS, "a retry has freed a lost lock early")
+
+    async def _table_of_holds(self) -> Any:
+        replica: Any = (await self.scene.world.wait_for_leader()).replica
+        return replica.machine._fsms[LOCKS].holds
 
     async def step(self, cluster: AsyncClient, random: Random) -> None:
         name, ttl, timeout = random.choice((SINGLE, *PAIR)), random.choice((None, 1, 2)), draw_timeout(random)
