@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from tauraft.engine.bridge import has_ended
-from tauraft.engine.in_flight_work import InFlightWork
+from tauraft.engine.bridge import InFlightWork, has_ended
 
 DRAIN_POLL_S: Final = 0.02
 

@@ -29,8 +29,8 @@ from datetime import UTC, datetime
 
 from tauraft.client.watch import Frame, RowChange, State
 from tauraft.engine.background import AsyncCalls, AsyncTasks, Calls, Tasks, check_callback, must_have_run
+from tauraft.engine.bridge import Work
 from tauraft.engine.failures import in_words
-from tauraft.engine.in_flight_work import Work
 from tauraft.engine.ownership import Acquisitions
 from tauraft.engine.running_blocks import despite_lost_holds
 from tauraft.engine.supervisor import Supervisor

@@ -10,7 +10,7 @@ from typing import Any, Literal, Protocol, TypeVar, overload
 from tauraft.client.watch import Frame, State
 from tauraft.engine import bridge
 from tauraft.engine.background import AsyncTasks, Tasks
-from tauraft.engine.in_flight_work import Work
+from tauraft.engine.bridge import Work
 from tauraft.fsm import Command, Query, TableName
 from tauraft.handle.tenure import Tenure
 from tauraft.handle.watches import AsyncWatch, Watch

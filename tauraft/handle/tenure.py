@@ -8,7 +8,7 @@ from typing import Any, Literal, Protocol, TypeVar
 
 from tauraft import errors
 from tauraft.engine import bridge
-from tauraft.engine.in_flight_work import Work
+from tauraft.engine.bridge import Work
 from tauraft.engine.running_blocks import StoppableRun
 from tauraft.fsm import Command
 

@@ -18,8 +18,7 @@ import trio
 import tauraft
 from tauraft import errors
 from tauraft.commands import Ack, CheckHold, Enqueue, Put
-from tauraft.engine.bridge import SignalState
-from tauraft.engine.in_flight_work import InFlightWork, Work
+from tauraft.engine.bridge import InFlightWork, SignalState, Work
 from tauraft.facade._blocking.primitives import Primitives
 from tauraft.facade.primitives import AsyncPrimitives
 from tauraft.handle import Holder

@@ -22,7 +22,7 @@ import tauraft
 from tauraft import errors
 from tauraft.client.watch import Frame, State, watch_request
 from tauraft.engine import job_process
-from tauraft.engine.bridge import run_callback_in_thread
+from tauraft.engine.bridge import Work, run_callback_in_thread
 from tauraft.facade._blocking.background import Background
 from tauraft.facade._blocking.caller import Caller
 from tauraft.facade.caller_core import check_consistency
@@ -39,7 +39,6 @@ from tauraft.handle import (
     RaftStanding,
     Recall,
     Reminder,
-    Work,
     as_bytes,
     as_seconds,
     check_callback,
