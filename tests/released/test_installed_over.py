@@ -1,6 +1,7 @@
 """Running processes of the last release keep working after this version has been installed over their files.
 
-Whatever they import from then on is new code, beside the old modules that they have loaded.
+Whatever they import from then on is new code, beside the old modules that they have loaded. A rollback is the same
+with the two versions exchanged.
 """
 
 from __future__ import annotations
@@ -59,10 +60,11 @@ def ready(worker: Worker) -> Worker:
     return worker
 
 
-@pytest.fixture
-def old(tmp_path: Path) -> Iterator[OldProcesses]:
+@pytest.fixture(params=["upgrade", pytest.param("rollback", marks=pytest.mark.soak)])
+def old(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[OldProcesses]:
     release, site = tree_of(RELEASE, tmp_path / "release"), tmp_path / "site"
-    install(release, site)
+    running, installed = (release, ROOT) if request.param == "upgrade" else (ROOT, release)
+    install(running, site)
     for name in ("installed_over.py", "acme_seats.py"):
         shutil.copy(PLACE / name, site)
     for metadata in release.glob("*.dist-info"):
@@ -94,7 +96,7 @@ def old(tmp_path: Path) -> Iterator[OldProcesses]:
         started = OldProcesses(tmp_path, member, ready(standby), ready(client), preloaded, ready(crontab))
         with started.connect("cron") as cron:  # its own start may outlast that of its node
             wait_until(lambda: cron.schedules.list() and cron.query(WhereServed()), "cron runs", timeout_s=TIMEOUT_S)
-        install(ROOT, site)
+        install(installed, site)
         for metadata in site.glob("*.dist-info"):
             shutil.rmtree(metadata)  # the entry points now come from this version's own installation
         yield started
