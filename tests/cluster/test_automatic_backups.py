@@ -291,6 +291,13 @@ def test_recover_refuses_a_copy_while_its_original_signs_the_folder(
     assert run_on(nodes, "copy", "recover", "--yes", TAURAFT_BACKUP_URL=str(url)).exit_code == 0
 
 
+def test_recover_needs_no_key_file(nodes: Nodes, url: Path) -> None:
+    leave_a_backup(nodes, url)
+    missing = str(nodes.directory / "missing.key")
+    result = run_on(nodes, "old", "--key-file", missing, "recover", "--yes", TAURAFT_BACKUP_URL=str(url))
+    assert result.exit_code == 0, result.exception
+
+
 def test_production_takes_the_folder_back_from_a_drill_as_its_refusal_advises(nodes: Nodes, url: Path) -> None:
     leave_a_backup(nodes, url)
     shutil.copytree(nodes.directory / "old", nodes.directory / "copy")
