@@ -13,7 +13,7 @@ from tauraft.handle import despite_lost_holds
 from tauraft_plugins.fencing.fsm import HOLDERS
 from tauraft_primitives.locks.messages import LOCKS, Release
 from tests.async_tests import on_both_backends
-from tests.facade.facades import awaited, blocking
+from tests.facade.facades import awaited, blocking, end_session
 from tests.polling import wait_until
 from tests.service.machine_replica import MachineHost
 
@@ -94,6 +94,14 @@ def test_a_retry_gets_the_lock_after_a_failed_release(host, cluster):
     with pytest.raises(errors.NotHolder):
         lock.release()
     assert_retry_succeeds(host, cluster, lock, lost)
+
+
+def test_a_retry_asks_again_if_its_session_is_lost_during_the_wait(host, cluster):
+    with pytest.raises(errors.LockLost), cluster.lock("x", ttl=600) as lost:
+        expire(lost)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(lambda: wait_until(lambda: is_awaited(host), "the retry waits") and end_session(host, cluster))
+        assert cluster.lock("x").acquire().token > lost.token
 
 
 def test_a_lost_lock_is_left_to_expire_if_nobody_retries(cluster):
