@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 
 import anyio
 import pytest
@@ -86,17 +86,13 @@ async def is_swallowed(body, depth=1):
 
     async def enter():
         scopes.append(scope := BlockScope())
-        try:
+        with ExitStack() as stack:
+            stack.push(lambda kind, error, trace: scope.end(error))
             if len(scopes) < depth:
                 await enter()
             else:
                 await fail_a_child()
                 await body(lambda: [one.cancel() for one in reversed(scopes)])
-        except BaseException as error:
-            if not scope.end(error):
-                raise
-        else:
-            scope.end(None)
 
     task = asyncio.create_task(enter())
     await asyncio.wait([task])
@@ -176,7 +172,14 @@ async def test_a_cancellation_that_was_caught_before_an_interrupted_cleanup_gets
         soon(cancel)
         await wait_long()
 
-    assert not await is_swallowed(body)
+    async def with_anyio(cancel):
+        with suppress(anyio.get_cancelled_exc_class()):
+            soon(asyncio.current_task().cancel)
+            await wait_long()
+        soon(cancel)
+        await wait_long()
+
+    assert not await is_swallowed(body) and not await is_swallowed(with_anyio)
 
 
 async def test_a_cancellation_inside_a_function_of_asyncio_is_the_blocks_own():
