@@ -20,6 +20,7 @@ from typing import Any, TypeAlias
 import trio
 
 from tauraft.errors import TauraftError
+from tauraft.fsm.packing import pack_bytes
 from tauraft.simulator.world import SimulatedClient, World
 from tauraft_primitives.counters.messages import Add as Count
 from tauraft_primitives.kv.messages import CompareAndSet, Get, Put
@@ -196,7 +197,7 @@ class Workload:
         for key in before.history.named_keys():
             kind, value = await _read(client, key)
             read = Operation("backup", kind, key, 0, value, began_s, ended_s, Known.OK)
-            if any(key.encode() in command for command in postponed):
+            if any(pack_bytes(key) in command for command in postponed):  # the encoding includes the length
                 check_linearizable(before.history.branch(read))
             else:
                 before.history.add(read)
