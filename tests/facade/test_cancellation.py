@@ -8,8 +8,10 @@ session must be able to acquire the same resource promptly.
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
+from contextlib import contextmanager
 from linecache import getline
 from types import CodeType, FrameType
 from typing import Any
@@ -191,9 +193,10 @@ OURS = (
 
 
 def is_in_finalizer(frame: FrameType | None) -> bool:
-    for _ in range(8):
-        if frame is None or frame.f_code.co_name == "__del__":
-            return frame is not None
+    """Return whether a ``__del__`` is on the stack between ``frame`` and the test."""
+    while frame is not None and frame.f_globals is not globals():
+        if frame.f_code.co_name == "__del__":
+            return True
         frame = frame.f_back
     return False
 
@@ -211,6 +214,25 @@ class Interrupter:
         self._error = error
         self.where = ""
         self._is_ours: dict[CodeType, bool] = {}
+
+    @contextmanager
+    def tracing(self) -> Iterator[None]:
+        """Run a block under this trace function, and catch the error that it injects.
+
+        The garbage collector is paused meanwhile. It would close the generators that earlier tests left, and discard an
+        error that is raised in them.
+        """
+        tracer, was_collecting = sys.gettrace(), gc.isenabled()
+        gc.disable()
+        sys.settrace(self)
+        try:
+            yield
+        except self._error:
+            pass
+        finally:
+            sys.settrace(tracer)
+            if was_collecting:
+                gc.enable()
 
     def __call__(self, frame: FrameType, event: str, argument: Any) -> Any:
         code = frame.f_code
@@ -241,24 +263,30 @@ def interruption(request: pytest.FixtureRequest) -> type[BaseException]:
     return error
 
 
+def test_the_interrupter_skips_everything_that_a_finalizer_calls(host: MachineHost) -> None:
+    with blocking(host) as cluster:
+        unfinished = [cluster._caller.work.begin(), cluster._caller.work.begin()]
+    interrupter = Interrupter(1, TimeLimitExceeded)
+    with interrupter.tracing():
+        del unfinished[0]  # this posts to the stopped engine, many calls below ``__del__``
+    assert not interrupter.where
+    with interrupter.tracing():
+        unfinished[0].ended()
+    assert interrupter.where
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_interrupt_at_each_line_of_acquire_leaves_nothing_held(
     host: MachineHost, kind: str, interruption: type[BaseException]
 ) -> None:
     take, wanted = KINDS[kind]
-    before = sys.gettrace()
     with blocking(host) as cluster, blocking(host) as other:
         for step in range(1, MAX_STEPS):
             interrupter = Interrupter(step, interruption)
             block = take(cluster)
-            sys.settrace(interrupter)
-            try:
+            with interrupter.tracing():
                 block.__enter__()
-            except interruption:
-                pass
-            finally:
-                sys.settrace(before)
             if not interrupter.where:
                 block.__exit__(None, None, None)
                 return
@@ -272,19 +300,13 @@ def test_an_interrupt_at_each_line_of_release_leaves_nothing_held(
     host: MachineHost, kind: str, interruption: type[BaseException]
 ) -> None:
     take, wanted = KINDS[kind]
-    before = sys.gettrace()
     with blocking(host) as cluster, blocking(host) as other:
         for step in range(1, MAX_STEPS):
             interrupter = Interrupter(step, interruption)
             block = take(cluster)
             block.__enter__()
-            sys.settrace(interrupter)
-            try:
+            with interrupter.tracing():
                 block.__exit__(None, None, None)
-            except interruption:
-                pass
-            finally:
-                sys.settrace(before)
             take_and_give_back(other, wanted, interrupter.where)
             if not interrupter.where:
                 return
