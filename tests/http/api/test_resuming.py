@@ -32,10 +32,12 @@ def test_a_quiet_watch_advances_its_position_but_not_past_a_change(query: str, m
         with api.watch(f"/watch/kv?{query}", with_progress=True) as events:
             next(events)
             other = cluster.kv.put("other", b"")
-            assert next(one for one in events if int(one["id"]) >= other) == position(other)
+            # The position can be later than this put, because the server records its address in the background.
+            advanced = next(one for one in events if int(one["id"]) >= other)
             own = cluster.kv.put("quiet/a", b"")
             cluster.kv.put("other", b"")
             change = next(one for one in events if int(one["id"]) >= own)
+        assert advanced in [position(revision) for revision in range(other, own)]
         assert (change["id"], "event" in change, len(change["data"]["changes"])) == (str(own), False, 1)
 
 
