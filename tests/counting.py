@@ -8,14 +8,13 @@ instead, so a call that is added to both does not fail it.
 
 from __future__ import annotations
 
-import gc
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
 import tauraft
+from tests.line_tracing import traced_by
 
 _MARGIN = 0.2
 _PACKAGE = Path(tauraft.__file__).parent
@@ -75,18 +74,9 @@ class _LineCounter:
 
 
 def lines_of(*steps: Callable[[], object]) -> int:
-    """Call each of ``steps`` in this thread, and return how many lines of tauraft they executed.
-
-    The garbage collector is paused meanwhile, because it would run the finalizers of objects that earlier tests left.
-    """
-    counter, tracer, was_collecting = _LineCounter(), sys.gettrace(), gc.isenabled()
-    gc.disable()
-    sys.settrace(counter)
-    try:
+    """Call each of ``steps`` in this thread, and return how many lines of tauraft they executed."""
+    counter = _LineCounter()
+    with traced_by(counter):
         for step in steps:
             step()
-    finally:
-        sys.settrace(tracer)
-        if was_collecting:
-            gc.enable()
     return counter.lines

@@ -8,10 +8,8 @@ session must be able to acquire the same resource promptly.
 from __future__ import annotations
 
 import asyncio
-import gc
-import sys
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextlib import suppress
 from linecache import getline
 from types import CodeType, FrameType
 from typing import Any
@@ -27,6 +25,7 @@ from tests.facade.kinds_of_holds import (
     is_free,
     take_and_give_back,
 )
+from tests.line_tracing import traced_by
 from tests.service.machine_replica import MachineHost
 
 __all__ = ["host"]
@@ -215,25 +214,6 @@ class Interrupter:
         self.where = ""
         self._is_ours: dict[CodeType, bool] = {}
 
-    @contextmanager
-    def tracing(self) -> Iterator[None]:
-        """Run a block under this trace function, and catch the error that it injects.
-
-        The garbage collector is paused meanwhile. It would close the generators that earlier tests left, and discard an
-        error that is raised in them.
-        """
-        tracer, was_collecting = sys.gettrace(), gc.isenabled()
-        gc.disable()
-        sys.settrace(self)
-        try:
-            yield
-        except self._error:
-            pass
-        finally:
-            sys.settrace(tracer)
-            if was_collecting:
-                gc.enable()
-
     def __call__(self, frame: FrameType, event: str, argument: Any) -> Any:
         code = frame.f_code
         is_ours = self._is_ours.get(code)
@@ -267,10 +247,10 @@ def test_the_interrupter_skips_everything_that_a_finalizer_calls(host: MachineHo
     with blocking(host) as cluster:
         unfinished = [cluster._caller.work.begin(), cluster._caller.work.begin()]
     interrupter = Interrupter(1, TimeLimitExceeded)
-    with interrupter.tracing():
+    with traced_by(interrupter):
         del unfinished[0]  # this posts to the stopped engine, many calls below ``__del__``
     assert not interrupter.where
-    with interrupter.tracing():
+    with pytest.raises(TimeLimitExceeded), traced_by(interrupter):
         unfinished[0].ended()
     assert interrupter.where
 
@@ -285,7 +265,7 @@ def test_an_interrupt_at_each_line_of_acquire_leaves_nothing_held(
         for step in range(1, MAX_STEPS):
             interrupter = Interrupter(step, interruption)
             block = take(cluster)
-            with interrupter.tracing():
+            with suppress(interruption), traced_by(interrupter):
                 block.__enter__()
             if not interrupter.where:
                 block.__exit__(None, None, None)
@@ -305,7 +285,7 @@ def test_an_interrupt_at_each_line_of_release_leaves_nothing_held(
             interrupter = Interrupter(step, interruption)
             block = take(cluster)
             block.__enter__()
-            with interrupter.tracing():
+            with suppress(interruption), traced_by(interrupter):
                 block.__exit__(None, None, None)
             take_and_give_back(other, wanted, interrupter.where)
             if not interrupter.where:
