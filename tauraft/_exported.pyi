@@ -200,6 +200,7 @@ from . import gc_time as gc_time
 from . import handle as handle
 from . import holds as holds
 from . import hookspecs as hookspecs
+from . import host_faults as host_faults
 from . import http as http
 from . import keys as keys
 from . import late_imports as late_imports

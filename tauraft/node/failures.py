@@ -6,7 +6,7 @@ import os
 import shlex
 
 from tauraft.errors import DataDirectoryError, Shutdown, TauraftError
-from tauraft.storage.file_system import is_transient
+from tauraft.host_faults import is_transient
 from tauraft.storage.log_store import StorageFailed, StorageFull
 
 

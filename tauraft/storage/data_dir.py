@@ -40,10 +40,11 @@ import msgpack
 
 from tauraft import forks
 from tauraft.errors import DataDirectoryError
+from tauraft.host_faults import is_transient
 from tauraft.keys import hide_secrets
 from tauraft.records import dataclass
 from tauraft.storage import first_release, host_identity
-from tauraft.storage.file_system import RealFileSystem, is_transient, read_whole, write_atomically, write_checked
+from tauraft.storage.file_system import RealFileSystem, read_whole, write_atomically, write_checked
 from tauraft.storage.processes import is_stopped, locks
 from tauraft.storage.volume import take_back
 from tauraft.system import fcntl

@@ -24,12 +24,12 @@ from contextlib import suppress
 from typing import Protocol
 from zlib import crc32
 
+from tauraft.host_faults import is_transient as is_transient  # the modules of 0.8.0 import it from here
 from tauraft.system import O_NOFOLLOW, fcntl, set_mode
 
 SECTOR_BYTES = 512
 _ZEROS = bytes(1 << 20)
 _NOT_SUPPORTED = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY})
-_TRY_AGAIN = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EINTR, errno.EAGAIN})
 
 
 class File(Protocol):
@@ -82,14 +82,6 @@ class FileSystem(Protocol):
     def is_directory(self, path: str) -> bool: ...
 
     def sync_directory(self, path: str) -> None: ...
-
-
-def is_transient(error: BaseException | None) -> bool:
-    """Return whether ``error`` is a temporary shortage, such as of descriptors or memory, rather than a disk fault.
-
-    A failed sync is fatal whatever its error code (SAFETY 32).
-    """
-    return isinstance(error, OSError) and error.errno in _TRY_AGAIN
 
 
 def preallocate(file: File, start: int, size: int) -> None:

@@ -17,8 +17,9 @@ from typing import Final
 
 from tauraft import system
 from tauraft.errors import DataDirectoryError
+from tauraft.host_faults import is_transient
 from tauraft.storage.data_dir import check_private, make_state_directory
-from tauraft.storage.file_system import RealFileSystem, is_transient, write_atomically
+from tauraft.storage.file_system import RealFileSystem, write_atomically
 
 KEY_BYTES: Final = 32
 
