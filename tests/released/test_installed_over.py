@@ -27,7 +27,7 @@ from tests.released.releases import PLACE
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-RELEASE = "7662fb4"
+RELEASE = "88fde7a"
 PACKAGES = ("tauraft", "plugins/tauraft_plugins", "primitives/tauraft_primitives", "integrations/tauraft_integrations")
 KEY = bytes(range(32))
 TIMEOUT_S = 120
