@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
+from itertools import starmap
 from typing import Any, Final, TypeVar, cast
 
 from tauraft import errors
@@ -54,7 +55,10 @@ def paced(call: F) -> F:
 
     def in_thread(*args: Any, **kwargs: Any) -> Any:
         try:
-            return call(*args, **kwargs)
+            # Python may run a signal handler when ``call(*args)`` returns, and its exception would lose a hold that has
+            # just been granted. It runs none after unpacking an iterator, so the result always reaches the caller.
+            (result,) = starmap(partial(call, **kwargs), [args])
+            return result
         except errors.Shutdown as error:
             if vars(error).pop(_MARK, False):
                 Tasks().pause(PAUSE_S)
