@@ -59,7 +59,7 @@ class Node:
         """Start the node's process and wait until it is ready."""
         with open(self.log_path, "a") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-c", NODE_PROGRAM, "--json", "up", NAMESPACE, "--data-dir", self.data_dir,
+                [sys.executable, "-P", "-c", NODE_PROGRAM, "--json", "up", NAMESPACE, "--data-dir", self.data_dir,
                  "--preset", "local"],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True, start_new_session=True,
             )  # fmt: skip

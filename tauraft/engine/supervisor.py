@@ -522,7 +522,7 @@ def _execute(
             with suppress(OSError):
                 os.fchown(number, *account[:2])  # otherwise the user could not open /dev/stdout
     os.closerange(3, link)
-    os.closerange(link + 1, max(os.sysconf("SC_OPEN_MAX"), 1024))
+    os.closerange(link + 1, _end_of_descriptors())
     if account is not None:
         os.setgroups(account[2])
         os.setgid(account[1])
@@ -534,6 +534,14 @@ def _execute(
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     os.execvpe(command[0], list(command), env)
+
+
+def _end_of_descriptors() -> int:
+    """Return a number above every open descriptor. The limit may be a billion, and some Pythons close one at a time."""
+    try:
+        return max(map(int, os.listdir("/dev/fd" if sys.platform == "darwin" else "/proc/self/fd"))) + 1
+    except OSError:
+        return min(max(os.sysconf("SC_OPEN_MAX"), 1024), 1 << 20)
 
 
 def _die_with_parent(number: int) -> None:

@@ -1,0 +1,50 @@
+"""Tests that the start of a child process depends neither on the host's limits nor on the working directory."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import subprocess
+import sys
+from unittest import mock
+
+import pytest
+
+from tauraft.cli import demo
+from tauraft.engine import spawned_call
+from tauraft.engine.supervisor import Supervisor
+
+
+def test_a_command_closes_only_the_open_descriptors_under_a_huge_limit(monkeypatch):
+    def closerange(first, end, real=os.closerange):
+        assert end < 100_000, "some Pythons would close each of these numbers"
+        real(first, end)
+
+    monkeypatch.setattr(os, "sysconf", lambda name, real=os.sysconf: 1 << 30 if name == "SC_OPEN_MAX" else real(name))
+    monkeypatch.setattr(os, "closerange", closerange)
+    with open(os.devnull) as file:
+        inheritable = fcntl.fcntl(file, fcntl.F_DUPFD, 200)
+    try:
+        command = ["sh", "-c", f"test -e /dev/fd/1 && test ! -e /dev/fd/{inheritable}"]
+        assert Supervisor("test", 1).run_command(command, env=os.environ) == 0
+    finally:
+        os.close(inheritable)
+
+
+def command_of_demo_node(folder):
+    node = mock.Mock(log_path=folder / "log")
+    with mock.patch.object(subprocess, "Popen", side_effect=InterruptedError) as start, pytest.raises(InterruptedError):
+        demo.Node.start(node)
+    return start.call_args.args[0]
+
+
+def command_of_spawned_job(folder):
+    return spawned_call.command(sys.executable, 3, 4, 5)
+
+
+@pytest.mark.parametrize("command_of", [command_of_demo_node, command_of_spawned_job])
+def test_a_child_interpreter_does_not_import_from_the_working_directory(tmp_path, command_of):
+    (tmp_path / "queue.py").write_text("raise SystemExit(7)", "utf-8")
+    command = command_of(tmp_path)
+    interpreter = command[: command.index("-c")]
+    assert subprocess.run([*interpreter, "-c", "import queue"], cwd=tmp_path, check=False).returncode == 0
