@@ -2,7 +2,7 @@
 
 tauraft shares its file descriptors and threads with the application, which may use them all up for a moment. A
 long-lived task must then try again after a pause. Every other error still stops the task, and so does a failed sync
-with any error code (SAFETY 32). docs/internals/host-faults.md says what each task does meanwhile.
+with any error code (SAFETY 32). docs/internals/loop.md says what each task does meanwhile.
 """
 
 from __future__ import annotations
@@ -11,9 +11,11 @@ import errno
 import logging
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import Final, TypeVar
+
+R = TypeVar("R")
 
 RETRY_AFTER_S: Final = 0.25
 LOG_EVERY_S: Final = 60.0
@@ -56,3 +58,10 @@ class ShortageLog:
             if not is_transient(error):
                 raise
             self.note(error)
+
+    async def retry(self, work: Callable[[], R], sleep: Callable[[float], Awaitable[object]]) -> R:
+        """Return ``work()``, and repeat the call after a pause for as long as it fails with a shortage."""
+        while True:
+            with self.tolerated():
+                return work()
+            await sleep(RETRY_AFTER_S)

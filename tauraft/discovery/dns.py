@@ -25,6 +25,7 @@ import trio
 from tauraft.addresses import is_name, normal
 from tauraft.discovery.discovery import Found, Way
 from tauraft.engine.resolver import look_up
+from tauraft.host_faults import ShortageLog
 from tauraft.limits import MAX_MET
 from tauraft.logs import get_logger
 
@@ -159,9 +160,11 @@ class DnsDiscoverer:
 
     async def find(self) -> AsyncIterator[Found]:
         told, pause_s = set[Found](), _FIRST_PAUSE_S
+        shortages = ShortageLog(log, "look for other nodes in DNS")
         while True:
             if not self._is_complete:
-                await self._ask()
+                with shortages.tolerated():
+                    await self._ask()
             for found in self.look():
                 if found not in told:
                     told.add(found)
@@ -188,6 +191,8 @@ class DnsDiscoverer:
                     error,
                     self._name or "NAME",
                 )
+            if self._addresses:
+                return  # a failed lookup does not show that the records are gone
         places = [f"{host}:{port}" for host, port in hosts[:MAX_MET]]
         if not places and self._name and not self._name.startswith("_") and self._own_port:
             places = [f"{self._name}:{self._own_port}"]

@@ -30,6 +30,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from tauraft.addresses import is_address, split_address
 from tauraft.discovery.discovery import Found, OwnNode, Way
 from tauraft.engine.worker_threads import run_in_thread
+from tauraft.host_faults import ShortageLog, is_transient
 from tauraft.limits import MAX_TOLD_ADDRESSES
 from tauraft.logs import get_logger
 from tauraft.recent_map import RecentMap
@@ -179,12 +180,14 @@ class Lan:
 
     async def _speak(self) -> None:
         self._loop = asyncio.get_running_loop()
-        pause_s = _FIRST_PAUSE_S
+        pause_s, shortages = _FIRST_PAUSE_S, ShortageLog(log, "look for other nodes on the LAN")
         while not self._is_ending:
             try:
                 await self._take_part()
             except Exception as error:  # an OS or zeroconf error must not stop the node
-                if not self._has_complained:
+                if is_transient(error):
+                    shortages.note(error)
+                elif not self._has_complained:
                     self._has_complained = True
                     log.warning(
                         "discovery by lan cannot use the network (%s) and will retry; it needs an interface that "

@@ -23,8 +23,8 @@ import json
 import os
 import re
 import stat
-from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from weakref import WeakSet
 
@@ -34,6 +34,7 @@ from tauraft import forks
 from tauraft.addresses import is_address, is_loopback
 from tauraft.discovery.discovery import Found, Way
 from tauraft.engine.beat import next_beat
+from tauraft.host_faults import ShortageLog, is_transient
 from tauraft.logs import get_logger
 from tauraft.recent_map import RecentMap
 from tauraft.storage.data_dir import check_private, encode_namespace, make_state_directory
@@ -73,6 +74,8 @@ class LocalHostDiscoverer:
         self._record = b""
         self._lock: int | None = None  # the descriptor that holds the lock on this node's file
         self._out_of_reach: set[str] = set()
+        self._found: list[Found] | None = None  # the result of the last complete scan
+        self._shortages = ShortageLog(_log, "look for other nodes on this host")
         _all.add(self)
 
     async def announce(self, peer_id: str, addresses: Sequence[str]) -> None:
@@ -88,6 +91,7 @@ class LocalHostDiscoverer:
         record |= {"pids": name_of_space("pid"), "network": name_of_space("net")}
         self._own, self._record = self._directory / f"{peer_id}.json", json.dumps(record).encode()
         self._write(self._own)
+        self._found = self._scan()  # ``look`` must never fall back to a scan from before the announcement
 
     def _write(self, target: Path) -> None:
         temporary = self._directory / f".{target.stem}.{os.urandom(8).hex()}"
@@ -117,23 +121,26 @@ class LocalHostDiscoverer:
             before_ns, modified_ns = modified_ns, self._modified_ns()
             unchanged_polls = unchanged_polls + 1 if modified_ns is not None and modified_ns == before_ns else 0
             # Nodes replace their files by renaming, so nothing is new if the directory's modification time is
-            # unchanged. The directory is still read once more, in case the first attempt failed or the timestamp was
-            # too coarse to show a second change.
+            # unchanged. The directory is still read once more, in case the timestamp was too coarse to show a second
+            # change.
             if pause_s == SLOWEST_S and unchanged_polls > 1:
                 await next_beat(SLOWEST_S)
                 continue
-            if self._own is not None and not self._own.exists():
-                # Recreate the file. A temp file cleaner, or an older tauraft version in another container, has removed
-                # it.
-                with suppress(OSError):
-                    self._write(self._own)
-            for found in self.look():
+            for found in await self._shortages.retry(self._poll, trio.sleep):
                 if found.peer_id is not None and told.get(found.peer_id) != found.addresses:
                     told[found.peer_id] = found.addresses
                     pause_s = FASTEST_S
                     yield found
             await trio.sleep(pause_s)
             pause_s = min(pause_s * 1.5, SLOWEST_S)
+
+    def _poll(self) -> list[Found]:
+        if self._own is not None and not self._own.exists():
+            # Recreate the file. A temp file cleaner, or an older tauraft version in another container, has removed it.
+            with suppress(OSError):
+                self._write(self._own)
+        self._found = self._scan()
+        return self._found
 
     def _modified_ns(self) -> int | None:
         """Return when the directory's entries or permissions last changed, or None if it cannot be read."""
@@ -143,32 +150,36 @@ class LocalHostDiscoverer:
             return None
 
     def look(self) -> list[Found]:
-        """Return the other nodes that are running on this host now."""
-        if not self._is_ours():
-            return []
+        """Return the other nodes that are running on this host now, or the previous answer during a shortage."""
+        if self._found is None:
+            return self._scan()
+        with self._shortages.tolerated():
+            self._found = self._scan()
+        return self._found
+
+    def _scan(self) -> list[Found]:
+        """Read the directory. A shortage raises ``OSError``, because an unread file may belong to a running node."""
+        names = []
+        with _skipping_unreadable():
+            if self._is_ours():
+                names = os.listdir(self._directory)  # ``Path.glob`` hides errors
         found = []
-        for path in sorted(self._directory.glob("*.json")):
+        for path in sorted(self._directory / name for name in names if name.endswith(".json")):
             if path == self._own:
                 continue
-            addresses = self._read(path)
-            if addresses is not None:
-                found.append(Found(path.stem, addresses, is_running=True))
+            with _skipping_unreadable():
+                if (addresses := self._read(path)) is not None:
+                    found.append(Found(path.stem, addresses, is_running=True))
         return found
 
     def _is_ours(self) -> bool:
-        try:
-            take_back(str(self._directory))  # the volume may have been remounted
-            status = self._directory.lstat()
-        except OSError:
-            return False
+        take_back(str(self._directory))  # the volume may have been remounted
+        status = self._directory.lstat()
         return stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid() and not status.st_mode & 0o022
 
     def _read(self, path: Path) -> tuple[str, ...] | None:
-        try:
-            descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
-        except OSError:
-            return None
-        with os.fdopen(descriptor, "rb") as file:
+        with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
+            descriptor = file.fileno()
             status = os.fstat(descriptor)
             if not stat.S_ISREG(status.st_mode) or status.st_uid != os.getuid():
                 return None
@@ -182,10 +193,7 @@ class LocalHostDiscoverer:
         except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
             return None
         is_elsewhere = bool(pids) and pids != name_of_space("pid")
-        try:
-            is_running = is_locked if is_elsewhere or boot != boot_id() else process_start(pid) == start
-        except OSError:  # no file descriptor is free; the next poll will try again
-            return None
+        is_running = is_locked if is_elsewhere or boot != boot_id() else process_start(pid) == start
         if not is_running:
             path.unlink(missing_ok=True)
             return None
@@ -202,6 +210,16 @@ class LocalHostDiscoverer:
                 )
             return None
         return addresses
+
+
+@contextmanager
+def _skipping_unreadable() -> Iterator[None]:
+    """Suppress the error for a path that is missing or unusable, but not a shortage, which says nothing about it."""
+    try:
+        yield
+    except OSError as error:
+        if is_transient(error):
+            raise
 
 
 def _is_on_loopback(address: str) -> bool:

@@ -21,13 +21,12 @@ from typing import Any, Final, TypeVar
 import trio
 
 from tauraft.debuggers import hide_from_debuggers
+from tauraft.host_faults import RETRY_AFTER_S, ShortageLog
 from tauraft.logs import get_logger
 
 R = TypeVar("R")
 
-TRY_AGAIN_S: Final = 0.25
-
-_log: Final = get_logger("tauraft.engine")
+_shortages: Final = ShortageLog(get_logger("tauraft.engine"), "start a thread for background work")
 
 
 async def run_in_thread(work: Callable[[], R], *, abandon_on_cancel: bool = False, limiter: Any = None) -> R:
@@ -47,7 +46,7 @@ async def run_when_possible(
     work: Callable[[], R], run: Callable[[Callable[[], R]], Awaitable[R]], sleep: Callable[[float], Awaitable[None]]
 ) -> R:
     """Return ``await run(work)``, where ``run`` uses a thread. Wait with ``sleep`` while no thread can be started."""
-    has_begun = has_complained = False
+    has_begun = False
 
     def begin() -> R:
         nonlocal has_begun
@@ -60,14 +59,8 @@ async def run_when_possible(
         except RuntimeError as error:
             if has_begun:
                 raise
-            if not has_complained:
-                _log.warning(
-                    "background work is waiting because no thread can be started: %s (check `ulimit -u` and the "
-                    "container's limits)",
-                    error,
-                )
-                has_complained = True
-        await sleep(TRY_AGAIN_S)
+            _shortages.note(error)
+        await sleep(RETRY_AFTER_S)
 
 
 async def _run_hidden(work: Callable[[], R], *, abandon_on_cancel: bool, limiter: trio.CapacityLimiter) -> R:

@@ -28,6 +28,7 @@ from tauraft.formation.genesis import Acceptor, AcceptorRecord, Ballot, Dissolve
 from tauraft.formation.messages import KnownPeer, PeerReport, State
 from tauraft.formation.places import SPEAK_AFTER_S, Place, Places
 from tauraft.fsm.codec import CodecError
+from tauraft.host_faults import is_transient
 from tauraft.keys import Rank
 from tauraft.limits import MAX_MET, MET_BYTES
 from tauraft.logs import get_logger
@@ -307,6 +308,8 @@ class Formation:
             try:
                 await discoverer.announce(self._transport.peer_id, addresses)
             except (OSError, TauraftError) as error:  # the previous addresses stay announced
+                if is_transient(error):
+                    self._announced = ()  # the next call tries again
                 log.warning(
                     "%s: discovery by %s could not announce this node's new addresses: %s",
                     self._namespace,

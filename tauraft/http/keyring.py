@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from tauraft.errors import TauraftError, Unavailable
+from tauraft.host_faults import ShortageLog
 from tauraft.http.tokens import Bearer, Verifier
 from tauraft.keys import Key
 
@@ -43,11 +44,12 @@ class Keyring:
         return self._verifier.verify(token, self._clock())
 
     async def _poll(self) -> None:
-        complaint = ""
+        complaint, shortages = "", ShortageLog(_log, "read the keys for HTTP tokens")
         while True:
             try:
-                if keys := await asyncio.to_thread(self._read):
-                    self._verifier, complaint = Verifier(keys), ""
+                with shortages.tolerated():
+                    if keys := await asyncio.to_thread(self._read):
+                        self._verifier, complaint = Verifier(keys), ""
             except (OSError, ValueError, TauraftError) as error:
                 if str(error) != complaint:
                     complaint = str(error)

@@ -38,7 +38,7 @@ from libp2p.transport.tcp.tcp import TCP
 from multiaddr import Multiaddr
 
 from tauraft.addresses import end_point, place_at, reachable
-from tauraft.engine.resolver import interface_ips
+from tauraft.engine.interfaces import Interfaces
 from tauraft.limits import KIB, MIB
 from tauraft.mesh.host_loop import contained
 from tauraft.mesh.strangers import StrangerTraffic
@@ -65,6 +65,7 @@ class OwnHost:
         self.traffic = StrangerTraffic(STRANGERS_BYTES)
         self._tcp = _GuardedTcp(self.traffic)
         self._strangers = Unauthenticated(MAX_STRANGERS)
+        interfaces = Interfaces()
         self.host = new_host(
             key_pair=keys,
             sec_opt={
@@ -80,7 +81,7 @@ class OwnHost:
                 high_watermark=MAX_HOST_CONNECTIONS,
                 max_connections=MAX_HOST_CONNECTIONS,
             ),
-            addrs_factory=lambda _: [Multiaddr(place) for place in reachable(listening(), interface_ips)],
+            addrs_factory=lambda _: [Multiaddr(place) for place in reachable(listening(), interfaces.ips)],
             disable_identify_address_discovery=True,
         )
         self._network = self.host.get_network()

@@ -15,7 +15,6 @@ from typing import Any, NoReturn, cast
 import trio
 
 from tauraft.addresses import is_address, reachable
-from tauraft.engine.resolver import interface_ips
 from tauraft.limits import MAX_TOLD_ADDRESSES
 from tauraft.mesh.discovery import MeshSearch
 from tauraft.mesh.peer_host import TunnelHost
@@ -88,7 +87,7 @@ class MeshTransport(Libp2pTransport):
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        places = () if self._is_client else reachable(self._host.loop.places, interface_ips)
+        places = () if self._is_client else reachable(self._host.loop.places, self._interfaces.ips)
         return tuple(f"{place}/p2p/{self.peer_id}" for place in places[:MAX_TOLD_ADDRESSES])
 
     def open_channel(self, namespace: str, sink: FrameSink) -> Libp2pChannel:

@@ -25,6 +25,7 @@ import trio
 
 from tauraft.addresses import is_address, is_loopback, plain, split_address
 from tauraft.errors import DataDirectoryError
+from tauraft.host_faults import ShortageLog, is_transient
 from tauraft.logs import get_logger
 from tauraft.storage.file_system import RealFileSystem, read_whole, write_atomically
 from tauraft.storage.host_identity import boot_id
@@ -54,6 +55,7 @@ class CopyCheck:
         self._here = [boot_id(), f"{status.st_dev} {status.st_ino}"]
         self._record = _read(data_dir)
         self._logged_s = float("-inf")
+        self._shortages = ShortageLog(_log, "record the node's addresses")
         transport.on_copy(self._met_copy)
 
     async def start(self) -> None:
@@ -116,11 +118,14 @@ class CopyCheck:
 
     def _write(self, record: list[str]) -> None:
         if record != self._record:
-            self._record = record
             try:
                 write_atomically(_files, os.path.join(self._data_dir, _FILE), "\n".join([*record, ""]).encode())
             except OSError as error:  # a full disk must not keep a member from voting
+                if is_transient(error):
+                    self._shortages.note(error)
+                    return
                 _log.warning("could not record the node's addresses in %s: %s", self._data_dir, error.strerror)
+            self._record = record
 
 
 def forget(data_dir: str) -> None:

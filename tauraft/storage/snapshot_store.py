@@ -175,8 +175,13 @@ class SnapshotStore:
 
         A snapshot with an invalid manifest is skipped with a warning.
         """
+        try:
+            names = self._files.list_directory(self._directory)
+        except OSError as error:
+            self._refuse_to_skip(error)
+            raise
         manifests = []
-        for name in reversed(self._files.list_directory(self._directory)):
+        for name in reversed(names):
             if not _DIRECTORY_NAME.fullmatch(name):
                 continue
             try:

@@ -28,6 +28,7 @@ import trio
 from tauraft import system
 from tauraft.engine.lane import lane_here
 from tauraft.forks import keep_from_children
+from tauraft.host_faults import ShortageLog, is_transient
 from tauraft.limits import KEPT_DESCRIPTORS, MAX_UNAUTHENTICATED
 from tauraft.logs import get_logger
 from tauraft.transport.peer_log import PeerLog
@@ -110,7 +111,7 @@ async def accept_each(
     Only one connection is accepted in each pass of the event loop, whereas many open connections are read. Accepting the
     whole backlog would let a burst of handshakes delay the renewals of connected clients (docs/internals/fairness.md).
     """
-    peer_log = PeerLog(log)
+    peer_log, shortages = PeerLog(log), ShortageLog(log, "accept connections")
     try:
         while await until_ready(trio.lowlevel.wait_readable, listener):
             try:
@@ -118,9 +119,11 @@ async def accept_each(
             except BlockingIOError:
                 continue
             except OSError as error:
-                # Descriptors or memory have probably run out. The connection stays in the backlog, so retrying
-                # immediately would be a busy loop.
-                log.info("a connection could not be accepted: %s", error)
+                if is_transient(error):
+                    shortages.note(error)
+                else:
+                    log.info("a connection could not be accepted: %s", error)
+                # The connection may stay in the backlog, so retrying immediately would be a busy loop.
                 await trio.sleep(_TRY_AGAIN_S)
                 continue
             sock.setblocking(False)

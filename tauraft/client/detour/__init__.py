@@ -18,11 +18,14 @@ import trio
 from tauraft.client.renewals import margin_ns
 from tauraft.client.session import State
 from tauraft.client.waiters import NEVER
+from tauraft.host_faults import ShortageLog
 from tauraft.limits import SECOND_NS
+from tauraft.logs import get_logger
 from tauraft.records import dataclass
 
 if TYPE_CHECKING:
     from tauraft.client.connector import Connector, Seen
+    from tauraft.client.detour.route import DetourRoute
     from tauraft.transport.transport import Transport
 
 # Opens a transport for dialling the given addresses. It yields None if the process has no member key for them.
@@ -75,13 +78,18 @@ class Detour:
         self._sleep.deadline = trio.current_time() + (self._overdue_ns - self._clock()) / 1e9 if is_armed else inf
 
     async def run(self) -> None:
+        shortages = ShortageLog(get_logger("tauraft.client"), "prepare a connection to the other members")
         while True:
             with trio.CancelScope() as self._sleep:
                 self.reschedule()
                 await trio.sleep_forever()
-            from tauraft.client.detour.route import DetourRoute
+            route = await shortages.retry(self._new_route, trio.sleep)
+            await route.run()
 
-            await DetourRoute(self._connector, self._config, self._random, self._is_overdue, self._answer_s).run()
+    def _new_route(self) -> DetourRoute:
+        from tauraft.client.detour.route import DetourRoute
+
+        return DetourRoute(self._connector, self._config, self._random, self._is_overdue, self._answer_s)
 
     def _answer_s(self) -> float:
         """Return how long the node may take to answer a ping, which depends on the shortest TTL that is at stake."""

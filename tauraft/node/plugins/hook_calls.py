@@ -23,6 +23,7 @@ from tauraft.engine.worker_threads import run_in_debuggable_thread
 from tauraft.errors import InvalidOption, Refused, TauraftError
 from tauraft.fsm.touches import Prefix, Touched
 from tauraft.hookspecs import DiscoveryConfig, LogStoreConfig, NodeInfo, Sample, TransportConfig
+from tauraft.host_faults import ShortageLog
 from tauraft.keys import Rank
 from tauraft.logs import get_logger
 from tauraft.names import is_plugin_name
@@ -243,9 +244,11 @@ class HookCalls:
                         await self._call_apart(self._news.pop(next(iter(self._news))))
 
     async def _tell_samples(self, host: NamespaceHost) -> None:
+        shortages = ShortageLog(_log, "collect the metrics for plugins")
         while True:
             await trio.sleep(METRICS_INTERVAL_S)
-            self._tell("samples", self._sink_calls(host))
+            with shortages.tolerated():
+                self._tell("samples", self._sink_calls(host))
 
     def _sink_calls(self, host: NamespaceHost) -> list[_Call]:
         told = samples(host) if self._sinks else []

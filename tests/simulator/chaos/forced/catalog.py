@@ -19,6 +19,7 @@ from tests.simulator.chaos.forced import (
     queues,
     refused_upgrades,
     rollbacks,
+    shortages,
     state,
     upgrades,
 )
@@ -57,6 +58,11 @@ _PLANS: Final = (
     ),
     ForcedPlan(
         "snapshots", replace(_PLAIN, snapshot_commands=40), (state.install_a_snapshot, state.restart_a_follower)
+    ),
+    ForcedPlan(
+        "no-descriptors",
+        replace(_PLAIN, snapshot_commands=40),
+        (shortages.offer_a_snapshot, shortages.fetch_a_snapshot),
     ),
     ForcedPlan("quota-and-divergence", _PLAIN, (state.fill_the_quota, state.diverge)),
     ForcedPlan(
