@@ -18,7 +18,7 @@ def measurements(replica: Replica) -> Iterator[Sample]:
     labels = (("namespace", replica.namespace),)
     raft, machine, proposer = replica.raft, replica.machine, replica.proposer
     membership = raft.membership
-    accepts = replica.suspension is None and replica.missing_plugin is None  # a running 0.7.0 has no ``condition``
+    accepts = replica.condition.accepts_commands
     newest = max(raft.commit, replica.trust.last_of_leader(raft.term))
     own = replica.health.own()
     for name, value in {

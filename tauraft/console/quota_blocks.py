@@ -14,7 +14,7 @@ _COLUMNS: Final = ("plugin", "largest tables", "rows", "size, KiB")
 
 
 @dataclass(frozen=True, slots=True)
-class FoldedGrid(Grid):  # not in ``blocks``, which a running 0.7.0 may have loaded without it
+class FoldedGrid(Grid):  # not in ``blocks``, which a running 0.8.0 may have loaded without it
     """A table that stays hidden until the visitor clicks its ``title``. Only the console's own pages use it."""
 
     title: str = ""

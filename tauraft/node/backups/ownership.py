@@ -1,7 +1,4 @@
-"""Decides who owns the backup folder, and so what a member may do (SAFETY 84). ``claims`` reads the folder's files.
-
-A running tauraft 0.7.0 may import this module late, beside its own ``claims`` and ``folder``. Use only what those have.
-"""
+"""Decides who owns the backup folder, and so what a member may do (SAFETY 84). ``claims`` reads the folder's files."""
 
 from __future__ import annotations
 

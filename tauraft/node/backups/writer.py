@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from functools import partial
 from hashlib import blake2b
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 import trio
 
@@ -290,12 +290,7 @@ class BackupWriter:
 
     @property
     def _is_state_sound(self) -> bool:
-        if hasattr(type(self._replica), "condition"):
-            return self._replica.condition.may_back_up
-        old: Any = self._replica  # a standby of 0.7.0 imports this module if it takes over after an install
-        return not (
-            old.applying.is_in_doubt or old.missing_plugin or old.machine.may_be_within_entry or old.machine.ending
-        )
+        return self._replica.condition.may_back_up
 
     def _is_due(self, listing: Listing) -> bool:
         """Return whether this member has a change that the storage lacks, or its backup is so old that it may expire."""
