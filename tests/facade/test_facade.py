@@ -269,6 +269,14 @@ def test_reentrant_holds_share_a_token_and_each_is_left(cluster: Primitives) -> 
     assert not cluster.lock("x").locked()
 
 
+def test_a_release_through_another_lock_object_names_that_cause(cluster: Primitives) -> None:
+    hold = cluster.lock("two objects").acquire()
+    with pytest.raises(errors.NotHolder, match=r"Each call of lock\(\) returns a new object"):
+        cluster.lock("two objects").release()
+    hold.release()
+    assert not cluster.lock("two objects").locked()
+
+
 def test_a_lock_is_held_through_acquire_a_decorator_or_a_with_block(cluster: Primitives) -> None:
     lock = cluster.lock("x")
     with pytest.raises(errors.NotHolder):
