@@ -9,11 +9,11 @@ from pygments.lexers.special import TextLexer
 from sphinx.highlighting import lexers
 
 HERE = Path(__file__).parent
-sys.path.insert(0, str(HERE / "_ext"))
+sys.path[:0] = [str(HERE / "_ext"), str(HERE.parent)]  # the API reference imports ``tools``
 
 project = "tauraft"
 copyright = "the tauraft authors"  # Sphinx requires this name
-extensions = ["myst_parser", "reference", "road"]
+extensions = ["myst_parser", "changelog", "reference", "road"]
 source_suffix = {".md": "markdown"}
 exclude_patterns = ["_build", "_ext"]
 myst_heading_anchors = 4

@@ -1,6 +1,6 @@
 """Sphinx directives that generate reference pages from the code, so that they are always up to date.
 
-``api-reference MODULE...`` lists the public names of the modules with their signatures and docstrings. It omits async
+``api-reference`` lists the public names of the modules in its body, with their signatures and docstrings. It omits async
 classes that have a blocking counterpart, and names that an earlier module has already listed.
 ``cli-reference`` lists every command of `tauraft` with the arguments and options that ``--help`` shows.
 ``sql-views`` lists the views of the bundled plugins with their columns and types.
@@ -8,16 +8,19 @@ classes that have a blocking counterpart, and names that an earlier module has a
 
 from __future__ import annotations
 
+import ast
 import importlib
 import inspect
 import re
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, get_origin
 
 import click
 from docutils import nodes
 from docutils.parsers.rst import Directive
 from sphinx.application import Sphinx
+
+from tools.surface import MODULES
 
 
 def commands(group: click.Group, name: str) -> Iterator[tuple[str, click.Command]]:
@@ -63,40 +66,35 @@ class CliReference(Directive):
 
 
 class ApiReference(Directive):
-    required_arguments = 1
-    final_argument_whitespace = True
+    has_content = True
 
     def run(self) -> list[nodes.Node]:
         found: list[nodes.Node] = []
-        told: set[int] = set()
-        for module_name in self.arguments[0].split():
+        told: set[tuple[str, int]] = set()
+        for module_name in " ".join(self.content).split():
             module = importlib.import_module(module_name)
             section = nodes.section(ids=[nodes.make_id(module_name)], names=[module_name])
             section += nodes.title("", "", nodes.literal(text=module_name))
-            if module_name != "tauraft":
+            if module_name != "tauraft" and not MODULES[module_name]:  # the latter are mostly private
                 section += _docstring(module)
             for name, value in _public(module):
-                if id(value) not in told:
-                    told.add(id(value))
-                    section += _described(f"{module_name}.{name}", name, value)
+                if (name, id(value)) not in told:
+                    told.add((name, id(value)))
+                    section += _described(module, name, value)
             found.append(section)
         return found
 
 
 def _public(module: Any) -> Iterator[tuple[str, Any]]:
     exports = vars(module).get("_EXPORTS")
-    if exports is not None:
+    if only := MODULES[module.__name__]:
+        names = list(only)
+    elif exports is not None:
         names = [name for some in exports.values() for name in some]
     elif "__all__" in vars(module):
         names = list(module.__all__)
     else:
-        names = [
-            name
-            for name, value in vars(module).items()
-            if not name.startswith("_")
-            and (inspect.isclass(value) or inspect.isfunction(value))
-            and value.__module__ == module.__name__
-        ]
+        names = [name for name in _definitions(module) if not name.startswith("_") and _is_api(getattr(module, name))]
     for name in sorted(names):
         is_async_twin = name.startswith("Async") and name.removeprefix("Async") in names
         value = getattr(module, name)
@@ -104,11 +102,30 @@ def _public(module: Any) -> Iterator[tuple[str, Any]]:
             yield name, value
 
 
-def _described(anchor: str, name: str, value: Any) -> nodes.section:
+def _is_api(value: Any) -> bool:
+    """Return whether ``value`` is a class, a function or a type alias, as opposed to a constant or a logger."""
+    return inspect.isclass(value) or inspect.isfunction(value) or get_origin(value) is not None
+
+
+def _definitions(module: Any) -> dict[str, str]:
+    """Return the names that a module defines itself. For an assignment, the value is the source of its right side."""
+    found = {}
+    for node in ast.parse(inspect.getsource(module)).body:
+        match node:
+            case ast.ClassDef(name=name) | ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
+                found[name] = ""
+            case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name), value=ast.expr()):
+                found[name] = ast.unparse(node.value)
+    return found
+
+
+def _described(module: Any, name: str, value: Any) -> nodes.section:
+    anchor = f"{module.__name__}.{name}"
     section = nodes.section(ids=[nodes.make_id(anchor)], names=[anchor])
     section += nodes.title("", "", nodes.literal(text=name))
     if not inspect.isclass(value) and not inspect.isroutine(value):
-        section += nodes.literal_block(text=f"{name} = {value!r}".replace("typing.", ""), language="text")
+        shown = _definitions(module).get(name) or repr(value).replace("typing.", "")
+        section += nodes.literal_block(text=f"{name} = {shown}", language="text")
         return section
     section += nodes.literal_block(text=f"{name}{_signature(value)}", language="text")
     section += _docstring(value)

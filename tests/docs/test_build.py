@@ -37,6 +37,10 @@ def test_the_pages_build_without_a_warning(tmp_path: Path) -> None:
     exported = [name for room in tauraft._EXPORTS.values() for name in room]
     missing = [name for name in exported if not name.startswith("Async") and name not in api]
     assert not missing and "acquire(timeout: float | timedelta | None = None" in api and "check_fsm" in api
+    for entry in ("Enqueue(", "Resync(", "acquire_hold(", "TauraftBackend(", "Name = Annotated[", "PAGE_BYTES = "):
+        assert entry in api
+    changelog = (built / "changelog.html").read_text(encoding="utf-8")
+    assert "Safety fixes" in changelog and 'href="guarantees.html#after-a-loss"' in changelog
     assert "tauraft lock break" in text_of(built / "cli.html")
     views = text_of(built / "sql-and-time-travel.html")
     assert "tauraft_locks_holds" in views and "queue_items" in views

@@ -10,6 +10,7 @@ import tauraft
 from tauraft import config, errors
 from tauraft.cli.main import COMMANDS, exit_code, root
 from tests.docs.pages import DOCS, load_extension, section, table
+from tools.surface import MODULES
 
 CONFIGURATION, ERRORS, CLI = DOCS / "configuration.md", DOCS / "errors.md", DOCS / "cli.md"
 OF_BUNDLED_PLUGINS = ("barrier", "console", "counter", "cron", "election", "group", "kv", "lock", "queue")
@@ -42,6 +43,11 @@ def test_every_option_is_documented_with_its_default_and_the_classes_that_accept
         assert default != repr(MISSING)
         expected[name] = (default, {kind for kind in of_all if name in names[kind]})
     assert described == expected
+
+
+def test_the_api_reference_lists_every_public_module() -> None:
+    (listed,) = re.findall(r"```\{api-reference\}(.*?)```", (DOCS / "api.md").read_text("utf-8"), flags=re.DOTALL)
+    assert sorted(listed.split()) == sorted(MODULES)
 
 
 def test_every_public_class_and_method_has_a_docstring() -> None:
