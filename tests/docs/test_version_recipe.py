@@ -1,0 +1,71 @@
+"""Deploys the first example of docs/plugin-versions.md on three members, and the edit that the page warns of."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from tests.docs.members import Members
+from tests.docs.recipes import recipe_text
+from tests.polling import wait_until
+
+NAMES = ("a", "b", "c")
+SECOND_RELEASE = recipe_text("plugin-versions.md", "class KioskV2")
+FIRST_RELEASE = SECOND_RELEASE.partition("class KioskV2")[0]
+
+
+class Kiosks(Members):
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        super().__init__("/raft/kiosk", directory)
+        self._monkeypatch = monkeypatch
+        self._module: Any = None
+
+    def deploy(self, source: str, *names: str) -> None:
+        """Start these members with the plugin classes in ``source``."""
+        self._module = ModuleType("acme_kiosk")
+        self._monkeypatch.setitem(sys.modules, "acme_kiosk", self._module)
+        exec(source, vars(self._module))
+        self.start(*names, plugins=[self._module.Kiosk, *self._module.Kiosk.__subclasses__()])
+
+    def order(self, id: str) -> int:
+        """Order one item with the message of version 1, and return its price."""
+        return self.running["a"].submit(self._module.Kiosk.order(id, 1))
+
+    def totals(self) -> list[dict[str, int]]:
+        """Return the rows as each member has them."""
+        for member in self.running.values():
+            member.kv.get("any")  # makes the member catch up, which ``browse`` does not
+        return [{row["key"]: row["value"] for row in one.browse("acme_kiosk_totals")} for one in self.running.values()]
+
+
+@pytest.fixture
+def kiosks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Kiosks]:
+    monkeypatch.setenv("TAURAFT_STATE_DIR", str(tmp_path))
+    with closing(Kiosks(tmp_path, monkeypatch)) as kiosks:
+        kiosks.deploy(FIRST_RELEASE, *NAMES)
+        yield kiosks
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("steps", [[NAMES], [(name,) for name in NAMES]], ids=["all at once", "one at a time"])
+def test_a_new_version_changes_only_later_orders(kiosks: Kiosks, steps: list[tuple[str, ...]]) -> None:
+    for names in steps:
+        assert kiosks.order(f"before {names[0]}") == 10
+        kiosks.close(*names)
+        kiosks.deploy(SECOND_RELEASE, *names)
+    wait_until(lambda: kiosks.order("last") == 12, "version 2 is active")
+    assert kiosks.totals() == [{f"before {names[0]}": 10 for names in steps} | {"last": 12}] * 3
+
+
+@pytest.mark.soak
+def test_an_edit_without_a_version_changes_an_acknowledged_order(kiosks: Kiosks) -> None:
+    assert kiosks.order("first") == 10
+    kiosks.close()
+    kiosks.deploy(FIRST_RELEASE.replace("count * 10", "count * 12"), *NAMES)
+    assert kiosks.totals() == [{"first": 12}] * 3
