@@ -1,7 +1,8 @@
 # Runs three nodes on one machine, for trying tauraft out. To survive the loss of a machine, run each node on a separate
-# machine.
+# machine. Both members.key and .env contain the secret key, so keep them out of version control.
 #
-#   tauraft key new members.key && echo "TAURAFT_ENCRYPTION_KEY=$(cat members.key)" > .env
+#   tauraft key new members.key
+#   install -m 0600 /dev/null .env && echo "TAURAFT_ENCRYPTION_KEY=$(cat members.key)" > .env
 #   docker compose up --build
 #   docker compose exec node1 tauraft -n /raft/app status
 #   curl http://127.0.0.1:8081/readyz

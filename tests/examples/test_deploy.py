@@ -46,7 +46,7 @@ def test_deployment_files_run_tauraft_up_with_valid_options() -> None:
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: str(file.relative_to(DEPLOY)))
 def test_commands_mentioned_in_deployment_files_exist(file: Path) -> None:
-    text = file.read_text(encoding="utf-8")
+    text = file.read_text(encoding="utf-8").replace("/opt/tauraft/bin/", "")
     told = re.findall(r"`tauraft ([^`]+)`|^#.*?(?<![\w/-])tauraft ((?:-n|key|up) [^)\n|>]+)", text, flags=re.MULTILINE)
     assert [line for pair in told for line in pair if line and why_wrong(line)] == []
 
@@ -84,6 +84,16 @@ def test_the_nodes_of_compose_are_each_others_peers() -> None:
         peers = [command[place + 1] for place, word in enumerate(command) if word == "--peer"]
         assert peers == [f"{name}:4001" for name in services]
         assert command[command.index("--expect") + 1] == str(len(services))
+
+
+def test_the_steps_for_compose_keep_the_key_from_other_users_and_from_git(tmp_path: Path) -> None:
+    steps = re.findall(r"^#   (.*members\.key.*)", text_of("compose.yaml"), flags=re.MULTILINE)
+    script = ['tauraft() { "$0" -m tauraft "$@"; }', "umask 022", *steps]
+    subprocess.run(["sh", "-ec", "\n".join(script), sys.executable], cwd=tmp_path, check=True)
+    modes = {file.name: file.stat().st_mode & 0o777 for file in tmp_path.iterdir()}
+    assert modes == {"members.key": 0o600, ".env": 0o600}
+    assert (tmp_path / ".env").read_text() == "TAURAFT_ENCRYPTION_KEY=" + (tmp_path / "members.key").read_text()
+    assert {"*.key", ".env"} <= set((ROOT / ".gitignore").read_text().splitlines())
 
 
 def test_the_stateful_sets_labels_ports_and_volumes_are_consistent() -> None:
