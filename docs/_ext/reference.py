@@ -173,6 +173,8 @@ def _signature(value: Any) -> str:
     ]
     returned = signature.return_annotation
     returned = _Unquoted(returned) if isinstance(returned, str) else returned
+    # The ``repr`` of a default that is a function or a sentinel has only a memory address.
+    kept = [one.replace(default=_Unquoted("...")) if " at 0x" in repr(one.default) else one for one in kept]
     return str(signature.replace(parameters=kept, return_annotation=returned))
 
 

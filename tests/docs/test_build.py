@@ -39,6 +39,7 @@ def test_the_pages_build_without_a_warning(tmp_path: Path) -> None:
     assert not missing and "acquire(timeout: float | timedelta | None = None" in api and "check_fsm" in api
     for entry in ("Enqueue(", "Resync(", "acquire_hold(", "TauraftBackend(", "Name = Annotated[", "PAGE_BYTES = "):
         assert entry in api
+    assert " at 0x" not in api
     changelog = (built / "changelog.html").read_text(encoding="utf-8")
     assert "Safety fixes" in changelog and 'href="guarantees.html#after-a-loss"' in changelog
     assert "tauraft lock break" in text_of(built / "cli.html")
