@@ -59,6 +59,7 @@ app.conf.broker_transport_options = {{
     "store_processed": True, "processed_folder": "../taken",
 }}
 app.conf.tauraft = "{ADDRESS}"
+app.conf.result_expires = None  # otherwise a run at 04:00 would also send Celery's cleanup task
 app.conf.beat_schedule = {{
     f"entry{{number}}": {{"task": "shop.note", "schedule": {PERIOD_S}, "args": [f"entry{{number}}"]}} for number in range({ENTRIES})
 }}
