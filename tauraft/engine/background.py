@@ -8,6 +8,9 @@ After ``wait`` returns, all work has ended, except in a thread whose function ig
 be cancelled, so ``wait`` gives up after a timeout, and that thread ends with the process.
 
 No caller waits for this work, so its exceptions are logged with their tracebacks, and the other work continues.
+
+An exception's traceback refers to the frames here. If one of them kept the exception, or a future that has it, the
+variables of the failed function would stay in memory until the next garbage collection.
 """
 
 from __future__ import annotations
@@ -305,25 +308,29 @@ class AsyncCalls:
                 _discard(await _result_of(function(*arguments)), function)
             return
 
-        def call() -> tuple[Any]:
+        def call() -> Any:
             try:
                 with AsException(in_worker_thread=True):
-                    return (function(*arguments),)  # trio refuses a bare coroutine as a thread's result
+                    return function(*arguments)
             finally:
                 close_connections()
 
-        (result,) = await _run_in_daemon_thread(call)
+        returned = [await _run_in_daemon_thread(call)]
         with AsException():
-            _discard(await _result_of(result), function)
+            _discard(await _result_of(returned.pop()), function)  # this frame must not keep a future
 
 
 async def _result_of(returned: Any) -> Any:
-    while inspect.isawaitable(returned) or isinstance(returned, Future):
-        if isinstance(returned, Future):
-            returned = await _run_in_daemon_thread(returned.result)
-        else:
-            returned = await returned
-    return returned
+    try:
+        while inspect.isawaitable(returned) or isinstance(returned, Future):
+            if isinstance(returned, Future):
+                await _run_in_daemon_thread(returned.exception)  # waits, without raising in frames that keep the future
+                returned = returned.result()
+            else:
+                returned = await returned
+        return returned
+    finally:
+        del returned
 
 
 async def _run_in_daemon_thread(work: Callable[[], R]) -> R:
@@ -335,10 +342,31 @@ async def _run_in_daemon_thread(work: Callable[[], R]) -> R:
 
     from tauraft.engine.worker_threads import run_when_possible
 
-    if asyncio_loop_here() is not None:
-        return await run_when_possible(work, _run_beside_asyncio, anyio.sleep)
-    run = partial(anyio.to_thread.run_sync, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
-    return await run_when_possible(work, run, anyio.sleep)
+    # The outcome bypasses trio, which refuses a coroutine as a result, and keeps an exception in a reference cycle.
+    returned: list[R] = []
+    raised: list[BaseException] = []
+    is_awaited = True
+
+    def call() -> None:
+        try:
+            returned.append(work())
+        except BaseException as error:
+            raised.append(error)
+            if not is_awaited:
+                raised.clear()
+
+    try:
+        if asyncio_loop_here() is not None:
+            await run_when_possible(call, _run_beside_asyncio, anyio.sleep)
+        else:
+            run = partial(anyio.to_thread.run_sync, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
+            await run_when_possible(call, run, anyio.sleep)
+        if raised:
+            raise raised[0]
+        return returned.pop()
+    finally:
+        is_awaited = False
+        raised.clear()
 
 
 async def _run_beside_asyncio(work: Callable[[], R]) -> R:
@@ -406,9 +434,12 @@ class Calls:
 
 
 def _sync_result_of(returned: Any) -> Any:
-    while isinstance(returned, Future):  # the function has submitted its work to an executor
-        returned = returned.result()
-    return returned
+    try:
+        while isinstance(returned, Future):  # the function has submitted its work to an executor
+            returned = returned.result()
+        return returned
+    finally:
+        del returned
 
 
 def _discard(result: object, function: Callable[..., object]) -> None:

@@ -141,6 +141,7 @@ class Attempt:
         )
         self._has_returned = False  # this and the next say how a plain function has ended
         self._raised: Exception | None = None
+        self._is_awaited = True  # whether ``run`` may still read ``_raised``
 
     @property
     def is_lost(self) -> bool:
@@ -194,6 +195,9 @@ class Attempt:
                 )
                 return outcome, not self.is_lost or self.may_count_late
             outcome = Outcome(_WAS_LOST)
+        finally:
+            # The error's traceback refers to this object. That cycle would keep the function's variables in memory.
+            self._is_awaited, self._raised = False, None
         if not self.is_lost and outcome.error != _WAS_LOST:
             if outcome.error is not None:
                 level = logging.WARNING if outcome.is_logged else logging.ERROR
@@ -233,11 +237,12 @@ class Attempt:
             while self.is_in_thread and self.may_count_late and not self.is_overdue:
                 self._tasks.pause(POLL_S)
         finally:
-            has_returned, raised, self._raised = self._has_returned, self._raised, None
-            if guard._was_cancelled and not has_returned and raised is None:
+            has_raised = self._raised is not None  # read once, because the thread may still be running
+            if guard._was_cancelled and not self._has_returned and not has_raised:
                 self._unaware = None
-        if raised is not None:
-            raise raised
+        if has_raised:
+            assert self._raised is not None
+            raise self._raised
 
     def _noting_thread(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap a plain function so that its progress is known even if its task was cancelled."""
@@ -255,6 +260,8 @@ class Attempt:
                 return result
             except Exception as error:
                 self._raised = error
+                if not self._is_awaited:
+                    self._raised = None
                 raise
             finally:
                 self.is_in_thread = False
