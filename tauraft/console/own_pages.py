@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
+from base64 import b64decode
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Final
 
@@ -24,7 +27,7 @@ from tauraft.console.blocks import (
 from tauraft.console.page import Change, ConsolePage, View
 from tauraft.console.quota_blocks import FoldedGrid, quota_blocks
 from tauraft.errors import TauraftError
-from tauraft.types import Examination, Member, Status
+from tauraft.types import Examination, Member, Status, TableInfo
 
 MOST_SQL_ROWS: Final = 500
 # What the home page counts for the application: the label, the page with the details, and the tables with one row each.
@@ -79,7 +82,7 @@ async def show_cluster(view: View) -> Sequence[Block]:
                     f"...{member.peer_id[-6:]}",
                     Badge("leader", "good") if member.is_leader else member.role,
                     Badge(member.health, _tone_of(member)),
-                    *((None, None) if member.health == "unknown" else (member.lag_bytes, member.lag_s)),
+                    *((None, None) if member.health == "unknown" else (member.lag_bytes, _rounded(member.lag_s, 3))),
                     " ".join(address.partition("/p2p/")[0] for address in member.addresses),
                     ""
                     if member.is_leader or member.role != "voter"
@@ -147,14 +150,18 @@ async def _health(view: View) -> Sequence[Block]:
                     Badge(member.error or "yes", "bad" if member.error else "good"),
                     member.release,
                     member.python,
-                    member.sync_ms,
+                    _rounded(member.sync_ms, 2),
                     None if member.free_bytes is None else member.free_bytes >> 30,
-                    member.clock_off_s,
+                    _rounded(member.clock_off_s, 3),
                 )
                 for member in found.members
             ],
         ),
     ]
+
+
+def _rounded(measured: float | None, digits: int) -> float | None:
+    return None if measured is None else round(measured, digits) or 0  # avoids "-0"
 
 
 def _counted(count: int, what: str) -> str:
@@ -191,7 +198,7 @@ async def show_tables(view: View) -> Sequence[Block]:
     columns = [name for name, _ in table.columns]
     is_text = dict(table.columns).get("key", dict(table.columns).get("key_0")) == "VARCHAR"
     if view.part == "history":
-        return await _history(view, table.name)
+        return await _history(view, table)
     rows = await view.rows(table.name, prefix=view.search if is_text else "")
     return [
         Facts([("state machine", table.fsm), ("rows", table.rows)]),
@@ -201,13 +208,36 @@ async def show_tables(view: View) -> Sequence[Block]:
     ]
 
 
-async def _history(view: View, table: str) -> Sequence[Block]:
+async def _history(view: View, table: TableInfo) -> Sequence[Block]:
     found = await view.sql(
-        "SELECT revision, at, key, value FROM history WHERE view = ? ORDER BY revision DESC LIMIT 50", [table]
+        "SELECT revision, at, key, value FROM history WHERE view = ? ORDER BY revision DESC LIMIT 50", [table.name]
     )
-    return [
-        Grid(("revision", "at", "key", "new row"), [(*rest, "removed" if row is None else row) for *rest, row in found])
-    ]
+    blobs = {name for name, kind in table.columns if kind == "BLOB"}
+    changes = [(*rest, "removed" if row is None else _readable_row(row, blobs)) for *rest, row in found]
+    return [Grid(("revision", "at", "key", "new row"), changes)]
+
+
+def _readable_row(row: str, blobs: set[str]) -> str:
+    """Rewrite a row of the history, which is JSON, so that text in the columns ``blobs`` appears as text."""
+    if not blobs or "\\" not in row:
+        return row
+    value = json.loads(row)
+    if isinstance(value, dict):
+        value = {name: _readable_blob(field) if name in blobs else field for name, field in value.items()}
+    elif "value" in blobs:
+        value = _readable_blob(value)
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+
+
+def _readable_blob(field: object) -> object:
+    """Decode the history's two forms of bytes (see ``tauraft.sql.columns``), unless the bytes are not UTF-8."""
+    if isinstance(field, str):
+        with suppress(ValueError):
+            if field.startswith(r"\b64:"):
+                return b64decode(field.removeprefix(r"\b64:")).decode()
+            if field.startswith(r"\x"):
+                return bytes.fromhex(field.replace(r"\x", "")).decode()
+    return field
 
 
 # ---- SQL ----

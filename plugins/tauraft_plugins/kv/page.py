@@ -43,8 +43,11 @@ async def _one(view: View) -> Sequence[Block]:
 
 
 async def _history(view: View) -> Sequence[Block]:
+    # The history stores bytes as escaped text, or in base64 if they are large.
     changes = await view.sql(
-        "SELECT revision, at, value ->> 'value' FROM history WHERE view = 'tauraft_kv_kv' AND key = ? ORDER BY revision DESC LIMIT 100",
+        r"SELECT revision, at, CASE WHEN starts_with(held, '\b64:') THEN from_base64(substr(held, 6)) ELSE held::BLOB END "
+        "FROM (SELECT revision, at, value ->> 'value' AS held FROM history "
+        "WHERE view = 'tauraft_kv_kv' AND key = ? ORDER BY revision DESC LIMIT 100) ORDER BY revision DESC",
         [view.name],
     )
     return [

@@ -441,3 +441,16 @@ def test_an_operator_sees_the_delay_of_a_lock_and_ends_it(operator: Visitor, clu
     assert "End the delay" in operator.see("locks", name="delayed")
     assert "The delay is over" in operator.do("locks/break", name="delayed", token="0", reason="it is gone")[1]
     assert cluster.lock("delayed").info().delayed_until is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("padding", [0, 20_000], ids=["escaped", "base64"])
+def test_the_history_shows_accented_text_as_text(reader: Visitor, cluster: tauraft.Cluster, padding: int) -> None:
+    title = f"Menu {padding} of the café"
+    cluster.kv.put("title", title + "\n" * padding)
+    cluster.kv.put("title", 'it\'s "closed"')
+    cluster.kv.delete("title")
+    cluster.sql("SELECT 1")  # waits until the history has these changes
+    for page, name, last in (("kv", "title", "deleted"), ("tables", "tauraft_kv_kv", "removed")):
+        shown = reader.see(page, name=name, part="history")
+        assert shown.index(last) < shown.index("closed") < shown.index(title)
