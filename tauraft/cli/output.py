@@ -17,6 +17,8 @@ from typing import Any, Final, TextIO
 
 import click
 
+from tauraft.cli.terminal import escaped, escaped_result
+
 AS_JSON: Final = "tauraft.as_json"  # the key in click's ``Context.meta`` that records whether --json was passed
 
 
@@ -63,14 +65,19 @@ def bytes_to_json(value: bytes, name: str = "value") -> dict[str, str | None]:
 
 
 def format_table(columns: Sequence[str], rows: Iterable[Iterable[object]]) -> str:
-    """Format rows as a text table. Long cells are wrapped on a terminal, and are never cut off."""
+    """Format rows as a text table. On a terminal, control codes are escaped and long cells wrap. No cell is cut off."""
     from rich.console import Console
     from rich.table import Column, Table
 
-    table = Table(*(Column(name, overflow="fold") for name in columns))
+    # Escape the cells first, so that the columns are as wide as what is shown.
+    names = [escaped(name, sys.stdout) if isinstance(name, str) else name for name in columns]
+    table = Table(*(Column(name, overflow="fold") for name in names))
     for row in rows:
-        table.add_row(*(str(to_json(cell)) for cell in row))
-    console = Console(markup=False, emoji=False, width=None if sys.stdout.isatty() else sys.maxsize)
+        table.add_row(*(escaped(str(to_json(cell)), sys.stdout) for cell in row))
+    if sys.stdout.isatty():
+        console = Console(markup=False, emoji=False, color_system=None)  # styles could be mistaken for stored codes
+    else:
+        console = Console(markup=False, emoji=False, width=sys.maxsize)
     with console.capture() as captured:
         console.print(table, crop=False)
     return captured.get().removesuffix("\n")
@@ -88,13 +95,13 @@ def print_error(code: str, message: str, outcome: str = "not-applied", as_json: 
         as_json = click.get_current_context().meta.get(AS_JSON, False)
     message = hide_secrets(message)
     error = {"code": code, "message": message, "outcome": outcome}
-    print_notice(json.dumps({"error": error}) if as_json else f"tauraft: {message}")
+    print_notice(json.dumps({"error": error}) if as_json else f"tauraft: {escaped(message, sys.stderr)}")
 
 
 def print_notice(text: str) -> None:
     """Print a line on stderr, where it does not mix with the command's output."""
     try:
-        click.echo(text, err=True)
+        click.echo(escaped_result({}, text, sys.stderr), err=True)
     except OSError:  # The disk is full or the reader is gone. The exit code still reports the result.
         discard_output(sys.stderr)
 
@@ -112,7 +119,7 @@ def discard_output(stream: TextIO) -> None:
 class _LogPrinter(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         if not logging.getLogger().handlers:  # Otherwise the command has set up logging itself.
-            print_notice(f"tauraft: {record.getMessage()}")
+            print_notice(f"tauraft: {escaped(record.getMessage(), sys.stderr)}")
 
 
 _printer: Final = _LogPrinter(logging.WARNING)

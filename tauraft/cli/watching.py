@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import operator
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
@@ -16,6 +17,7 @@ import click
 
 from tauraft.cli.output import print_notice, to_json
 from tauraft.cli.target import Target
+from tauraft.cli.terminal import escaped_result
 from tauraft.errors import NoLeader, WaitTimeout
 
 if TYPE_CHECKING:
@@ -67,7 +69,8 @@ def watch_table(
         frames = follow_watch(watch, require_leader=require_leader)
         try:
             for lines in lines_by_revision(frames, lines_of, begins_with_state=begins_with_state):
-                click.echo("\n".join(json.dumps(to_json(line)) if target.as_json else text for line, text in lines))
+                shown = "\n".join(json.dumps(to_json(line)) if target.as_json else text for line, text in lines)
+                click.echo(escaped_result([line for line, _ in lines], shown, sys.stdout))
         except KeyboardInterrupt:
             pass  # This is the normal way to end a watch.
 
