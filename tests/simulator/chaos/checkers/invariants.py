@@ -1,8 +1,8 @@
 """Attaches the checkers of each step to every simulated replica that this process opens.
 
 ``durability`` checks the writes, messages and commits. ``hold_tables`` and ``snapshots`` check the state after each
-entry, and ``reads`` checks a leader's pending reads. They draw no random number and take no simulated time, so a seed has
-the same course with and without them.
+entry. ``reads`` checks a leader's pending reads, and ``stopped`` the role of a replica that applies nothing. They draw no
+random number and take no simulated time, so a seed has the same course with and without them.
 
 A replica is simulated if it has a ``SimulatedClock``. That covers ``run_world``, ``SimulatedCluster``, the orchestrator's
 pods and the hosts of ``two_clusters``. ``tests/conftest.py`` calls ``check_simulated_replicas`` for all tests.
@@ -26,6 +26,7 @@ from tests.simulator.chaos.checkers.durability import Durability, Replication, n
 from tests.simulator.chaos.checkers.hold_tables import HoldTables
 from tests.simulator.chaos.checkers.reads import check_pending_reads
 from tests.simulator.chaos.checkers.snapshots import Results, SnapshotReader
+from tests.simulator.chaos.checkers.stopped import check_stopped
 
 
 @cache
@@ -71,6 +72,8 @@ def attach_checkers(replica: Any) -> None:
     _after(replica.log_store, "compact_prefix", lambda *_: durability.rehearse_power_cut())
     _after(replica, "_send", lambda _, messages: durability.sent(messages))
     _after(machine, "apply", applied)
+    _after(replica, "_change_role", lambda *_: check_stopped(replica))
+    _after(replica.applying, "stop", lambda *_: check_stopped(replica))
     for event in ("apply_membership", "tick"):
         _after(replica.raft, event, lambda *_: check_pending_reads(replica.raft))
 

@@ -71,6 +71,12 @@ _PLANS: Final = (
         (edits.replay_with_fewer_revisions, edits.replay_with_another_put, edits.follow_with_fewer_revisions),
         plugins=(edits.ORIGINAL,),
     ),
+    ForcedPlan(
+        "stopped-member",
+        replace(_PLAIN, snapshot_commands=100_000),
+        (edits.roll_back_all_but_one, edits.roll_back_an_edit_and_an_added_plugin),
+        plugins=(edits.ORIGINAL,),
+    ),
     ForcedPlan("corrected-watches", _PLAIN, (edits.watch_a_row_that_only_the_follower_has,), plugins=(edits.ORIGINAL,)),
     ForcedPlan("failing-voters", replace(_PLAIN, replicas=5), (members.slow_down_the_leader, members.lose_two_of_five)),
     ForcedPlan(
