@@ -12,6 +12,8 @@ from typing import Any
 
 from tauraft import errors
 from tauraft.fsm import Message
+from tauraft.fsm.codec import names_of
+from tauraft.machine.handlers.refused_timers import RefusedTimer
 from tauraft.machine.hold_off import HOLD_OFF, HoldOff
 from tauraft.machine.notifications import Notifications
 from tauraft.machine.postponed import PostponedWork
@@ -20,7 +22,7 @@ from tauraft.machine.sessions.answers import Answers
 from tauraft.machine.sessions.store import OpenTicket, Outcome
 from tauraft.machine.sessions.withdrawals import Withdrawals
 from tauraft.machine.tables import PostponedCommand, TimerRow
-from tauraft.names import SYSTEM
+from tauraft.names import SYSTEM, is_bundled
 from tauraft.protocol import TRY_NS, AnswerKind
 from tauraft.protocol.system import Deferred, RunDeferred
 
@@ -77,9 +79,21 @@ class Scheduler:
             self._postponed.park(timer)
         elif message is not None:
             self._runner.trace.note_timer(timer.fsm)
-            if self._runner.execute(message, None, 0) is POSTPONED:
+            result = self._runner.execute(message, None, 0)
+            if result is POSTPONED:
                 self._postponed.add_timer(timer)
+            elif result[0] is AnswerKind.ERROR:
+                self._report_refusal(timer, result[1])
+        else:
+            why = self._runner.why_inactive(timer.payload) or errors.InvalidCommand("the command cannot be decoded")
+            self._report_refusal(timer, errors.encode(why))
         self._answers.deliver_effects()
+
+    def _report_refusal(self, timer: TimerRow, error: bytes) -> None:
+        if timer.fsm != SYSTEM and not is_bundled(timer.fsm):
+            refused = RefusedTimer.of(timer.fsm, "/".join(names_of(timer.payload)), error)
+            if refused.code != errors.CommandFailed.code:  # ``on_plugin_error`` has reported a crash
+                self._runner.on_refused_timer(refused)
 
     def run_deferred(self, command: RunDeferred) -> None:
         """Run a deferred command as if it had just arrived, except that its timeout keeps running."""

@@ -21,7 +21,7 @@ from tauraft.fsm import FSM, Message, Query, Ticket
 from tauraft.fsm.attributes import DECLARED_MIGRATIONS, declared_migrations
 from tauraft.fsm.migrations import DeclaredMigration
 from tauraft.fsm.payloads import encode_answer
-from tauraft.machine import NotYet, describe_rows, migrations_from
+from tauraft.machine import NotYet, RefusedTimer, describe_rows, migrations_from
 from tauraft.records import loads_old_pickles
 from tauraft.testing.hash_order import has_no_file
 
@@ -34,9 +34,9 @@ _UPGRADE: Final = "upgrade"
 class FSMReport:
     """What ``check_fsm`` reached and what it did not. Code that never ran was not checked.
 
-    ``str(report)`` describes the gaps, one per line. Handlers are named as follows: a command or query by its class
-    (``"Confirm"``), and the others as ``"@withdraws(Take)"``, ``"@session_ended(method)"``,
-    ``"@migrates(table)"`` and ``"upgrade"``.
+    ``str(report)`` describes the gaps, one per line, and the timers that were refused. Handlers are named as follows:
+    a command or query by its class (``"Confirm"``), and the others as ``"@withdraws(Take)"``,
+    ``"@session_ended(method)"``, ``"@migrates(table)"`` and ``"upgrade"``.
 
     Attributes:
         fsm: The name of the state machine's class.
@@ -58,6 +58,8 @@ class FSMReport:
     crashes: Mapping[str, str]
     skipped: Mapping[str, str] = field(default_factory=dict)
     rows: Mapping[str, tuple[int, int]] = field(default_factory=dict)
+    # These lines are only printed. They may describe correct behaviour, and users' tests assert that there are no gaps.
+    _notes: list[str] = field(default_factory=list, init=False, repr=False, compare=False)
 
     def gaps(self, max_functions: int | None = None) -> list[str]:
         """Describe each handler that never succeeded or that crashed, and each function that ran only in part.
@@ -79,6 +81,7 @@ class FSMReport:
 
     def __str__(self) -> str:
         lines = self.gaps() or ["every handler succeeded at least once"]
+        lines += self._notes
         lines += [describe_rows(self.rows)] if self.rows else []
         return "\n".join(f"{self.fsm}: {line}" for line in lines)
 
@@ -121,6 +124,7 @@ class Coverage:
         self._fileless = {kind.__module__ for kind in fsm.__mro__ if has_no_file(kind.__module__)}
         self.skipped: dict[str, str] = {}
         self._upgrade_failure = ""
+        self._refused_timers: dict[str, RefusedTimer] = {}  # the first of each command
         self._rows: Mapping[str, tuple[int, int]] = {}
         for kind in fsm.messages():
             why = "no timer with this command fired" if kind.by_timer else "it was never sent; raise examples="
@@ -166,6 +170,9 @@ class Coverage:
     def note_answered(self, kind: type[Message[Any]]) -> None:
         """Record that a session's command was answered with a value, at once or after a wait."""
         self._tally("message", kind).answers += 1
+
+    def note_refused_timer(self, refused: RefusedTimer) -> None:
+        self._refused_timers.setdefault(refused.command, refused)
 
     def note_failed_upgrade(self, error: BaseException) -> None:
         """Record why an upgrade failed, unless a handler's crash explains it or work in flight has only delayed it."""
@@ -251,7 +258,7 @@ class Coverage:
                 )
                 missed[name] = tuple(sorted(lines))
         tallies = self._tallies.items()
-        return FSMReport(
+        report = FSMReport(
             self._fsm.__name__,
             tuple(name for name, tally in tallies if tally.has_succeeded),
             {name: tally.why_unreached() for name, tally in tallies if not tally.has_succeeded},
@@ -261,6 +268,8 @@ class Coverage:
             self.skipped,
             self._rows,
         )
+        report._notes.extend(map(str, self._refused_timers.values()))
+        return report
 
 
 def _note_failure(tally: _Tally, error: BaseException) -> None:
