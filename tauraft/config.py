@@ -28,6 +28,7 @@ from tauraft.addresses import is_loopback, is_name, meant_address, meant_peer, p
 from tauraft.backup_url import checked_url, shown_url
 from tauraft.discovery.ways import check_way, leads_elsewhere, needs_key
 from tauraft.errors import InvalidNamespace, InvalidOption
+from tauraft.extras import how_to_install
 from tauraft.keys import Invitation, Key, Rank, hide_secrets, parse_keys, read_key_file, shown_key_path
 from tauraft.limits import MAX_DURATION_S, MIN_SQL_MEMORY_BYTES, SQL_MEMORY_BYTES
 from tauraft.logs import get_logger
@@ -777,8 +778,7 @@ def _require_libp2p(where: str) -> None:
     if find_spec("libp2p") is None:
         raise _refuse(
             where,
-            "this option needs py-libp2p, which requires Python 3.13 or earlier: run `pip install '.[libp2p]'` in "
-            "tauraft's source tree",
+            f"this option needs py-libp2p, which requires Python 3.13 or earlier: {how_to_install('libp2p')}",
         )
 
 

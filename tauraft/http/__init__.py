@@ -14,6 +14,7 @@ import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from tauraft.extras import how_to_install
 from tauraft.http.issuing import create_token
 from tauraft.http.json_forms import Int32
 from tauraft.http.routes import Call, Event, Route, expose, route
@@ -58,7 +59,7 @@ def serve(
         if missing.name not in ("starlette", "uvicorn"):
             raise
         raise ModuleNotFoundError(
-            f"HTTP needs {missing.name}, which is not installed: run `pip install '.[http]'` in tauraft's source tree",
+            f"HTTP needs {missing.name}, which is not installed: {how_to_install('http')}",
             name=missing.name,
         ) from None
     return Server(

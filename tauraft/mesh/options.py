@@ -10,6 +10,7 @@ from libp2p.abc import IHost
 from libp2p.crypto.keys import KeyType
 
 from tauraft.errors import DataDirectoryError, InvalidOption
+from tauraft.extras import how_to_install
 from tauraft.mesh.host_loop import nursery_of, remember_loop
 from tauraft.storage.data_dir import DataDirectory
 from tauraft.transport.libp2p.identity import peer_id_of
@@ -45,8 +46,8 @@ def _check_version(option: str) -> None:
         return
     if tuple(map(int, re.findall(r"\d+", version)[:3])) < OLDEST_LIBP2P:
         raise InvalidOption(
-            f"{option}= needs py-libp2p {'.'.join(map(str, OLDEST_LIBP2P))} or later, found {version}; run "
-            "`pip install '.[libp2p]'` in tauraft's source tree",
+            f"{option}= needs py-libp2p {'.'.join(map(str, OLDEST_LIBP2P))} or later, found {version}; "
+            f"{how_to_install('libp2p')}",
             option=option,
         )
 

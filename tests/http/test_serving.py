@@ -153,7 +153,7 @@ class TestServe:
     def test_serve_without_the_http_extra_says_what_to_install(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delitem(sys.modules, "tauraft.http.server", raising=False)
         monkeypatch.setitem(sys.modules, "uvicorn", None)
-        with pytest.raises(ModuleNotFoundError, match=r"pip install '\.\[http\]'` in tauraft's source tree"):
+        with pytest.raises(ModuleNotFoundError, match=r'"\.\[http\]"` in .* source tree, or .*\[http\] @ git\+URL'):
             tauraft.http.serve(MemoryCluster())
 
 
