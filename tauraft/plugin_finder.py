@@ -84,9 +84,9 @@ class _Source:
         try:
             return self.get()
         except (Exception, SystemExit) as error:
+            remedy = "reinstall" if self.target in OWN_PLUGINS.values() else "repair or uninstall"
             raise PluginMissing(
-                f"{self} cannot be imported ({described(error)}); "
-                f"repair or uninstall {self.package}, or set TAURAFT_PLUGIN_AUTOLOAD=0",
+                f"{self} cannot be imported ({described(error)}); {remedy} {self.package}",
                 package=self.package,
             ) from error
 

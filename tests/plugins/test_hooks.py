@@ -513,7 +513,7 @@ def test_an_installed_plugin_that_cannot_be_imported_is_named_and_may_be_left_ou
     installed: Callable[[str, str], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     installed("acme_torn", "import nothing_of_that_name")
-    with pytest.raises(errors.PluginMissing, match="repair or uninstall acme_torn") as told:
+    with pytest.raises(errors.PluginMissing, match=r"repair or uninstall acme_torn$") as told:
         MemoryCluster().start()
     assert told.value.package == "acme_torn"
     monkeypatch.setenv("TAURAFT_PLUGIN_AUTOLOAD", "0")
