@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import chain, combinations, islice, permutations
 from typing import Any, Final
 
-from tauraft.fsm.checking.compatibility import Incompatible, merge
+from tauraft.fsm.checking.compatibility import Incompatible, check_readable, merge
 from tauraft.fsm.packing import unpack_bytes
 
 MAX_GUESSES: Final = 2_000  # each guess costs one hash of all declarations
@@ -31,6 +31,30 @@ def schema_edits(stored: bytes, installed: bytes) -> list[str]:
         elif not part.startswith(("key of ", "query ")):
             found.append(f"the {part} was {'added' if part in after else 'removed'}")
     return found
+
+
+def misreads_rows(stored: bytes, installed: bytes) -> bool:
+    """Return whether a table or an index contradicts the ``stored`` schema. Not even a sole member accepts that."""
+    before: dict[str, Any] = unpack_bytes(stored)
+    try:
+        for part, node in unpack_bytes(installed).items():
+            if part in before and not part.startswith("command "):
+                merge(before[part], node, part)
+    except Incompatible:
+        return True
+    return False
+
+
+def omission(stored: bytes, installed: bytes, table: str) -> str:
+    """Describe a field or value that ``table`` has only in the ``stored`` schema, or return an empty string."""
+    before, after = unpack_bytes(stored), unpack_bytes(installed)
+    try:
+        for part in f"table {table}", f"key of table {table}":
+            if part in before and part in after:
+                check_readable(before[part], after[part], part)
+    except Incompatible as difference:
+        return str(difference)
+    return ""
 
 
 def differing_parts(stored: bytes, installed: bytes) -> list[str]:

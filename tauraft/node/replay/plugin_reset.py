@@ -76,6 +76,8 @@ def with_advice(missing: PluginMissing, registry: Registry, namespace: str, data
     name = next((word for word in re.findall(r"\w+(?:\.\w+)+", str(missing)) if word in installed), None)
     if name is None:
         return missing
+    if getattr(missing, "misreads_data", False):  # such an edit is refused after a clean close too
+        return PluginMissing(f"{missing}.\n{advice(namespace, data_dir, name)}", package=missing.package)
     # The advice for any cluster follows the steps for the likeliest case.
     problem, *remedy = re.split(r"\. Make (?=the change in a new version)", str(missing), maxsplit=1)
     editing = " ".join([EDITING, *(f"Otherwise, make {one}." for one in remedy)])

@@ -89,7 +89,8 @@ async def accept_edits(
                 return  # the replica can run this state, and checks its replay
             raise PluginMissing(
                 f"a plugin was edited in a way that would lose or misread data: {reason}. Undo that edit and start "
-                "again, or make it in a new version of the plugin"
+                "again, or make it in a new version of the plugin",
+                misreads_data=True,
             ) from None
     _log.warning(
         "%s: the edited declarations of %s were accepted, and all rows were kept. A cluster of several members would "

@@ -75,13 +75,26 @@ def test_an_edit_that_would_misread_data_is_refused(author):
         ("expire", "lapse", "expire is still needed as it was, for timers"),
         ("fee: int = 0", "fee: int = 5", "default of the pending command expire.fee"),
         ("price: int", "cost: int", "was 'price' and is now 'cost'"),
+        ("Table[int, str]", "Table[int, bytes]", "was str and is now bytes"),
         ("row: int = 1", "row: int = 2", "was 1 and is now 2"),
         (LOG, "", "acme.seats/log"),
         ("seat.row)", "seat.row, unique=True)", "by_row does not fit"),
         ("fee", "charge", "expire is still needed as it was"),
     ]:
-        assert reason in author.refusal(*edit)
+        refusal = author.refusal(*edit)
+        assert reason in refusal and "reset-plugin" in refusal and "killed" not in refusal
     assert author.stored() == before
+
+
+def test_a_rollback_that_drops_a_used_field_is_told_to_keep_its_declaration(author):
+    with_field = "row: int = 1", 'row: int = 1\n    note: str = ""'
+    author.reserve("a")
+    author.source = SOURCE.replace("Seat(10)", 'Seat(20, note="aisle")')
+    author.reserve("b", *with_field)
+    author.source = SOURCE
+    refusal = author.refusal()
+    assert "no longer has the field 'note'. Copy that declaration" in refusal and "killed" not in refusal
+    assert author.reserve("c", *with_field) == (10, 20, 10)
 
 
 def test_an_edited_index_is_rebuilt_even_if_a_sample_would_miss_the_edit(author, monkeypatch):
