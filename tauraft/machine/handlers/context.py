@@ -79,7 +79,15 @@ class CommandContext:
 
     def wait(self, kind: type[Command[R]], *, line: str | None = None) -> Ticket[R]:
         if self.message is None or type(self.message) is not kind:
-            raise TypeError(f"context.wait({kind.__name__}) may only be called by the handler of {kind.__name__}")
+            try:
+                name = kind.__name__
+            except (
+                AttributeError
+            ) as error:  # its class and text must stay, because the command's result depends on them
+                example = type(kind if self.message is None else self.message).__name__
+                error.add_note(f"pass the command's class, as in context.wait({example})")
+                raise
+            raise TypeError(f"context.wait({name}) may only be called by the handler of {name}")
         if self.session is None:
             raise TypeError("context.wait cannot be used in a command that a timer runs, because it has no caller")
         if line is None:

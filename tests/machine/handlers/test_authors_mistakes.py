@@ -3,6 +3,7 @@
 import pydantic
 import pytest
 
+from tauraft.errors import CommandFailed
 from tauraft.fsm import FSM, Command, applies, register_type
 from tauraft.fsm.codec import compile_codec
 from tauraft.testing import MemoryCluster
@@ -37,3 +38,11 @@ def test_a_pydantic_dataclass_is_refused_with_a_remedy_that_works():
 def test_calling_the_cluster_object_in_a_handler_names_the_handler():
     with MemoryCluster(plugins=[catching(lambda context: cluster.counter("jobs").add(1))]) as cluster:
         assert "handler must use `context.read` or `context.run`" in cluster.submit(Go())
+
+
+def test_waiting_with_a_command_names_its_class_and_keeps_the_stored_error():
+    with (
+        MemoryCluster(plugins=[catching(lambda context: context.wait(Go()))]) as cluster,
+        pytest.raises(CommandFailed, match=r"failed with AttributeError.*as in context\.wait\(Go\)"),
+    ):
+        cluster.submit(Go())
