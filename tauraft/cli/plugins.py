@@ -38,5 +38,15 @@ def loaded(names: Iterable[str]) -> list[Any]:
                 f'`if __name__ == "__main__":`, and repeat this command. The import raised: {error}'
             ) from error
         except (ImportError, AttributeError, ValueError) as error:
-            raise click.UsageError(f"the plugin {name} cannot be imported: {error}") from error
+            raise click.UsageError(f"the plugin {name} cannot be imported: {error}{_advice_for_file(name)}") from error
     return found
+
+
+def _advice_for_file(name: str) -> str:
+    """Return the form that `--plugin` expects if ``name`` looks like a file's path, or else an empty string."""
+    path, _, attribute = name.partition(":")
+    folder, file = os.path.split(path.rstrip("/"))
+    if not folder and not file.endswith(".py"):
+        return ""
+    advice = f". Pass a module instead of a file, as in `--plugin {file.removesuffix('.py')}:{attribute or 'CLASS'}`"
+    return advice if folder in ("", ".") else f"{advice}, and add {folder} to PYTHONPATH"
