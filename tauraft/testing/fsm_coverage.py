@@ -16,7 +16,7 @@ from itertools import groupby
 from types import CodeType, FrameType
 from typing import Any, Final
 
-from tauraft.errors import Refused
+from tauraft.errors import InvalidCommand, Refused
 from tauraft.fsm import FSM, Message, Query, Ticket
 from tauraft.fsm.attributes import DECLARED_MIGRATIONS, declared_migrations
 from tauraft.fsm.migrations import DeclaredMigration
@@ -27,6 +27,14 @@ from tauraft.testing.hash_order import has_no_file
 
 MAX_REASON_CHARS: Final = 120
 _UPGRADE: Final = "upgrade"
+_HOW_TO_REACH: Final = (
+    "if a handler needs earlier commands to succeed, pass them as scenario=[...]. If it needs particular values, pass "
+    "samples="
+)
+_WHY_INVALID: Final = (
+    "'invalid-command' usually means that a handler runs or schedules a message of another plugin. check_fsm has only "
+    "this state machine and those in its reads=, so test such a handler on a MemoryCluster"
+)
 
 
 @loads_old_pickles
@@ -268,13 +276,28 @@ class Coverage:
             self.skipped,
             self._rows,
         )
-        report._notes.extend(map(str, self._refused_timers.values()))
+        report._notes.extend(self._notes())
         return report
+
+    def _notes(self) -> list[str]:
+        """Describe the refused timers, and say what to do about the handlers that never succeeded."""
+        timers, invalid = self._refused_timers.values(), _refused_with(InvalidCommand.code)
+        stuck = [tally for tally in self._tallies.values() if not tally.has_succeeded]
+        notes = list(map(str, timers))
+        if any(tally.waits or tally.failures.keys() - {invalid} for tally in stuck):
+            notes.append(_HOW_TO_REACH)
+        if any(invalid in tally.failures for tally in stuck) or any(one.code == InvalidCommand.code for one in timers):
+            notes.append(_WHY_INVALID)
+        return notes
+
+
+def _refused_with(code: str) -> str:
+    return f"refused with {code!r}"
 
 
 def _note_failure(tally: _Tally, error: BaseException) -> None:
     if isinstance(error, Refused):
-        tally.failures[f"refused with {error.code!r}"] += 1
+        tally.failures[_refused_with(error.code)] += 1
     else:
         tally.crash = tally.crash or _describe(error)
         tally.failures[f"raised {_describe(error)}"] += 1

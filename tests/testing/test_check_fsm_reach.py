@@ -11,8 +11,9 @@ from typing import Any, NewType
 
 import pytest
 
+from tauraft.commands import Put
 from tauraft.errors import Refused
-from tauraft.fsm import FSM
+from tauraft.fsm import FSM, Context, applies
 from tauraft.testing import FSMReport, FSMViolation, Scenario, check_fsm, fsm_check
 from tests.testing import deep_fsms as deep
 
@@ -144,6 +145,18 @@ def test_a_handler_that_succeeded_is_reported_with_its_crashes_and_the_lines_tha
 def test_nothing_is_printed_if_everything_was_reached(capsys: pytest.CaptureFixture[str]) -> None:
     assert check_fsm(deep.Seats, examples=30, unreached="raise").gaps() == []
     assert capsys.readouterr() == ("", "")
+
+
+class Outbox(FSM, name="acme.outbox"):
+    @applies
+    def send(self, context: Context) -> None:
+        context.run(Put("mail", b""))
+
+
+def test_the_report_gives_the_advice_that_fits_a_handler_that_never_succeeded(report: FSMReport) -> None:
+    outbox = str(check_fsm(Outbox, examples=1, unreached="ignore"))
+    assert "another plugin" in outbox and "scenario=" not in outbox
+    assert "scenario=[" in str(report) and "another plugin" not in str(report)
 
 
 def test_unreached_handlers_can_fail_the_check() -> None:
