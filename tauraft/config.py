@@ -714,8 +714,10 @@ def _choice(*allowed: str) -> Callable[[str, Any], str]:
 def _texts(where: str, value: Any) -> tuple[str, ...]:
     if isinstance(value, _Text):
         return listed(value)
-    if isinstance(value, (str, bytes)) or not isinstance(value, Sequence):
-        raise TypeError(f"{where} must be a list of str, got {type(value).__name__}")
+    if isinstance(value, str):
+        value = listed(value) or [value]  # an empty string must not mean the default, which for ``allow`` is everybody
+    if isinstance(value, bytes) or not isinstance(value, Sequence):
+        raise TypeError(f"{where} must be a str or a list of str, got {type(value).__name__}")
     return tuple(clean(_text(where, part)) for part in value)
 
 
@@ -725,7 +727,9 @@ def _from_multiaddr(value: Any) -> Any:
 
 
 def _address_texts(where: str, value: Any) -> tuple[str, ...]:
-    return _texts(where, list(map(_from_multiaddr, value)) if isinstance(value, (list, tuple)) else value)
+    return _texts(
+        where, list(map(_from_multiaddr, value)) if isinstance(value, (list, tuple)) else _from_multiaddr(value)
+    )
 
 
 def _multiaddrs(where: str, value: Any) -> tuple[str, ...]:

@@ -415,7 +415,7 @@ class AsyncCluster(AsyncAdministration):
     - ``on_close="leave"`` removes the member from the cluster when the last process of its data directory closes. The
       member first hands its vote to a healthy learner, if there is one. The last member of a cluster stays.
 
-    Options for discovery and security:
+    Options for discovery and security (wherever an option is a list of strings, it also accepts one string):
 
     - ``listen`` lists the addresses to listen on, and ``peers`` the addresses of other nodes. Unreachable peers do no
       harm.
@@ -459,9 +459,9 @@ class AsyncCluster(AsyncAdministration):
         data_dir: Path | None = UNSET,
         preset: Literal["local", "regional", "global"] = UNSET,
         storage: Literal["segment", "memory"] | str = UNSET,
-        listen: Sequence[str] = UNSET,
-        peers: Sequence[str] = UNSET,
-        discovery: Sequence[str] = UNSET,
+        listen: str | Sequence[str] = UNSET,
+        peers: str | Sequence[str] = UNSET,
+        discovery: str | Sequence[str] = UNSET,
         expect: int | None = UNSET,
         max_voters: int = UNSET,
         forget_after: float | timedelta = UNSET,
@@ -472,7 +472,7 @@ class AsyncCluster(AsyncAdministration):
         force_bootstrap: bool = UNSET,
         encryption_key: Keys | None = UNSET,
         key_file: Path | None = UNSET,
-        allow: Sequence[str] = UNSET,
+        allow: str | Sequence[str] = UNSET,
         join_token: str | None = UNSET,
         insecure: bool = UNSET,
         plugins: Sequence[object] = UNSET,
@@ -488,7 +488,7 @@ class AsyncCluster(AsyncAdministration):
         switch_interval: float | timedelta | None = UNSET,
         host: object = UNSET,
         host_discovery: object = UNSET,
-        libp2p: Sequence[str] = UNSET,
+        libp2p: str | Sequence[str] = UNSET,
         backup_url: Path | None = UNSET,
         backup_interval: float | timedelta = UNSET,
         backup_keep: int = UNSET,
@@ -672,9 +672,9 @@ class AsyncNode:
         *,
         data_dir: Path,
         preset: Literal["local", "regional", "global"] = UNSET,
-        listen: Sequence[str] = UNSET,
-        peers: Sequence[str] = UNSET,
-        discovery: Sequence[str] = UNSET,
+        listen: str | Sequence[str] = UNSET,
+        peers: str | Sequence[str] = UNSET,
+        discovery: str | Sequence[str] = UNSET,
         encryption_key: Keys | None = UNSET,
         key_file: Path | None = UNSET,
         insecure: bool = UNSET,
@@ -682,7 +682,7 @@ class AsyncNode:
         switch_interval: float | timedelta | None = UNSET,
         host: object = UNSET,
         host_discovery: object = UNSET,
-        libp2p: Sequence[str] = UNSET,
+        libp2p: str | Sequence[str] = UNSET,
         backup_url: Path | None = UNSET,
         backup_interval: float | timedelta = UNSET,
         backup_keep: int = UNSET,
@@ -794,7 +794,7 @@ class AsyncClient(AsyncAdministration):
     def __init__(
         self,
         namespace: str,
-        addresses: Sequence[str] = UNSET,
+        addresses: str | Sequence[str] = UNSET,
         *,
         data_dir: Path | None = UNSET,
         encryption_key: Keys | None = UNSET,
