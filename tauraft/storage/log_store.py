@@ -38,9 +38,10 @@ class LogCorrupt(StorageError, DataDirectoryError):
     def __init__(self, path: str, offset: int | None, what: str) -> None:
         place = "" if offset is None else f" at byte {offset}"
         super().__init__(
-            f"{path}: {what}{place}. Nothing was changed. If other members of the cluster have the log, move the "
-            "namespace's folder away and start again; the node rejoins as a new member. If this was the last member, "
-            "keep the folder: its snapshots are Parquet files from which the data can still be read."
+            f"{path}: {what}{place}. Nothing was changed. Do not delete a segment of the log: a sole member could then "
+            "start without its last writes, and repeat fencing tokens. If other members of the cluster have the "
+            "log, move the namespace's folder away and start again; the node rejoins as a new member. If this was the "
+            "last member, keep the folder: its snapshots are Parquet files from which the data can still be read."
         )
         self.path = path
         self.offset = offset

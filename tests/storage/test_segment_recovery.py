@@ -124,7 +124,7 @@ def test_a_sealed_segment_that_ends_early_is_detected() -> None:
     other_disk, other = filled(0)
     other.append(make_entries(1, 1, size=1100))
     disk.open(path_of(1)).write(0, read_whole(other_disk, path_of(1)))
-    with pytest.raises(LogCorrupt, match="synced"):
+    with pytest.raises(LogCorrupt, match=r"synced.*Do not delete a segment"):
         disk.open_log()
 
 
