@@ -123,6 +123,16 @@ def test_the_advice_for_edited_declarations_works_after_an_edited_handler_was_re
     assert author.reserve("c", *NEW_TABLE) == (20, 20, 10)
 
 
+@pytest.mark.parametrize("has_backups", [False, True])
+def test_the_report_of_an_edited_handler_points_to_an_earlier_backup_if_there_are_backups(author, has_backups):
+    (author.directory / "backups/raft-seats").mkdir(parents=True)
+    with without_closing_snapshots():
+        author.reserve("a")
+    with author.start(*NEW_PRICE, backup_url=str(author.directory / "backups") if has_backups else None) as cluster:
+        (report,) = [warning for warning in cluster.status().warnings if "was edited" in warning]
+    assert ("earlier backup" in report, "before its next snapshot" in report) == (has_backups, not has_backups)
+
+
 def test_edited_declarations_need_a_snapshot_of_the_plugin_and_no_expected_member(author):
     author.reserve("a")
     assert "expects only one member" in author.refusal(*NEW_TABLE, expect=3)
