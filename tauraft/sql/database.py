@@ -44,6 +44,7 @@ MAX_ROWS = 100_000
 # lines takes 7 ms, during which other threads wait at most 2 ms.
 _PIECE_BYTES = 512 << 10
 _CHUNK_ROWS = 500
+_THREADS = 2
 _MAX_ERROR_CHARACTERS = 2_000  # DuckDB quotes the value that it could not convert, whatever its size
 _TEXTS = "SELECT string_split(line, chr(9)) AS f FROM (SELECT unnest(string_split($lines, chr(10))) AS line) WHERE line <> ''"
 _CHANGES = f"""
@@ -111,13 +112,16 @@ class Database:
         self._directory = directory
         # The type stub of duckdb.connect declares all options as text.
         config: dict[str, Any] = {
-            "threads": 2,
+            "threads": _THREADS,
+            "pin_threads": "off",  # with over 64 CPUs, every node of the host would be pinned to the same ones
             "memory_limit": f"{memory_bytes >> 20}MiB",
             "python_enable_replacements": False,
             "autoinstall_known_extensions": False,
             "autoload_known_extensions": False,
             "temp_directory": "",
         }
+        if not duckdb.__version__.startswith("1."):
+            config["async_threads"] = _THREADS  # the default is four for each CPU of the host
         self._writer = duckdb.connect(":memory:", config=config)
         self._views: Mapping[str, str] = {}
         self._short: Mapping[str, str] = {}
@@ -292,7 +296,7 @@ class Cursor:
 
         cursor = self._connection
         try:
-            only_reads(quote_at(question.query))
+            only_reads(cursor, quote_at(question.query))
             if question.as_of is not None:
                 self._database.show_past(cursor, question.as_of)
             cursor.execute("BEGIN TRANSACTION READ ONLY")
@@ -327,15 +331,16 @@ def out_of_memory() -> Refused:
     )
 
 
-def only_reads(query: str) -> None:
+def only_reads(cursor: duckdb.DuckDBPyConnection, query: str) -> None:
     """Raise ``Refused`` unless ``query`` is a single read-only statement."""
     import duckdb
 
     try:
-        statements = duckdb.extract_statements(query)
+        # The module's function of this name would open a second database, with threads for each CPU of the host.
+        statements = cursor.extract_statements(query)
         if len(statements) == 1 and statements[0].type == duckdb.StatementType.EXPLAIN:
             # Check the statement inside an EXPLAIN, because EXPLAIN ANALYZE runs it.
-            statements = duckdb.extract_statements(_explained(query))
+            statements = cursor.extract_statements(_explained(cursor, query))
     except duckdb.Error as error:
         raise Refused("sql", _in_a_line(error)) from error
     if len(statements) != 1:
@@ -345,7 +350,7 @@ def only_reads(query: str) -> None:
         raise Refused("sql", f"SQL is read-only and accepts only SELECT, got {kind.name}; nothing was run")
 
 
-def _explained(query: str) -> str:
+def _explained(cursor: duckdb.DuckDBPyConnection, query: str) -> str:
     """Return the statement inside an EXPLAIN, which is the longest suffix of the query that parses by itself."""
     import duckdb
 
@@ -354,7 +359,7 @@ def _explained(query: str) -> str:
     for offset in words[1:]:
         rest = text[offset:].decode()
         with suppress(duckdb.Error):
-            duckdb.extract_statements(rest)
+            cursor.extract_statements(rest)
             return rest
     return query
 
@@ -423,7 +428,7 @@ def _with_zoneless_times(cursor: duckdb.DuckDBPyConnection, query: str, paramete
     import duckdb
 
     zoned = "TIMESTAMP WITH TIME ZONE"
-    if duckdb.extract_statements(query)[0].type != duckdb.StatementType.SELECT:  # `is` fails before DuckDB 2.0
+    if cursor.extract_statements(query)[0].type != duckdb.StatementType.SELECT:  # `is` fails before DuckDB 2.0
         return query
     inner = query.strip().rstrip(";")
     described = cursor.execute(f"DESCRIBE FROM ({inner}\n)", parameters).fetchall()

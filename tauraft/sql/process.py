@@ -50,6 +50,7 @@ NICENESS: Final = 5  # the node has priority over queries
 # the process's limit it just fails.
 _SHARE_OF_DUCKDB: Final = 0.7
 _INTERRUPT_AGAIN_S: Final = 0.05
+_STACK_BYTES: Final = 8 << 20  # the default follows `ulimit -s`, and is only 2 MiB if that is unlimited
 _HEAD_BYTES: Final = 4
 # Python would mmap a larger buffer for each read, which fails while a query is using all the memory.
 _READ_BYTES: Final = 64 << 10
@@ -281,6 +282,7 @@ def serve(control: str, directory: str, memory: str) -> None:
     """Serve SQL requests in the child process, until the node closes the connection or exits."""
     memory_bytes = int(memory)
     sys.dont_write_bytecode = True
+    _limit_threads()
     import duckdb
 
     os.nice(NICENESS)
@@ -299,6 +301,16 @@ def serve(control: str, directory: str, memory: str) -> None:
         server.run()
     except (MemoryError, duckdb.Error):
         os._exit(1)  # no memory is left for the next query, so exit; the node starts another process
+
+
+def _limit_threads() -> None:
+    """Make the number and the size of the threads independent of the host. Call this before DuckDB is imported."""
+    # The import of DuckDB 1 starts a thread for each CPU, and only this variable overrides their number.
+    os.environ["SLURM_CPUS_ON_NODE"] = "2"
+    # DuckDB 1 imports these packages if it can, and NumPy starts a thread for each CPU too. None makes an import fail.
+    for name in ("numpy", "pandas", "pyarrow"):
+        sys.modules.setdefault(name, None)  # type: ignore[arg-type]
+    threading.stack_size(_STACK_BYTES)
 
 
 def _untouched_bytes() -> int:

@@ -20,6 +20,7 @@ import trio
 import trio.testing
 
 from tauraft.errors import Refused, Unavailable
+from tauraft.limits import MAX_SQL_QUERIES
 from tauraft.sql.database import DatabaseGone, Question
 from tauraft.sql.history import seal_lines
 from tauraft.sql.process import DatabaseProcess, interpreter
@@ -121,7 +122,7 @@ def test_the_process_can_write_no_file_whatever_it_is_asked(tmp_path: Path, monk
     # Disable the read-only check of statements, as if a query had bypassed it. EXPLAIN ANALYZE really executes a COPY.
     start = (
         "import sys; sys.path[:] = sys.argv[4:]; from tauraft.sql import process as s, database; "
-        "database.only_reads = lambda query: None; s.serve(*sys.argv[1:4])"
+        "database.only_reads = lambda cursor, query: None; s.serve(*sys.argv[1:4])"
     )
     monkeypatch.setattr("tauraft.sql.process._START", start)
     database = DatabaseProcess(str(tmp_path), MEMORY_BYTES)
@@ -285,3 +286,11 @@ def test_a_query_cannot_reach_beyond_the_history_directory_by_a_relative_path(tm
         ):
             with pytest.raises(Refused, match="Permission"):
                 ask(database, "SELECT content FROM read_text(?)", path)
+
+
+def test_the_number_of_threads_does_not_follow_the_hosts_cpus(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SLURM_CPUS_ON_NODE", "64")  # DuckDB takes this for the number of CPUs
+    with closing(DatabaseProcess(None, MEMORY_BYTES)) as database:
+        assert ask(database, "EXPLAIN SELECT 1")
+        assert ask(database, "SELECT ?", 1) == [(1,)]
+        assert psutil.Process(database.pid).num_threads() <= MAX_SQL_QUERIES + 8
