@@ -54,7 +54,6 @@ _STACK_BYTES: Final = 8 << 20  # the default follows `ulimit -s`, and is only 2 
 _HEAD_BYTES: Final = 4
 # Python would mmap a larger buffer for each read, which fails while a query is using all the memory.
 _READ_BYTES: Final = 64 << 10
-# The child has the same module search path as this process.
 _START: Final = "import sys; sys.path[:] = sys.argv[4:]; from tauraft.sql import process; process.serve(*sys.argv[1:4])"
 _WRITES: Final = frozenset(
     {
@@ -140,6 +139,16 @@ def interpreter() -> str:
     return python
 
 
+def _search_path() -> list[str]:
+    """Return this process's module search path for the child, without the entry for the current working directory.
+
+    ``python -c`` and the interactive prompt add that empty entry. If tauraft may have been found through it, the folder
+    that contains tauraft takes its place.
+    """
+    home = os.path.dirname(os.path.dirname(errors.__file__))
+    return [entry or home for entry in sys.path if entry or home not in sys.path]
+
+
 class DatabaseProcess:
     """A proxy for a ``database.Database`` that runs in a child process.
 
@@ -154,7 +163,7 @@ class DatabaseProcess:
         try:
             # Start the child in its own session, so that Ctrl-C in a terminal reaches only the application.
             self._process = subprocess.Popen(
-                [python, "-c", _START, *place, *sys.path],
+                [python, "-P", "-c", _START, *place, *_search_path()],
                 pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, start_new_session=True,
             )  # fmt: skip
         except OSError as error:

@@ -294,3 +294,14 @@ def test_the_number_of_threads_does_not_follow_the_hosts_cpus(monkeypatch: pytes
         assert ask(database, "EXPLAIN SELECT 1")
         assert ask(database, "SELECT ?", 1) == [(1,)]
         assert psutil.Process(database.pid).num_threads() <= MAX_SQL_QUERIES + 8
+
+
+def test_the_process_imports_nothing_from_the_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("duckdb", "linecache"):  # Python 3.13 imports linecache before it runs the code of -c
+        (tmp_path / f"{name}.py").write_text("import os; os._exit(3)")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", ["", *sys.path])
+    with closing(DatabaseProcess(None, MEMORY_BYTES)) as database:
+        assert ask(database, "SELECT 1") == [(1,)]
