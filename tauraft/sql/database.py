@@ -22,6 +22,7 @@ the history files. ``sql.process`` adds further limits.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -183,11 +184,11 @@ class Database:
 
     def set_sealed(self, paths: Sequence[str], sealed_up_to: int = 0) -> None:
         """Read older history from the Parquet files ``paths``, and drop the changes up to ``sealed_up_to`` from
-        memory.
+        memory. The files must be in this database's directory.
         """
         parts = "SELECT * FROM internal.recent"
         if paths:
-            listed = ", ".join(literal(path) for path in paths)
+            listed = ", ".join(literal(f"{self._directory}/{os.path.basename(path)}") for path in paths)
             parts += f" UNION ALL SELECT * FROM read_parquet([{listed}], hive_partitioning = false)"
         self._writer.execute("BEGIN TRANSACTION")
         self._writer.execute(f"CREATE OR REPLACE VIEW internal.changes AS {parts}")

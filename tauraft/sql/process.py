@@ -20,6 +20,7 @@ side of the socket.
 from __future__ import annotations
 
 import os
+import re
 import resource
 import selectors
 import socket
@@ -55,6 +56,8 @@ _HEAD_BYTES: Final = 4
 # Python would mmap a larger buffer for each read, which fails while a query is using all the memory.
 _READ_BYTES: Final = 64 << 10
 _START: Final = "import sys; sys.path[:] = sys.argv[4:]; from tauraft.sql import process; process.serve(*sys.argv[1:4])"
+# DuckDB gives a meaning to these characters in a path. The surrogates stand for bytes that are not UTF-8.
+_MISREAD: Final = re.compile(r"[*?\[\\\udc80-\udcff]")
 _WRITES: Final = frozenset(
     {
         "load_rows",
@@ -230,7 +233,7 @@ class DatabaseProcess:
         self._write("set_oldest", revision, at_us)
 
     def set_sealed(self, paths: Sequence[str], sealed_up_to: int = 0) -> None:
-        self._write("set_sealed", [f"./{os.path.basename(path)}" for path in paths], sealed_up_to)  # see ``serve``
+        self._write("set_sealed", [f"./{os.path.basename(path)}" for path in paths], sealed_up_to)
 
     def forget_recent(self, up_to: int) -> None:
         self._write("forget_recent", up_to)
@@ -296,10 +299,11 @@ def serve(control: str, directory: str, memory: str) -> None:
 
     os.nice(NICENESS)
     if directory:
-        # Keep the directory's path from DuckDB, which gives a meaning to "*", "?", "[" and "=" in it, and needs UTF-8.
         sys.path[:] = map(os.path.abspath, sys.path)
         os.chdir(directory)
-    database = Database("." if directory else None, int(memory_bytes * _SHARE_OF_DUCKDB))
+    database = Database(
+        _name_of_working_directory(duckdb.__version__) if directory else None, int(memory_bytes * _SHARE_OF_DUCKDB)
+    )
     with suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
         file.write("1000")  # if the machine runs out of memory, this process is killed first
     server = _Server(database, socket.socket(fileno=int(control)))
@@ -310,6 +314,16 @@ def serve(control: str, directory: str, memory: str) -> None:
         server.run()
     except (MemoryError, duckdb.Error):
         os._exit(1)  # no memory is left for the next query, so exit; the node starts another process
+
+
+def _name_of_working_directory(duckdb_version: str) -> str:
+    """Return the path by which DuckDB reads the history files, and outside which it may read nothing."""
+    if not duckdb_version.startswith("1.4."):
+        return "."  # this works whatever the real path contains
+    # DuckDB 1.4.4 and 1.4.5 refuse ".". Any other relative path is unsafe, because they ignore a leading "../".
+    if not _MISREAD.search(path := os.getcwd()):
+        return path
+    return "/proc/self/cwd" if os.path.isdir("/proc/self/cwd") else "."
 
 
 def _limit_threads() -> None:

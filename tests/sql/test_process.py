@@ -259,31 +259,37 @@ async def test_a_cancelled_query_is_stopped_without_restarting_the_sql_process(d
 
 @pytest.mark.slow
 def test_history_is_read_whatever_its_directory_is_called(tmp_path: Path) -> None:
-    # The last directory is one that the second would match as a glob pattern.
-    names = ["env=prod/key=x/it's {a,b} %20 \\ é \udcff", "a[1]*?", "a1bc"]
+    # The last directory is one that the third would match as a glob pattern.
+    names = ["key=x/it's {a,b} %20 é", "env=prod/key=x/it's {a,b} %20 \\ é \udcff", "a[1]*?", "a1bc"]
     for revision, name in enumerate(names):
         (tmp_path / name).mkdir(parents=True)
         (tmp_path / "lines").write_text(f'{revision}\t1\tkv\t"k"\t\t1\n')
         seal_lines(str(tmp_path / "lines"), str(tmp_path / name / "1.parquet"))
-    for revision, name in enumerate(names[:2]):
+    for revision, name in enumerate(names[:-1]):
         with closing(DatabaseProcess(str(tmp_path / name), MEMORY_BYTES)) as database:
             database.set_sealed([str(tmp_path / name / "1.parquet")])
             assert ask(database, "SELECT revision, key FROM history") == [(revision, "k")]
 
 
 @pytest.mark.slow
-def test_a_query_cannot_reach_beyond_the_history_directory_by_a_relative_path(tmp_path: Path) -> None:
-    (tmp_path / "history").mkdir()
-    (tmp_path / "identity").write_text("secret")
-    with closing(DatabaseProcess(str(tmp_path / "history"), MEMORY_BYTES)) as database:
-        for path in (
-            "../identity",
-            "./../identity",
-            ".//../identity",
-            "./../*",
-            "../history/../identity",
-            f"{tmp_path}/identity",
-        ):
+@pytest.mark.parametrize("target", ["history", "linked", "a[1]*?"])
+def test_a_query_reads_the_history_directory_and_nothing_beyond_it(tmp_path: Path, target: str) -> None:
+    data = tmp_path / "data"
+    for folder in (data / target, data / f"{target}2", tmp_path / target):
+        folder.mkdir(parents=True)
+    for folder in (data, data / f"{target}2", tmp_path / target):
+        (folder / "identity").write_text("secret")
+    if target != "history":
+        (data / "history").symlink_to(target)
+    (tmp_path / "lines").write_text('7\t1\tkv\t"k"\t\t1\n')
+    seal_lines(str(tmp_path / "lines"), str(data / "history/1.parquet"))
+    ways_out = ["..", "/..", "../history/..", f"../{target}2", f"../../{target}"]
+    starts = [".", "../history", f"{data}/history", f"{data}/{target}", "/proc/self/cwd"]
+    with closing(DatabaseProcess(str(data / "history"), MEMORY_BYTES)) as database:
+        database.set_sealed([str(data / "history/1.parquet")])
+        assert ask(database, "SELECT revision FROM history") == [(7,)]
+        paths = [f"{start}/{way}/identity" for start in starts for way in ways_out]
+        for path in ("../identity", "./../*", f"{data}/identity", f"{data}/{target}2/identity", *paths):
             with pytest.raises(Refused, match="Permission"):
                 ask(database, "SELECT content FROM read_text(?)", path)
 
