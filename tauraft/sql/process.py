@@ -19,6 +19,7 @@ side of the socket.
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import resource
@@ -28,7 +29,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import field
 from queue import SimpleQueue
 from typing import Any, Final
@@ -50,6 +51,7 @@ NICENESS: Final = 5  # the node has priority over queries
 # DuckDB's memory limit as a fraction of the process's limit. At its own limit DuckDB reports a useful error, whereas at
 # the process's limit it just fails.
 _SHARE_OF_DUCKDB: Final = 0.7
+_CHILD_CHECK_S: Final = 0.05
 _INTERRUPT_AGAIN_S: Final = 0.05
 _STACK_BYTES: Final = 8 << 20  # the default follows `ulimit -s`, and is only 2 MiB if that is unlimited
 _HEAD_BYTES: Final = 4
@@ -175,9 +177,7 @@ class DatabaseProcess:
         finally:
             theirs.close()
         try:
-            self._writer = self.connect()
-            self._writer.end.settimeout(START_S)
-            self._write("set_oldest", 0, None)  # the reply shows that DuckDB has started
+            self._writer = self._connect(START_S)
             self._writer.end.settimeout(WRITE_S)
         except BaseException:
             self.close()
@@ -191,17 +191,35 @@ class DatabaseProcess:
     def is_alive(self) -> bool:
         return self._process.poll() is None
 
-    def connect(self) -> _Wire:
+    def _connect(self, timeout_s: float) -> _Wire:
+        """Pass a new socket to the child, and wait until the child has answered on it."""
         ours, theirs = socket.socketpair()
-        try:
-            socket.send_fds(self._control, [b"+"], [theirs.fileno()])
-        except OSError as error:
-            ours.close()
-            self.close()
-            raise DatabaseGone from error
-        finally:
-            theirs.close()
-        return _Wire(ours)
+        # macOS may discard a socket that is still on its way when its sender closes it, so keep it until the answer.
+        with theirs, ExitStack() as on_failure:
+            on_failure.callback(ours.close)
+            wire = _Wire(ours)
+            try:
+                socket.send_fds(self._control, [b"+"], [theirs.fileno()])
+                self._greet(wire, timeout_s)
+            except (OSError, DatabaseGone) as error:
+                self.close()
+                raise DatabaseGone from error
+            on_failure.pop_all()
+        return wire
+
+    def _greet(self, wire: _Wire, timeout_s: float) -> None:
+        wire.send(["load_rows", [b""]])  # this changes nothing, and the child of every release answers it
+        # The child's exit does not close a socket of which this process still has both ends.
+        wire.end.settimeout(_CHILD_CHECK_S)
+        for _ in range(math.ceil(timeout_s / _CHILD_CHECK_S)):
+            was_alive = self.is_alive
+            with suppress(TimeoutError):
+                wire.answer()
+                wire.end.settimeout(None)
+                return
+            if not was_alive:
+                raise DatabaseGone
+        raise TimeoutError
 
     def close(self) -> None:
         self._process.kill()
@@ -245,7 +263,7 @@ class DatabaseProcess:
         return problems
 
     def cursor(self) -> _RemoteCursor:
-        return _RemoteCursor(self, self.connect())
+        return _RemoteCursor(self, self._connect(WRITE_S))
 
 
 class _RemoteCursor:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import multiprocessing.spawn
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -23,7 +24,7 @@ from tauraft.errors import Refused, Unavailable
 from tauraft.limits import MAX_SQL_QUERIES
 from tauraft.sql.database import DatabaseGone, Question
 from tauraft.sql.history import seal_lines
-from tauraft.sql.process import DatabaseProcess, interpreter
+from tauraft.sql.process import DatabaseProcess, _Wire, interpreter
 from tauraft.sql.recorder import Recorder
 from tauraft.sql.values import unpack_rows
 from tauraft_plugins.kv.fsm import KeyValue
@@ -311,3 +312,27 @@ def test_the_process_imports_nothing_from_the_working_directory(
     monkeypatch.setattr(sys, "path", ["", *sys.path])
     with closing(DatabaseProcess(None, MEMORY_BYTES)) as database:
         assert ask(database, "SELECT 1") == [(1,)]
+
+
+def test_a_passed_socket_stays_open_until_the_process_has_answered_on_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """macOS may discard a socket that is on its way to another process, if the sender has closed its own copy."""
+    make_pair, receive = socket.socketpair, _Wire.receive
+    other_ends: dict[socket.socket, socket.socket] = {}
+    was_open: dict[socket.socket, bool] = {}
+
+    def make_known_pair() -> tuple[socket.socket, socket.socket]:
+        ours, theirs = make_pair()
+        other_ends[ours] = theirs
+        return ours, theirs
+
+    def receive_and_check(wire: _Wire) -> Any:
+        message = receive(wire)
+        was_open.setdefault(wire.end, other_ends[wire.end].fileno() >= 0)
+        return message
+
+    monkeypatch.setattr(socket, "socketpair", make_known_pair)
+    monkeypatch.setattr(_Wire, "receive", receive_and_check)
+    with closing(DatabaseProcess(None, MEMORY_BYTES)) as database:
+        ask(database, "SELECT 1")
+        assert list(was_open.values()) == [True, True]
+        assert [other_ends[end].fileno() for end in was_open] == [-1, -1]
