@@ -96,7 +96,7 @@ class Result:
 
 
 class DatabaseGone(Exception):
-    """Raised when the DuckDB child process has exited. The next query starts a new one and reloads the state."""
+    """Raised with the reason when the DuckDB child process has exited. The next query starts a new one."""
 
 
 class Database:

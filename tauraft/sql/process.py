@@ -24,6 +24,7 @@ import os
 import re
 import resource
 import selectors
+import signal
 import socket
 import subprocess
 import sys
@@ -38,6 +39,7 @@ import msgpack
 
 from tauraft import errors
 from tauraft.engine.interpreter import find_interpreter
+from tauraft.host_faults import is_transient
 from tauraft.limits import MAX_SQL_QUERIES
 from tauraft.records import dataclass
 from tauraft.sql.database import Cursor, Database, DatabaseGone, Question, Result, out_of_memory
@@ -54,6 +56,7 @@ _SHARE_OF_DUCKDB: Final = 0.7
 _CHILD_CHECK_S: Final = 0.05
 _INTERRUPT_AGAIN_S: Final = 0.05
 _STACK_BYTES: Final = 8 << 20  # the default follows `ulimit -s`, and is only 2 MiB if that is unlimited
+_OUT_OF_MEMORY: Final = 12  # the child's exit status
 _HEAD_BYTES: Final = 4
 # Python would mmap a larger buffer for each read, which fails while a query is using all the memory.
 _READ_BYTES: Final = 64 << 10
@@ -129,6 +132,13 @@ class _Wire:
         return result
 
 
+def _not_started(error: Exception) -> errors.TauraftError:
+    text = f"the child process that runs SQL could not be started: {type(error).__name__}: {error!s:.500}"
+    if is_transient(error):
+        return errors.Unavailable(f"{text}; retry, or ask another member", outcome="not-applied")
+    return errors.Refused("sql", text)
+
+
 # The node's side.
 
 
@@ -154,6 +164,19 @@ def _search_path() -> list[str]:
     return [entry or home for entry in sys.path if entry or home not in sys.path]
 
 
+def _describe_exit(status: int) -> str:
+    if status == _OUT_OF_MEMORY:
+        return "it ran out of memory, so query less data at once, or raise sql_memory_bytes"
+    if status >= 0:
+        return f"its exit status was {status}, and the node's standard error may show why"
+    ending = f"it was ended by signal {-status} ({signal.strsignal(-status)})"
+    if -status == signal.SIGKILL:
+        return f"{ending}, which is also how a host or container reacts when its memory is full"
+    if -status in (signal.SIGABRT, signal.SIGSEGV):
+        return f"{ending}, which means a fault in DuckDB, or that it has reached sql_memory_bytes"
+    return ending
+
+
 class DatabaseProcess:
     """A proxy for a ``database.Database`` that runs in a child process.
 
@@ -163,6 +186,7 @@ class DatabaseProcess:
 
     def __init__(self, directory: str | None, memory_bytes: int) -> None:
         python = interpreter()
+        self._ending = ""  # why the child has ended
         self._control, theirs = socket.socketpair()
         place = [str(theirs.fileno()), directory or "", str(memory_bytes)]
         try:
@@ -173,7 +197,7 @@ class DatabaseProcess:
             )  # fmt: skip
         except OSError as error:
             self._control.close()
-            raise errors.Refused("sql", f"the child process that runs SQL could not be started: {error}") from error
+            raise _not_started(error) from error
         finally:
             theirs.close()
         try:
@@ -202,8 +226,7 @@ class DatabaseProcess:
                 socket.send_fds(self._control, [b"+"], [theirs.fileno()])
                 self._greet(wire, timeout_s)
             except (OSError, DatabaseGone) as error:
-                self.close()
-                raise DatabaseGone from error
+                raise self.close_after(error) from error
             on_failure.pop_all()
         return wire
 
@@ -221,7 +244,17 @@ class DatabaseProcess:
                 raise DatabaseGone
         raise TimeoutError
 
-    def close(self) -> None:
+    def close_after(self, failure: Exception) -> DatabaseGone:
+        """End the child after a call has failed with ``failure``, and return an error that says what happened."""
+        if not isinstance(failure, TimeoutError):
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(GRACE_S)  # its sockets close just before it exits
+        self.close("it stopped answering, so the node ended it")
+        return DatabaseGone(self._ending)
+
+    def close(self, reason: str = "the node ended it in order to reload the state or to stop") -> None:
+        status = self._process.poll()
+        self._ending = self._ending or (reason if status is None else _describe_exit(status))
         self._process.kill()
         self._process.wait()
         self._control.close()
@@ -231,9 +264,8 @@ class DatabaseProcess:
     def _write(self, method: str, *arguments: Any) -> Any:
         try:
             return self._writer.call(method, *arguments)
-        except (TimeoutError, DatabaseGone):
-            self.close()  # its sockets close just before the process exits, so treat it as dead now
-            raise DatabaseGone from None
+        except (TimeoutError, DatabaseGone) as error:
+            raise self.close_after(error) from None
 
     def load_rows(self, lines: bytes) -> None:
         self._write("load_rows", lines)
@@ -276,7 +308,17 @@ class _RemoteCursor:
 
     def run(self, question: Question) -> Result:
         parameters = [to_wire(value) for value in question.parameters]
-        self._wire.send(["run", [question.query, parameters, to_wire(question.as_of)]])
+        is_sent = False
+        try:
+            self._wire.send(["run", [question.query, parameters, to_wire(question.as_of)]])
+            is_sent = True
+            return self._result()
+        except DatabaseGone as error:
+            if self._is_interrupted and not is_sent:  # ``interrupt`` has shut the socket, and the child is unharmed
+                raise errors.Unavailable("the query exceeded its timeout before it began; raise the timeout") from None
+            raise self._database.close_after(error) from None
+
+    def _result(self) -> Result:
         self._wire.end.settimeout(GRACE_S)
         has_had_grace = False
         while True:
@@ -284,15 +326,12 @@ class _RemoteCursor:
                 columns, types, chunks, index = self._wire.answer()
             except TimeoutError:
                 if has_had_grace:
-                    self._database.close()
+                    self._database.close("the node ended it, because another query did not stop at its timeout")
                     raise errors.Unavailable(
                         "the query exceeded its timeout and did not stop when interrupted, so the SQL process was "
                         "killed; the next query starts a new one. Simplify the query or raise the timeout"
                     ) from None
                 has_had_grace = self._is_interrupted
-            except DatabaseGone:
-                self._database.close()
-                raise
             else:
                 return Result(tuple(columns), tuple(types), tuple(chunks), index)
 
@@ -310,7 +349,27 @@ class _RemoteCursor:
 
 def serve(control: str, directory: str, memory: str) -> None:
     """Serve SQL requests in the child process, until the node closes the connection or exits."""
-    memory_bytes = int(memory)
+    node = socket.socket(fileno=int(control))
+    try:
+        server = _start_server(node, directory, int(memory))
+    except Exception as error:  # the node's first request gets the reason, and the process then exits
+        wire = _accept(node)
+        wire.receive()
+        wire.send([errors.encode(_not_started(error)), None])
+        os._exit(1)
+    import duckdb
+
+    try:
+        server.run()
+    except (MemoryError, duckdb.OutOfMemoryException):
+        os._exit(_OUT_OF_MEMORY)  # no memory is left for the next query, so exit; the node starts another process
+    except duckdb.Error as error:
+        with suppress(OSError):
+            os.write(2, f"tauraft's SQL process failed: {error!r:.500}\n".encode())
+        os._exit(1)
+
+
+def _start_server(node: socket.socket, directory: str, memory_bytes: int) -> _Server:
     sys.dont_write_bytecode = True
     _limit_threads()
     import duckdb
@@ -324,14 +383,22 @@ def serve(control: str, directory: str, memory: str) -> None:
     )
     with suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
         file.write("1000")  # if the machine runs out of memory, this process is killed first
-    server = _Server(database, socket.socket(fileno=int(control)))
+    server = _Server(database, node)
     _lower(resource.RLIMIT_FSIZE, 0)
     _lower(resource.RLIMIT_CORE, 0)
     _lower(resource.RLIMIT_DATA, memory_bytes + _untouched_bytes())
-    try:
-        server.run()
-    except (MemoryError, duckdb.Error):
-        os._exit(1)  # no memory is left for the next query, so exit; the node starts another process
+    return server
+
+
+def _accept(node: socket.socket) -> _Wire:
+    """Wait for the next socket that the node passes. Exit if the node has closed the connection."""
+    node.setblocking(True)  # the node's sockets are not blocking if its application has set a default timeout
+    told, descriptors, *_ = socket.recv_fds(node, 1, 1)
+    if not told:
+        os._exit(0)
+    end = socket.socket(fileno=descriptors[0])
+    end.setblocking(True)
+    return _Wire(end)
 
 
 def _name_of_working_directory(duckdb_version: str) -> str:
@@ -416,10 +483,7 @@ class _Server:
                     query.cursor.interrupt()
 
     def _take_wire(self) -> None:
-        told, descriptors, *_ = socket.recv_fds(self._control, 1, 1)
-        if not told:
-            os._exit(0)
-        wire = _Wire(socket.socket(fileno=descriptors[0]))
+        wire = _accept(self._control)
         self._selector.register(wire.end, selectors.EVENT_READ, lambda: self._take_message(wire))
 
     def _take_message(self, wire: _Wire) -> None:
@@ -458,7 +522,7 @@ def _work(jobs: SimpleQueue[Callable[[], None]]) -> None:
             jobs.get()()
         except MemoryError:
             # Exit, or the caller would wait forever. The node notices the exit and starts a new process.
-            os._exit(1)
+            os._exit(_OUT_OF_MEMORY)
 
 
 def _answer(wire: _Wire, work: Callable[..., Any], *arguments: Any) -> None:

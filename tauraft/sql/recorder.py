@@ -299,10 +299,10 @@ class Recorder:
 
         try:
             return await self._ask(question, timeout_s)
-        except DatabaseGone:
+        except DatabaseGone as gone:
             raise Unavailable(
-                "the SQL process on this node exited, possibly because of this query or a concurrent one; nothing was "
-                "changed, and the next query starts a new process. Retry, or query less data",
+                f"the SQL process on this node exited: {str(gone) or 'the reason is unknown'}. Nothing was changed, "
+                "and the next query starts a new process",
                 outcome="not-applied",
             ) from None
         except TauraftError:

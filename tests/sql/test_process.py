@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -240,7 +241,7 @@ def test_recording_and_queries_continue_after_the_sql_process_hangs_or_dies(
 
 async def test_a_running_query_raises_unavailable_when_the_sql_process_dies(desk: Desk) -> None:
     async def ask() -> None:
-        with pytest.raises(Unavailable, match="SQL process on this node exited"):
+        with pytest.raises(Unavailable, match="SQL process on this node exited: it was ended by signal 9"):
             await desk.ask(ENDLESS)
 
     await desk.ask("SELECT 1")
@@ -336,3 +337,36 @@ def test_a_passed_socket_stays_open_until_the_process_has_answered_on_it(monkeyp
         ask(database, "SELECT 1")
         assert list(was_open.values()) == [True, True]
         assert [other_ends[end].fileno() for end in was_open] == [-1, -1]
+
+
+@pytest.mark.parametrize(
+    ("source", "kind", "reason"),
+    [
+        ("raise ImportError('libstdc++ is too old')", Refused, "could not be started: ImportError: libstdc"),
+        ('raise RuntimeError("can\'t start new thread")', Unavailable, "new thread; retry"),
+        ("import os; os._exit(3)", Unavailable, "exit status was 3"),
+    ],
+)
+async def test_a_process_that_cannot_start_says_why(
+    desk: Desk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str, kind: type[Exception], reason: str
+) -> None:
+    (tmp_path / "duckdb.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(kind, match=reason) as caught:
+        await desk.ask("SELECT 1")
+    assert "less data" not in str(caught.value)
+
+
+def test_a_default_timeout_of_sockets_does_not_break_a_large_request(request: pytest.FixtureRequest) -> None:
+    request.addfinalizer(partial(socket.setdefaulttimeout, socket.getdefaulttimeout()))
+    socket.setdefaulttimeout(60)
+    with closing(DatabaseProcess(None, MEMORY_BYTES)) as database:
+        assert ask(database, "SELECT length(?)", "x" * 5_000_000) == [(5_000_000,)]
+
+
+def test_a_query_that_times_out_before_it_is_sent_does_not_blame_the_process(database: DatabaseProcess) -> None:
+    with closing(database.cursor()) as cursor:
+        cursor.interrupt()
+        with pytest.raises(Unavailable, match="exceeded its timeout"):
+            cursor.run(Question("SELECT 1"))
+    assert ask(database, "SELECT 1") == [(1,)]
