@@ -102,7 +102,11 @@ class HistoryFiles:
         self.close()
         mark = b"tauraft history %d %s\n" % (FORMAT, self._cluster.hex().encode())
         path = self._path(_FORMAT_FILE)
-        if not self._files.exists(path) or read_whole(self._files, path) != mark:
+        try:
+            found = read_whole(self._files, path)
+        except FileNotFoundError:  # ``exists`` would also take a failed lookup for a missing file
+            found = b""
+        if found != mark:
             self.remove_all()
             write_atomically(self._files, path, mark)
             return None

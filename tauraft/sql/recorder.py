@@ -24,7 +24,8 @@ history file marks that point with a ``RESHAPED`` line, and other plugins are no
 
 No failure here may stop the replica (SAFETY 24), because the entry that caused it would be replayed at each start. If
 writing the history fails, the node logs a warning and tries again later, leaving a gap. If loading DuckDB fails, the
-query is refused.
+query is refused. A temporary shortage of descriptors leaves no gap: the changes stay pending, and queries raise
+``Unavailable`` until the files can be opened again.
 
 See ``sql.database`` and ``sql.process`` for what queries may do, ``sql.history`` for the files, and ``sql.lines`` for
 the conversion to text.
@@ -42,6 +43,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import trio
 
 from tauraft.errors import Refused, TauraftError, Unavailable
+from tauraft.host_faults import RETRY_AFTER_S, ShortageLog, is_transient
 from tauraft.limits import SECOND_NS
 from tauraft.logs import get_logger
 from tauraft.machine import Machine, RevisionChanges, levels
@@ -99,6 +101,13 @@ class _Batch:
     shapes: dict[str, TableShape]
     short_names: tuple[tuple[str, str], ...]  # (name, SELECT) pairs; if two have the same name, the first wins
     now_ns: int
+    changes: int
+    new_bytes: int
+    old_bytes: int
+
+
+class _Postponed(Exception):
+    """Raised when a temporary shortage keeps the history files from being opened. Its text is that of the shortage."""
 
 
 class Recorder:
@@ -123,6 +132,9 @@ class Recorder:
         # After a failure, the files are moved here from ``_files`` until they are tried again.
         self._failed_files: HistoryFiles | None = None
         self._resume_ns = 0  # the cluster time before which the failed files are not tried again
+        # While the files have yet to be opened, this is the position after which the pending changes begin.
+        self._open_at = None if files is None else self._stand()
+        self._shortages = ShortageLog(_log, "write the history")
         self._max_history_bytes = max(MAX_BYTES, 0 if files is None else files.max_bytes)
         self._directory = directory
         self._memory_bytes = memory_bytes
@@ -154,20 +166,12 @@ class Recorder:
 
     async def open(self) -> None:
         """Open the history files, or start new ones if they are unusable. Call this before any entry is applied."""
-        files = self._files
-        if files is None:
+        if self._files is None:
             return
-        began_at = self._stand()
-
-        def look() -> int:
-            stand = files.open()
-            if stand is None or (stand.index < began_at.index and stand.revision != began_at.revision):
-                # History ends before the snapshot, and the log no longer has the entries in between.
-                files.begin(began_at, continues=False)
-            return files.stand.revision
-
-        with self._costs_only_history():
-            self._known = await self._run(look)
+        self._open_at = self._stand()
+        async with self._lock:
+            with suppress(_Postponed):
+                await self._run(self._open_files)
 
     async def run(self) -> None:
         """Write the pending changes whenever enough have accumulated, until cancelled."""
@@ -175,6 +179,8 @@ class Recorder:
             await self._wake.wait()
             self._wake = trio.Event()
             await self.flush()
+            if self._open_at is not None:
+                await trio.sleep(RETRY_AFTER_S)
 
     def record(self, frames: Sequence[RevisionChanges]) -> None:
         """Queue the row changes of one log entry for writing. The machine calls this after applying each entry."""
@@ -237,7 +243,8 @@ class Recorder:
         stand = self._stand()
         if machine.generation != self._generation:
             self._gap(stand)
-        batch = _Batch(self._segments, stand, self.shapes(), self._short_names(), machine.now_ns)
+        totals = self._changes, self._new_bytes, self._old_bytes
+        batch = _Batch(self._segments, stand, self.shapes(), self._short_names(), machine.now_ns, *totals)
         self._segments = [_Segment()]
         self._changes = self._new_bytes = self._old_bytes = 0
         return batch
@@ -278,6 +285,8 @@ class Recorder:
         self._writing_bytes = self._new_bytes + self._old_bytes
         try:
             await self._write_in_worker(self._take(), durable=durable)
+        except _Postponed:
+            self._wake.set()
         except Exception as error:
             self._drop_pending(f"it could not be written: {error!r:.200}")
         finally:
@@ -287,13 +296,17 @@ class Recorder:
         try:
             await self._run(lambda: self._write(batch, durable))
         finally:
-            self._segments[:0] = batch.segments  # a query may be cancelled before the worker has begun
+            if batch.segments:  # the write was postponed, or a query was cancelled before the worker had begun
+                self._segments[:0] = batch.segments
+                self._changes += batch.changes
+                self._new_bytes += batch.new_bytes
+                self._old_bytes += batch.old_bytes
 
     async def ask(self, question: Question, timeout_s: float) -> Result:
         """Run a SQL query on a state that is at least as new as the replica's state at the time of this call.
 
-        Raises the errors of ``Cursor.run``, ``Unavailable`` if the DuckDB process exits, and ``Refused`` if the state
-        cannot be loaded into DuckDB.
+        Raises the errors of ``Cursor.run``, ``Unavailable`` if the DuckDB process exits or the host is short of
+        resources, and ``Refused`` if the state cannot be loaded into DuckDB.
         """
         from tauraft.sql.database import DatabaseGone
 
@@ -308,6 +321,11 @@ class Recorder:
         except TauraftError:
             raise
         except Exception as error:
+            if isinstance(error, _Postponed) or is_transient(error):
+                raise Unavailable(
+                    f"this node cannot run SQL at the moment ({error}); retry, or ask another member",
+                    outcome="not-applied",
+                ) from error
             _log.warning("a SQL query was refused, because this node could not prepare it: %.200r", error)
             raise Refused(
                 "sql", f"this node could not prepare the query: {error!r:.200}; retry, or ask another member"
@@ -384,6 +402,18 @@ class Recorder:
 
     # These methods run in a worker thread, one call at a time.
 
+    def _open_files(self) -> None:
+        """Open and repair the files, unless they are open. An interrupted ``begin`` is repaired as after a crash."""
+        files, start = self._files, self._open_at
+        if files is not None and start is not None:
+            with self._needs_descriptors(start):
+                stand = files.open()
+                if stand is None or (stand.index < start.index and stand.revision != start.revision):
+                    # History ends before the snapshot, and the log no longer has the entries in between.
+                    files.begin(start, continues=False)
+                self._known = files.stand.revision
+        self._open_at = None
+
     def _finish(self, database: AnyDatabase, batch: _Batch) -> None:
         if self._files is not None:
             for lines in self._files.live_lines():
@@ -417,8 +447,13 @@ class Recorder:
 
     def _write(self, batch: _Batch, durable: bool) -> None:
         try:
+            self._open_files()
             while batch.segments:
-                self._write_segment(batch.segments.pop(0), batch)
+                self._write_segment(batch.segments[0], batch)
+                del batch.segments[0]
+        except _Postponed:
+            self._drop_database()
+            raise
         except Exception as error:
             # Some changes could not be converted to text, so both the files and DuckDB lack them.
             batch.segments.clear()
@@ -434,21 +469,21 @@ class Recorder:
                 self._files.sync()
 
     def _write_segment(self, segment: _Segment, batch: _Batch) -> None:
-        """Write the changes in ``segment``, which is one part of ``batch``, to the history.
+        """Write the changes in ``segment``, which is the first one in ``batch``, to the history.
 
-        If no segments remain in ``batch``, also mark the history as complete up to ``batch.stand``.
+        If it is also the last one, mark the history as complete up to ``batch.stand``.
         """
         if segment.start is not None or segment.is_reshaped:
             self._drop_database()
-        if segment.start is not None:
-            with self._costs_only_history():
-                if self._files is not None:
-                    self._files.begin(segment.start, continues=False)
+        if segment.start is not None and self._files is not None:
+            with self._needs_descriptors(self._files.stand):
+                self._files.begin(segment.start, continues=False)
+            segment.start = None  # the rest of the segment may be postponed
         if self._files is None and self._database is None:
             return
         known = HistoryEnd(0, 0) if self._files is None else self._files.stand
         frames = [frame for frame in segment.frames if frame.revision > known.revision]
-        is_last = not batch.segments
+        is_last = len(batch.segments) == 1
         if is_last and not frames and batch.stand.revision >= known.revision:  # the position must not go back
             self._write_block(b"", batch.stand)
         for lines, last in change_blocks(frames, batch.shapes):
@@ -483,8 +518,8 @@ class Recorder:
         with self._costs_only_sql():
             if self._database is not None:
                 self._database.add_changes(lines, stand.revision, stand.index)
-        with self._costs_only_history():
-            if files is not None and self._files is not None and files.is_full:
+        if files is not None and self._files is not None and files.is_full:
+            with self._needs_descriptors(files.stand):
                 files.begin(files.stand, continues=True)
                 with self._costs_only_sql():
                     if self._database is not None:
@@ -536,6 +571,21 @@ class Recorder:
         try:
             yield
         except Exception as error:
+            self._stop_files(error)
+
+    @contextmanager
+    def _needs_descriptors(self, written: HistoryEnd) -> Iterator[None]:
+        """Act like ``_costs_only_history``, but raise ``_Postponed`` after a temporary shortage.
+
+        The next write then opens the files again, and expects them to reach the position ``written``.
+        """
+        try:
+            yield
+        except Exception as error:
+            if is_transient(error):
+                self._shortages.note(error)
+                self._open_at = written
+                raise _Postponed(str(error)) from error
             self._stop_files(error)
 
     @contextmanager
