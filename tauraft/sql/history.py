@@ -227,9 +227,15 @@ class HistoryFiles:
         If this method raises, call ``open`` and ``begin`` before appending again.
         """
         assert self._file is not None
-        for part in (_head(lines, stand), lines):  # written separately, because joining them could copy megabytes
-            self._file.write(self._size, part)
-            self._size += len(part)
+        head = _head(lines, stand)
+        try:
+            self._file.write(self._size, head)  # written separately, because joining them could copy megabytes
+            self._file.write(self._size + len(head), lines)
+        except OSError:
+            with suppress(OSError):
+                self._file.truncate(self._size)  # the log or a backup may need the last free space
+            raise
+        self._size += len(head) + len(lines)
         self.stand = stand
 
     @property

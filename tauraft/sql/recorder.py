@@ -158,6 +158,8 @@ class Recorder:
         self._shapes: dict[str, tuple[Any, TableShape]] = {}
         self._lines_kept: list[tuple[int, int]] = []  # for a history in memory: (revision, bytes)
         self._unfinished_bytes = 0  # the size of the lines that DuckDB has staged
+        self._has_stopped = False  # whether ``run`` has ended
+        self.needs_replay = False  # whether a flush has failed since then, so that a snapshot would cause a gap
         self.gaps = 0
         self.is_recording = files is not None
         machine.on_changes.append(self.record)
@@ -175,12 +177,15 @@ class Recorder:
 
     async def run(self) -> None:
         """Write the pending changes whenever enough have accumulated, until cancelled."""
-        while True:
-            await self._wake.wait()
-            self._wake = trio.Event()
-            await self.flush()
-            if self._open_at is not None:
-                await trio.sleep(RETRY_AFTER_S)
+        try:
+            while True:
+                await self._wake.wait()
+                self._wake = trio.Event()
+                await self.flush()
+                if self._open_at is not None:
+                    await trio.sleep(RETRY_AFTER_S)
+        finally:
+            self._has_stopped = True
 
     def record(self, frames: Sequence[RevisionChanges]) -> None:
         """Queue the row changes of one log entry for writing. The machine calls this after applying each entry."""
@@ -446,6 +451,8 @@ class Recorder:
         database.set_oldest(*self._files.oldest())
 
     def _write(self, batch: _Batch, durable: bool) -> None:
+        if self._has_stopped:
+            self._drop_database()  # a stop must not wait for the SQL process
         try:
             self._open_files()
             while batch.segments:
@@ -518,7 +525,7 @@ class Recorder:
         with self._costs_only_sql():
             if self._database is not None:
                 self._database.add_changes(lines, stand.revision, stand.index)
-        if files is not None and self._files is not None and files.is_full:
+        if files is not None and self._files is not None and files.is_full and not self._has_stopped:
             with self._needs_descriptors(files.stand):
                 files.begin(files.stand, continues=True)
                 with self._costs_only_sql():
@@ -544,8 +551,14 @@ class Recorder:
         self._unfinished_bytes = 0
 
     def _stop_files(self, error: Exception) -> None:
-        _log.warning("history has a gap, because it could not be written: %s", f"{type(error).__name__}: {error}"[:300])
-        self.gaps += 1
+        reason = f"{type(error).__name__}: {error}"[:300]
+        if self._has_stopped:
+            # Only the next start can tell whether there is a gap, because it may replay these changes.
+            _log.warning("the latest history could not be written before the stop: %s", reason)
+            self.needs_replay = True
+        else:
+            _log.warning("history has a gap, because it could not be written: %s", reason)
+            self.gaps += 1
         if self._files is not None:
             with suppress(OSError):
                 self._files.close()
@@ -553,7 +566,7 @@ class Recorder:
 
     def _resume_files(self, batch: _Batch) -> None:
         """Continue the history on disk after a failure, with a file that is marked as following a gap."""
-        if self._failed_files is None or batch.now_ns < self._resume_ns:
+        if self._failed_files is None or self._has_stopped or batch.now_ns < self._resume_ns:
             return
         self._resume_ns = batch.now_ns + RESUME_NS
         self._files, self._failed_files = self._failed_files, None

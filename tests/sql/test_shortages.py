@@ -90,11 +90,13 @@ def test_postponed_changes_are_written_without_a_further_command(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def story() -> None:
-        with shortage(tmp_path), trio.move_on_after(5):
-            await desk.recorder.flush()
-            await desk.recorder.run()
-        with trio.move_on_after(5):
-            await desk.recorder.run()
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(desk.recorder.run)
+            with shortage(tmp_path):
+                await desk.recorder.flush()
+                await trio.sleep(5)
+            await trio.sleep(5)
+            tasks.cancel_scope.cancel()
 
     with desk_at(tmp_path) as desk:
         written = [desk.replica.open().run(Put(key, VALUE)).value for key in "ab"]
