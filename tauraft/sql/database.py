@@ -254,15 +254,6 @@ class Database:
                 raise Refused("not-reached", f"as_of revision {at} is in the future; the latest revision is {revision}")
         if at < oldest:
             raise _compacted(oldest)
-        cursor.execute(
-            f"CREATE TEMP VIEW undone AS SELECT view, key, arg_min_null(old, revision) AS value FROM internal.changes "
-            f"WHERE revision > {at} GROUP BY view, key"
-        )
-        cursor.execute(
-            "CREATE TEMP VIEW past AS SELECT view, key, value FROM internal.state AS now WHERE NOT EXISTS "
-            "(FROM undone WHERE undone.view = now.view AND undone.key = now.key) "
-            "UNION ALL SELECT view, key, value FROM undone WHERE value IS NOT NULL"
-        )
         reshaped = dict(
             cursor.execute(
                 f"SELECT key, max(revision) FROM internal.changes WHERE view = '{RESHAPED}' AND revision > {at} GROUP BY key"
@@ -270,7 +261,7 @@ class Database:
         )
         for view, select in self._views.items():
             plugin = self._owners[view]
-            source = _unreadable(plugin, reshaped[plugin]) if plugin in reshaped else "past"
+            source = _unreadable(plugin, reshaped[plugin]) if plugin in reshaped else _past(view, at)
             cursor.execute(_view(view, select.format(source=source), temporary=True))
         for name, select in self._short.items():
             cursor.execute(_view(name, select, temporary=True))
@@ -450,6 +441,20 @@ def _one(cursor: duckdb.DuckDBPyConnection, query: str) -> tuple[Any, ...]:
     assert found is not None
     row: tuple[Any, ...] = found
     return row
+
+
+def _past(view: str, revision: int) -> str:
+    """Return an SQL row source with the rows that one view had at ``revision``.
+
+    Only this view's later changes are grouped, so neither unchanged rows nor other tables need memory.
+    """
+    name = literal(view)
+    later = f"FROM internal.changes WHERE view = {name} AND revision > {revision} GROUP BY key"
+    unchanged = (
+        f"SELECT view, key, value FROM internal.state ANTI JOIN (SELECT key {later}) USING (key) WHERE view = {name}"
+    )
+    undone = f"SELECT {name}, key, arg_min_null(old, revision) AS value {later} HAVING value IS NOT NULL"
+    return f"({unchanged} UNION ALL {undone})"
 
 
 def _unreadable(plugin: str, revision: int) -> str:

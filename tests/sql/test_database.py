@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from pathlib import Path
+
+import duckdb
 import pytest
 
 from tauraft.errors import Refused
 from tauraft.sql import database
 from tauraft.sql.database import Database, Question
+from tests.sql.recorded_machine import rows
 
 
 def test_a_statement_that_would_write_is_refused_even_if_it_passes_for_a_select(
@@ -16,3 +21,17 @@ def test_a_statement_that_would_write_is_refused_even_if_it_passes_for_a_select(
     made = Database(None, 100 << 20)
     with pytest.raises(Refused, match="read-only"):
         made.cursor().run(Question("DELETE FROM internal.state", (), None))
+
+
+def test_as_of_needs_no_memory_for_the_changes_of_other_tables(tmp_path: Path) -> None:
+    changes = """
+        SELECT 2::UBIGINT AS revision, 0::BIGINT AS "at", 'busy' AS view, range || repeat('x', 1000) AS key,
+            NULL::VARCHAR AS old, '1' AS new FROM range(60000)
+    """
+    with duckdb.connect(config={"threads": 1}) as other:
+        other.sql(changes).write_parquet(str(tmp_path / "1.parquet"), row_group_size=2_048)
+    with closing(Database(str(tmp_path), 40 << 20)) as made:
+        made.set_sealed([str(tmp_path / "1.parquet")])
+        made.add_changes(b"3\t0\tquiet\tk\told\tnew\n", 3, 3)
+        made.set_views({"quiet": "SELECT value FROM {source} WHERE view = 'quiet'"}, {}, {"quiet": "acme"})
+        assert rows(made.cursor().run(Question("FROM quiet", as_of=1))) == [("old",)]
