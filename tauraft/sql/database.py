@@ -46,6 +46,7 @@ MAX_ROWS = 100_000
 _PIECE_BYTES = 512 << 10
 _CHUNK_ROWS = 500
 _THREADS = 2
+_ROW_BYTES = 50  # what a row of the state takes besides its key and value
 _MAX_ERROR_CHARACTERS = 2_000  # DuckDB quotes the value that it could not convert, whatever its size
 _TEXTS = "SELECT string_split(line, chr(9)) AS f FROM (SELECT unnest(string_split($lines, chr(10))) AS line) WHERE line <> ''"
 _CHANGES = f"""
@@ -111,6 +112,8 @@ class Database:
         import duckdb
 
         self._directory = directory
+        self._memory_bytes = memory_bytes
+        self._changed_bytes = 0  # the size of the changes since the state was loaded or copied
         # The type stub of duckdb.connect declares all options as text.
         config: dict[str, Any] = {
             "threads": _THREADS,
@@ -129,6 +132,7 @@ class Database:
         self._owners: Mapping[str, str] = {}
         # Set the time zone globally, because each cursor would otherwise use the host's.
         self._writer.execute("SET GLOBAL TimeZone = 'UTC'")
+        self._writer.execute("SET GLOBAL enable_external_file_cache = false")  # the kernel caches the sealed files
         self._writer.execute(_TABLES)
         self.set_sealed([])
         if directory is not None:
@@ -159,6 +163,7 @@ class Database:
         ``lines`` has one line of text for each changed row. Queries see these changes only after the next
         ``add_changes``, which passes the last part.
         """
+        self._changed_bytes += len(lines)
         for piece in _pieces(lines):
             self._writer.execute(f"INSERT INTO incoming {_CHANGES}", {"lines": piece})
 
@@ -195,6 +200,22 @@ class Database:
         self._writer.execute("DELETE FROM internal.recent WHERE revision <= ?", [sealed_up_to])
         self._writer.execute(f"CREATE OR REPLACE VIEW history AS {_HISTORY}")
         self._writer.execute("COMMIT")
+        if self._changed_bytes:
+            self._free_deleted_rows()
+
+    def _free_deleted_rows(self) -> None:
+        """Replace tables by copies of their remaining rows, because DuckDB keeps deleted rows in memory.
+
+        CHECKPOINT would free them too, but it needs room for a second state, and its failure ends the database.
+        """
+        self._writer.execute("CREATE OR REPLACE TABLE internal.recent AS FROM internal.recent")
+        self._writer.execute("CREATE OR REPLACE TEMP TABLE incoming AS FROM incoming")
+        size = f"SELECT coalesce(sum(strlen(key) + strlen(value) + {_ROW_BYTES}), 0) FROM internal.state"
+        (state_bytes,) = _one(self._writer, size)
+        # The copy must fit beside the queries, and cost less than the changes since the previous one.
+        if state_bytes < min(self._memory_bytes // 8, self._changed_bytes // 2):
+            self._writer.execute("CREATE OR REPLACE TABLE internal.state AS FROM internal.state")
+            self._changed_bytes = 0
 
     def forget_recent(self, up_to: int) -> None:
         """Discard the changes up to revision ``up_to``. This bounds a history that is kept only in memory."""
