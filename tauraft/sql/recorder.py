@@ -143,6 +143,8 @@ class Recorder:
         self._views: tuple[
             tuple[tuple[str, str], ...], ...
         ] = ()  # the table views and short names that the database currently has
+        # The database's revision, if it was loaded while the log was being replayed and the files were ahead of it.
+        self._loaded_early_at: int | None = None
         self._lock = trio.Lock()
         self._segments = [_Segment()]
         self._changes = self._new_bytes = self._old_bytes = 0  # the totals of the pending entries
@@ -424,6 +426,8 @@ class Recorder:
             for lines in self._files.live_lines():
                 database.load_changes(lines)
             self._show_files(database)
+            if self._files.stand.revision > batch.stand.revision:
+                self._loaded_early_at = batch.stand.revision
         else:
             database.set_oldest(batch.stand.revision, batch.stand.at_us)
         database.add_changes(b"", batch.stand.revision, batch.stand.index)
@@ -453,6 +457,8 @@ class Recorder:
     def _write(self, batch: _Batch, durable: bool) -> None:
         if self._has_stopped:
             self._drop_database()  # a stop must not wait for the SQL process
+        if self._loaded_early_at not in (None, batch.stand.revision):
+            self._drop_database()  # it would never get the changes that the files already have
         try:
             self._open_files()
             while batch.segments:
@@ -547,6 +553,7 @@ class Recorder:
         if self._database is not None:
             self._database.close()
             self._database = None
+        self._loaded_early_at = None
         self._lines_kept.clear()
         self._unfinished_bytes = 0
 

@@ -589,3 +589,14 @@ def test_writes_during_the_initial_load_into_duckdb_are_applied_once(
 
     table = on_disk.replica.fsm(KeyValue).kv
     assert trio.run(story) == [(key, row.value) for key, row in table.items()]
+
+
+def test_a_query_during_a_replay_does_not_hide_the_rest_of_it_from_later_queries(tmp_path: Path) -> None:
+    for is_replay in (False, True):
+        with desk_at(tmp_path) as desk:
+            session = desk.replica.open()
+            session.run(Put("a", b""))
+            if is_replay:
+                assert desk.ask("SELECT key FROM kv") == [("a",)]
+            session.run(Put("b", b""))
+            assert desk.ask("SELECT key FROM kv ORDER BY key") == [("a",), ("b",)]
