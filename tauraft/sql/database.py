@@ -443,7 +443,7 @@ def _with_zoneless_times(cursor: duckdb.DuckDBPyConnection, query: str, paramete
     zoned = "TIMESTAMP WITH TIME ZONE"
     if cursor.extract_statements(query)[0].type != duckdb.StatementType.SELECT:  # `is` fails before DuckDB 2.0
         return query
-    inner = query.strip().rstrip(";")
+    inner = _without_semicolons(query)
     described = cursor.execute(f"DESCRIBE FROM ({inner}\n)", parameters).fetchall()
     if not any(zoned in kind for _, kind, *_ in described):
         return query
@@ -455,6 +455,17 @@ def _with_zoneless_times(cursor: duckdb.DuckDBPyConnection, query: str, paramete
     )
     names = ", ".join(f"c{place}" for place in range(len(described)))
     return f"SELECT {casts} FROM ({inner}\n) AS q({names})"
+
+
+def _without_semicolons(query: str) -> str:
+    """Remove the semicolons around a single statement, so that it can be a subquery. Comments may follow them."""
+    import duckdb
+
+    text = bytearray(query.encode())
+    for offset, _ in duckdb.tokenize(query):
+        if text[offset : offset + 1] == b";":
+            text[offset] = ord(" ")
+    return text.decode()
 
 
 def _one(cursor: duckdb.DuckDBPyConnection, query: str) -> tuple[Any, ...]:

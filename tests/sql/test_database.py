@@ -48,3 +48,12 @@ def test_sealing_frees_the_memory_of_old_rows() -> None:
             sizes.append(rows(made.cursor().run(used))[0][0])
         assert rows(made.cursor().run(Question("SELECT sum(strlen(value)) FROM internal.state"))) == [(1_000_001,)]
     assert sizes[-1] - sizes[0] < 2_000_000, sizes
+
+
+def test_semicolons_and_comments_may_surround_a_query() -> None:
+    with closing(Database(None)) as made:
+        for form in ("{}; -- comment", "{} /* ; */ ; ; /* é */", "-- é;\n;{};;--x\n", "{} -- comment;"):
+            for select in ("SELECT 'é;', ?", "SELECT 'é;', ?, now()"):
+                assert rows(made.cursor().run(Question(form.format(select), [1])))[0][:2] == ("é;", 1)
+        with pytest.raises(Refused, match="exactly one statement"):
+            made.cursor().run(Question("SELECT 1; -- comment\nSELECT 2"))
