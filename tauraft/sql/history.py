@@ -257,7 +257,12 @@ class HistoryFiles:
         temporary = target + ".tmp"
         with suppress(FileNotFoundError):
             self._files.unlink(temporary)
-        self._seal(part.path, temporary)
+        try:
+            self._seal(part.path, temporary)
+        except OSError:
+            with suppress(OSError):
+                self._files.unlink(temporary)  # the log or a backup may need the last free space
+            raise
         file = self._files.open(temporary)
         try:
             file.sync_data()

@@ -531,7 +531,7 @@ class Recorder:
         with self._costs_only_sql():
             if self._database is not None:
                 self._database.add_changes(lines, stand.revision, stand.index)
-        if files is not None and self._files is not None and files.is_full and not self._has_stopped:
+        if files is not None and self._files is not None and files.is_full:
             with self._needs_descriptors(files.stand):
                 files.begin(files.stand, continues=True)
                 with self._costs_only_sql():

@@ -213,3 +213,22 @@ def test_an_error_does_not_quote_a_large_value_in_full(desk: Desk) -> None:
     with pytest.raises(Refused) as caught:
         desk.ask("SELECT CAST(repeat('x', 1000000) AS INTEGER)")
     assert len(str(caught.value)) < 3_000
+
+
+@pytest.mark.parametrize("has_space", [True, False])
+def test_the_flush_after_a_stop_seals_a_full_file_or_leaves_no_part_of_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_space: bool
+) -> None:
+    """A program that runs only briefly makes no other flush."""
+
+    async def stop() -> None:
+        with trio.move_on_after(0):
+            await desk.recorder.run()
+        await desk.recorder.flush(durable=True)
+
+    if not has_space:
+        monkeypatch.setattr(history, "_columns_of", raising(OSError(28, "No space left on device")))
+    with desk_at(tmp_path) as desk:
+        desk.replica.open().run(Put("k", 2 * VALUE))
+        trio.run(stop)
+    assert [path.suffix for path in sorted(tmp_path.glob("history-*"))] == [".parquet" if has_space else ".tsv", ".tsv"]
