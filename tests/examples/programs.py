@@ -38,7 +38,7 @@ def running(directory: Path, *command: object, **variables: str) -> Iterator[sub
     try:
         yield process
     except BaseException:
-        print(log.read_text())
+        print(log.read_text(errors="replace"))
         raise
     finally:
         try:
