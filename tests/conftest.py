@@ -136,6 +136,15 @@ def own_shared_clusters(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         cluster.close()
 
 
+@pytest.fixture
+def many_descriptors() -> Iterator[None]:
+    """Allow 1,024 file descriptors, for a test that holds both ends of many connections. macOS allows 256 by default."""
+    from tests.transport.probes import descriptors
+
+    with descriptors(1024):
+        yield
+
+
 _users_since: dict[int, pytest.Item] = {}
 """Maps the `id` of each user of this process's engine to the test after which that user was first seen."""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import os
 import threading
 from pathlib import Path
 from typing import Any
@@ -17,6 +16,7 @@ from tauraft.doctor.findings import examination
 from tauraft.node import facts
 from tauraft.replica.service_interface import LeaderInfo
 from tauraft.simulator.world import World
+from tauraft.storage.file_system import RealFile
 from tauraft.transport.transport import PeerUnreachable
 from tests.replica.cluster import Cluster, ManualClock
 
@@ -73,17 +73,17 @@ async def test_a_voter_that_has_just_frozen_is_an_urgent_finding(world: World, a
 def test_a_disk_that_refuses_writes_is_reported_with_its_free_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fsync(descriptor: int) -> None:
+    def fsync(file: RealFile) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(os, "fdatasync", fsync)
+    monkeypatch.setattr(RealFile, "sync_data", fsync)
     found = trio.run(facts.probe_disk, str(tmp_path), ManualClock(), trio.CapacityLimiter(1))
     assert found["disk_problem"] == "refused a test write (No space left on device)" and "free_bytes" in found
 
 
 def test_a_disk_that_hangs_does_not_hold_up_the_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answered = threading.Event()
-    monkeypatch.setattr(os, "fdatasync", lambda descriptor: answered.wait())
+    monkeypatch.setattr(RealFile, "sync_data", lambda file: answered.wait())
     monkeypatch.setattr(facts, "PROBE_S", 0.05)
     try:
         found = trio.run(facts.probe_disk, str(tmp_path), ManualClock(), trio.CapacityLimiter(1))
@@ -95,10 +95,10 @@ def test_a_disk_that_hangs_does_not_hold_up_the_answer(tmp_path: Path, monkeypat
 def test_a_slow_disk_gets_only_one_test_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock, this_thread = ManualClock(), threading.current_thread()
 
-    def sync_slowly(descriptor: int) -> None:
+    def sync_slowly(file: RealFile) -> None:
         if threading.current_thread() is this_thread:  # the abandoned probe of another test may still be syncing
             clock.now_ns += 600_000_000
 
-    monkeypatch.setattr(os, "fdatasync", sync_slowly)
+    monkeypatch.setattr(RealFile, "sync_data", sync_slowly)
     began_ns = clock.now_ns
     assert facts.sync_ms(str(tmp_path), clock) == (clock.now_ns - began_ns) / 1e6 == 600

@@ -52,10 +52,10 @@ def test_all_errors_are_reported_at_once_without_a_cluster(check: Check, command
 
 @pytest.mark.parametrize("user", ["root", "no-such-user"])
 def test_a_user_name_is_never_silently_taken_for_a_command(check: Check, user: str) -> None:
-    code, _, errors = check(f"@daily {user} /bin/true\n")
+    code, _, errors = check(f"@daily {user} /bin/echo\n")
     assert code == 2 and "pass --system" in errors
     for option, expected in (("--system", user), ("--no-system", None)):
-        assert json.loads(check(f"@daily {user} /bin/true\n", option, "--json")[1])["jobs"][0]["user"] == expected
+        assert json.loads(check(f"@daily {user} /bin/echo\n", option, "--json")[1])["jobs"][0]["user"] == expected
 
 
 def test_ordinary_commands_need_no_option(check: Check) -> None:

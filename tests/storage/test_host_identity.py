@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
@@ -50,6 +51,7 @@ def test_a_directory_opens_in_a_container_whose_machine_id_has_changed(
 
 
 @pytest.mark.usefixtures("on_a_machine")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a boot id")
 def test_a_directory_opens_if_the_machine_id_changes_without_a_reboot(tmp_path: Path) -> None:
     for machine_id in "abc":
         run_node(tmp_path / "node", machine_id)
@@ -93,6 +95,7 @@ def test_a_directory_without_a_machine_record_accepts_a_new_id_only_in_a_contain
     run_node(tmp_path, "b")
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has systemd")
 def test_a_transient_machine_id_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If /etc is read-only, systemd mounts a temporary machine id over the file, and that id changes at each boot."""
     (tmp_path / "of-this-boot").write_text("1" * 32)

@@ -9,6 +9,7 @@ import errno
 import os
 import pwd
 import stat
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -128,6 +129,9 @@ def test_running_out_of_file_descriptors_is_reported_as_temporary(
         assert "Remove the file" not in str(told.value)
         with pytest.raises(DataDirectoryError, match="raise `ulimit -n`"):
             prepare(tmp_path / "node")
+    monkeypatch.setattr(sys, "platform", "linux")  # elsewhere, the next two answers do not come from files
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "open", refuse)
         patched.setattr(data_dir, "_MACHINE_ID_FILES", (str(tmp_path / "state/key"),))
         with pytest.raises(DataDirectoryError, match="cannot be used now"):
             read_machine_id()  # must not report "no id", which would bind the identity to no machine

@@ -20,7 +20,7 @@ from tauraft.storage.presence import Presence, has_ended
 @pytest.fixture
 def path(tmp_path: Path) -> str:
     if sys.platform != "linux":
-        pytest.fail("only Linux has locks of open files: elsewhere sessions end with their ttl")
+        pytest.skip("only Linux has locks of open files: elsewhere sessions end with their ttl")
     return DataDirectory.prepare(tmp_path / "node", "machine").path
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -105,11 +106,11 @@ def test_a_failed_sync_is_fatal_even_with_a_transient_errno(
 ) -> None:
     log = log_of(tmp_path, files, last=3)
 
-    def fail(descriptor: int) -> None:
+    def fail(*_: int) -> None:
         raise OSError(errno.ENOMEM, "no memory")
 
     with monkeypatch.context() as patched:
-        patched.setattr(os, "fdatasync", fail)
+        patched.setattr("fcntl.fcntl" if sys.platform == "darwin" else "os.fdatasync", fail)
         with pytest.raises(StorageFailed):
             log.append([Entry(4, 1, KIND, b"x")])
     with pytest.raises(StorageFailed):

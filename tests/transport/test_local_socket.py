@@ -19,8 +19,17 @@ from tauraft.testing.transport_suite import receive_count
 from tauraft.transport import local_socket
 from tauraft.transport.frames import Kind, packed
 from tauraft.transport.local_socket import LocalSocketServer, LocalStream, Wants, connect_local
+from tauraft.transport.socket_file import short_path
 from tauraft.transport.transport import PeerUnreachable, StreamClosed, StreamOverloaded
 from tests.transport.local_server import NAMESPACE, served
+
+
+def connect_raw(path: str) -> socket.socket:
+    sock = socket.socket(socket.AF_UNIX)
+    with short_path(path) as address:
+        sock.connect(address)
+    sock.setblocking(False)
+    return sock
 
 
 async def test_frames_of_all_sizes_are_echoed_in_order(tmp_path: Path) -> None:
@@ -88,9 +97,7 @@ async def test_another_user_is_refused(tmp_path: Path, monkeypatch: pytest.Monke
         monkeypatch.setattr(local_socket, "peer_credentials", lambda sock: (os.geteuid() + 1, 1))
         with pytest.raises(DataDirectoryError, match="sudo -u"):
             await connect_local(path, NAMESPACE, tasks)
-        raw = socket.socket(socket.AF_UNIX)
-        raw.setblocking(False)
-        raw.connect(path)
+        raw = connect_raw(path)
         await anyio.wait_readable(raw)
         assert raw.recv(1) == b""
         raw.close()
@@ -146,9 +153,8 @@ def test_a_regular_file_at_the_socket_path_is_not_replaced(tmp_path: Path) -> No
 
 
 async def test_a_stale_socket_is_unreachable_until_a_new_server_replaces_it(tmp_path: Path) -> None:
-    stale = socket.socket(socket.AF_UNIX)
-    stale.bind(str(tmp_path / "socket"))
-    stale.close()
+    with socket.socket(socket.AF_UNIX) as stale, short_path(str(tmp_path / "socket")) as address:
+        stale.bind(address)
     async with anyio.create_task_group() as tasks:
         with pytest.raises(PeerUnreachable):
             await connect_local(str(tmp_path / "socket"), NAMESPACE, tasks)
@@ -197,9 +203,7 @@ async def test_a_malformed_greeting_closes_only_its_own_connection(words: bytes,
         set(wants.get("plugins", ()))
 
     async with served(tmp_path, refuse=look_at_plugins) as (path, tasks):
-        with socket.socket(socket.AF_UNIX) as sock:
-            sock.connect(path)
-            sock.setblocking(False)
+        with connect_raw(path) as sock:
             sock.send(words)
             with trio.fail_after(5):
                 await trio.lowlevel.wait_readable(sock)
@@ -209,12 +213,12 @@ async def test_a_malformed_greeting_closes_only_its_own_connection(words: bytes,
         assert await receive_count(stream, 1) == [b"there?"]
 
 
+@pytest.mark.usefixtures("many_descriptors")
 async def test_connections_without_a_greeting_do_not_block_new_clients(tmp_path: Path) -> None:
     async with served(tmp_path) as (path, tasks):
         mute = []
         for _ in range(MAX_UNAUTHENTICATED + 8):
-            mute.append(socket.socket(socket.AF_UNIX))
-            mute[-1].connect(path)
+            mute.append(connect_raw(path))
             await trio.sleep(0)
         stream = await connect_local(path, NAMESPACE, tasks)
         stream.send(b"there?")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import os
 import socket
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from random import Random
@@ -284,6 +285,7 @@ async def test_a_node_with_a_key_refuses_a_peer_without_one() -> None:
         await answers(client, node)
 
 
+@pytest.mark.usefixtures("many_descriptors")
 async def test_silent_connections_are_closed_and_do_not_block_other_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guarded_tcp, "UNAUTHENTICATED_S", 0.5)
     async with node_and_client(KEY) as (node, client):
@@ -310,7 +312,7 @@ def no_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guarded_tcp, "UNAUTHENTICATED_S", 3_600)
 
 
-@pytest.mark.usefixtures("no_time_limit")
+@pytest.mark.usefixtures("no_time_limit", "many_descriptors")
 async def test_the_oldest_unauthenticated_connections_are_closed_at_the_limit() -> None:
     async with node_and_client(KEY) as (node, _):
         mute = [socket.create_connection(port_of(node)) for _ in range(MAX_UNAUTHENTICATED + 8)]
@@ -322,12 +324,20 @@ async def test_the_oldest_unauthenticated_connections_are_closed_at_the_limit() 
             sock.close()
 
 
-@pytest.mark.usefixtures("no_time_limit")
-async def test_a_connection_flood_evicts_only_connections_of_its_own_address() -> None:
+@pytest.mark.usefixtures("no_time_limit", "many_descriptors")
+async def test_a_connection_flood_evicts_only_connections_of_its_own_address(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a flood of connections would evict every distant peer before it could finish its handshake."""
     async with node_and_client(KEY) as (node, _):
-        far = socket.create_connection(port_of(node), source_address=("127.0.0.2", 0))
-        flood = [socket.create_connection(port_of(node)) for _ in range(2 * MAX_UNAUTHENTICATED)]
+        if sys.platform == "linux":
+            far = socket.create_connection(port_of(node), source_address=("127.0.0.2", 0))
+        else:  # there is only one loopback address, so the first connection is given another
+            first = iter(["127.0.0.2"])
+            monkeypatch.setattr(guarded_tcp, "origin_of", lambda address: origin_of(next(first, address)))
+            far = socket.create_connection(port_of(node))
+        flood = []
+        for _ in range(2 * MAX_UNAUTHENTICATED):
+            await trio.lowlevel.checkpoint()  # the listener's backlog may not hold them all
+            flood.append(socket.create_connection(port_of(node)))
         for sock in (far, *flood):
             sock.setblocking(False)
         await until(lambda: all(map(has_ended, flood[:MAX_UNAUTHENTICATED])), "his own make way")

@@ -70,7 +70,11 @@ def test_the_local_console_comes_first_and_wildcard_addresses_become_dialable() 
 
 
 @pytest.mark.slow
-def test_the_cookie_is_secure_whenever_the_browser_has_used_https(tmp_path: Path) -> None:
+def test_the_cookie_is_secure_whenever_the_browser_has_used_https(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # By default, uvicorn itself believes X-Forwarded-Proto from 127.0.0.1.
+    monkeypatch.setenv("FORWARDED_ALLOW_IPS", "127.0.0.2")
     cases: list[tuple[bool, dict[str, str], bool]] = [
         (False, {}, False),
         (False, {"X-Forwarded-Proto": "https, http"}, True),
@@ -88,7 +92,6 @@ def test_the_cookie_is_secure_whenever_the_browser_has_used_https(tmp_path: Path
         for code, (behind_proxy, headers, is_secure) in enumerate(cases):
             cluster.submit(Admit(hash_of(str(code)), Owner(label="alice")))
             address = (proxied if behind_proxy else plain).address
-            # uvicorn itself believes X-Forwarded-Proto from 127.0.0.1.
-            with closing(http.client.HTTPConnection(address, timeout=60, source_address=("127.0.0.2", 0))) as proxy:
+            with closing(http.client.HTTPConnection(address, timeout=60)) as proxy:
                 proxy.request("POST", "/console/enter", f"code={code}", headers)
                 assert ("Secure" in proxy.getresponse().headers["Set-Cookie"].split("; ")) is is_secure, headers

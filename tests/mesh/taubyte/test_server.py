@@ -131,6 +131,7 @@ async def test_a_peer_that_does_not_read_its_answer_is_cut_off(bench: Bench) -> 
 
 
 @pytest.mark.virtual_clock(autojump_threshold=0.01)
+@pytest.mark.usefixtures("many_descriptors")
 async def test_silent_strangers_evict_each_other_but_lock_nobody_out(bench: Bench) -> None:
     assert await bench.is_served("known")
     frame = command()
