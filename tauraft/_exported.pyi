@@ -191,6 +191,7 @@ from . import engine as engine
 from . import error_values as error_values
 from . import errors as errors
 from . import events as events
+from . import extras as extras
 from . import facade as facade
 from . import fencing as fencing
 from . import forks as forks
