@@ -285,7 +285,7 @@ def test_a_query_reads_the_history_directory_and_nothing_beyond_it(tmp_path: Pat
         (data / "history").symlink_to(target)
     (tmp_path / "lines").write_text('7\t1\tkv\t"k"\t\t1\n')
     seal_lines(str(tmp_path / "lines"), str(data / "history/1.parquet"))
-    ways_out = ["..", "/..", "../history/..", f"../{target}2", f"../../{target}"]
+    ways_out = ["..", "/..", "./..", "../history/..", f"../{target}2", f"../../{target}"]
     starts = [".", "../history", f"{data}/history", f"{data}/{target}", "/proc/self/cwd"]
     with closing(DatabaseProcess(str(data / "history"), MEMORY_BYTES)) as database:
         database.set_sealed([str(data / "history/1.parquet")])
