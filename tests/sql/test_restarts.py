@@ -12,14 +12,12 @@ import trio
 
 import tauraft
 from tauraft.node.backups.writer import BackupWriter
-from tauraft.storage.log_store import StorageFull
-from tauraft.storage.snapshot_store import SnapshotStore
 
 PRICES = "SELECT value ->> 'value' FROM history WHERE key = 'price' ORDER BY revision"
 
 
 def fill_disk(patch: pytest.MonkeyPatch) -> None:
-    """Leave space for a new history file, but not for the changes of the price or for a snapshot."""
+    """Leave space for a new history file and a snapshot, but not for the changes of the price."""
     write = os.pwrite
 
     def write_part(descriptor: int, data: Any, offset: int) -> int:
@@ -28,11 +26,7 @@ def fill_disk(patch: pytest.MonkeyPatch) -> None:
             raise OSError(errno.ENOSPC, "No space left on device")
         return write(descriptor, data, offset)
 
-    def refuse(*arguments: object) -> None:
-        raise StorageFull("no space")
-
     patch.setattr(os, "pwrite", write_part)
-    patch.setattr(SnapshotStore, "begin", refuse)
 
 
 @pytest.mark.parametrize("is_disk_full", [False, True])
