@@ -11,7 +11,6 @@ import re
 import shlex
 import subprocess
 import sys
-import tarfile
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -19,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from tauraft.errors import Shutdown, TauraftError
+from tests.archives import extract
 from tests.cluster.harness import Processes, Worker
 from tests.docs import pages
 from tests.docs.outputs import ShownOutput, matches, shown_outputs
@@ -142,8 +142,7 @@ def a_log_entry_that_crashes_the_node(processes: Processes, command: str) -> lis
 
 
 def data_of_the_first_release(processes: Processes, command: str) -> list[str]:
-    with tarfile.open(ROOT / "tests" / "released" / "816798e.tar.gz") as archive:
-        archive.extractall(processes.directory, filter="data")
+    extract(ROOT / "tests" / "released" / "816798e.tar.gz", processes.directory)
     # The recorded cluster has another name, and ran a plugin.
     processes.environment["PYTHONPATH"] += f":{ROOT / 'examples' / 'acme_counter' / 'v1' / 'src'}"
     command = re.sub(r"--data-dir \S+", "--data-dir d0", command).replace(NAMESPACE, "/raft/kept")

@@ -12,7 +12,6 @@ import shlex
 import shutil
 import subprocess
 import sys
-import tarfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -24,6 +23,7 @@ import pytest
 
 from tauraft.machine.levels import NEWEST
 from tauraft.node.first_release import ARCHIVE
+from tests.archives import extract
 from tests.cluster.harness import ROOT, Processes, Worker, WorkerError
 from tests.polling import wait_until
 from tests.released.level_4_content import ARTICLES, CRONTAB, JOBS, RUNS
@@ -88,8 +88,7 @@ def with_counter(directory: Path) -> Processes:
 
 
 def unpack(commit: str, directory: Path) -> None:
-    with tarfile.open(HERE / f"{commit}.tar.gz") as archive:
-        archive.extractall(directory, filter="data")
+    extract(HERE / f"{commit}.tar.gz", directory)
 
 
 def tauraft(processes: Processes, number: int, *words: str, namespace: str = KEPT) -> Any:
@@ -307,7 +306,7 @@ def test_migrate_reads_snapshots_from_a_separate_snapshot_dir(processes: Process
     folder = processes.directory / "d0" / "raft-kept"
     (snapshot,) = (folder / "snapshots").iterdir()
     code = processes.directory / "code"
-    shutil.unpack_archive(ARCHIVE, code, filter="data")
+    extract(ARCHIVE, code)
     compact = (
         "import sys\n"
         "from tauraft.storage.segment_log import SegmentLog\n"
