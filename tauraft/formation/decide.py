@@ -34,14 +34,11 @@ from typing import TypeAlias
 
 from tauraft.formation.genesis import Dissolved, Genesis, Voter, choose_voters
 from tauraft.formation.messages import PeerReport, State
+from tauraft.formation.reasons import PORT_ADVICE, name_of, names, too_few
 from tauraft.records import dataclass
 
 SILENT_AFTER_S = 3.0
 AGREED_ROUNDS = 2
-DNS_ADVICE = (
-    "a DNS name must list the nodes before they are ready (on Kubernetes, use a headless Service with "
-    "`publishNotReadyAddresses: true`)"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +80,7 @@ class PeerView:
     agreed_rounds: int = 0  # consecutive answers in which the peer listed the same undecided peers as this node
     is_awaited: bool = False
     was_met: bool = True
+    addresses: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +113,8 @@ class Situation:
     silent_places: tuple[SilentAddress, ...] = ()
     uses_dns: bool = False
     has_backup_url: bool = False
+    # The peer ids and addresses that refused the last connection, each with the reason. They affect only the texts.
+    refusals: tuple[tuple[str, str], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,13 +185,7 @@ class Propose:
     acceptors: tuple[str, ...]
     voters: tuple[Voter, ...]
     known: tuple[str, ...]
-
-    @property
-    def reason(self) -> str:
-        return (
-            f"waiting for all of {', '.join(self.acceptors)} to agree on which nodes found the cluster; if this lasts, "
-            "see their logs, because a node that has met an existing cluster does not agree"
-        )
+    reason: str
 
 
 Step: TypeAlias = ContactKnownMembers | Ask | Wait | JoinCluster | WriteGenesis | DeferTo | StartAlone | Propose
@@ -238,7 +232,7 @@ def with_backups(step: WriteGenesis | StartAlone | Propose, verdict: BackupVerdi
 def _differing_in_backups(situation: Situation) -> str:
     """Name the new nodes that have a ``backup_url`` although this node has none, or the other way round."""
     reports = live_undecided(situation)
-    return ", ".join(one.peer_id for one in reports if (one.is_pristine is False) != situation.has_backup_url)
+    return names(situation, (one.peer_id for one in reports if (one.is_pristine is False) != situation.has_backup_url))
 
 
 def may_vote(situation: Situation, expect: int, known: tuple[str, ...]) -> bool:
@@ -251,9 +245,9 @@ def may_vote(situation: Situation, expect: int, known: tuple[str, ...]) -> bool:
     return ours <= set(known) if known else len(ours) <= expect
 
 
-def waiting_for_voters(chosen: Genesis) -> str:
+def waiting_for_voters(situation: Situation, chosen: Genesis) -> str:
     """Return the reason why a node waits after a genesis was chosen in which it is not a voter."""
-    voters = ", ".join(voter.peer_id for voter in chosen.voters)
+    voters = names(situation, (voter.peer_id for voter in chosen.voters))
     return (
         f"waiting for the cluster's first voters ({voters}), which may already have formed it. Start them, or repair the "
         "network. If they are gone for good, stop all waiting nodes, run `tauraft set-aside` on each, and start them again"
@@ -299,29 +293,34 @@ def _cluster_to_join(situation: Situation) -> JoinCluster | None:
     if not found:
         return None
     is_silent, _, is_leaderless, cluster_id, via = min(found)
+    member = names(situation, [via])
     if is_silent:
         reason = (
-            f"{via} belongs to an existing cluster, but no member answers any more, and this node will not form a "
+            f"{member} belongs to an existing cluster, but no member answers any more, and this node will not form a "
             "second cluster. Start the members again. If all of them are gone for good, use `tauraft restore` with a "
             "backup, or stop all waiting nodes and start them again to form an empty cluster"
         )
         if situation.has_backup_url:
             reason = (
-                f"{via} belongs to an existing cluster, but no member answers any more. New nodes restore the newest "
+                f"{member} belongs to an existing cluster, but no member answers any more. New nodes restore the newest "
                 "backup once the backup storage shows that this cluster has stopped or fallen silent. If this lasts, check "
                 "that this node can reach the members and the storage, and that the members have the same backup_url"
             )
     elif is_leaderless:
         reason = (
-            f"the cluster that {via} belongs to has no leader, so it cannot admit this node. Start more than half of its "
+            f"the cluster that {member} belongs to has no leader, so it cannot admit this node. Start more than half of its "
             "voters with their data; new nodes cannot take their place. If they are gone for good, run `tauraft "
             "recover` on a surviving member's host. This node then joins that member, but writes that only the lost voters "
             "had are lost"
         )
         if situation.has_backup_url:
-            reason = f"{via} may still be restoring a backup, which its log would show. Otherwise, {reason}"
+            reason = f"{member} may still be restoring a backup, which its log would show. Otherwise, {reason}"
     else:
-        reason = f"the leader of the cluster that {via} belongs to has not admitted this node yet; it must be reachable"
+        leader = next(report.leader for report in reports if report.peer_id == via and report.leader is not None)
+        reason = (
+            f"the cluster's leader, {name_of(leader.peer_id, leader.addresses)}, has not admitted this node yet; if this "
+            f"lasts, check that {PORT_ADVICE}"
+        )
     return JoinCluster(via, cluster_id, reason)
 
 
@@ -345,7 +344,9 @@ def _with_expect(situation: Situation, expect: int, own: Voter) -> Step:
     founders = [report.peer_id for report in reports if report.expect is None and report.defers_to is None]
     if founders:
         founder = situation.defers_to if situation.defers_to in founders else founders[0]
-        return DeferTo(founder, f"waiting for {founder}, which runs without `expect`, to form the cluster")
+        return DeferTo(
+            founder, f"waiting for {names(situation, [founder])}, which runs without `expect`, to form the cluster"
+        )
     others = [report for report in reports if report.expect != expect]
     reports = [report for report in reports if report.expect == expect]
     acceptors = {situation.peer_id, *(report.peer_id for report in reports)}
@@ -355,42 +356,47 @@ def _with_expect(situation: Situation, expect: int, own: Voter) -> Step:
     smallest_group = min([expect, *(peer.report.expect or 1 for peer in situation.peers if peer.report is not None)])
     is_too_few, may_have_rival = len(acceptors) < expect, len(missing) >= smallest_group
     if others and (is_too_few or may_have_rival):
-        differing = ", ".join(f"{report.peer_id} has expect={report.expect}" for report in others)
+        differing = ", ".join(f"{names(situation, [report.peer_id])} has expect={report.expect}" for report in others)
         return Wait(f"this node has expect={expect}, but {differing}; start all nodes with the same value")
     if is_too_few:
-        silent = sorted(peer.peer_id for peer in situation.peers if peer.peer_id not in acceptors)
-        silent += [one.address for one in situation.silent_addresses]
-        not_reachable = f" (no answer from {', '.join(silent)})" if silent else ""
-        advice = f"; start the others, and note that {DNS_ADVICE}" if situation.uses_dns else ""
-        return Wait(f"{len(acceptors)} of {expect} expected nodes are running{not_reachable}{advice}")
+        return Wait(too_few(situation, acceptors, expect))
     if may_have_rival:
         return Wait(
-            f"the nodes {', '.join(missing)} were running but do not answer, and they may have formed a cluster. Start "
-            "them, or repair the network. If they are gone for good, stop all waiting nodes, and then start them again",
+            f"the nodes {names(situation, missing)} were running but do not answer, and they may have formed a "
+            "cluster. Start them, or repair the network. If they are gone for good, stop all waiting nodes, and then "
+            "start them again",
         )
     if reports and reports[0].peer_id < situation.peer_id:
         # Deferring only keeps proposers from outbidding each other. Safety does not depend on it, because Paxos ensures
         # a single result.
         proposer = reports[0].peer_id
-        return DeferTo(proposer, f"waiting for {proposer} to form the cluster; if this lasts, its log gives the reason")
+        return DeferTo(
+            proposer,
+            f"waiting for {names(situation, [proposer])} to form the cluster with {names(situation, acceptors - {proposer})}. "
+            f"If this lasts, its log gives the reason. It must reach those nodes, so check that {PORT_ADVICE}",
+        )
     search = _finish_search(situation, expect)
     if search is not None:
         return search
     up = [own, *(Voter(report.peer_id, report.incarnation) for report in reports)]
     voters = choose_voters(up, situation.options.max_voters)
-    return Propose(tuple(sorted(acceptors)), voters, tuple(sorted(known)) if len(known) > expect else ())
+    reason = (
+        f"waiting for all of {names(situation, acceptors)} to agree on which nodes found the cluster; if this lasts, "
+        "see their logs, because a node that has met an existing cluster does not agree"
+    )
+    return Propose(tuple(sorted(acceptors)), voters, tuple(sorted(known)) if len(known) > expect else (), reason)
 
 
 def _finish_search(situation: Situation, expect: int) -> Wait | None:
     """Return the step that waits for nodes which may still be found, or None if a proposer has searched enough."""
     if awaited := _awaited(situation):
-        return Wait(f"waiting for an answer from the discovered nodes {', '.join(awaited)}")
+        return Wait(f"waiting for an answer from the discovered nodes {names(situation, awaited)}")
     window_s = situation.options.bootstrap_timeout_s
     silent = [peer.peer_id for peer in situation.peers if peer.report is None]
     silent += [one.address for one in situation.silent_places]
     until_s = situation.began_s + window_s
     if len(silent) >= expect and situation.age_s < until_s:
-        return Wait(f"nobody has answered at {', '.join(silent)} yet")
+        return Wait(f"nobody has answered at {names(situation, silent)} yet")
     until_s = situation.began_s + min(max((one.minimum_s for one in situation.discoverers), default=0.0), window_s)
     if len(_known(situation)) > expect and situation.age_s < until_s:
         return Wait(f"more than {expect} nodes are starting; waiting for discovery to find all of them")
@@ -420,7 +426,7 @@ def _without_expect(situation: Situation, own: Voter) -> Step:
     ]
     author = _author(situation, [report for report in reports if report.expect is None])
     if author != situation.peer_id:
-        return DeferTo(author, "waiting for another of the founding nodes to form the cluster")
+        return DeferTo(author, f"waiting for {names(situation, [author])} to form the cluster")
     minimum_s = max((one.minimum_s for one in situation.discoverers), default=window)
     until_s = situation.began_s + min(minimum_s, window)
     if age < until_s:
@@ -428,8 +434,8 @@ def _without_expect(situation: Situation, own: Voter) -> Step:
         what = f"discovery by {slowest.name}" if slowest else "the bootstrap window"
         return Wait(f"waiting for {what} to finish")
     if unheard:
-        names = tuple(sorted(peer.peer_id for peer in unheard))
-        return Ask(names, f"waiting for a first answer from the discovered nodes {', '.join(names)}")
+        peer_ids = tuple(sorted(peer.peer_id for peer in unheard))
+        return Ask(peer_ids, f"waiting for a first answer from the discovered nodes {names(situation, peer_ids)}")
     unanswered = [one.address for one in situation.silent_addresses if one.is_awaited or age < window]
     if unanswered:
         return Wait(f"nobody has answered at {', '.join(unanswered)} yet")
@@ -437,7 +443,7 @@ def _without_expect(situation: Situation, own: Voter) -> Step:
     # which would result in two clusters.
     missing = [report.peer_id for report in reports if report.defers_to != situation.peer_id]
     if missing:
-        return Wait(f"waiting for {', '.join(missing)} to agree that this node founds the cluster")
+        return Wait(f"waiting for {names(situation, missing)} to agree that this node founds the cluster")
     views = {peer.peer_id: peer for peer in situation.peers}
     if age < window and any(views[report.peer_id].agreed_rounds < AGREED_ROUNDS for report in reports):
         return Wait("waiting until all founding nodes know the same peers")

@@ -21,12 +21,14 @@ from typing import Final, Protocol
 
 import trio
 
+from tauraft.addresses import plain
 from tauraft.discovery.discovery import Discoverer, Found
 from tauraft.errors import TauraftError, WrongKey
 from tauraft.formation import decide as steps, messages
 from tauraft.formation.genesis import Acceptor, AcceptorRecord, Ballot, Dissolved, Genesis, Proposer, Voter
 from tauraft.formation.messages import KnownPeer, PeerReport, State
 from tauraft.formation.places import SPEAK_AFTER_S, Place, Places
+from tauraft.formation.reasons import DNS_ADVICE, name_of
 from tauraft.fsm.codec import CodecError
 from tauraft.host_faults import is_transient
 from tauraft.keys import Rank
@@ -191,6 +193,7 @@ class Formation:
         self._defers_to: str | None = None
         self._refusal = ""  # the reason why a peer refused to talk to this node
         self._wrong_key: WrongKey | None = None  # set if a peer that this node contacted has a different key
+        self._last_refusals: dict[str, str] = {}  # as in ``Situation.refusals``
         self._round = 0
         self._chosen: Genesis | None = None  # a chosen genesis in which this node is not a voter
         self._membership: Membership | None = None
@@ -356,7 +359,8 @@ class Formation:
             self._heard = trio.Event()
             if self._searches:
                 await self._exchange(pause_s)
-            step = steps.decide(self._situation())
+            situation = self._situation()
+            step = steps.decide(situation)
             if self._wrong_key is not None and self._is_alone_for_good():
                 raise self._wrong_key
             if self._refusal and isinstance(step, steps.StartAlone | steps.WriteGenesis):
@@ -373,7 +377,7 @@ class Formation:
                 return formed
             reason = getattr(step, "reason", "")
             if self._chosen is not None and isinstance(step, steps.Propose):
-                reason = steps.waiting_for_voters(self._chosen)
+                reason = steps.waiting_for_voters(situation, self._chosen)
             if self._age_s() - began_s >= SPEAK_AFTER_S and reason != said:
                 said = reason
                 self._waiting(reason)
@@ -409,7 +413,9 @@ class Formation:
                 return Formed(genesis)
             case steps.StartAlone(voter):
                 silent = [one.address for one in self._places.silent()]
-                silent += [peer_id for peer_id, peer in self._peers.items() if peer.report is None]
+                silent += [
+                    name_of(peer_id, peer.addresses) for peer_id, peer in self._peers.items() if peer.report is None
+                ]
                 searched = [one.name for one in self._discoverers if one.minimum_s]
                 if (silent or searched) and not self._options.force_bootstrap:
                     log.warning(
@@ -420,7 +426,7 @@ class Formation:
                         f"nobody answered at {', '.join(silent)}"
                         if silent
                         else f"discovery by {', '.join(searched)} found nobody",
-                        f", and note that {steps.DNS_ADVICE}" if self._places.has_names else "",
+                        f", and note that {DNS_ADVICE}" if self._places.has_names else "",
                     )
                 return self._found_cluster(self._new_genesis((voter,)))
             case steps.WriteGenesis(voters, _):
@@ -672,7 +678,7 @@ class Formation:
         limit_s = ANSWER_TIMEOUT_S * (5 if isinstance(message, messages.JoinRequest) else 1)
         with trio.move_on_after(limit_s) as scope, self._counted(scope):
             try:
-                stream = await self._transport.connect(self._protocol, peer_id=peer_id, addresses=addresses or ())
+                stream = await self._connect(peer_id, addresses or ())
             except OwnAddress:
                 self._places.answered(self._transport.peer_id, addresses or ())
                 return None
@@ -717,6 +723,26 @@ class Formation:
                     self._places.answered(stream.peer_id, addresses or ())
             return answer
         return None
+
+    async def _connect(self, peer_id: str | None, addresses: Sequence[str]) -> MessageStream:
+        """Open a stream, and record whether the peer refused it, so that a wait does not blame the network for that."""
+        node, refusal = peer_id or ", ".join(map(plain, addresses)), ""
+        try:
+            return await self._transport.connect(self._protocol, peer_id=peer_id, addresses=addresses)
+        except WrongKey:
+            refusal = "does not have this node's key: give all nodes the same key file"
+            raise
+        except NotAdmitted:
+            refusal = f"does not admit this node: add {self._transport.peer_id} to its allow="
+            raise
+        except AnotherRelease as error:
+            refusal = f"is incompatible: {error}"
+            raise
+        finally:
+            if refusal and self._searches:
+                self._last_refusals[node] = refusal
+            else:
+                self._last_refusals.pop(node, None)
 
     @contextmanager
     def _counted(self, scope: trio.CancelScope) -> Iterator[None]:
@@ -883,6 +909,7 @@ class Formation:
                     is_awaited=not peer.has_refused
                     and (peer_id in running or (peer.report is None and not peer.was_tried)),
                     was_met=peer.was_met and peer_id not in forgotten,
+                    addresses=peer.addresses,
                 )
                 for peer_id, peer in sorted(self._peers.items())
                 if not self._is_of_superseded_cluster(peer)
@@ -896,4 +923,5 @@ class Formation:
             tuple(self._places.silent_places()),
             self._places.has_names,
             self._ask_backups is not None,
+            tuple(sorted(self._last_refusals.items())),
         )

@@ -609,3 +609,17 @@ def test_new_nodes_that_met_a_cluster_replace_it_only_if_the_folder_shows_its_en
     run_on_virtual_clock(story)
     assert set(world.formed) == {*old, *(new if restores else ())}
     assert len({formed.genesis for formed in world.formed.values()}) == 1 + restores
+
+
+@pytest.mark.parametrize("seed", ["x", "/memory/x"])
+def test_a_wait_blames_the_key_of_a_peer_only_while_that_peer_refuses_it(seed: str) -> None:
+    world, earlier = World(), list[str]()
+
+    async def with_another_key() -> None:
+        with anyio.move_on_after(5):
+            await world.node("x", [], options=Options(expect=3), has_other_key=True)
+        earlier.append(world.reasons["a"])
+
+    form(world, partial(world.node, "a", [seed], options=Options(expect=3)), with_another_key, patience_s=9)
+    assert "/memory/x" in earlier[0] and "does not have this node's key" in earlier[0] and "firewall" not in earlier[0]
+    assert "knows of /memory/x" in world.reasons["a"] and "this node's key" not in world.reasons["a"]
