@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
+from tauraft.addresses import plain
 from tauraft.types import Finding
 
 Facts: TypeAlias = Mapping[str, Any]
@@ -43,6 +44,12 @@ def check_quorum(members: Sequence[Facts]) -> Iterator[Finding]:
             yield finding
 
 
+def check_port(*members: Facts) -> str:
+    """Return the advice for ``members`` that run, but to which another member cannot connect."""
+    places = (f"{one['name']} at {', '.join(map(plain, one['addresses'])) or 'its address'}" for one in members)
+    return f"check that the network and its firewalls allow TCP connections to {' and to '.join(places)}"
+
+
 def _without_leader(voters: Sequence[Facts]) -> Finding:
     answering = sum("error" not in member for member in voters)
     text = f"there is no leader, so nothing can be written: {answering} of {len(voters)} voters answer"
@@ -67,15 +74,15 @@ def _diagnose_silent(member: Facts, members: Sequence[Facts], has_leader: bool) 
         )
         return Finding(True, text, advice, "", peer_id)
     health = member.get("health", {})
+    advice = f"check that it is running, and read its log. If it runs, {check_port(member)}"
     # If the examining node cannot reach a leader, it judges only by its own connections. That does not prove that the
     # member is down.
     if not has_leader or not health.get("is_from_leader", True) or _is_connected(member, members):
-        return Finding(True, text, "check that it is running and can be reached, and read its log", "start", peer_id)
+        return Finding(True, text, advice, "start", peer_id)
     return Finding(
         True,
         text,
-        "check that it is running, and read its log. If its host is gone for good, start a new node elsewhere and run "
-        f"`tauraft remove-member {peer_id}`",
+        f"{advice}. If its host is gone for good, start a new node elsewhere and run `tauraft remove-member {peer_id}`",
         "remove-member" if health.get("since_s", 0) >= GONE_AFTER_S else "start",
         peer_id,
     )
@@ -107,10 +114,11 @@ def _diagnose_running(member: Facts, members: Sequence[Facts]) -> Finding | None
         return Finding(is_urgent, text, "leave it running, and check its disk, network and load", "wait", peer_id)
     # The leader cannot reach the member, but the member has answered this check.
     if state == "unreachable" and health["is_from_leader"]:
-        return Finding(
-            True, f"{name} runs, but the leader cannot reach it", "check the network between them", "", peer_id
-        )
+        return Finding(True, f"{name} runs, but the leader cannot reach it", check_port(member), "", peer_id)
     if "error" in member:
+        if cut_off := [one["name"] for one in members if "connected" in one and peer_id not in one["connected"]]:
+            text = f"{name} is running, but {', '.join(cut_off)} cannot connect to it: {member['error']}"
+            return Finding(False, text, f"leave it running, and {check_port(member)}", "wait", peer_id)
         text = f"{name} is running, but could not be examined: {member['error']}"
         return Finding(False, text, "leave it running, and check its log and load", "wait", peer_id)
     return None

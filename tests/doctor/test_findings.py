@@ -201,3 +201,31 @@ def test_different_recursion_limits_are_reported() -> None:
     told = [member("a", recursion_limit=1_000), member("b", recursion_limit=3_000), member("c")]
     (finding,) = examination(told).findings
     assert finding.text.endswith("1000 on a, 3000 on b")
+
+
+UNEXAMINED = silent("c") | {"addresses": member("c")["addresses"], "health": health("healthy", works=True)}
+
+
+def test_a_running_member_that_the_examining_one_cannot_reach_is_a_problem_of_their_connection() -> None:
+    (finding,) = examination([member("a"), member("b", connected=["a"]), UNEXAMINED]).findings
+    assert finding.text.startswith("c is running, but b cannot connect to it")
+    assert (finding.is_urgent, finding.action) == (False, "wait") and "load" not in finding.advice
+
+
+def test_the_network_is_not_blamed_for_a_connected_member_that_could_not_be_examined() -> None:
+    assert advice_about(UNEXAMINED) == ("wait", "leave it running, and check its log and load")
+
+
+@pytest.mark.parametrize(
+    ("second", "third"),
+    [
+        (member("b", connected=["a"]), UNEXAMINED),
+        (member("b", connected=["a"]), member("c", connected=["a"])),
+        (member("b", out_of_reach=UNEXAMINED["addresses"]), member("c")),
+        (member("b"), member("c", health=health("unreachable"))),
+        (member("b"), UNEXAMINED | {"health": health("unreachable")}),
+    ],
+)
+def test_the_advice_for_a_missing_connection_names_the_port(second: dict[str, Any], third: dict[str, Any]) -> None:
+    findings = examination([member("a"), second, third]).findings
+    assert any("firewalls" in one.advice and "c at 10.0.0.99:4001" in one.advice for one in findings)
