@@ -27,6 +27,7 @@ def why_no_node(namespace: str, directory: str, *last_remedies: str) -> str:
     remedies = [
         f"To start one, run your program, or `{up}`, in another terminal.",
         "If the node runs elsewhere, pass its --data-dir or --address.",
+        "If it runs as another user, run this command as that user.",
         *last_remedies,
     ]
     if found := local_namespaces(directory):

@@ -109,6 +109,10 @@ def test_a_mistyped_namespace_is_the_first_remedy(run: Run, tmp_path: Path) -> N
     assert "/raft/shop (stopped)" in run("status")[1]
 
 
+def test_a_missing_node_may_belong_to_another_user(run: Run) -> None:
+    assert "run this command as that user" in run("-n /raft/shop members")[1]
+
+
 def test_the_command_that_starts_a_node_names_its_data_directory(run: Run, tmp_path: Path) -> None:
     assert f"`tauraft up /raft/shop --data-dir {tmp_path}/d`" in run(f"-n /raft/shop --data-dir {tmp_path}/d status")[1]
 
