@@ -156,7 +156,7 @@ async def test_a_stale_socket_is_unreachable_until_a_new_server_replaces_it(tmp_
     with socket.socket(socket.AF_UNIX) as stale, short_path(str(tmp_path / "socket")) as address:
         stale.bind(address)
     async with anyio.create_task_group() as tasks:
-        with pytest.raises(PeerUnreachable):
+        with pytest.raises(PeerUnreachable, match=r"no process runs a node.*as another user"):
             await connect_local(str(tmp_path / "socket"), NAMESPACE, tasks)
     async with served(tmp_path) as (path, tasks):
         await connect_local(path, NAMESPACE, tasks)
