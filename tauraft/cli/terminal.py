@@ -15,7 +15,7 @@ _UNLESS_STYLE: Final = r"(?!\x1b\[[0-9;]*m)"
 
 def escaped(text: str, stream: TextIO | None, *, keeps_styles: bool = False) -> str:
     """Escape the control codes in ``text`` if ``stream`` is a terminal. ``keeps_styles`` spares those of ``click.style``."""
-    if not _is_terminal(stream):
+    if not is_terminal(stream):
         return text
     return re.sub(_UNLESS_STYLE + _CONTROL if keeps_styles else _CONTROL, lambda code: repr(code[0])[1:-1], text)
 
@@ -26,7 +26,7 @@ def escaped_result(value: object, text: str | bytes, stream: TextIO | None) -> s
     ``value`` is the result's data, as for ``--json``. A plugin's command may colour its text. The colours are taken for
     the command's own, and are kept, only if the data contains no escape character.
     """
-    if not _is_terminal(stream):
+    if not is_terminal(stream):
         return text
     if isinstance(text, bytes | bytearray):
         return escaped(text.decode(errors="backslashreplace"), stream).encode()
@@ -34,5 +34,5 @@ def escaped_result(value: object, text: str | bytes, stream: TextIO | None) -> s
     return escaped(text, stream, keeps_styles="\x1b" in text and r"\x1b" not in repr(value))
 
 
-def _is_terminal(stream: TextIO | None) -> bool:
+def is_terminal(stream: TextIO | None) -> bool:
     return stream is not None and stream.isatty()

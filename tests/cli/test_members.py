@@ -47,4 +47,6 @@ def test_status_says_that_it_counts_the_hosts_of_the_voters_if_there_are_learner
     monkeypatch.setattr(commands, "_read_status", lambda target: found)
     assert "members   1 on 1 host(s), 1 disk(s)" in run("status", capsys)[0]
     found = replace(found, members=(*found.members, replace(found.members[0], role="learner", host="other")))
+    assert "members   2 on 1 host(s), 1 disk(s)" in run("status", capsys)[0]
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     assert "members   2  voters 1 on 1 host(s), 1 disk(s)" in run("status", capsys)[0]
