@@ -149,9 +149,9 @@ class AsyncTasks:
 
     async def pause(self, seconds: float | timedelta) -> None:
         """Sleep for ``seconds``, or until ``stop`` cancels the calling task."""
-        import anyio
-
-        await anyio.sleep(as_seconds(seconds))
+        # Retries pause here, so it must work without a free descriptor, which the import of anyio would need.
+        is_asyncio = asyncio_loop_here() is not None and sys.modules["asyncio"].current_task() is not None
+        await sys.modules["asyncio" if is_asyncio else "trio"].sleep(as_seconds(seconds))
 
     def stop(self) -> None:
         """Cancel all tasks except the calling one, and ignore further calls to ``start``.

@@ -24,7 +24,7 @@ from tauraft.http import failures
 from tauraft.http.endpoints import encode
 from tauraft.http.unsent import SLICE_BYTES, Backlog, PacedResponse
 
-# Processes are often limited to 1,024 open files, and a node that cannot open its own files stops.
+# Processes are often limited to 1,024 open files, and a node cannot write without opening files of its own.
 MOST_CONNECTIONS: Final = 256
 BACKLOG: Final = 64  # this many connections are accepted at once before any is evicted
 HANDSHAKE_TIMEOUT_S: Final = 10.0

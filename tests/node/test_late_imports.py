@@ -76,6 +76,25 @@ print(sorted(name for name in set(sys.modules) - before if name.startswith("taur
     assert in_fresh_process(standby) == "[]\n"
 
 
+@pytest.mark.slow
+def test_the_code_that_runs_inside_a_handler_needs_no_descriptor(tmp_path):
+    code = """
+import resource
+from tauraft.fsm import legacy, wording
+from tauraft.commands import Put
+for name in cluster._caller.host.node.remaining_modules():
+    __import__(name)
+class SoldOut(tauraft.Refused): ...
+before = resource.getrlimit(resource.RLIMIT_NOFILE)
+resource.setrlimit(resource.RLIMIT_NOFILE, (3, before[1]))
+legacy.BELOW_LEVEL_3.set(True)
+encoded = tauraft.errors.encode(SoldOut("sold-out", wording.worded("none left")), with_details=True)
+print(type(tauraft.errors.decode(encoded)).__name__, bool(Put("a", b"")))
+resource.setrlimit(resource.RLIMIT_NOFILE, before)
+"""
+    assert with_cluster(tmp_path, code) == "SoldOut True\n"
+
+
 def test_a_fork_waits_for_an_import_even_after_ctrl_c(tmp_path):
     source = """
 import __main__, signal, threading, time

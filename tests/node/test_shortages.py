@@ -6,6 +6,8 @@ import asyncio
 import errno
 import logging
 import os
+import socket
+import threading
 from types import SimpleNamespace
 from unittest import mock
 
@@ -27,8 +29,8 @@ from tauraft.storage.log_store import StorageFailed, StorageFull
 from tauraft.storage.snapshot_store import SnapshotStore
 from tauraft.transport import local_socket
 from tauraft.transport.transport import StreamClosed
-from tests.node.test_late_imports import with_cluster
 from tests.polling import until, wait_until
+from tests.project.fresh_process import in_fresh_process
 from tests.shortages import without_descriptors, without_threads
 from tests.transport.local_server import NAMESPACE, served
 
@@ -101,25 +103,6 @@ def test_plugins_get_metrics_again_after_a_shortage(monkeypatch):
     monkeypatch.setattr(hook_calls, "samples", samples)
     with tauraft.Cluster("/raft/short", storage="memory", plugins=[Plugin()]):
         wait_until(lambda: received)
-
-
-@pytest.mark.slow
-def test_the_code_that_runs_inside_a_handler_needs_no_descriptor(tmp_path):
-    code = """
-import resource
-from tauraft.fsm import legacy, wording
-from tauraft.commands import Put
-for name in cluster._caller.host.node.remaining_modules():
-    __import__(name)
-class SoldOut(tauraft.Refused): ...
-before = resource.getrlimit(resource.RLIMIT_NOFILE)
-resource.setrlimit(resource.RLIMIT_NOFILE, (3, before[1]))
-legacy.BELOW_LEVEL_3.set(True)
-encoded = tauraft.errors.encode(SoldOut("sold-out", wording.worded("none left")), with_details=True)
-print(type(tauraft.errors.decode(encoded)).__name__, bool(Put("a", b"")))
-resource.setrlimit(resource.RLIMIT_NOFILE, before)
-"""
-    assert with_cluster(tmp_path, code) == "SoldOut True\n"
 
 
 def test_the_previous_interfaces_stay_during_a_shortage(monkeypatch):
@@ -230,3 +213,49 @@ async def test_the_console_samples_its_metrics_again_after_a_shortage(nursery):
     nursery.start_soon(server._accompany, ask, "127.0.0.1:1", numbers)
     await until(lambda: numbers.take.called)
     numbers.take.assert_called_once_with("samples", mock.ANY)
+
+
+@pytest.mark.backend("asyncio")
+async def test_the_http_listener_logs_a_shortage_once_and_then_accepts(caplog):
+    listener, accepted = server._bound("127.0.0.1:0"), []
+
+    def take(reader, writer):
+        accepted.append(writer)
+        writer.close()
+
+    async with await asyncio.start_server(take, sock=listener):
+        with socket.create_connection(listener.getsockname()), without_descriptors():
+            await until(lambda: caplog.records)
+        await until(lambda: accepted)
+    assert [record.name for record in caplog.records] == ["tauraft.http"]
+
+
+def test_a_background_task_can_pause_without_descriptors():
+    program = """
+import asyncio, resource
+from tauraft.engine.background import AsyncTasks
+async def main():
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
+    await AsyncTasks().pause(0)
+    print("paused")
+asyncio.run(main())
+"""
+    assert in_fresh_process(program) == "paused\n"
+
+
+@pytest.mark.parametrize("has_callback", [False, True])
+def test_a_job_whose_declaration_lacked_a_thread_can_be_declared_again(has_callback):
+    done = threading.Event()
+
+    def job(tick):
+        if has_callback:
+            raise ValueError("the job has failed")
+        done.set()
+
+    with tauraft.Cluster("/raft/short", storage="memory") as cluster:
+        declare = cluster.cron("@yearly", name="job", on_failure=(lambda run: done.set()) if has_callback else None)
+        with without_threads(), pytest.raises(RuntimeError, match="new thread"):
+            declare(job)
+        declare(job)
+        cluster.schedules.trigger("job")
+        assert done.wait(30)

@@ -284,7 +284,11 @@ class Cron(BackgroundWork):
         if not self._serves:
             self._serves = True
             warn_in_gunicorn_master()
-            self.tasks.start(self._serve)
+            try:
+                self.tasks.start(self._serve)
+            except RuntimeError:  # no thread could be started, so the next declaration must try again
+                self._serves = False
+                raise
 
     def _stored(self, declares: Sequence[Declare]) -> dict[str, JobInfo]:
         """Return, by name, at least those jobs of the cluster that ``declares`` names."""

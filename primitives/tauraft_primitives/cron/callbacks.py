@@ -55,7 +55,11 @@ class AsyncCallbacks:
         """Start taking outcomes. Call this after registering, or a restart would report that no process runs the jobs."""
         if self.of_function and self._listening_in is not self._work.tasks:
             self._listening_in = self._work.tasks
-            self._work.tasks.start(self._listen, self._work.tasks)
+            try:
+                self._work.tasks.start(self._listen, self._work.tasks)
+            except RuntimeError:  # no thread could be started, so the next declaration must try again
+                self._listening_in = None
+                raise
 
     async def catch_up(self) -> None:
         """Subscribe now if the cluster has refused before. Call this before a run at level 4, which may fail at once."""
