@@ -293,6 +293,7 @@ class Recorder:
         try:
             await self._write_in_worker(self._take(), durable=durable)
         except _Postponed:
+            self.needs_replay |= self._has_stopped
             self._wake.set()
         except Exception as error:
             self._drop_pending(f"it could not be written: {error!r:.200}")
