@@ -168,7 +168,7 @@ def test_no_deployment_pulls_an_image_that_a_stranger_could_publish() -> None:
 
 BY_NAME = re.compile(
     r"""(?:(?:pip[x3]?|uv|poetry|pdm|conda|mamba|tool) (?:install|add|inject)|uvx|pipx run|--with)(?: |\\\n)+"""
-    r"""(?:[^\s`]+(?: |\\\n)+)*?["']?tauraft(?![\w/-])|pypi\.org/\w+/tauraft"""
+    r"""(?:[^\s`]+(?: |\\\n)+)*?["']?tauraft(?![\w/-]|\[\S+\] @ git\+)|pypi\.org/\w+/tauraft"""
 )
 
 

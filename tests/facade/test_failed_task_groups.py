@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import sys
 from contextlib import ExitStack, asynccontextmanager, suppress
 
 import anyio
@@ -113,7 +114,11 @@ async def test_a_cancellation_during_a_backoff_is_the_blocks_own(depth):
             soon(cancel)
             await asyncio.sleep(30)
 
-    assert await is_swallowed(body, depth)
+    if sys.version_info >= (3, 11, 4):
+        assert await is_swallowed(body, depth)
+    else:  # ``except*`` wraps the cancellation in a group, as docs/guarantees.md says
+        with pytest.RaisesGroup(asyncio.CancelledError):
+            await is_swallowed(body, depth)
 
 
 async def test_a_cancellation_whose_cleanup_cancels_a_helper_is_the_blocks_own():
