@@ -227,7 +227,7 @@ async def test_the_http_listener_logs_a_shortage_once_and_then_accepts(caplog):
         with socket.create_connection(listener.getsockname()), without_descriptors():
             await until(lambda: caplog.records)
         await until(lambda: accepted)
-    assert [record.name for record in caplog.records] == ["tauraft.http"]
+    assert [record.name for record in caplog.records] == ["tauraft.http.server"]
 
 
 def test_a_background_task_can_pause_without_descriptors():
