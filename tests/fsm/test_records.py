@@ -131,7 +131,7 @@ def test_a_record_class_has_the_metadata_of_a_standard_dataclass(ours, theirs):
     stale = (
         set() if theirs.__weakrefoffset__ else {"__weakref__"}
     )  # Python 3.11.2 leaves this unusable descriptor behind
-    assert vars(ours).keys() - of_annotations == vars(theirs).keys() - of_annotations - stale
+    assert vars(ours).keys() - of_annotations - stale == vars(theirs).keys() - of_annotations - stale
     assert (ours.__slots__, ours.__match_args__) == (theirs.__slots__, theirs.__match_args__)
     assert ours.__init__.__qualname__ == theirs.__init__.__qualname__
 
