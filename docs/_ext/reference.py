@@ -125,7 +125,10 @@ def _described(module: Any, name: str, value: Any) -> nodes.section:
     section += nodes.title("", "", nodes.literal(text=name))
     if not inspect.isclass(value) and not inspect.isroutine(value):
         shown = _definitions(module).get(name) or repr(value).replace("typing.", "")
-        section += nodes.literal_block(text=f"{name} = {shown}", language="text")
+        if " at 0x" in shown:  # an object such as a decorator, whose ``repr`` has only a memory address
+            section += _docstring(value)
+        else:
+            section += nodes.literal_block(text=f"{name} = {shown}", language="text")
         return section
     section += nodes.literal_block(text=f"{name}{_signature(value)}", language="text")
     section += _docstring(value)
