@@ -37,9 +37,22 @@ _WHY_INVALID: Final = (
 )
 
 
+class _WithNotes:
+    """Gives a report room for lines that are only printed.
+
+    They may describe correct behaviour. They are neither gaps nor fields, because users' tests compare both.
+    """
+
+    __slots__ = ("_notes",)
+
+
+def notes_of(report: FSMReport) -> list[str]:
+    return getattr(report, "_notes", [])
+
+
 @loads_old_pickles
 @dataclass(frozen=True, slots=True)
-class FSMReport:
+class FSMReport(_WithNotes):
     """What ``check_fsm`` reached and what it did not. Code that never ran was not checked.
 
     ``str(report)`` describes the gaps, one per line, and the timers that were refused. Handlers are named as follows:
@@ -66,8 +79,6 @@ class FSMReport:
     crashes: Mapping[str, str]
     skipped: Mapping[str, str] = field(default_factory=dict)
     rows: Mapping[str, tuple[int, int]] = field(default_factory=dict)
-    # These lines are only printed. They may describe correct behaviour, and users' tests assert that there are no gaps.
-    _notes: list[str] = field(default_factory=list, init=False, repr=False, compare=False)
 
     def gaps(self, max_functions: int | None = None) -> list[str]:
         """Describe each handler that never succeeded or that crashed, and each function that ran only in part.
@@ -89,7 +100,7 @@ class FSMReport:
 
     def __str__(self) -> str:
         lines = self.gaps() or ["every handler succeeded at least once"]
-        lines += self._notes
+        lines += notes_of(self)
         lines += [describe_rows(self.rows)] if self.rows else []
         return "\n".join(f"{self.fsm}: {line}" for line in lines)
 
@@ -276,7 +287,7 @@ class Coverage:
             self.skipped,
             self._rows,
         )
-        report._notes.extend(self._notes())
+        object.__setattr__(report, "_notes", self._notes())
         return report
 
     def _notes(self) -> list[str]:

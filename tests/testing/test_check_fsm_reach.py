@@ -6,6 +6,7 @@ import inspect
 import os
 import subprocess
 import sys
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any, NewType
 
@@ -157,6 +158,12 @@ def test_the_report_gives_the_advice_that_fits_a_handler_that_never_succeeded(re
     outbox = str(check_fsm(Outbox, examples=1, unreached="ignore"))
     assert "another plugin" in outbox and "scenario=" not in outbox
     assert "scenario=[" in str(report) and "another plugin" not in str(report)
+
+
+def test_the_advice_is_no_part_of_the_reports_data(report: FSMReport) -> None:
+    copy = FSMReport(**asdict(report))
+    assert copy == report
+    assert str(report).startswith(f"{copy}\n")
 
 
 def test_unreached_handlers_can_fail_the_check() -> None:
