@@ -715,7 +715,9 @@ def _texts(where: str, value: Any) -> tuple[str, ...]:
     if isinstance(value, _Text):
         return listed(value)
     if isinstance(value, str):
-        value = listed(value) or [value]  # an empty string must not mean the default, which for ``allow`` is everybody
+        value = listed(value)
+        if not value:  # it must not mean the default, which for ``allow`` is everybody
+            raise _refuse(where, "the string lists nothing; leave the option out to get its default")
     if isinstance(value, bytes) or not isinstance(value, Sequence):
         raise TypeError(f"{where} must be a str or a list of str, got {type(value).__name__}")
     return tuple(clean(_text(where, part)) for part in value)

@@ -22,6 +22,13 @@ def test_one_string_means_the_same_as_its_list(read, option, text):
     assert read("/raft/a", usual | {option: text}) == read("/raft/a", usual | {option: text.split(",")})
 
 
+@pytest.mark.parametrize("option", ["allow", "peers", "listen", "discovery"])
+@pytest.mark.parametrize("text", ["", " , "])
+def test_a_string_that_lists_nothing_is_refused(option, text):
+    with pytest.raises(InvalidOption, match="lists nothing"):
+        config.cluster_options("/raft/a", {option: text})
+
+
 def test_an_empty_string_does_not_select_the_local_node():
     with pytest.raises(InvalidOption):
         config.client_options("/raft/a", {"addresses": ""})
