@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from enum import Enum
+from functools import partial
 from typing import Any, Final, TextIO
 
 import click
@@ -65,15 +66,17 @@ def bytes_to_json(value: bytes, name: str = "value") -> dict[str, str | None]:
 
 
 def format_table(columns: Sequence[str], rows: Iterable[Iterable[object]]) -> str:
-    """Format rows as a text table. On a terminal, control codes are escaped and long cells wrap. No cell is cut off."""
+    """Format rows as a text table. On a terminal, long cells wrap, and control codes other than colours are escaped."""
     from rich.console import Console
     from rich.table import Column, Table
 
-    # Escape the cells first, so that the columns are as wide as what is shown.
-    names = [escaped(name, sys.stdout) if isinstance(name, str) else name for name in columns]
+    # Escape the cells first, so that the columns are as wide as what is shown. Only ``Target.show`` can tell whether a
+    # colour is stored or the command's own.
+    shown = partial(escaped, stream=sys.stdout, keeps_styles=True)
+    names = [shown(name) if isinstance(name, str) else name for name in columns]
     table = Table(*(Column(name, overflow="fold") for name in names))
     for row in rows:
-        table.add_row(*(escaped(str(to_json(cell)), sys.stdout) for cell in row))
+        table.add_row(*(shown(str(to_json(cell))) for cell in row))
     if sys.stdout.isatty():
         console = Console(markup=False, emoji=False, color_system=None)  # styles could be mistaken for stored codes
     else:

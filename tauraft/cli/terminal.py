@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import Final, TextIO
 
-_CONTROL: Final = r"[\x00-\x08\x0b-\x1f\x7f-\x9f]"  # all control characters except the tab and the line feed
+_CONTROL: Final = r"(?!\r\n)[\x00-\x08\x0b-\x1f\x7f-\x9f]"  # all control characters except tabs and line endings
 _UNLESS_STYLE: Final = r"(?!\x1b\[[0-9;]*m)"
 
 

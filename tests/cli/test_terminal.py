@@ -12,6 +12,7 @@ import click
 import pytest
 
 from tauraft.cli import Target, format_table, print_error, print_notice, watch_table
+from tauraft.cli.cluster import sql
 from tauraft.testing import MemoryCluster
 from tauraft_plugins.kv.cli import kv
 from tauraft_plugins.queues.cli import queue
@@ -59,11 +60,18 @@ def test_a_watch_escapes_its_lines(cluster: MemoryCluster, monkeypatch: pytest.M
     assert printed(lambda: watch_table(Target(), KEYS, lambda update, is_resync: lines, since=None)) == ESCAPED
 
 
-def test_a_table_escapes_its_cells_and_stays_aligned(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_table_escapes_its_stored_cells(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "200")
     monkeypatch.setenv("TERM", "xterm")
     table = printed(lambda: Target().show({"rows": [STORED]}, format_table([STORED], [[STORED.encode()], ["plain"]])))
     assert table.count(ESCAPED) == 2
+
+
+def test_the_table_of_a_sql_query_stays_aligned(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "200")
+    cluster.kv.put("last", STORED)
+    table = printed(lambda: sql.main(["SELECT value FROM kv"], standalone_mode=False))
+    assert ESCAPED in table
     assert len({len(line) for line in table.splitlines()}) == 1
 
 
@@ -77,6 +85,12 @@ def test_a_plugin_keeps_its_own_colours_and_layout() -> None:
     assert printed(lambda: Target().show({"left": 0}, text)) == text
     assert printed(lambda: print_notice(text)) == text
     assert printed(lambda: Target().show({}, f"{text}\x1b[2J")) == rf"{text}\x1b[2J"
+    red = click.style("sold out", fg="red")
+    assert red in printed(lambda: Target().show({"left": 0}, format_table(["state"], [[red]])))
+
+
+def test_windows_line_endings_are_kept() -> None:
+    assert printed(lambda: Target().show({}, "a,b\r\n1,\r2")) == "a,b\r\n1,\\r2"
 
 
 def test_binary_data_is_escaped() -> None:
