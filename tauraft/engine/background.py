@@ -151,7 +151,8 @@ class AsyncTasks:
         """Sleep for ``seconds``, or until ``stop`` cancels the calling task."""
         # Retries pause here, so it must work without a free descriptor, which the import of anyio would need.
         is_asyncio = asyncio_loop_here() is not None and sys.modules["asyncio"].current_task() is not None
-        await sys.modules["asyncio" if is_asyncio else "trio"].sleep(as_seconds(seconds))
+        # Users' tests often replace ``asyncio.sleep``, but not the function in the module that defines it.
+        await sys.modules["asyncio.tasks" if is_asyncio else "trio"].sleep(as_seconds(seconds))
 
     def stop(self) -> None:
         """Cancel all tasks except the calling one, and ignore further calls to ``start``.

@@ -10,6 +10,7 @@ import socket
 import threading
 from types import SimpleNamespace
 from unittest import mock
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -19,6 +20,7 @@ import tauraft
 from tauraft.discovery.dns import DnsDiscoverer, NoAnswer
 from tauraft.discovery.local_host import LocalHostDiscoverer
 from tauraft.engine import interfaces
+from tauraft.engine.background import AsyncTasks
 from tauraft.host_faults import LOG_EVERY_S, ShortageLog
 from tauraft.http import keyring, server
 from tauraft.keys import Key, Rank
@@ -241,6 +243,16 @@ async def main():
 asyncio.run(main())
 """
     assert in_fresh_process(program) == "paused\n"
+
+
+def test_a_background_task_pauses_even_if_a_test_has_replaced_asyncio_sleep(monkeypatch):
+    async def pause():
+        async with asyncio.timeout(0.01):
+            await AsyncTasks().pause(60)
+
+    monkeypatch.setattr(asyncio, "sleep", AsyncMock())
+    with pytest.raises(TimeoutError):
+        asyncio.run(pause())
 
 
 @pytest.mark.parametrize("has_callback", [False, True])
