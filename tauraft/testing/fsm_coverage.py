@@ -21,7 +21,8 @@ from tauraft.fsm import FSM, Message, Query, Ticket
 from tauraft.fsm.attributes import DECLARED_MIGRATIONS, declared_migrations
 from tauraft.fsm.migrations import DeclaredMigration
 from tauraft.fsm.payloads import encode_answer
-from tauraft.machine import NotYet, RefusedTimer, describe_rows, migrations_from
+from tauraft.machine import NotYet, describe_rows, migrations_from
+from tauraft.machine.handlers.refused_timers import RefusedTimer
 from tauraft.records import loads_old_pickles
 from tauraft.testing.hash_order import has_no_file
 
