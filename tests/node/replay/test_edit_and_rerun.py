@@ -93,7 +93,8 @@ def test_a_rollback_that_drops_a_used_field_is_told_to_keep_its_declaration(auth
     author.reserve("b", *with_field)
     author.source = SOURCE
     refusal = author.refusal()
-    assert "no longer has the field 'note'. Copy that declaration" in refusal and "killed" not in refusal
+    assert "no longer has the field 'note'. Run the code that wrote the row" in refusal and "killed" not in refusal
+    assert "Only on a sole member that was closed cleanly is it enough to copy that declaration" in refusal
     assert author.reserve("c", *with_field) == (10, 20, 10)
 
 
@@ -124,13 +125,13 @@ def test_the_advice_for_edited_declarations_works_after_an_edited_handler_was_re
 
 
 @pytest.mark.parametrize("has_backups", [False, True])
-def test_the_report_of_an_edited_handler_points_to_an_earlier_backup_if_there_are_backups(author, has_backups):
+def test_the_report_of_an_edited_handler_warns_that_a_backup_makes_the_rows_permanent(author, has_backups):
     (author.directory / "backups/raft-seats").mkdir(parents=True)
     with without_closing_snapshots():
         author.reserve("a")
     with author.start(*NEW_PRICE, backup_url=str(author.directory / "backups") if has_backups else None) as cluster:
         (report,) = [warning for warning in cluster.status().warnings if "was edited" in warning]
-    assert ("earlier backup" in report, "before its next snapshot" in report) == (has_backups, not has_backups)
+    assert ("with your own commands" in report, "before its next snapshot" in report) == (has_backups, not has_backups)
 
 
 def test_edited_declarations_need_a_snapshot_of_the_plugin_and_no_expected_member(author):
